@@ -106,11 +106,11 @@ done
 # The same below a single log, with real power cuts: the test has its own two bugs, and fails when it does not find them.
 if wanted unsynced-vote "$@"; then
     started=$SECONDS
-    if run "" power_cut a_log_without_its_fsync_is_caught 0; then
+    if run "" power_cut a_wal_without_fsync_loses_writes_in_a_power_cut 0; then
         # shellcheck disable=SC2016 # backquotes of Markdown
-        report unsynced-vote '`a_log_without_its_fsync_is_caught`' 1 "$((SECONDS - started))" "a vote that is gone"
+        report unsynced-vote '`a_wal_without_fsync_loses_writes_in_a_power_cut`' 1 "$((SECONDS - started))" "a vote that is gone"
     else
-        echo "unsynced-vote: NOT found by a_log_without_its_fsync_is_caught:"
+        echo "unsynced-vote: NOT found by a_wal_without_fsync_loses_writes_in_a_power_cut:"
         tail -n 20 "$folder/out"
         failed=1
     fi

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use benches::generate::{Generator, Request, Shape};
+use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::process::Server;
 use benches::send::send_steps;
@@ -54,7 +54,7 @@ fn run_benchmark(binary: &str, series_count: usize) -> Result<()> {
     let baseline_bytes = report_memory("none yet")?;
 
     let span = STEPS as i64 * INTERVAL_MS;
-    let shape = Shape {
+    let shape = WorkloadShape {
         series: series_count,
         steps: STEPS,
         interval_ms: INTERVAL_MS,

@@ -25,14 +25,15 @@ const DAY: i64 = 24 * 60 * MINUTE;
 /// The number of new series per log entry, which is as many as the entry limit allows.
 const SERIES_PER_ENTRY: usize = 20_000;
 const SERIES_PER_TARGET: usize = 1000;
-/// The delay between two reads or two writes of the probe series.
+/// The delay between consecutive reads, or writes, of the series that is used to measure latency.
 const PROBE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A shard with a simulated log position and simulated time.
 struct Fixture {
     store: Arc<Store>,
     shard: Arc<Shard>,
-    /// The next log index. The lock is held while an entry is planned and applied.
+    /// The index of the shard's next log entry. The lock is held while an entry is planned and
+    /// applied.
     next_index: Mutex<u64>,
     now_ms: AtomicU64,
     clock: SystemClock,
@@ -52,7 +53,7 @@ fn series_labels(i: usize) -> Labels {
 }
 
 impl Fixture {
-    fn now(&self) -> i64 {
+    fn simulated_now_ms(&self) -> i64 {
         self.now_ms.load(Ordering::Relaxed) as i64
     }
 
@@ -60,16 +61,17 @@ impl Fixture {
         self.now_ms.fetch_add(ms as u64, Ordering::Relaxed);
     }
 
-    fn select_request(&self, matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
+    fn build_select_request(&self, matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
         SelectRequest { tenant: TenantId::anonymous(), matchers, range, budget: QueryBudget::unlimited() }
     }
 
-    /// Plans and applies a log entry. Returns `false` if the plan was empty.
+    /// Builds a log entry with `plan` and applies it to the shard. Returns `false` if the entry is
+    /// empty, so that there is nothing to apply.
     fn commit_entry(&self, plan: impl FnOnce(&Shard) -> Result<Vec<u8>>) -> Result<bool> {
         let mut next_index = self.next_index.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = plan(&self.shard)?;
         if !entry.is_empty() {
-            self.shard.apply(LogIndex(*next_index), &entry, b"mark")?;
+            self.shard.apply_entry(LogIndex(*next_index), &entry, b"mark")?;
             *next_index += 1;
         }
         Ok(!entry.is_empty())
@@ -77,7 +79,7 @@ impl Fixture {
 
     /// Writes one sample with `value` to each series in the range.
     fn write_samples(&self, series: std::ops::Range<usize>, value: f64) -> Result<()> {
-        let timestamp = self.now();
+        let timestamp = self.simulated_now_ms();
         let batch = ShardBatch {
             tenant: Some(TenantId::anonymous()),
             series: series
@@ -93,7 +95,7 @@ impl Fixture {
 
         let batch = Arc::new(batch);
         self.commit_entry(|shard| {
-            let plan = shard.plan(&[Arc::clone(&batch)], timestamp);
+            let plan = shard.plan_entry(&[Arc::clone(&batch)], timestamp);
             ensure!(!matches!(plan.verdicts[..], [PlannedBatch::Rejected(_)]), "the write was rejected");
             Ok(plan.entry)
         })?;
@@ -101,8 +103,8 @@ impl Fixture {
     }
 
     fn count_samples(&self, matcher: Matcher) -> Result<usize> {
-        let reader = self.shard.reader();
-        let mut series = reader.select(&self.select_request(vec![matcher], TimeRange::ALL))?;
+        let reader = self.shard.series_reader();
+        let mut series = reader.select(&self.build_select_request(vec![matcher], TimeRange::ALL))?;
         let mut data = SeriesData::default();
         let mut samples = 0;
         while series.next_series(&mut data)? {
@@ -135,7 +137,7 @@ impl Fixture {
             let writes = scope.spawn(|| {
                 probe(&|n| {
                     self.advance_time(1);
-                    self.write_probe(n as f64)
+                    self.write_probe_sample(n as f64)
                 })
             });
 
@@ -157,8 +159,8 @@ impl Fixture {
         Ok(())
     }
 
-    fn write_probe(&self, value: f64) -> Result<()> {
-        let timestamp = self.now();
+    fn write_probe_sample(&self, value: f64) -> Result<()> {
+        let timestamp = self.simulated_now_ms();
         let probe = Labels::from_pairs([("__name__", "probe"), ("job", "probe"), ("path", "/probe")])?;
         let batch = Arc::new(ShardBatch {
             tenant: Some(TenantId::anonymous()),
@@ -169,7 +171,7 @@ impl Fixture {
             max_timestamp: i64::MAX,
             ..ShardBatch::default()
         });
-        self.commit_entry(|shard| Ok(shard.plan(&[Arc::clone(&batch)], timestamp).entry))?;
+        self.commit_entry(|shard| Ok(shard.plan_entry(&[Arc::clone(&batch)], timestamp).entry))?;
         Ok(())
     }
 
@@ -183,11 +185,12 @@ impl Fixture {
 fn run_benchmark(series: usize) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let store = Store::open(&dir.path().join("db"), StoreConfig::default(), &mut Registry::default())?;
-    let shard = store.shard(ShardId(1), ReplicaId(1))?;
+    let shard = store.get_or_open_shard(ShardId(1), ReplicaId(1))?;
     shard.begin_term(1);
 
     let clock = SystemClock::new();
-    // Start two hours into a day, so that the previous day is over.
+    // Start the simulated clock two hours after midnight UTC, so that the previous day has already
+    // ended.
     let start = clock.now_ms() / DAY * DAY + 2 * 60 * MINUTE;
     let fixture =
         Fixture { store, shard, next_index: Mutex::new(0), now_ms: AtomicU64::new(start as u64), clock };
@@ -230,18 +233,23 @@ fn run_benchmark(series: usize) -> Result<()> {
     })?;
 
     fixture.measure_stalls("values of a label of all, in an hour", || {
-        let range = TimeRange { after: fixture.now() - 60 * MINUTE, until: fixture.now() };
-        let found =
-            fixture.shard.reader().label_values(&fixture.select_request(Vec::new(), range), "path", 0)?;
+        let range =
+            TimeRange { after: fixture.simulated_now_ms() - 60 * MINUTE, until: fixture.simulated_now_ms() };
+        let found = fixture.shard.series_reader().label_values(
+            &fixture.build_select_request(Vec::new(), range),
+            "path",
+            0,
+        )?;
         ensure!(found.len() == series + 1, "{} values", found.len());
         Ok(())
     })?;
 
     fixture.measure_stalls("status", || {
-        ensure!(fixture.store.status(&TenantId::anonymous(), 10)?.series as usize > series, "series");
+        ensure!(fixture.store.tsdb_status(&TenantId::anonymous(), 10)?.series as usize > series, "series");
         Ok(())
     })?;
-    fixture.measure_stalls("snapshot", || Ok(fixture.store.checkpoint(&dir.path().join("copy"))?))?;
+    fixture
+        .measure_stalls("snapshot", || Ok(fixture.store.create_checkpoint(&dir.path().join("copy"))?))?;
 
     // A third of the targets go stale and are then deleted.
     let stale_series = series / 3 / SERIES_PER_TARGET * SERIES_PER_TARGET;
@@ -261,14 +269,19 @@ fn run_benchmark(series: usize) -> Result<()> {
         targets.map(|target| vec![Matcher::equal("instance", target)]).collect();
     fixture.measure_stalls("they are deleted", || {
         let delete = |shard: &Shard| {
-            Ok(shard.plan_delete(&TenantId::anonymous(), &selectors, TimeRange::ALL, fixture.now())?)
+            Ok(shard.plan_delete(
+                &TenantId::anonymous(),
+                &selectors,
+                TimeRange::ALL,
+                fixture.simulated_now_ms(),
+            )?)
         };
         ensure!(fixture.commit_entry(delete)?, "the deletion must match some series");
         Ok(())
     })?;
     fixture.measure_stalls("they leave the disk", || {
         fixture.shard.flush()?;
-        fixture.shard.clean_deleted()?;
+        fixture.shard.purge_deleted_samples()?;
         Ok(())
     })?;
 
@@ -278,8 +291,10 @@ fn run_benchmark(series: usize) -> Result<()> {
     }
 
     let evict = || {
-        let idle_cutoff = fixture.now() - 30 * MINUTE;
-        while fixture.commit_entry(|shard| Ok(shard.plan_evict(idle_cutoff, 10_000, fixture.now())))? {}
+        let idle_cutoff = fixture.simulated_now_ms() - 30 * MINUTE;
+        while fixture.commit_entry(|shard| {
+            Ok(shard.plan_evict_idle(idle_cutoff, 10_000, fixture.simulated_now_ms()))
+        })? {}
         Ok(())
     };
     fixture.measure_stalls("they are evicted", evict)?;
@@ -288,14 +303,14 @@ fn run_benchmark(series: usize) -> Result<()> {
         evict()?;
         fixture.shard.flush()?;
         fixture.compact_fully()?;
-        let remaining = fixture.store.status(&TenantId::anonymous(), 10)?.series as usize;
+        let remaining = fixture.store.tsdb_status(&TenantId::anonymous(), 10)?.series as usize;
         ensure!(remaining == series - stale_series + 1, "{remaining} series are in memory");
         Ok(())
     })?;
 
     fixture.advance_time(DAY + 3 * 60 * MINUTE);
     fixture.measure_stalls("the day is sealed", || {
-        fixture.write_probe(0.0)?;
+        fixture.write_probe_sample(0.0)?;
         fixture.compact_fully()?;
         fixture.shard.flush()?;
         fixture.compact_fully()

@@ -30,7 +30,7 @@ const SERIES_PER_TARGET: usize = 500;
 const INTERVAL_S: u64 = 5;
 const ROUNDS: usize = 4;
 
-/// The precomputed HTTP responses of the targets.
+/// The precomputed HTTP responses of the mock scrape targets.
 struct Responses {
     healthy: Vec<u8>,
     gzip_bomb: Vec<u8>,
@@ -64,7 +64,7 @@ fn build_responses() -> Result<Responses> {
 async fn accept_connections(listener: TcpListener, responses: Arc<Responses>) {
     while let Ok((stream, _)) = listener.accept().await {
         let responses = Arc::clone(&responses);
-        // Errors are expected: the scraper should hang up on a hostile target.
+        // Ignore connection errors: the scraper is expected to disconnect from a hostile target.
         tokio::spawn(async move { drop(serve_connection(stream, &responses).await) });
     }
 }
@@ -110,7 +110,7 @@ async fn serve_connection(mut stream: TcpStream, responses: &Responses) -> std::
 }
 
 /// Returns the YAML of a `scrape_configs` entry.
-fn job_yaml(name: &str, path: &str, targets: &[SocketAddr]) -> String {
+fn scrape_config_yaml(name: &str, path: &str, targets: &[SocketAddr]) -> String {
     let targets: Vec<String> = targets.iter().map(|address| format!("'{address}'")).collect();
     let targets = targets.join(", ");
     format!(
@@ -119,7 +119,7 @@ fn job_yaml(name: &str, path: &str, targets: &[SocketAddr]) -> String {
 }
 
 /// Returns the `q`-quantile (0 to 1) of the ascending values.
-fn quantile(sorted: &[f64], q: f64) -> f64 {
+fn quantile_of_sorted(sorted: &[f64], q: f64) -> f64 {
     sorted[((sorted.len() - 1) as f64 * q).round() as usize]
 }
 
@@ -147,10 +147,10 @@ async fn run_benchmark(binary: &str, round_s: u64) -> Result<()> {
     let head = format!(
         "global: {{scrape_interval: {INTERVAL_S}s, scrape_timeout: {INTERVAL_S}s}}\nscrape_configs:\n"
     );
-    let healthy_config = head + &job_yaml("good", "/metrics", healthy);
+    let healthy_config = head + &scrape_config_yaml("good", "/metrics", healthy);
     let mut hostile_config = healthy_config.clone();
     for (targets, path) in hostile.chunks(HOSTILE_TARGETS / 4).zip(["/endless", "/drip", "/bomb", "/line"]) {
-        hostile_config.push_str(&job_yaml(&path[1..], path, targets));
+        hostile_config.push_str(&scrape_config_yaml(&path[1..], path, targets));
     }
     std::fs::write(&config, &healthy_config)?;
 
@@ -175,7 +175,8 @@ async fn run_benchmark(binary: &str, round_s: u64) -> Result<()> {
     for number in 0..2 * ROUNDS {
         let variant = number % 2;
         std::fs::write(&config, if variant == 1 { &hostile_config } else { &healthy_config })?;
-        let (status, body) = Client::new(&node.address).request("POST", "/-/reload", &[], &[])?;
+        let (status, body) =
+            Client::new(&node.address).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
         if status != 200 {
             bail!("reload: {status} {}", String::from_utf8_lossy(&body));
         }
@@ -209,15 +210,15 @@ async fn run_benchmark(binary: &str, round_s: u64) -> Result<()> {
         let values = &mut durations[variant];
         ensure!(values.len() >= HEALTHY_TARGETS, "{} scrapes of good targets {name}", values.len());
         values.sort_by(f64::total_cmp);
-        p99[variant] = quantile(values, 0.99);
+        p99[variant] = quantile_of_sorted(values, 0.99);
         println!(
             "{name}: {} scrapes, {} failed, p50 {:.2} ms, p90 {:.2} ms, p99 {:.2} ms, max {:.2} ms",
             values.len(),
             failed[variant],
-            quantile(values, 0.5) * 1e3,
-            quantile(values, 0.9) * 1e3,
+            quantile_of_sorted(values, 0.5) * 1e3,
+            quantile_of_sorted(values, 0.9) * 1e3,
             p99[variant] * 1e3,
-            quantile(values, 1.0) * 1e3
+            quantile_of_sorted(values, 1.0) * 1e3
         );
     }
     println!("p99 moved by {:+.1} %", (p99[1] / p99[0] - 1.0) * 100.0);

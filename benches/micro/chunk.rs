@@ -23,31 +23,31 @@ impl SplitMix64 {
         z ^ (z >> 31)
     }
 
-    fn next_below(&mut self, bound: u64) -> u64 {
+    fn random_below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 }
 
 /// Generates a column of `rows` values that follow the pattern `kind`.
 fn generate_column(kind: &str, rows: usize, rng: &mut SplitMix64) -> Vec<f64> {
-    let mut sum = rng.next_below(100_000) as f64;
+    let mut sum = rng.random_below(100_000) as f64;
     (0..rows)
         .map(|_| match kind {
             "constant" => 42.0,
             "counter" => {
-                sum += rng.next_below(40) as f64;
+                sum += rng.random_below(40) as f64;
                 sum
             }
             "rare counter" => {
-                sum += f64::from(rng.next_below(20) == 0);
+                sum += f64::from(rng.random_below(20) == 0);
                 sum
             }
             "bytes" => {
-                sum += 4096.0 * (rng.next_below(64) as f64 - 31.0);
+                sum += 4096.0 * (rng.random_below(64) as f64 - 31.0);
                 sum
             }
             "seconds" => {
-                sum += rng.next_below(300) as f64 * 0.01;
+                sum += rng.random_below(300) as f64 * 0.01;
                 sum
             }
             "ratio" => rng.next() as f64 / u64::MAX as f64,
@@ -138,7 +138,7 @@ fn bench_pages(c: &mut Criterion) {
             scratch.reset();
             for index in 0..64 {
                 out.clear();
-                reader.read(index, TimeRange::ALL, &mut scratch, &mut out).expect("a page just built");
+                reader.read_series(index, TimeRange::ALL, &mut scratch, &mut out).expect("a page just built");
             }
         });
     });
@@ -149,7 +149,7 @@ fn bench_pages(c: &mut Criterion) {
             let reader = PageReader::open(black_box(&bytes)).expect("a page just built");
             scratch.reset();
             out.clear();
-            reader.read(31, TimeRange::ALL, &mut scratch, &mut out).expect("a page just built")
+            reader.read_series(31, TimeRange::ALL, &mut scratch, &mut out).expect("a page just built")
         });
     });
 

@@ -1,7 +1,7 @@
 //! Benchmarks the decoding of external input: snappy, remote write 1.0, text exposition and
 //! OpenMetrics. Throughput is in samples, so the time per element is the time per sample.
 
-use benches::generate::{Generator, Shape};
+use benches::generate::{Generator, WorkloadShape};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use formats::remote_write::decode_v1;
 use formats::text::{Entry, Parser, TextFormat};
@@ -9,7 +9,7 @@ use model::TenantId;
 use std::hint::black_box;
 
 fn bench_remote_write(c: &mut Criterion) {
-    let shape = Shape {
+    let shape = WorkloadShape {
         series: 100_000,
         steps: 1,
         interval_ms: 15_000,

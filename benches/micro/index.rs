@@ -57,19 +57,19 @@ fn bench_lookups(c: &mut Criterion, name: &str, index: &dyn SeriesIndex) {
 
     for (selector_name, matchers) in &selectors {
         group.bench_function(format!("select {selector_name}"), |b| {
-            b.iter(|| index.select(black_box(matchers)).expect("the index is valid"));
+            b.iter(|| index.select_series(black_box(matchers)).expect("the index is valid"));
         });
     }
 
-    let metric_series = index.select(&selectors[0].1).expect("the index is valid");
+    let metric_series = index.select_series(&selectors[0].1).expect("the index is valid");
     group.bench_function("values of pod", |b| {
-        b.iter(|| index.find_witnesses(Terms::ValuesOf("pod"), None, &|_| true))
+        b.iter(|| index.find_terms_with_series(Terms::ValuesOf("pod"), None, &|_| true))
     });
     group.bench_function("values of pod of one metric", |b| {
-        b.iter(|| index.find_witnesses(Terms::ValuesOf("pod"), Some(&metric_series), &|_| true))
+        b.iter(|| index.find_terms_with_series(Terms::ValuesOf("pod"), Some(&metric_series), &|_| true))
     });
     group.bench_function("names of one metric", |b| {
-        b.iter(|| index.find_witnesses(Terms::Names, Some(&metric_series), &|_| true))
+        b.iter(|| index.find_terms_with_series(Terms::Names, Some(&metric_series), &|_| true))
     });
 
     group.throughput(Throughput::Elements(metric_series.len()));
@@ -90,7 +90,7 @@ fn bench_index(c: &mut Criterion) {
     });
 
     let mut mem_index = build_index(&label_sets);
-    mem_index.optimize();
+    mem_index.optimize_bitmaps();
     let mut block = Vec::new();
     group.bench_function("seal", |b| {
         b.iter(|| {
@@ -103,7 +103,7 @@ fn bench_index(c: &mut Criterion) {
     let per_series = |bytes: usize| bytes as f64 / f64::from(SERIES);
     println!(
         "{:.1} bytes a series in memory, {:.1} sealed",
-        per_series(mem_index.memory()),
+        per_series(mem_index.memory_bytes()),
         per_series(block.len())
     );
 

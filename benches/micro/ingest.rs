@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use benches::generate::{Generator, Shape};
+use benches::generate::{Generator, WorkloadShape};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use formats::remote_write::decode_v1;
 use ingest::{Ingest, Limits};
@@ -27,13 +27,13 @@ impl ShardWriter for DiscardingWriter {
         _: ShardId,
         batch: Arc<ShardBatch>,
     ) -> BoxFuture<'_, Result<ShardReport, ShardWriteError>> {
-        let reference = |series: &ShardSeries| match series {
+        let assign_ref = |series: &ShardSeries| match series {
             ShardSeries::Known(reference) => Some(*reference),
             ShardSeries::New { key, .. } => Some(SeriesRef(*key)),
         };
         let report = ShardReport {
             incarnation: 1,
-            refs: batch.series.iter().map(reference).collect(),
+            refs: batch.series.iter().map(assign_ref).collect(),
             written: Counts { samples: batch.samples.len() as u64, ..Counts::default() },
             ..ShardReport::default()
         };
@@ -42,7 +42,7 @@ impl ShardWriter for DiscardingWriter {
 }
 
 fn new_router() -> Ingest {
-    let map = Arc::new(ArcSwap::from_pointee(ShardMap::initial(8)));
+    let map = Arc::new(ArcSwap::from_pointee(ShardMap::new_initial(8)));
     Ingest::new(
         Arc::new(DiscardingWriter),
         map,
@@ -55,8 +55,14 @@ fn new_router() -> Ingest {
 fn bench_routing(c: &mut Criterion) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return };
     for series in [10_000, 100_000] {
-        let shape =
-            Shape { series, steps: 1, interval_ms: 15_000, start_ms: START, batch_size: 2_000, seed: 7 };
+        let shape = WorkloadShape {
+            series,
+            steps: 1,
+            interval_ms: 15_000,
+            start_ms: START,
+            batch_size: 2_000,
+            seed: 7,
+        };
         let requests = Generator::new(&shape).next_step().unwrap_or_default();
         let bodies: Vec<Vec<u8>> =
             requests.iter().map(|r| formats::snappy::decompress(&r.body, 0).unwrap_or_default()).collect();

@@ -12,12 +12,12 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use model::seam::{Clock as _, SystemClock};
 use promql::{Limits, ParseOptions, parse};
 
-/// The stack size in bytes. The syntax tree of an operator chain is as deep as the chain is long,
-/// and it is checked and dropped recursively.
+/// The stack size of the parser thread, in bytes. It must be large: the syntax tree of an operator
+/// chain is as deep as the chain is long, and it is checked and dropped recursively.
 const STACK_BYTES: usize = 4 << 30;
 
-/// The number of syntax trees kept alive at once, so that their memory pages stand out from the
-/// noise.
+/// The number of syntax trees kept alive at once, so that their memory use is large enough to
+/// measure in the resident set size.
 const RETAINED_TREES: usize = 8;
 
 const UNLIMITED: ParseOptions = ParseOptions {

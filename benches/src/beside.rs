@@ -1,4 +1,4 @@
-//! The effect on write latency of queries that use all cores.
+//! Measures how queries that use all cores affect write latency.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -6,21 +6,22 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use serde_json::{Value, json};
 
-use crate::generate::{Generator, Shape};
+use crate::generate::{Generator, WorkloadShape};
 use crate::process::Server;
 use crate::queries;
 use crate::send::{SendStats, send_steps_paced};
 
-/// The total rate of the paced senders.
+/// The combined rate of all senders in the fixed-rate mode, in samples per second.
 const PACED_SAMPLES_PER_S: f64 = 250_000.0;
 
-/// The keys and titles of the sender modes: at a fixed rate, or as fast as the server responds.
+/// The JSON key and report title of each way of sending writes: at a fixed rate, or as fast as the
+/// server responds.
 pub const SENDER_MODES: [(&str, &str); 2] =
     [("paced", "250,000 samples/s"), ("busy", "senders without a pause")];
 
-/// The keys and titles of the background loads under which writes are measured. The unloaded case
-/// appears twice, to show the random variation. The busy loops show how any CPU load on the machine
-/// affects writes.
+/// The JSON key and report title of each background load under which writes are measured. The
+/// unloaded case appears twice, to show the random variation. The busy loops show how any CPU load
+/// on the machine affects writes.
 pub const BACKGROUND_LOADS: [(&str, &str); 6] = [
     ("alone", "alone"),
     ("beside_queries", "beside queries that compute"),
@@ -30,15 +31,20 @@ pub const BACKGROUND_LOADS: [(&str, &str); 6] = [
     ("beside_loops", "beside empty loops of another program"),
 ];
 
-/// Measures the latency of further writes to the first series of `shape`, for each sender mode and
-/// background load.
+/// Measures the latency of additional writes to the first few series of the workload `shape`, for
+/// each sender mode and background load.
 ///
 /// Each round runs every load briefly, because a machine's speed drifts. Each round starts with a
 /// different load, because flushes happen at regular intervals.
-pub fn measure_write_latency(server: &Server, shape: &Shape, rounds: usize) -> Result<Value> {
+pub fn measure_write_latency(server: &Server, shape: &WorkloadShape, rounds: usize) -> Result<Value> {
     let start_ms = shape.start_ms + shape.steps as i64 * shape.interval_ms;
-    let write_shape =
-        Shape { series: 4 * shape.batch_size, steps: usize::MAX, interval_ms: 10, start_ms, ..shape.clone() };
+    let write_shape = WorkloadShape {
+        series: 4 * shape.batch_size,
+        steps: usize::MAX,
+        interval_ms: 10,
+        start_ms,
+        ..shape.clone()
+    };
     let mut generator = Generator::new(&write_shape);
     let [heavy, large, series] = queries::build_background_loads(shape);
 

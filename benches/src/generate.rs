@@ -11,14 +11,14 @@ pub use history::HistoryGenerator;
 
 /// The parameters of a generated workload.
 #[derive(Clone, Debug)]
-pub struct Shape {
-    /// Number of series, rounded down to whole targets.
+pub struct WorkloadShape {
+    /// The number of series to generate. It is rounded down to a multiple of [`SERIES_PER_TARGET`].
     pub series: usize,
     /// The number of scrapes of each series.
     pub steps: usize,
     /// The scrape interval in ms.
     pub interval_ms: i64,
-    /// The time of the first scrape in ms.
+    /// The Unix time of the first scrape, in milliseconds.
     pub start_ms: i64,
     /// The number of samples per request.
     pub batch_size: usize,
@@ -35,9 +35,9 @@ const STALE_NAN: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
 /// A generated remote write request.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Snappy-compressed protobuf.
+    /// The remote write request body: snappy-compressed protobuf.
     pub body: Vec<u8>,
-    /// The number of samples in the body.
+    /// The number of samples in the request body.
     pub samples: u64,
 }
 
@@ -53,7 +53,7 @@ impl Xorshift {
         self.0
     }
 
-    fn next_fraction(&mut self) -> f64 {
+    fn random_fraction(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 }
@@ -61,12 +61,12 @@ impl Xorshift {
 /// A generated series: its protobuf-encoded labels, how its value changes, and its current value.
 struct Series {
     labels: Vec<u8>,
-    kind: Kind,
+    kind: ValuePattern,
     value: f64,
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum ValuePattern {
     Counter { rate: f64 },
     Seconds { rate: f64 },
     Gauge { mean: f64 },
@@ -75,37 +75,38 @@ enum Kind {
 
 /// Generates the requests of a workload one scrape step at a time, in target order.
 pub struct Generator {
-    shape: Shape,
+    shape: WorkloadShape,
     series: Vec<Series>,
     rng: Xorshift,
     step: usize,
 }
 
 impl Generator {
-    /// Creates a generator positioned at the first step.
-    pub fn new(shape: &Shape) -> Self {
+    /// Creates a generator of remote write requests that starts at the workload's first scrape.
+    pub fn new(shape: &WorkloadShape) -> Self {
         Self::with_external_labels(shape, &[])
     }
 
     /// Creates a generator that adds the `external` labels to every series.
-    pub fn with_external_labels(shape: &Shape, external: &[(&str, &str)]) -> Self {
+    pub fn with_external_labels(shape: &WorkloadShape, external: &[(&str, &str)]) -> Self {
         let mut rng = Xorshift(shape.seed | 1);
         let targets = (shape.series / SERIES_PER_TARGET).max(1);
         let mut series = Vec::with_capacity(targets * SERIES_PER_TARGET);
         for target in 0..targets {
             for number in 0..SERIES_PER_TARGET {
-                series.push(make_series(target, number, None, external, &mut rng));
+                series.push(generate_series(target, number, None, external, &mut rng));
             }
         }
         Self { shape: shape.clone(), series, rng, step: 0 }
     }
 
-    /// Returns the requests of the next step, or `None` after the last step.
+    /// Returns the remote write requests for the next scrape of all targets, or `None` after the
+    /// last scrape.
     pub fn next_step(&mut self) -> Option<Vec<Request>> {
         (self.step < self.shape.steps).then(|| self.encode_step(None))
     }
 
-    /// Returns the requests of an extra step that marks every series as stale.
+    /// Returns the remote write requests for an extra scrape that marks every series as stale.
     pub fn next_stale_step(&mut self) -> Vec<Request> {
         self.encode_step(Some(STALE_NAN))
     }
@@ -123,12 +124,13 @@ impl Generator {
 
         for (i, series) in self.series.iter_mut().enumerate() {
             let target = (i / SERIES_PER_TARGET) as i64;
-            // Half of the targets scrape exactly on time, the others up to 3 ms off.
+            // Half of the targets are scraped exactly on time, the others with up to 3 ms of
+            // jitter.
             let jitter = if target % 2 == 0 { 0 } else { (target * 7 + self.step as i64 * 3) % 7 - 3 };
             let timestamp = step_ms + target % 1000 * 10 + jitter;
 
-            series.advance(load, &mut self.rng);
-            put_series(&mut raw, &series.labels, value_override.unwrap_or(series.value), timestamp);
+            series.advance_value(load, &mut self.rng);
+            encode_time_series(&mut raw, &series.labels, value_override.unwrap_or(series.value), timestamp);
             samples += 1;
 
             if samples as usize >= self.shape.batch_size || i + 1 == n_series {
@@ -145,25 +147,28 @@ impl Generator {
 }
 
 impl Series {
-    fn advance(&mut self, load: f64, rng: &mut Xorshift) {
+    fn advance_value(&mut self, load: f64, rng: &mut Xorshift) {
         match self.kind {
-            Kind::Counter { rate } => self.value += (rate * load * (0.5 + rng.next_fraction())).round(),
-            Kind::Seconds { rate } => {
-                self.value = ((self.value + rate * load * rng.next_fraction()) * 1000.0).round() / 1000.0;
+            ValuePattern::Counter { rate } => {
+                self.value += (rate * load * (0.5 + rng.random_fraction())).round()
             }
-            Kind::Gauge { mean } => {
-                let drift = (rng.next_fraction() - 0.5) * mean * 0.1;
+            ValuePattern::Seconds { rate } => {
+                self.value = ((self.value + rate * load * rng.random_fraction()) * 1000.0).round() / 1000.0;
+            }
+            ValuePattern::Gauge { mean } => {
+                let drift = (rng.random_fraction() - 0.5) * mean * 0.1;
                 self.value = (self.value * 0.95 + mean * 0.05 + drift).round();
             }
-            Kind::Bucket { share } => {
-                self.value += (40.0 * load * share * (0.8 + 0.4 * rng.next_fraction())).round()
+            ValuePattern::Bucket { share } => {
+                self.value += (40.0 * load * share * (0.8 + 0.4 * rng.random_fraction())).round()
             }
         }
     }
 }
 
-/// Creates series `number` of `target`. `name_override`, if set, replaces the metric name.
-fn make_series(
+/// Creates the series with index `number` among those of `target`. `name_override`, if set,
+/// replaces the metric name.
+fn generate_series(
     target: usize,
     number: usize,
     name_override: Option<&str>,
@@ -174,11 +179,11 @@ fn make_series(
         0..20 => {
             let method = ["GET", "POST", "PUT", "DELETE"][number % 4];
             let status = ["200", "201", "400", "404", "500"][number / 4];
-            let rate = 60.0 * rng.next_fraction();
+            let rate = 60.0 * rng.random_fraction();
             (
                 "http_requests_total",
                 vec![("method", method.to_owned()), ("status", status.to_owned())],
-                Kind::Counter { rate },
+                ValuePattern::Counter { rate },
             )
         }
         20..40 => {
@@ -187,12 +192,16 @@ fn make_series(
             (
                 "node_cpu_seconds_total",
                 vec![("cpu", cpu.to_string()), ("mode", mode.to_owned())],
-                Kind::Seconds { rate: 15.0 },
+                ValuePattern::Seconds { rate: 15.0 },
             )
         }
         40..70 => {
-            let mean = 10f64.powf(2.0 + 6.0 * rng.next_fraction()).round();
-            ("container_memory_bytes", vec![("container", format!("c{}", number - 40))], Kind::Gauge { mean })
+            let mean = 10f64.powf(2.0 + 6.0 * rng.random_fraction()).round();
+            (
+                "container_memory_bytes",
+                vec![("container", format!("c{}", number - 40))],
+                ValuePattern::Gauge { mean },
+            )
         }
         _ => {
             let bucket = (number - 70) % 10;
@@ -202,7 +211,7 @@ fn make_series(
             (
                 "http_request_duration_seconds_bucket",
                 labels,
-                Kind::Bucket { share: (bucket + 1) as f64 / 10.0 },
+                ValuePattern::Bucket { share: (bucket + 1) as f64 / 10.0 },
             )
         }
     };
@@ -239,7 +248,7 @@ fn make_series(
         labels.extend_from_slice(value.as_bytes());
     }
 
-    Series { labels, kind, value: (1000.0 * rng.next_fraction()).round() }
+    Series { labels, kind, value: (1000.0 * rng.random_fraction()).round() }
 }
 
 fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -250,7 +259,7 @@ fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-fn put_series(out: &mut Vec<u8>, labels: &[u8], value: f64, timestamp: i64) {
+fn encode_time_series(out: &mut Vec<u8>, labels: &[u8], value: f64, timestamp: i64) {
     let mut sample = vec![0x09];
     sample.extend_from_slice(&value.to_le_bytes());
     sample.push(0x10);
@@ -269,8 +278,14 @@ mod tests {
 
     #[test]
     fn generator_is_deterministic_and_emits_all_samples() {
-        let shape =
-            Shape { series: 1000, steps: 3, interval_ms: 15_000, start_ms: 0, batch_size: 300, seed: 7 };
+        let shape = WorkloadShape {
+            series: 1000,
+            steps: 3,
+            interval_ms: 15_000,
+            start_ms: 0,
+            batch_size: 300,
+            seed: 7,
+        };
         let generate = || {
             let mut generator = Generator::new(&shape);
             let mut all_requests = Vec::new();

@@ -21,9 +21,9 @@ pub struct Client {
 pub struct HttpResponse {
     /// The HTTP status code.
     pub status: u16,
-    /// Header lines, in lower case.
+    /// The header lines of the HTTP response, in lower case.
     pub headers: Vec<String>,
-    /// The body, without chunked transfer encoding.
+    /// The response body, with any chunked transfer encoding removed.
     pub body: Vec<u8>,
 }
 
@@ -48,7 +48,7 @@ impl Client {
     }
 
     /// Sends a request and returns the status and body of the response.
-    pub fn request(
+    pub fn fetch_status_and_body(
         &mut self,
         method: &str,
         path: &str,
@@ -67,12 +67,12 @@ impl Client {
         body: &[u8],
     ) -> Result<HttpResponse> {
         let is_reused = self.stream.is_some();
-        let mut response = self.try_request(method, path, headers, body);
+        let mut response = self.send_request_once(method, path, headers, body);
         if is_reused && response.as_ref().is_err_and(is_connection_closed) {
-            // The server closed the connection after the previous response, which is only detected
-            // now.
+            // Retry once on a new connection: the server closed the keep-alive connection after the
+            // previous response, which only shows when it is reused.
             self.stream = None;
-            response = self.try_request(method, path, headers, body);
+            response = self.send_request_once(method, path, headers, body);
         }
         if !response.as_ref().is_ok_and(|response| response.header("connection") != Some("close")) {
             self.stream = None;
@@ -80,7 +80,7 @@ impl Client {
         response
     }
 
-    fn try_request(
+    fn send_request_once(
         &mut self,
         method: &str,
         path: &str,
@@ -110,7 +110,8 @@ impl Client {
         let send_result =
             reader.get_mut().write_all(head.as_bytes()).and_then(|()| reader.get_mut().write_all(body));
 
-        // A server may respond and hang up before it has read a body that it rejects.
+        // Read the response even if sending failed: a server may respond and disconnect before it
+        // has read a body that it rejects.
         let mut line = String::new();
         match (reader.read_line(&mut line), send_result) {
             (Ok(length), Ok(())) if length > 0 => {}
@@ -161,7 +162,7 @@ impl Client {
 
     /// Sends a GET request and returns the body. Fails unless the status is 200.
     pub fn get(&mut self, path: &str) -> Result<Vec<u8>> {
-        match self.request("GET", path, &[], &[])? {
+        match self.fetch_status_and_body("GET", path, &[], &[])? {
             (200, body) => Ok(body),
             (status, body) => {
                 bail!("{path}: {status} {}", String::from_utf8_lossy(&body[..body.len().min(300)]))

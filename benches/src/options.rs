@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::generate::Shape;
+use crate::generate::WorkloadShape;
 
 /// The options that all benchmark binaries share.
 #[derive(Debug)]
 pub struct Options {
     /// The workload to generate. It ends at the current time.
-    pub shape: Shape,
-    /// How often all measurements are repeated (`--runs`).
+    pub shape: WorkloadShape,
+    /// The number of times that all measurements are repeated (`--runs`).
     pub runs: usize,
     /// The file that all results are written to as JSON (`--out`).
     pub out: PathBuf,
@@ -31,8 +31,14 @@ impl Options {
         mut parse_extra_flag: impl FnMut(&str, &str) -> bool,
     ) -> Result<Self> {
         let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as i64;
-        let shape =
-            Shape { series: 100_000, steps, interval_ms: 15_000, start_ms: 0, batch_size: 2000, seed: 42 };
+        let shape = WorkloadShape {
+            series: 100_000,
+            steps,
+            interval_ms: 15_000,
+            start_ms: 0,
+            batch_size: 2000,
+            seed: 42,
+        };
         let mut options = Self { shape, runs: 2, out: PathBuf::from(out) };
 
         let mut args = std::env::args().skip(1);

@@ -1,4 +1,5 @@
-//! Server processes under measurement: start, wait until ready, CPU time and memory from `/proc`, stop.
+//! Starts and stops the server processes under test, and reads their CPU time and memory from
+//! `/proc`.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -8,13 +9,13 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::http::Client;
 
-/// A running server; killed when dropped.
+/// A running server process under test. It is killed when dropped.
 #[derive(Debug)]
 pub struct Server {
     child: Child,
-    /// `host:port` of its HTTP interface.
+    /// The `host:port` of the server's HTTP interface.
     pub address: String,
-    /// The command line, for the report.
+    /// The command line that started the server, for the benchmark report.
     pub command: String,
 }
 
@@ -57,7 +58,7 @@ impl Server {
     }
 
     /// Returns the system CPU seconds that the process has used so far.
-    pub fn system_seconds(&self) -> Result<f64> {
+    pub fn system_cpu_seconds(&self) -> Result<f64> {
         Ok(self.cpu_ticks()?.1 as f64 / 100.0)
     }
 
@@ -72,7 +73,8 @@ impl Server {
     pub fn context_switches(&self) -> Result<u64> {
         let mut switches = 0;
         for thread in std::fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
-            // A thread may end meanwhile.
+            // Ignore a read error, because the thread may have exited since the directory was
+            // listed.
             let status = std::fs::read_to_string(thread?.path().join("status")).unwrap_or_default();
             let counts = status.lines().filter_map(|line| line.split_once("voluntary_ctxt_switches:"));
             switches += counts.filter_map(|(_, count)| count.trim().parse::<u64>().ok()).sum::<u64>();

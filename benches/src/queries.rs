@@ -1,4 +1,4 @@
-//! Twenty queries over the generated samples, and the measurement of their latency.
+//! Defines twenty benchmark queries over the generated samples, and measures their latency.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::{Value, json};
 
-use crate::generate::Shape;
+use crate::generate::WorkloadShape;
 use crate::http::{Client, percent_encode};
 use crate::process::Server;
 
@@ -63,26 +63,27 @@ const QUERIES: &[(&str, &str)] = &[
 /// A query request that is ready to be sent.
 #[derive(Debug)]
 pub struct Query {
-    /// The name shown in reports.
+    /// The query's name in benchmark reports.
     pub name: &'static str,
     path: String,
     headers: &'static [(&'static str, &'static str)],
 }
 
-/// Builds all benchmark queries, over the last steps of `shape`.
-pub fn build_all(shape: &Shape) -> Vec<Query> {
+/// Builds all benchmark queries, with a time range that covers the last scrapes of the workload
+/// `shape`.
+pub fn build_benchmark_queries(shape: &WorkloadShape) -> Vec<Query> {
     QUERIES.iter().map(|query| build_query(shape, query)).collect()
 }
 
 /// Builds three queries that keep all cores busy: one by computation, and two by large responses,
 /// which are compressed as Grafana requests them.
-pub fn build_background_loads(shape: &Shape) -> [Query; 3] {
+pub fn build_background_loads(shape: &WorkloadShape) -> [Query; 3] {
     let compressed = |query| Query { headers: &[("Accept-Encoding", "gzip")], ..build_query(shape, query) };
     [build_query(shape, &HEAVY_QUERY), compressed(&LARGE_RESPONSE_QUERY), compressed(&SERIES_QUERY)]
 }
 
-fn build_query(shape: &Shape, &(name, expression): &(&'static str, &str)) -> Query {
-    // The range ends after the last sample of the last target.
+fn build_query(shape: &WorkloadShape, &(name, expression): &(&'static str, &str)) -> Query {
+    // End the query range after the last sample of the last target.
     let end = (shape.start_ms + shape.steps as i64 * shape.interval_ms) / 1000 - 1;
     let start = end - (shape.steps as i64 - 20).max(4) * shape.interval_ms / 1000;
     let text = percent_encode(expression);
@@ -100,9 +101,10 @@ fn build_query(shape: &Shape, &(name, expression): &(&'static str, &str)) -> Que
 impl Query {
     /// Sends the query once and returns its latency in ms.
     #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-    pub fn measure_once(&self, client: &mut Client) -> Result<f64> {
+    pub fn measure_latency_once(&self, client: &mut Client) -> Result<f64> {
         let started = Instant::now();
-        let (status, body) = client.request("GET", &self.path, self.headers, &[]).context(self.name)?;
+        let (status, body) =
+            client.fetch_status_and_body("GET", &self.path, self.headers, &[]).context(self.name)?;
         ensure!(status == 200, "{}: {status} {}", self.name, String::from_utf8_lossy(&body));
         Ok(started.elapsed().as_secs_f64() * 1e3)
     }
@@ -111,7 +113,7 @@ impl Query {
     ///
     /// The servers are queried in rotation, because a machine's speed drifts by more than the
     /// differences between the fastest queries.
-    pub fn measure_warm(&self, servers: &[Server]) -> Result<Vec<Value>> {
+    pub fn measure_warm_latency(&self, servers: &[Server]) -> Result<Vec<Value>> {
         let mut measurements = Vec::new();
         for server in servers {
             let mut client = Client::new(&server.address);
@@ -128,7 +130,7 @@ impl Query {
             for (client, _, _, latencies) in &mut measurements {
                 let mut remaining_ms = ROUND_MS;
                 while remaining_ms > 0.0 {
-                    let latency = self.measure_once(client)?;
+                    let latency = self.measure_latency_once(client)?;
                     remaining_ms -= latency;
                     latencies.push(latency);
                 }
@@ -159,7 +161,7 @@ impl Query {
             let mut client = Client::new(&server.address);
             let mut completed = 0;
             while !done.load(Ordering::Relaxed) {
-                self.measure_once(&mut client)?;
+                self.measure_latency_once(&mut client)?;
                 completed += 1;
             }
             Ok(completed)

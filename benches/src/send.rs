@@ -8,12 +8,12 @@ use anyhow::{Result, bail};
 use crate::generate::Request;
 use crate::http::Client;
 
-/// The statistics of a series of write requests.
+/// The throughput and latency statistics of a sequence of write requests.
 #[derive(Clone, Debug, Default)]
 pub struct SendStats {
     /// The number of acknowledged samples.
     pub samples: u64,
-    /// The elapsed wall-clock time.
+    /// The wall-clock time that sending the requests took, in seconds.
     pub seconds: f64,
     /// The latency of every request in ms, ascending.
     pub latencies_ms: Vec<f64>,
@@ -22,7 +22,7 @@ pub struct SendStats {
 }
 
 impl SendStats {
-    /// Adds the statistics of `other` to these.
+    /// Adds the counts, duration and latencies of `other` to these statistics.
     pub fn merge(&mut self, other: Self) {
         self.samples += other.samples;
         self.seconds += other.seconds;
@@ -38,8 +38,9 @@ impl SendStats {
     }
 }
 
-/// Sends `steps`, each a list of requests, to `path` at `address`. Requests at the same position in
-/// their steps use the same connection, so that the samples of each series arrive in order.
+/// Sends `steps`, each the write requests of one scrape, to `path` at `address`. Requests at the
+/// same position in their steps use the same connection, so that the samples of each series arrive
+/// in order.
 pub fn send_steps(
     address: &str,
     path: &str,
@@ -68,12 +69,14 @@ pub fn send_steps_paced(
             scope.spawn(move || {
                 let requests =
                     steps.iter().flat_map(|step| step.iter().skip(connection).step_by(connections));
-                let due_times = (connection as u32..).step_by(connections).map(|turn| started + pace * turn);
-                let requests = requests.zip(due_times).map(|(request, due)| {
+                let scheduled_times =
+                    (connection as u32..).step_by(connections).map(|turn| started + pace * turn);
+                let requests = requests.zip(scheduled_times).map(|(request, due)| {
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
                     request
                 });
-                // The receiver outlives this thread.
+                // Sending the result cannot fail, because the channel's receiver outlives this
+                // thread.
                 let _ = sender.send(send_on_one_connection(address, path, requests));
             });
         }
@@ -106,7 +109,7 @@ fn send_on_one_connection<'a>(
         let mut retries = 0;
         loop {
             let started = Instant::now();
-            let (status, body) = client.request("POST", path, &headers, &request.body)?;
+            let (status, body) = client.fetch_status_and_body("POST", path, &headers, &request.body)?;
             stats.latencies_ms.push(started.elapsed().as_secs_f64() * 1e3);
             match status {
                 200..300 => break,

@@ -18,7 +18,7 @@ fn encode_varint(mut value: u64) -> Vec<u8> {
 }
 
 /// Encodes a length-delimited protobuf field.
-fn encode_field(number: u8, content: &[u8]) -> Vec<u8> {
+fn encode_protobuf_field(number: u8, content: &[u8]) -> Vec<u8> {
     [&[number << 3 | 2], &encode_varint(content.len() as u64)[..], content].concat()
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn build_write_request(now: u64) -> std::io::Result<Vec<u8>> {
                 let sample =
                     [&[0x09], &value.to_le_bytes()[..], &[0x10], &encode_varint((now - ago) * 1_000)]
                         .concat();
-                samples.entry(series.to_owned()).or_default().extend(encode_field(2, &sample));
+                samples.entry(series.to_owned()).or_default().extend(encode_protobuf_field(2, &sample));
             }
         }
 
@@ -51,12 +51,13 @@ pub(crate) fn build_write_request(now: u64) -> std::io::Result<Vec<u8>> {
             let labels: BTreeMap<_, _> =
                 text.split(['{', ',', '}']).filter_map(|pair| pair.split_once('=')).collect();
             let labels = labels.iter().flat_map(|(name, value)| {
-                encode_field(
+                encode_protobuf_field(
                     1,
-                    &[encode_field(1, name.as_bytes()), encode_field(2, value.as_bytes())].concat(),
+                    &[encode_protobuf_field(1, name.as_bytes()), encode_protobuf_field(2, value.as_bytes())]
+                        .concat(),
                 )
             });
-            body.extend(encode_field(1, &labels.chain(samples).collect::<Vec<_>>()));
+            body.extend(encode_protobuf_field(1, &labels.chain(samples).collect::<Vec<_>>()));
         }
     }
 

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 const BUCKETS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5];
 
-/// A classic histogram.
+/// A classic Prometheus histogram with the bucket bounds in [`BUCKETS`].
 #[derive(Default)]
 struct Histogram {
     buckets: [u64; BUCKETS.len()],
@@ -66,7 +66,7 @@ struct Service {
     requests_per_second: f64,
     base_latency: f64,
     /// The time at which the service's error rate rises, in seconds since the process started.
-    fails_from: f64,
+    errors_rise_at: f64,
 }
 
 const SERVICES: [Service; 3] = [
@@ -75,21 +75,21 @@ const SERVICES: [Service; 3] = [
         endpoints: ["/scroll", "/cue", "/health"],
         requests_per_second: 40.0,
         base_latency: 0.02,
-        fails_from: f64::INFINITY,
+        errors_rise_at: f64::INFINITY,
     },
     Service {
         job: "task-worker",
         endpoints: ["render", "encode", "notify"],
         requests_per_second: 12.0,
         base_latency: 0.2,
-        fails_from: f64::INFINITY,
+        errors_rise_at: f64::INFINITY,
     },
     Service {
         job: "edge-gateway",
         endpoints: ["/api/login", "/api/items", "/static"],
         requests_per_second: 90.0,
         base_latency: 0.008,
-        fails_from: -1_500.0,
+        errors_rise_at: -1_500.0,
     },
 ];
 
@@ -119,7 +119,7 @@ impl State {
             self.simulated_until += 0.1;
             let wave = 1.0 + 0.3 * (self.simulated_until / 400.0 + service.requests_per_second).sin();
             let error_ratio = match self.simulated_until.rem_euclid(300.0) {
-                _ if self.simulated_until < service.fails_from => 0.0002,
+                _ if self.simulated_until < service.errors_rise_at => 0.0002,
                 60.0..120.0 => 0.2,
                 _ => 0.02,
             };

@@ -20,13 +20,13 @@ use crate::receivers::{Received, Receivers};
 const ALERT_COUNT: i64 = 6;
 /// The evaluation interval of the rule groups.
 const INTERVAL_MS: i64 = 5_000;
-/// Each alert becomes active once per period.
+/// The period of the test alerts' schedule. Each alert becomes active once per period.
 const PERIOD_MS: i64 = 60_000;
 /// How long the expression of an alert is true in each period.
 const ACTIVE_MS: i64 = 45_000;
 /// The `for` duration of the alerts.
 const FOR_MS: i64 = 15_000;
-/// Alerts may be late by two intervals (I23).
+/// The maximum delay of an alert's state change: two evaluation intervals (I23).
 const MAX_DELAY_MS: i64 = 2 * INTERVAL_MS;
 /// The time within which the outcome of a notification is recorded, even on a busy machine.
 const LOG_DELAY_MS: i64 = 3_000;
@@ -43,7 +43,8 @@ pub struct Alerts {
     /// Periods in which the cluster was unavailable, in Unix milliseconds. No rules were evaluated
     /// then, and `for` durations were paused.
     outages: Vec<(i64, i64)>,
-    /// Periods in which faults affected nodes. A notification sent just before one may be repeated.
+    /// The periods in which faults affected nodes. A notification sent just before such a period
+    /// may be repeated.
     node_faults: Vec<(i64, i64)>,
 }
 
@@ -58,7 +59,7 @@ pub struct NotificationStats {
     pub max_delay_ms: i64,
 }
 
-/// One period of an alert, from the time at which it becomes active.
+/// One cycle of a scheduled test alert, starting when the alert becomes active.
 #[derive(Clone, Copy, Debug)]
 struct Episode {
     alert: i64,
@@ -67,8 +68,8 @@ struct Episode {
 }
 
 impl Episode {
-    /// Returns the last episode of `alert` that began at or before `time`.
-    fn containing(alert: i64, time: i64) -> Self {
+    /// Returns the cycle of `alert` that contains `time`: the last one that began at or before it.
+    fn containing_time(alert: i64, time: i64) -> Self {
         Self { alert, begin: time - (time + alert * PERIOD_MS / ALERT_COUNT).rem_euclid(PERIOD_MS) }
     }
 
@@ -93,7 +94,8 @@ impl Alerts {
 
         let mut rules = String::from("groups:\n");
         for n in 0..ALERT_COUNT {
-            // The alert reads the output of the recording rule before it.
+            // Each alerting rule reads the output of the recording rule that precedes it in its
+            // group.
             write!(
                 rules,
                 "- name: plan{n}
@@ -129,7 +131,7 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     }
 
     /// Returns the part of a node's configuration file that loads these alerts.
-    pub fn config(&self) -> String {
+    pub fn node_config(&self) -> String {
         let file = |name: &str| self.dir.path().join(name).display().to_string();
         format!(
             "rule_files: ['{}']\nisobar: {{alertmanager_file: '{}'}}\n",
@@ -138,12 +140,13 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
         )
     }
 
-    /// A configuration that differs from [`Alerts::config`] in tenancy, rule files and receivers, and spells the file of these
-    /// alerts differently, but treats them alike.
+    /// Returns a node configuration that differs from [`Alerts::node_config`] in tenancy, rule
+    /// files and receivers. It spells the path of these alerts' rule file differently, but
+    /// evaluates and routes them in the same way.
     ///
     /// # Errors
     /// Its files cannot be written.
-    pub fn changed_config(&self) -> Result<String> {
+    pub fn changed_node_config(&self) -> Result<String> {
         let file = |name: &str| self.dir.path().join(name);
         let receivers = std::fs::read_to_string(file("alertmanager.yml"))?;
         std::fs::write(file("changed.yml"), receivers.replace("receivers: [", "receivers: [{name: new}, "))?;
@@ -156,9 +159,10 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
         ))
     }
 
-    /// Returns the time, in Unix milliseconds, by which every alert has fired in an episode that
-    /// was observed from its start, and some alert has fired since the last outage.
-    pub fn checkable_after_ms(&self) -> i64 {
+    /// Returns the time, in Unix milliseconds, from which there are enough notifications to check:
+    /// every alert has fired in a cycle that was observed from its start, and some alert has fired
+    /// since the last outage.
+    pub fn earliest_check_time_ms(&self) -> i64 {
         let after_outages = self.outages.iter().map(|(_, end)| end + INTERVAL_MS + PERIOD_MS / ALERT_COUNT);
         after_outages.fold(self.created_ms + PERIOD_MS, i64::max) + FOR_MS + 2 * MAX_DELAY_MS
     }
@@ -177,8 +181,8 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     ///
     /// # Errors
     /// An invariant is violated, or an expected result has not arrived yet.
-    pub fn check(&self, address: &str, until: i64) -> Result<NotificationStats> {
-        let received = self.receivers.received(PATH);
+    pub fn check_rules_and_notifications(&self, address: &str, until: i64) -> Result<NotificationStats> {
+        let received = self.receivers.notifications_at(PATH);
         let mut stats = NotificationStats::default();
 
         for alert in 0..ALERT_COUNT {
@@ -199,8 +203,9 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
                 })
                 .collect();
 
-            // Earlier episodes were not observed from their start.
-            let mut episode = Episode::containing(alert, first_eval_time).next();
+            // Start with the alert's first full cycle; earlier ones were not observed from their
+            // start.
+            let mut episode = Episode::containing_time(alert, first_eval_time).next();
             while episode.begin < until {
                 if !self.overlaps_outage(episode.begin - INTERVAL_MS, episode.begin + PERIOD_MS) {
                     check_firing_states(episode, &evaluations, &firing)?;
@@ -221,7 +226,7 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     /// during outages.
     fn check_evaluations(&self, alert: i64, evaluations: &[(i64, f64)]) -> Result<()> {
         for (time, value) in evaluations {
-            let expected = (time - Episode::containing(alert, *time).begin) as f64 / 1000.0;
+            let expected = (time - Episode::containing_time(alert, *time).begin) as f64 / 1000.0;
             ensure!(
                 (value - expected).abs() < 1e-6,
                 "I22: group {alert} gave {value} at {time}, not {expected}"
@@ -239,7 +244,8 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
         Ok(())
     }
 
-    /// Checks that the firing and the resolution of an episode were each notified once.
+    /// Checks that one notification was sent when the alert fired in this cycle, and one when it
+    /// resolved.
     fn check_notifications(
         &self,
         episode: Episode,
@@ -362,12 +368,13 @@ mod tests {
 
     #[test]
     fn episodes_recur_every_minute_at_different_offsets() {
-        let times: BTreeSet<i64> = (0..ALERT_COUNT).map(|n| Episode::containing(n, 600_000).begin).collect();
+        let times: BTreeSet<i64> =
+            (0..ALERT_COUNT).map(|n| Episode::containing_time(n, 600_000).begin).collect();
         assert_eq!(times.len(), ALERT_COUNT as usize);
         for n in 0..ALERT_COUNT {
-            let episode = Episode::containing(n, 600_000);
+            let episode = Episode::containing_time(n, 600_000);
             assert!((540_001..=600_000).contains(&episode.begin));
-            assert_eq!(Episode::containing(n, episode.next().begin - 1).begin, episode.begin);
+            assert_eq!(Episode::containing_time(n, episode.next().begin - 1).begin, episode.begin);
         }
     }
 

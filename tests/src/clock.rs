@@ -26,10 +26,10 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// Creates correct clocks for `nodes` nodes.
+    /// Creates a fake clock for each of `nodes` nodes, initially set to the correct time.
     pub fn new(nodes: usize) -> Result<Self> {
         let clocks = Self { dir: tempfile::tempdir()? };
-        (0..nodes).try_for_each(|node| clocks.set(node, "+0"))?;
+        (0..nodes).try_for_each(|node| clocks.set_clock(node, "+0"))?;
         Ok(clocks)
     }
 
@@ -40,7 +40,7 @@ impl Clocks {
     /// Sets the clock of a node, in libfaketime's syntax: `+3600` is an hour ahead, `+0 x10` runs
     /// ten times as fast since the process started, `2026-11-28 12:00:00` (UTC) is frozen, and `+0`
     /// is correct.
-    pub fn set(&self, node: usize, setting: &str) -> Result<()> {
+    pub fn set_clock(&self, node: usize, setting: &str) -> Result<()> {
         // libfaketime keeps the previous rate unless a new one is set.
         let rate = if setting.starts_with(['+', '-']) && !setting.contains('x') { " x1" } else { "" };
         // Replace the file atomically, because the node may read it at any time.

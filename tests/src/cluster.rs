@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::alerts::Alerts;
 use crate::clock::Clocks;
-use crate::node::{LaunchOptions, Node, binary_path, free_address};
+use crate::node::{LaunchOptions, Node, binary_path, free_loopback_address};
 use crate::packets::PacketNetwork;
 use crate::power::Disk;
 use crate::proxy::{LinkEnd, Proxy};
@@ -44,11 +44,12 @@ pub fn node_flags(name: &str, expect: usize, extra_flags: &[String]) -> Vec<Stri
 
 /// Starts a node on the data directory `data`. Returns the node, which is not ready yet, and its
 /// peer address.
-pub fn spawn(data: &Path, flags: &[String]) -> Result<(Node, String)> {
+pub fn spawn_cluster_node(data: &Path, flags: &[String]) -> Result<(Node, String)> {
     spawn_with_options(data, flags, &LaunchOptions::default())
 }
 
-/// Like [`spawn`], with the given launch options.
+/// Starts a node with the given launch options. Returns the node and its peer address, like
+/// [`spawn_cluster_node`].
 fn spawn_with_options(data: &Path, flags: &[String], options: &LaunchOptions) -> Result<(Node, String)> {
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let mut node = Node::spawn_with_options(data, &flags, options)?;
@@ -71,8 +72,8 @@ pub fn shard_leaders(node: &Node) -> Result<Option<Vec<String>>> {
     Ok(shards.iter().map(|shard| shard["leader"].as_str().map(str::to_owned)).collect())
 }
 
-/// Whether a cluster status shows `nodes` reachable members, and a leader and all replicas for
-/// every shard.
+/// Returns whether a cluster status shows `nodes` reachable members, and a leader and all replicas
+/// for every shard.
 pub fn is_healthy_status(status: &Value, nodes: usize) -> bool {
     status["shardsWithoutLeader"] == 0
         && status["underReplicatedShards"] == 0
@@ -106,13 +107,14 @@ pub struct Options {
     pub nodes: usize,
     /// Number of zones, to which the nodes are assigned in turn.
     pub zones: Option<usize>,
-    /// Number of shards.
+    /// The number of shards in the cluster.
     pub shards: u32,
-    /// TLS and authentication on both ports. Traffic then bypasses the proxy, which cannot identify encrypted peers.
+    /// The TLS and authentication setup for the HTTP and peer ports, if any. Traffic then bypasses
+    /// the proxy, which cannot identify encrypted peers.
     pub security: Option<Arc<Security>>,
     /// The initial configuration file of every node.
     pub config: String,
-    /// The seed of the proxy's jitter.
+    /// The random seed for the delay jitter that the proxy adds.
     pub seed: u64,
     /// The size of each node's own disk (needs root). With `None`, the data directories share one
     /// disk.
@@ -159,15 +161,16 @@ pub struct Cluster {
     pub proxy: Proxy,
     /// The client address of each node, which stays the same across restarts.
     pub addresses: Vec<String>,
-    /// The nodes' HTTPS addresses, with [`Options::security`]; `addresses` are then gateways to these.
+    /// The nodes' HTTPS addresses if [`Options::security`] is set. `addresses` then holds plain
+    /// HTTP gateways to them.
     pub https_addresses: Vec<String>,
-    /// The nodes' disks, if they have their own.
+    /// The disk of each node, or empty if the nodes share one disk.
     pub disks: Vec<Disk>,
-    /// The nodes' wall clocks, if they have their own.
+    /// The nodes' fake wall clocks, if [`Options::clocks`] is set.
     pub clocks: Option<Clocks>,
-    /// The nodes' network namespaces, if they have their own.
+    /// The nodes' network namespaces, if [`Options::namespaces`] is set.
     pub packets: Option<PacketNetwork>,
-    /// The scheduled alerts, with [`Options::alerts`].
+    /// The test alerts that fire and resolve on schedule, if [`Options::alerts`] is set.
     pub alerts: Option<Alerts>,
     dir: TempDir,
     options: Options,
@@ -188,9 +191,10 @@ impl Cluster {
 
         let mut https_addresses = Vec::new();
         let (addresses, advertised) = match (&packets, &options.security) {
-            (Some(packets), _) => (0..count).map(|index| packets.addresses(index)).unzip(),
+            (Some(packets), _) => (0..count).map(|index| packets.client_and_peer_addresses(index)).unzip(),
             (None, Some(security)) => {
-                let free_addresses = || (0..count).map(|_| free_address()).collect::<Result<Vec<_>>>();
+                let free_addresses =
+                    || (0..count).map(|_| free_loopback_address()).collect::<Result<Vec<_>>>();
                 https_addresses = free_addresses()?;
                 let gateways = https_addresses.iter().map(|address| security.start_gateway(address));
                 (gateways.collect::<Result<_>>()?, free_addresses()?)
@@ -226,31 +230,31 @@ impl Cluster {
         }
         cluster.wait_until_ready()?;
         for index in 0..count {
-            cluster.record_id(index)?;
+            cluster.record_node_id(index)?;
         }
         cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
         Ok(cluster)
     }
 
-    fn record_id(&mut self, index: usize) -> Result<()> {
-        let id = fetch_status(self.node(index)?)?["node"].as_str().context("a node id")?.to_owned();
+    fn record_node_id(&mut self, index: usize) -> Result<()> {
+        let id = fetch_status(self.running_node(index)?)?["node"].as_str().context("a node id")?.to_owned();
         self.proxy.register_node(u64::from_str_radix(&id, 16).context("a node id in hex")?, index);
         self.ids[index] = id;
         Ok(())
     }
 
     /// Returns the `--node.name` of a node.
-    pub fn name(&self, index: usize) -> &'static str {
+    pub fn node_name(&self, index: usize) -> &'static str {
         NAMES[index]
     }
 
-    /// The zone of a node, if the cluster has zones.
-    pub fn zone(&self, index: usize) -> Option<usize> {
+    /// Returns the zone of a node, or `None` if the cluster has no zones.
+    pub fn node_zone(&self, index: usize) -> Option<usize> {
         self.options.zones.map(|zones| index % zones)
     }
 
-    /// Deletes the data of a stopped node, starts its replacement and waits until that is ready.
-    pub fn replace(&mut self, index: usize) -> Result<()> {
+    /// Deletes the data of a stopped node, starts a replacement node and waits until it is ready.
+    pub fn replace_stopped_node(&mut self, index: usize) -> Result<()> {
         ensure!(self.nodes[index].is_none(), "node {} is still running", NAMES[index]);
         std::fs::remove_dir_all(self.data_dir(index))?;
 
@@ -260,11 +264,11 @@ impl Cluster {
         spawned?;
 
         self.wait_until_ready()?;
-        self.record_id(index)
+        self.record_node_id(index)
     }
 
-    /// The time allowed for something that is promised within `limit`: that limit if [`Options::timed`] is set, otherwise a
-    /// timeout that only detects a hang.
+    /// Returns the time that a test allows for an operation that is guaranteed within `limit`: that
+    /// limit if [`Options::timed`] is set, otherwise a timeout that only detects a hang.
     pub fn latency_bound(&self, limit: Duration) -> Duration {
         if self.options.timed { limit } else { CLUSTER_TIMEOUT }
     }
@@ -274,7 +278,7 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// Always false, because a cluster has at least three nodes.
+    /// Returns whether the cluster has no nodes, which is never the case: it has at least three.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
@@ -288,12 +292,12 @@ impl Cluster {
     }
 
     /// Returns the node with this index. Fails if it is not running.
-    pub fn node(&self, index: usize) -> Result<&Node> {
+    pub fn running_node(&self, index: usize) -> Result<&Node> {
         self.nodes[index].as_ref().with_context(|| format!("node {} is not running", NAMES[index]))
     }
 
     /// Returns the indexes of the running nodes.
-    pub fn running_nodes(&self) -> Vec<usize> {
+    pub fn running_node_indexes(&self) -> Vec<usize> {
         (0..self.len()).filter(|index| self.nodes[*index].is_some()).collect()
     }
 
@@ -303,7 +307,7 @@ impl Cluster {
             (_, Some(packets)) => packets.launch_options(index),
             (None, None) => LaunchOptions::default(),
         };
-        self.spawn_node_with(index, &launch)
+        self.spawn_node_with_options(index, &launch)
     }
 
     fn config_path(&self, index: usize) -> PathBuf {
@@ -312,7 +316,7 @@ impl Cluster {
 
     /// Returns the configuration that every node's file starts with.
     fn common_config(&self) -> String {
-        self.alerts.as_ref().map(Alerts::config).unwrap_or_default()
+        self.alerts.as_ref().map(Alerts::node_config).unwrap_or_default()
     }
 
     /// Writes a node's configuration file, as the common configuration followed by `text`, and
@@ -320,9 +324,10 @@ impl Cluster {
     ///
     /// # Errors
     /// The node is not running, or rejects the file.
-    pub fn configure(&self, index: usize, text: &str) -> Result<()> {
+    pub fn write_and_reload_config(&self, index: usize, text: &str) -> Result<()> {
         std::fs::write(self.config_path(index), self.common_config() + text)?;
-        let (status, body) = self.node(index)?.client().request("POST", "/-/reload", &[], &[])?;
+        let (status, body) =
+            self.running_node(index)?.client().fetch_status_and_body("POST", "/-/reload", &[], &[])?;
         ensure!(status == 200, "{text}: {status} {}", String::from_utf8_lossy(&body));
         Ok(())
     }
@@ -340,24 +345,24 @@ impl Cluster {
     ///
     /// # Errors
     /// The node exits or times out before it serves HTTP.
-    pub fn spawn_node_with(&mut self, index: usize, launch: &LaunchOptions) -> Result<()> {
+    pub fn spawn_node_with_options(&mut self, index: usize, launch: &LaunchOptions) -> Result<()> {
         let mut extra_flags = vec![
             format!("--cluster.advertise-address={}", self.advertised_addresses[index]),
             format!("--cluster.join={}", self.advertised_addresses.join(",")),
             "--web.enable-lifecycle".to_owned(),
         ];
         if let Some(packets) = &self.packets {
-            extra_flags.extend(packets.flags());
+            extra_flags.extend(packets.node_flags());
         }
         if self.alerts.is_some() {
             // Some faults are triggered by debug log lines.
             extra_flags.push("--log.level=debug".to_owned());
         }
-        extra_flags.extend(self.zone(index).map(|zone| format!("--node.zone=zone-{zone}")));
+        extra_flags.extend(self.node_zone(index).map(|zone| format!("--node.zone=zone-{zone}")));
 
         let mut launch = launch.clone();
         if let Some(security) = &self.options.security {
-            extra_flags.extend(security.flags());
+            extra_flags.extend(security.node_flags());
             launch.listen =
                 Some((self.https_addresses[index].clone(), self.advertised_addresses[index].clone()));
         }
@@ -388,7 +393,7 @@ impl Cluster {
     }
 
     /// Starts all stopped nodes before waiting for any, and returns once all nodes are ready.
-    pub fn restart_stopped(&mut self) -> Result<()> {
+    pub fn restart_stopped_nodes(&mut self) -> Result<()> {
         for index in 0..self.len() {
             if self.nodes[index].is_none() {
                 self.spawn_node(index)?;
@@ -407,8 +412,8 @@ impl Cluster {
 
     fn wait_until_ready(&mut self) -> Result<()> {
         for node in self.nodes.iter_mut().flatten() {
-            node.eventually(CLUSTER_TIMEOUT, "the node is ready", |node| {
-                let (code, _) = node.get("/-/ready")?;
+            node.poll_until_some(CLUSTER_TIMEOUT, "the node is ready", |node| {
+                let (code, _) = node.http_get("/-/ready")?;
                 Ok((code == 200).then_some(()))
             })?;
         }
@@ -416,7 +421,7 @@ impl Cluster {
     }
 
     /// Kills a node with SIGKILL and keeps its log.
-    pub fn kill(&mut self, index: usize) -> Result<()> {
+    pub fn kill_node(&mut self, index: usize) -> Result<()> {
         let node = self.nodes[index].take().context("the node is not running")?;
         self.exited_logs.push((index, node.kill_and_take_log()?));
         Ok(())
@@ -424,24 +429,24 @@ impl Cluster {
 
     /// Marks a node as stopped after its process has exited or was killed externally.
     pub fn reap_node(&mut self, index: usize) -> Result<()> {
-        self.kill(index)
+        self.kill_node(index)
     }
 
-    /// Whether a node's process is still running.
+    /// Returns whether a node's process is still running.
     pub fn is_running(&mut self, index: usize) -> Result<bool> {
         self.nodes[index].as_mut().context("the node was not started")?.is_running()
     }
 
     /// Sends SIGKILL to all given nodes before waiting for any of them to exit.
-    pub fn kill_together(&mut self, indexes: &[usize]) -> Result<()> {
+    pub fn kill_nodes_simultaneously(&mut self, indexes: &[usize]) -> Result<()> {
         for &index in indexes {
-            self.node(index)?.signal("KILL")?;
+            self.running_node(index)?.send_signal("KILL")?;
         }
-        indexes.iter().try_for_each(|&index| self.kill(index))
+        indexes.iter().try_for_each(|&index| self.kill_node(index))
     }
 
     /// Stops a node with SIGTERM. Fails if it does not exit successfully.
-    pub fn stop(&mut self, index: usize) -> Result<()> {
+    pub fn stop_node(&mut self, index: usize) -> Result<()> {
         let node = self.nodes[index].take().context("the node is not running")?;
         let (exit_status, log) = node.stop()?;
         let text = log.join("\n");
@@ -455,21 +460,21 @@ impl Cluster {
     /// was durable.
     pub fn cut_power(&mut self, indexes: &[usize]) -> Result<()> {
         for &index in indexes {
-            self.node(index)?.signal("STOP")?;
+            self.running_node(index)?.send_signal("STOP")?;
         }
         for &index in indexes {
-            let pid = self.node(index)?.pid();
+            let pid = self.running_node(index)?.pid();
             self.disks.get(index).context("the node has no disk of its own")?.cut_power(pid)?;
         }
         for &index in indexes {
-            self.kill(index)?;
+            self.kill_node(index)?;
             self.disks[index].remount()?;
         }
         Ok(())
     }
 
     /// Fetches the cluster status from a node through the proxy, as clients do.
-    pub fn status(&self, index: usize) -> Result<Value> {
+    pub fn fetch_status(&self, index: usize) -> Result<Value> {
         let mut client = Client::new(&self.addresses[index]).with_read_timeout(STATUS_TIMEOUT);
         let response: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
         Ok(response["data"].clone())
@@ -480,14 +485,14 @@ impl Cluster {
     #[allow(clippy::disallowed_methods, reason = "it polls a real process")]
     pub fn shard_leaders(&self, index: usize) -> Result<Vec<usize>> {
         let clock = SystemClock::new();
-        let mut status = self.status(index)?;
+        let mut status = self.fetch_status(index)?;
         while status["shards"]
             .as_array()
             .is_some_and(|shards| shards.iter().any(|shard| shard["leader"].is_null()))
             && clock.monotonic_time() < Duration::from_secs(10)
         {
             std::thread::sleep(Duration::from_millis(50));
-            status = self.status(index)?;
+            status = self.fetch_status(index)?;
         }
 
         let shards = status["shards"].as_array().context("shards")?;
@@ -502,8 +507,9 @@ impl Cluster {
 
     /// Returns the node that leads the most shards, and the one among the others that leads the
     /// fewest, which may still lead some.
-    pub fn most_and_least_leading_nodes(&self) -> Result<(usize, usize)> {
-        let leaders = self.shard_leaders(*self.running_nodes().first().context("no node is running")?)?;
+    pub fn nodes_leading_most_and_fewest_shards(&self) -> Result<(usize, usize)> {
+        let leaders =
+            self.shard_leaders(*self.running_node_indexes().first().context("no node is running")?)?;
         let led_shards = |index: &usize| leaders.iter().filter(|leader| *leader == index).count();
         let most_leading = (0..self.len()).max_by_key(led_shards).context("nodes")?;
         let least_leading =
@@ -516,12 +522,12 @@ impl Cluster {
     pub fn wait_until_healthy(&mut self, timeout: Duration) -> Result<Duration> {
         let clock = SystemClock::new();
         let count = self.len();
-        for index in self.running_nodes() {
+        for index in self.running_node_indexes() {
             let remaining = timeout.saturating_sub(clock.monotonic_time());
             let (address, Some(node)) = (self.addresses[index].clone(), &mut self.nodes[index]) else {
                 continue;
             };
-            node.eventually(remaining, "the cluster is healthy", |_| {
+            node.poll_until_some(remaining, "the cluster is healthy", |_| {
                 let mut client = Client::new(&address).with_read_timeout(STATUS_TIMEOUT);
                 let response: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
                 if is_healthy_status(&response["data"], count) {
@@ -548,7 +554,7 @@ impl Cluster {
     fn log_lines_containing(&mut self, text: &str) -> Vec<(usize, String)> {
         let running = self.nodes.iter_mut().enumerate();
         let running: Vec<(usize, Vec<String>)> =
-            running.filter_map(|(index, node)| Some((index, node.as_mut()?.log().to_vec()))).collect();
+            running.filter_map(|(index, node)| Some((index, node.as_mut()?.read_log().to_vec()))).collect();
         let logs = self.exited_logs.iter().chain(&running);
         let lines = logs.flat_map(|(index, log)| log.iter().map(move |line| (*index, line)));
         lines.filter(|(_, line)| line.contains(text)).map(|(index, line)| (index, line.clone())).collect()
@@ -557,7 +563,7 @@ impl Cluster {
     /// Returns the number of lines that each node's process has logged so far, for
     /// [`Cluster::find_log_line_after`].
     pub fn log_positions(&mut self) -> Vec<usize> {
-        self.nodes.iter_mut().map(|node| node.as_mut().map_or(0, |node| node.log().len())).collect()
+        self.nodes.iter_mut().map(|node| node.as_mut().map_or(0, |node| node.read_log().len())).collect()
     }
 
     /// Returns the first log line of a running process after `positions` that satisfies
@@ -568,7 +574,7 @@ impl Cluster {
         predicate: impl Fn(&str) -> bool,
     ) -> Option<(usize, String)> {
         self.nodes.iter_mut().enumerate().find_map(|(index, node)| {
-            let log = node.as_mut()?.log();
+            let log = node.as_mut()?.read_log();
             let line = log.get(positions[index]..)?.iter().find(|line| predicate(line))?;
             Some((index, line.clone()))
         })
@@ -586,14 +592,18 @@ impl Cluster {
     }
 
     /// Returns the logs of all running and exited processes, for diagnosing a failure.
-    pub fn logs(&mut self) -> String {
+    pub fn all_node_logs(&mut self) -> String {
         let mut text = String::new();
         for (index, log) in &self.exited_logs {
             text.push_str(&format!("---- node {} (exited)\n{}\n", NAMES[*index], log.join("\n")));
         }
         for (index, node) in self.nodes.iter_mut().enumerate() {
             if let Some(node) = node {
-                text.push_str(&format!("---- node {} (running)\n{}\n", NAMES[index], node.log().join("\n")));
+                text.push_str(&format!(
+                    "---- node {} (running)\n{}\n",
+                    NAMES[index],
+                    node.read_log().join("\n")
+                ));
             }
         }
         text

@@ -41,7 +41,8 @@ pub use kinds::{Fault, Requirement};
 /// guarantee (I12: 3 s, 5 s), which is measured separately, because these tests may run unoptimised
 /// binaries on busy machines.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
-/// The rounds of each writer that must be acknowledged during a fault that writes have to survive.
+/// The number of write requests of each writer that must be acknowledged during a fault that writes
+/// have to survive.
 const REQUIRED_ROUNDS: u64 = 5;
 /// The time within which a node without a quorum must reject a write (I13): 2 s, plus 0.5 s for
 /// busy machines.
@@ -53,10 +54,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The strace injection that delays every fsync by 300 ms.
 const SLOW_FSYNC: &str = "fdatasync:delay_enter=300000";
 
-/// Injects `fault` and ends it. Returns the evidence count, which shows that the fault took effect.
-pub(crate) fn inject(s: &mut Scenario, fault: Fault) -> Result<u64> {
+/// Injects `fault` and then ends it. Returns a count of its observed effects, such as killed
+/// processes, which shows that the fault occurred.
+pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
     s.cluster.wait_until_healthy(RECOVERY_TIMEOUT).context("before the fault")?;
-    let (leader, other) = pick_leader_and_other(s)?;
+    let (leader, other) = pick_nodes_leading_most_and_fewest_shards(s)?;
     let all_nodes: Vec<usize> = (0..s.cluster.len()).collect();
 
     match fault {
@@ -65,21 +67,22 @@ pub(crate) fn inject(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::KillTwo => kill_two_nodes(s, leader, other),
         Fault::KillAll => {
             run_load_for(s, 0, 300);
-            s.cluster.kill_together(&all_nodes)?;
-            s.cluster.restart_stopped()?;
-            wait_for_progress(s)?;
+            s.cluster.kill_nodes_simultaneously(&all_nodes)?;
+            s.cluster.restart_stopped_nodes()?;
+            wait_for_load_progress(s)?;
             Ok(all_nodes.len() as u64)
         }
         Fault::PowerCutLeader => cut_power_and_restart(s, &[leader]),
         Fault::PowerCutAll => cut_power_and_restart(s, &all_nodes),
         Fault::PowerCutSlowDisks => {
-            let traced =
-                all_nodes.iter().map(|at| SyscallInjector::inject(s.cluster.node(*at)?.pid(), SLOW_FSYNC));
-            let traced = traced.collect::<Result<Vec<SyscallInjector>>>()?;
-            for traced in &traced {
-                wait_for_injections(s, traced, 2)?;
+            let traced = all_nodes.iter().map(|node| {
+                SyscallInjector::attach_to_process(s.cluster.running_node(*node)?.pid(), SLOW_FSYNC)
+            });
+            let injectors = traced.collect::<Result<Vec<SyscallInjector>>>()?;
+            for injector in &injectors {
+                wait_for_injections(s, injector, 2)?;
             }
-            wait_for_progress(s)?;
+            wait_for_load_progress(s)?;
             cut_power_and_restart(s, &all_nodes)
         }
         Fault::FreezeLeader => freeze_leader(s, leader),
@@ -97,16 +100,16 @@ pub(crate) fn inject(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::Flapping => links::isolate_random_nodes(s),
         Fault::BrokenLink => links::break_link(s, leader, other),
         Fault::SlowNetwork => {
-            let condition = LinkCondition::delayed(Duration::from_millis(75), Duration::from_millis(50));
+            let condition = LinkCondition::with_delay(Duration::from_millis(75), Duration::from_millis(50));
             let links: Vec<(LinkEnd, LinkEnd)> =
-                all_nodes.iter().flat_map(|at| s.cluster.peer_links(*at)).collect();
-            links::degrade_links(s, &links, &condition, |counters| counters.delayed)
+                all_nodes.iter().flat_map(|node| s.cluster.peer_links(*node)).collect();
+            links::degrade_links(s, &links, &condition, |counters| counters.delayed_bytes)
         }
         Fault::NarrowLinks => {
-            let slow = LinkCondition::delayed(Duration::from_millis(300), Duration::ZERO);
+            let slow = LinkCondition::with_delay(Duration::from_millis(300), Duration::ZERO);
             let condition = LinkCondition { bytes_per_second: Some(125_000), ..slow };
             let links = s.cluster.peer_links(other);
-            links::degrade_links(s, &links, &condition, |counters| counters.limited)
+            links::degrade_links(s, &links, &condition, |counters| counters.rate_limited_bytes)
         }
         Fault::Resets => links::reset_peer_connections(s),
         Fault::CutBodies => links::cut_client_connections(s),
@@ -120,10 +123,11 @@ pub(crate) fn inject(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::ReadOnlyDisk => disks::make_disk_read_only(s, leader),
         Fault::OldFolder => stale_directory::roll_back_data_dir(s, leader, other),
         Fault::SlowFsync => {
-            let traced = SyscallInjector::inject(s.cluster.node(leader)?.pid(), SLOW_FSYNC)?;
-            wait_for_injections(s, &traced, 3)?;
-            wait_for_progress(s)?;
-            Ok(traced.injected_calls()? as u64)
+            let injector =
+                SyscallInjector::attach_to_process(s.cluster.running_node(leader)?.pid(), SLOW_FSYNC)?;
+            wait_for_injections(s, &injector, 3)?;
+            wait_for_load_progress(s)?;
+            Ok(injector.injected_calls()? as u64)
         }
         Fault::ClockAhead
         | Fault::ClockBehind
@@ -139,23 +143,23 @@ pub(crate) fn inject(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::GiantScrape => oversized::scrape_giant_target(s, other),
         Fault::GiantWrites => oversized::send_giant_writes(s),
         Fault::MassDelete => deletions::delete_many_series(s),
-        Fault::StarvedLeader => starve_node(s, leader),
+        Fault::StarvedLeader => starve_node_of_cpu(s, leader),
         Fault::CpuQuota => limits::throttle_cpu(s, leader),
         Fault::OutOfMemory => limits::force_oom_kills(s, leader),
         Fault::PacketLoss => packets::inject_packet_loss(s),
         Fault::PacketPartition => packets::partition_node(s, leader),
         Fault::Terminate => {
             run_load_for(s, 0, 300);
-            s.cluster.stop(leader)?;
-            wait_for_progress(s)?;
-            s.cluster.restart_stopped()?;
+            s.cluster.stop_node(leader)?;
+            wait_for_load_progress(s)?;
+            s.cluster.restart_stopped_nodes()?;
             Ok(1)
         }
         Fault::TerminateStuck => terminate_with_frozen_peers(s, leader),
-        Fault::KillRulerAtEvaluation => alerting::kill_ruler(s, Step::Evaluate),
-        Fault::KillRulerAtStore => alerting::kill_ruler(s, Step::Store),
-        Fault::KillRulerAtNote => alerting::kill_ruler(s, Step::RecordCompletion),
-        Fault::FreezeRuler => alerting::freeze_ruler(s),
+        Fault::KillRulerAtEvaluation => alerting::kill_evaluating_node(s, Step::Evaluate),
+        Fault::KillRulerAtStore => alerting::kill_evaluating_node(s, Step::Store),
+        Fault::KillRulerAtNote => alerting::kill_evaluating_node(s, Step::RecordCompletion),
+        Fault::FreezeRuler => alerting::freeze_evaluating_node(s),
         Fault::KillNotifierBefore => alerting::kill_notifier(s, false),
         Fault::KillNotifierAfter => alerting::kill_notifier(s, true),
         Fault::FreezeNotifier => alerting::freeze_notifier(s),
@@ -168,16 +172,16 @@ pub(crate) fn inject(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::CuttingReceiver => alerting::degrade_receiver(s, ReceiverBehavior::Cut),
         Fault::BrokenTlsReceiver => alerting::break_receiver_tls(s),
         Fault::QuorumLossWithAlerts => quorum::lose_quorum_while_firing(s),
-        Fault::RollingConfiguration => rollout::roll_out_and_revert(s),
+        Fault::RollingConfiguration => rollout::roll_out_and_revert_config(s),
     }
 }
 
 /// Returns the nodes that lead the most and the fewest shards. Retries, because leadership may be
 /// in transfer.
-fn pick_leader_and_other(s: &Scenario) -> Result<(usize, usize)> {
+fn pick_nodes_leading_most_and_fewest_shards(s: &Scenario) -> Result<(usize, usize)> {
     let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
     loop {
-        match s.cluster.most_and_least_leading_nodes() {
+        match s.cluster.nodes_leading_most_and_fewest_shards() {
             Ok(both) => return Ok(both),
             Err(error) if s.clock.monotonic_time() > deadline => return Err(error),
             Err(_) => s.load.run_for(Duration::from_millis(100)),
@@ -187,21 +191,21 @@ fn pick_leader_and_other(s: &Scenario) -> Result<(usize, usize)> {
 
 /// Lets the load run for `min_ms` plus a seeded random time below `jitter_ms`.
 fn run_load_for(s: &mut Scenario, min_ms: u64, jitter_ms: usize) {
-    let extra_ms = s.random.below(jitter_ms) as u64;
+    let extra_ms = s.random.next_below(jitter_ms) as u64;
     s.load.run_for(Duration::from_millis(min_ms + extra_ms));
 }
 
-/// Waits until every writer has more rounds acknowledged and more reads have succeeded, which must
-/// happen despite the current fault.
-fn wait_for_progress(s: &Scenario) -> Result<()> {
-    s.load.wait_for_progress(&s.load.progress(), REQUIRED_ROUNDS, 2, RESUME_TIMEOUT)
+/// Waits until every writer has had more writes acknowledged and more reads have succeeded, which
+/// must happen despite the current fault.
+fn wait_for_load_progress(s: &Scenario) -> Result<()> {
+    s.load.wait_for_progress(&s.load.progress_snapshot(), REQUIRED_ROUNDS, 2, RESUME_TIMEOUT)
 }
 
 fn kill_and_restart_node(s: &mut Scenario, node: usize) -> Result<u64> {
     run_load_for(s, 0, 300);
-    s.cluster.kill(node)?;
-    wait_for_progress(s)?;
-    s.cluster.restart_stopped()?;
+    s.cluster.kill_node(node)?;
+    wait_for_load_progress(s)?;
+    s.cluster.restart_stopped_nodes()?;
     Ok(1)
 }
 
@@ -209,7 +213,8 @@ fn kill_and_restart_node(s: &mut Scenario, node: usize) -> Result<u64> {
 fn check_write_rejected(s: &mut Scenario, node: usize) -> Result<()> {
     let mut probe = s.new_probe_writer(None)?;
     let started = s.clock.monotonic_time();
-    let reply = probe.send(&s.cluster.addresses[node]).context("a node without a quorum must respond")?;
+    let reply =
+        probe.send_next_write(&s.cluster.addresses[node]).context("a node without a quorum must respond")?;
     let elapsed = s.clock.monotonic_time() - started;
 
     ensure!(
@@ -225,18 +230,18 @@ fn check_write_rejected(s: &mut Scenario, node: usize) -> Result<()> {
 
 fn kill_two_nodes(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
     run_load_for(s, 0, 300);
-    s.cluster.kill_together(&[first, second])?;
-    let survivors = s.cluster.running_nodes();
+    s.cluster.kill_nodes_simultaneously(&[first, second])?;
+    let survivors = s.cluster.running_node_indexes();
     ensure!(survivors.len() == 1, "one of three nodes is left, not {survivors:?}");
 
     // Let responses that were in flight arrive.
     run_load_for(s, 1_000, 1);
-    let mark = s.load.progress();
+    let mark = s.load.progress_snapshot();
     check_write_rejected(s, survivors[0])?;
-    ensure!(s.load.acked_since(&mark) == 0, "rounds were acknowledged without a quorum");
+    ensure!(s.load.writes_acked_since(&mark) == 0, "rounds were acknowledged without a quorum");
 
-    s.cluster.restart_stopped()?;
-    wait_for_progress(s)?;
+    s.cluster.restart_stopped_nodes()?;
+    wait_for_load_progress(s)?;
     Ok(2)
 }
 
@@ -244,34 +249,34 @@ fn cut_power_and_restart(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
     run_load_for(s, 0, 300);
     s.cluster.cut_power(nodes)?;
     if nodes.len() < s.cluster.len() {
-        wait_for_progress(s)?;
+        wait_for_load_progress(s)?;
     }
-    s.cluster.restart_stopped()?;
-    wait_for_progress(s)?;
+    s.cluster.restart_stopped_nodes()?;
+    wait_for_load_progress(s)?;
     Ok(nodes.len() as u64)
 }
 
 /// Freezes a leader until other nodes take over, queues reads at it, and resumes it. These reads
 /// and later ones must see everything that was acknowledged before they were sent.
 fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
-    let shapes = s.load.writer_specs();
+    let writer_specs = s.load.writer_specs();
     let address = s.cluster.addresses[node].clone();
 
     run_load_for(s, 0, 300);
-    s.cluster.node(node)?.signal("STOP")?;
-    let failover_result = wait_for_progress(s);
+    s.cluster.running_node(node)?.send_signal("STOP")?;
+    let failover_result = wait_for_load_progress(s);
 
-    let reader_threads: Vec<_> = shapes
+    let reader_threads: Vec<_> = writer_specs
         .iter()
         .enumerate()
-        .map(|(number, shape)| {
+        .map(|(number, spec)| {
             let mut reader = Reader::new(100 + number, s.clock.clone()).with_timeout(RECOVERY_TIMEOUT);
-            let shape = *shape;
+            let spec = *spec;
             let address = address.clone();
             std::thread::spawn(move || {
-                // A failed read violates nothing. The successful reads are counted below.
+                // A failed read violates no invariant. The successful reads are counted below.
                 for _ in 0..5 {
-                    let _ = reader.read_samples(shape, node, &address);
+                    let _ = reader.read_samples(spec, node, &address);
                 }
                 reader
             })
@@ -280,8 +285,8 @@ fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
 
     // Let the queries reach the frozen node. They need not see the writes that are acknowledged
     // meanwhile.
-    let progress_result = failover_result.and_then(|()| wait_for_progress(s));
-    s.cluster.node(node)?.signal("CONT")?;
+    let progress_result = failover_result.and_then(|()| wait_for_load_progress(s));
+    s.cluster.running_node(node)?.send_signal("CONT")?;
 
     let mut successful_reads = 0;
     for thread in reader_threads {
@@ -297,15 +302,15 @@ fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
 
 /// Limits a node to a fifth of the CPU time by freezing it repeatedly, for at least six seconds and
 /// until writes have progressed.
-fn starve_node(s: &mut Scenario, node: usize) -> Result<u64> {
-    let mark = s.load.progress();
+fn starve_node_of_cpu(s: &mut Scenario, node: usize) -> Result<u64> {
+    let mark = s.load.progress_snapshot();
     let deadline = s.clock.monotonic_time() + RESUME_TIMEOUT;
     let mut freezes = 0;
 
     loop {
-        s.cluster.node(node)?.signal("STOP")?;
+        s.cluster.running_node(node)?.send_signal("STOP")?;
         run_load_for(s, 80, 1);
-        s.cluster.node(node)?.signal("CONT")?;
+        s.cluster.running_node(node)?.send_signal("CONT")?;
         freezes += 1;
         run_load_for(s, 20, 1);
 
@@ -320,28 +325,29 @@ fn starve_node(s: &mut Scenario, node: usize) -> Result<u64> {
 /// Sends SIGTERM to a leader while all other nodes are frozen, so that its writes, leadership
 /// transfers and maintenance cannot complete.
 fn terminate_with_frozen_peers(s: &mut Scenario, node: usize) -> Result<u64> {
-    let others: Vec<usize> = s.cluster.running_nodes().into_iter().filter(|other| *other != node).collect();
-    others.iter().try_for_each(|other| s.cluster.node(*other)?.signal("STOP"))?;
+    let others: Vec<usize> =
+        s.cluster.running_node_indexes().into_iter().filter(|other| *other != node).collect();
+    others.iter().try_for_each(|other| s.cluster.running_node(*other)?.send_signal("STOP"))?;
     run_load_for(s, 500, 500);
 
     let started = s.clock.monotonic_time();
-    let stopped = s.cluster.stop(node);
+    let stopped = s.cluster.stop_node(node);
     let elapsed = s.clock.monotonic_time() - started;
-    others.iter().try_for_each(|other| s.cluster.node(*other)?.signal("CONT"))?;
+    others.iter().try_for_each(|other| s.cluster.running_node(*other)?.send_signal("CONT"))?;
     stopped?;
     ensure!(
         elapsed < s.cluster.latency_bound(SHUTDOWN_TIMEOUT),
         "I11: a node with frozen peers exited {elapsed:?} after SIGTERM"
     );
 
-    s.cluster.restart_stopped()?;
-    wait_for_progress(s)?;
+    s.cluster.restart_stopped_nodes()?;
+    wait_for_load_progress(s)?;
     Ok(1)
 }
 
 /// Returns the value of one of a node's own metrics, which must have no labels.
 fn read_metric(s: &Scenario, node: usize, metric: &str) -> Result<u64> {
-    let (_, text) = s.cluster.node(node)?.get("/metrics")?;
+    let (_, text) = s.cluster.running_node(node)?.http_get("/metrics")?;
     let value = text.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
     Ok(value.with_context(|| format!("{metric} is missing"))?.trim().parse::<f64>()? as u64)
 }
@@ -362,37 +368,42 @@ fn run_load_until(
 
 /// Waits until strace has affected `count` system calls. Attaching takes a moment, during which
 /// writes continue.
-fn wait_for_injections(s: &Scenario, traced: &SyscallInjector, count: usize) -> Result<()> {
-    run_load_until(s, "strace affects system calls", |_| Ok(traced.injected_calls()? >= count))
+fn wait_for_injections(s: &Scenario, injector: &SyscallInjector, count: usize) -> Result<()> {
+    run_load_until(s, "strace affects system calls", |_| Ok(injector.injected_calls()? >= count))
 }
 
 /// A fault that stays active while other faults are injected.
 pub(crate) struct BackgroundFault {
     fault: Fault,
-    traced: Vec<SyscallInjector>,
+    syscall_injectors: Vec<SyscallInjector>,
     delayed_bytes_at_start: u64,
 }
 
 impl BackgroundFault {
-    /// Starts `SlowNetwork` (on all links between nodes), `SlowFsync` (30 ms longer, on all nodes)
-    /// or `ClockSteps` (all clocks are wrong, in different ways).
+    /// Starts a background fault: `SlowNetwork` (on all links between nodes), `SlowFsync` (30 ms
+    /// longer, on all nodes) or `ClockSteps` (all clocks are wrong, in different ways).
     ///
     /// # Errors
     /// `fault` is none of these, or cannot be injected.
-    pub(crate) fn begin(s: &Scenario, fault: Fault) -> Result<Self> {
-        let mut background = Self { fault, traced: Vec::new(), delayed_bytes_at_start: 0 };
+    pub(crate) fn start_fault(s: &Scenario, fault: Fault) -> Result<Self> {
+        let mut background = Self { fault, syscall_injectors: Vec::new(), delayed_bytes_at_start: 0 };
         match fault {
             Fault::SlowNetwork => {
-                background.delayed_bytes_at_start = s.cluster.proxy.counters().delayed;
-                let slow = LinkCondition::delayed(Duration::from_millis(40), Duration::from_millis(30));
+                background.delayed_bytes_at_start = s.cluster.proxy.total_counters().delayed_bytes;
+                let slow = LinkCondition::with_delay(Duration::from_millis(40), Duration::from_millis(30));
                 s.cluster.proxy.set_baseline(&slow);
             }
             Fault::SlowFsync => {
                 for node in 0..s.cluster.len() {
-                    let pid = s.cluster.node(node)?.pid();
-                    background.traced.push(SyscallInjector::inject(pid, "fdatasync:delay_enter=30000")?);
+                    let pid = s.cluster.running_node(node)?.pid();
+                    background
+                        .syscall_injectors
+                        .push(SyscallInjector::attach_to_process(pid, "fdatasync:delay_enter=30000")?);
                 }
-                background.traced.iter().try_for_each(|traced| wait_for_injections(s, traced, 1))?;
+                background
+                    .syscall_injectors
+                    .iter()
+                    .try_for_each(|traced| wait_for_injections(s, traced, 1))?;
             }
             Fault::ClockSteps => clocks::skew_all_clocks(s)?,
             other => anyhow::bail!("{other:?} cannot be a background fault"),
@@ -400,15 +411,19 @@ impl BackgroundFault {
         Ok(background)
     }
 
-    /// Ends the fault, and returns its kind and its evidence count.
-    pub(crate) fn end(self, s: &Scenario) -> Result<(Fault, u64)> {
+    /// Ends the background fault. Returns its kind and a count of its observed effects.
+    pub(crate) fn end_fault(self, s: &Scenario) -> Result<(Fault, u64)> {
         let evidence = match self.fault {
             Fault::SlowNetwork => {
                 s.cluster.proxy.set_baseline(&LinkCondition::default());
-                s.cluster.proxy.counters().delayed - self.delayed_bytes_at_start
+                s.cluster.proxy.total_counters().delayed_bytes - self.delayed_bytes_at_start
             }
             Fault::ClockSteps => clocks::correct_all_clocks(s)?,
-            _ => self.traced.iter().map(|traced| Ok(traced.injected_calls()? as u64)).sum::<Result<u64>>()?,
+            _ => self
+                .syscall_injectors
+                .iter()
+                .map(|traced| Ok(traced.injected_calls()? as u64))
+                .sum::<Result<u64>>()?,
         };
         ensure!(evidence > 0, "{:?} had no observable effect", self.fault);
         Ok((self.fault, evidence))

@@ -1,8 +1,9 @@
 //! The history of clients' writes and reads, and the check of the reads against the writes.
 //!
-//! A [`WriterLog`] records when each round of a writer was first sent and when, if ever, it was acknowledged;
-//! a [`Read`] records the time, node and result of a query. The check is set arithmetic over both, linear in
-//! their size:
+//! A round is one write request of a writer, with one sample for each of its series. A
+//! [`WriterLog`] records when each round was first sent and when, if ever, it was acknowledged; a
+//! [`Read`] records the time, node and result of a query. The check is set arithmetic over both,
+//! linear in their size:
 //!
 //! | rule | invariant | when it is broken |
 //! |---|---|---|
@@ -27,7 +28,7 @@ use crate::native;
 
 /// The maximum number of series of a writer. Each takes one bit of a `u128`.
 pub const MAX_SERIES: u64 = 128;
-/// The maximum number of rounds of a writer: an hour of samples, 1 s apart.
+/// The maximum number of write requests of a writer: an hour of samples, 1 s apart.
 pub const MAX_ROUNDS: u64 = 3_600;
 
 /// The parameters of a writer, which determine every sample that it can send.
@@ -35,87 +36,88 @@ pub const MAX_ROUNDS: u64 = 3_600;
 pub struct WriterSpec {
     /// The writer's id, which is part of its labels and values.
     pub id: u64,
-    /// The number of series, at most [`MAX_SERIES`].
+    /// The number of series that the writer sends, at most [`MAX_SERIES`].
     pub series: u64,
-    /// The timestamp of the first round.
+    /// The timestamp of the samples in the writer's first request, in Unix milliseconds.
     pub start_ms: i64,
     /// Whether some series carry native histograms ([`native::is_histogram_series`]).
     pub histograms: bool,
 }
 
 impl WriterSpec {
-    /// Whether the samples of a series are histograms.
-    pub fn is_native(&self, series: u64) -> bool {
+    /// Returns whether the writer's series with this number carries native histograms.
+    pub fn is_histogram_series(&self, series: u64) -> bool {
         self.histograms && native::is_histogram_series(series)
     }
 
     /// Returns the number of series that carry histograms.
     pub fn histogram_series_count(&self) -> u64 {
-        (0..self.series).filter(|series| self.is_native(*series)).count() as u64
+        (0..self.series).filter(|series| self.is_histogram_series(*series)).count() as u64
     }
 
     /// Returns the value of a sample, or the sum of its histogram. It is unique among the samples
     /// of all writers.
-    pub fn value(&self, round: u64, series: u64) -> f64 {
+    pub fn sample_value(&self, round: u64, series: u64) -> f64 {
         (self.id << 32 | (round * 1000 + series)) as f64
     }
 
-    /// Returns the timestamp of a round's samples, in milliseconds.
-    pub fn timestamp(&self, round: u64) -> i64 {
+    /// Returns the timestamp of the samples in write request number `round`, in milliseconds.
+    pub fn round_timestamp_ms(&self, round: u64) -> i64 {
         self.start_ms + round as i64 * 1000
     }
 
-    /// Returns the bit mask in which all series of a round are set.
+    /// Returns a bit mask with one bit set for each of the writer's series.
     fn all_series_mask(&self) -> u128 {
         u128::MAX >> (128 - self.series.min(MAX_SERIES))
     }
 
-    /// Returns the sum of the values of all series in a round.
-    pub(crate) fn round_sum(&self, round: u64) -> f64 {
-        (0..self.series).map(|series| self.value(round, series)).sum()
+    /// Returns the sum of all sample values in write request number `round`.
+    pub(crate) fn sum_of_round_values(&self, round: u64) -> f64 {
+        (0..self.series).map(|series| self.sample_value(round, series)).sum()
     }
 }
 
 /// One write request of a writer, with one sample for each series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Round {
-    /// When the round was first sent.
+    /// The time at which the write request was first sent.
     pub invoked: Duration,
-    /// When the round was acknowledged, if ever.
+    /// The time at which the write request was acknowledged, if ever.
     pub acked: Option<Duration>,
-    /// How often the round was sent.
+    /// The number of times the write request was sent.
     pub attempts: u32,
 }
 
-/// The history of one writer.
+/// The history of one test writer: its write requests and their outcomes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriterLog {
-    /// The writer's parameters.
+    /// The parameters that determine the writer's samples.
     pub spec: WriterSpec,
-    /// The rounds that were sent, in order.
+    /// The write requests that the writer has sent, in order.
     pub rounds: Vec<Round>,
-    /// The responses that rejected a round permanently (4xx).
+    /// The responses that rejected a write request permanently (4xx).
     pub rejections: Vec<String>,
 }
 
-/// The result of a read.
+/// The data that a query for one writer's samples returned.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReadResult {
-    /// For each round, a bit mask of the series that returned a sample.
+    /// For each write request of the writer, a bit mask of the series whose sample the query
+    /// returned.
     Samples(Vec<u128>),
     /// The count and the sum of a writer's samples.
     Sums {
-        /// The number of samples.
+        /// The number of the writer's samples that the query counted.
         count: f64,
-        /// The sum of the sample values.
+        /// The sum of the values of the writer's samples.
         sum: f64,
     },
 }
 
-/// A successful read.
+/// A successful query for one writer's samples, with its timing and result.
 #[derive(Clone, Debug)]
 pub struct Read {
-    /// The number of the reader.
+    /// The number that identifies the reader that sent the query.
     pub reader: usize,
     /// The index of the queried node.
     pub node: usize,
@@ -123,11 +125,12 @@ pub struct Read {
     pub writer: u64,
     /// When the query was sent.
     pub invoked: Duration,
-    /// When the response arrived.
+    /// The time at which the query's response arrived.
     pub completed: Duration,
     /// The data that the query returned.
     pub result: ReadResult,
-    /// The violations that are evident from this result alone.
+    /// The consistency violations that are evident from this query result alone, without the write
+    /// history.
     pub violations: Vec<Violation>,
 }
 
@@ -136,7 +139,7 @@ pub struct Read {
 pub enum Violation {
     /// An acknowledged sample is missing from a read and from all later reads.
     Lost {
-        /// The writer, round and series of the sample.
+        /// The writer id, write request number and series number of the lost sample.
         sample: (u64, u64, u64),
         /// The reader, node and time of the read that missed the sample.
         read: String,
@@ -144,30 +147,30 @@ pub enum Violation {
     /// A sample is missing from a read that began after its acknowledgement, but appears in a later
     /// read.
     Stale {
-        /// The writer, round and series of the sample.
+        /// The writer id, write request number and series number of the missing sample.
         sample: (u64, u64, u64),
         /// The reader, node and time of the read that missed the sample.
         read: String,
     },
-    /// A sample that this reader saw before is gone.
+    /// A sample that a reader saw in an earlier read is missing from a later one.
     Shrunk {
-        /// The writer, round and series of the sample.
+        /// The writer id, write request number and series number of the vanished sample.
         sample: (u64, u64, u64),
         /// The reader, node and time of the read that missed the sample.
         read: String,
     },
     /// A series has two samples at one timestamp.
     Duplicate {
-        /// The writer id and the series number.
+        /// The writer id and series number of the series with the duplicate sample.
         series: (u64, u64),
-        /// The timestamp of the samples, in milliseconds.
+        /// The timestamp that the two samples share, in milliseconds.
         timestamp: i64,
     },
     /// A read returned a sample that had not been sent.
     Phantom {
-        /// The writer id and the series number.
+        /// The writer id and series number of the sample that was never sent.
         series: (u64, u64),
-        /// The timestamp of the sample, in milliseconds.
+        /// The timestamp of the sample that was never sent, in milliseconds.
         timestamp: i64,
         /// The value of the sample, or the sum of its histogram.
         value: f64,
@@ -175,14 +178,14 @@ pub enum Violation {
     /// A count or sum is outside the bounds set by the acknowledged and the sent samples, or has
     /// decreased.
     Sums {
-        /// The id of the writer.
+        /// The id of the writer whose samples were counted and summed.
         writer: u64,
         /// A description of the mismatch and of the read.
         details: String,
     },
     /// A valid request was rejected permanently.
     Rejected {
-        /// The id of the writer.
+        /// The id of the writer whose request was rejected.
         writer: u64,
         /// The response that rejected the request.
         response: String,
@@ -224,7 +227,8 @@ impl fmt::Display for Violation {
 }
 
 /// Parses the result of a range selector over the series of one writer. Returns a bit mask of the
-/// present series for each round, and the violations that do not depend on the time of the read.
+/// present series for each write request, and the violations that do not depend on the time of the
+/// read.
 pub fn parse_samples(spec: WriterSpec, result: &Value) -> Result<(Vec<u128>, Vec<Violation>)> {
     let mut bits: Vec<u128> = Vec::new();
     let mut violations = Vec::new();
@@ -253,11 +257,14 @@ pub fn parse_samples(spec: WriterSpec, result: &Value) -> Result<(Vec<u128>, Vec
             let round = u64::try_from((timestamp - spec.start_ms) / 1000).unwrap_or(u64::MAX);
             let is_valid = n < spec.series
                 && round < MAX_ROUNDS
-                && spec.timestamp(round) == timestamp
-                && spec.is_native(n) == is_native
-                && spec.value(round, n).to_bits() == value.to_bits()
+                && spec.round_timestamp_ms(round) == timestamp
+                && spec.is_histogram_series(n) == is_native
+                && spec.sample_value(round, n).to_bits() == value.to_bits()
                 && (!is_native
-                    || native::matches_response(&native::build_histogram(&spec, round, n), &pair[1])?);
+                    || native::histogram_matches_response(
+                        &native::build_histogram(&spec, round, n),
+                        &pair[1],
+                    )?);
             if !is_valid {
                 violations.push(Violation::Phantom { series: (spec.id, n), timestamp, value });
                 continue;
@@ -276,12 +283,12 @@ pub fn parse_samples(spec: WriterSpec, result: &Value) -> Result<(Vec<u128>, Vec
     Ok((bits, violations))
 }
 
-fn first_bit(bits: u128) -> u64 {
+fn lowest_set_bit(bits: u128) -> u64 {
     u64::from(bits.trailing_zeros())
 }
 
 impl Read {
-    fn describe(&self) -> String {
+    fn describe_read(&self) -> String {
         format!(
             "reader {} queried node {} from {:?} to {:?}",
             self.reader, self.node, self.invoked, self.completed
@@ -290,7 +297,7 @@ impl Read {
 }
 
 /// Checks the reads of one writer's samples against its log, and returns all violations.
-pub fn check(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
+pub fn find_violations(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
     let spec = log.spec;
     let mut violations: Vec<Violation> = log
         .rejections
@@ -318,22 +325,22 @@ pub fn check(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
         violations.extend(read.violations.iter().cloned());
         match &read.result {
             ReadResult::Samples(bits) => {
-                check_samples(log, read, bits, &seen_later[index], &mut violations);
+                check_returned_samples(log, read, bits, &seen_later[index], &mut violations);
                 let previous = last_bits.insert(read.reader, bits).unwrap_or_default();
                 for (round, seen) in previous.iter().enumerate() {
                     let gone = seen & !bits.get(round).copied().unwrap_or(0);
                     if gone != 0 {
-                        let sample = (spec.id, round as u64, first_bit(gone));
-                        violations.push(Violation::Shrunk { sample, read: read.describe() });
+                        let sample = (spec.id, round as u64, lowest_set_bit(gone));
+                        violations.push(Violation::Shrunk { sample, read: read.describe_read() });
                     }
                 }
             }
             ReadResult::Sums { count, sum } => {
-                check_sums(log, read, *count, *sum, &mut violations);
+                check_returned_count_and_sum(log, read, *count, *sum, &mut violations);
                 let previous = last_sums.insert(read.reader, (*count, *sum)).unwrap_or((0.0, 0.0));
                 if *count < previous.0 || *sum < previous.1 {
                     let details =
-                        format!("count {count} and sum {sum} after {previous:?}; {}", read.describe());
+                        format!("count {count} and sum {sum} after {previous:?}; {}", read.describe_read());
                     violations.push(Violation::Sums { writer: spec.id, details });
                 }
             }
@@ -342,7 +349,7 @@ pub fn check(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
     violations
 }
 
-fn check_samples(
+fn check_returned_samples(
     log: &WriterLog,
     read: &Read,
     bits: &[u128],
@@ -355,9 +362,9 @@ fn check_samples(
         if round.acked.is_some_and(|acked| acked < read.invoked) {
             let missing = spec.all_series_mask() & !seen;
             if missing != 0 {
-                let sample = (spec.id, number as u64, first_bit(missing));
+                let sample = (spec.id, number as u64, lowest_set_bit(missing));
                 let came_later = missing & !seen_later.get(number).copied().unwrap_or(0) == 0;
-                let read = read.describe();
+                let read = read.describe_read();
                 violations.push(if came_later {
                     Violation::Stale { sample, read }
                 } else {
@@ -378,21 +385,27 @@ fn check_samples(
 }
 
 fn phantom_violation(spec: WriterSpec, round: u64, bits: u128) -> Violation {
-    let series = first_bit(bits);
+    let series = lowest_set_bit(bits);
     Violation::Phantom {
         series: (spec.id, series),
-        timestamp: spec.timestamp(round),
-        value: spec.value(round, series),
+        timestamp: spec.round_timestamp_ms(round),
+        value: spec.sample_value(round, series),
     }
 }
 
-fn check_sums(log: &WriterLog, read: &Read, count: f64, sum: f64, violations: &mut Vec<Violation>) {
+fn check_returned_count_and_sum(
+    log: &WriterLog,
+    read: &Read,
+    count: f64,
+    sum: f64,
+    violations: &mut Vec<Violation>,
+) {
     let spec = log.spec;
     // All values and sums are integers below 2^53, so the arithmetic is exact.
     let mut min = (0.0, 0.0);
     let mut max = (0.0, 0.0);
     for (number, round) in log.rounds.iter().enumerate() {
-        let round_totals = (spec.series as f64, spec.round_sum(number as u64));
+        let round_totals = (spec.series as f64, spec.sum_of_round_values(number as u64));
         if round.acked.is_some_and(|acked| acked < read.invoked) {
             min = (min.0 + round_totals.0, min.1 + round_totals.1);
         }
@@ -404,7 +417,7 @@ fn check_sums(log: &WriterLog, read: &Read, count: f64, sum: f64, violations: &m
     if count < min.0 || count > max.0 || sum < min.1 || sum > max.1 {
         let details = format!(
             "count {count} and sum {sum}, at least {min:?} was acknowledged and at most {max:?} sent; {}",
-            read.describe()
+            read.describe_read()
         );
         violations.push(Violation::Sums { writer: spec.id, details });
     }
@@ -415,36 +428,36 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn millis(ms: u64) -> Duration {
+    fn duration_from_ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
-    /// Returns the log of a writer with two series. Each round is (sent at, acknowledged at), in
-    /// milliseconds.
+    /// Builds the history of a writer with two series. Each entry of `rounds` is the time at which
+    /// a write request was sent and acknowledged, in milliseconds.
     fn writer_log(rounds: &[(u64, Option<u64>)]) -> WriterLog {
         let rounds = rounds.iter().map(|(invoked, acked)| Round {
-            invoked: millis(*invoked),
-            acked: acked.map(millis),
+            invoked: duration_from_ms(*invoked),
+            acked: acked.map(duration_from_ms),
             attempts: 1,
         });
         let spec = WriterSpec { id: 1, series: 2, start_ms: 10_000, histograms: false };
         WriterLog { spec, rounds: rounds.collect(), rejections: Vec::new() }
     }
 
-    fn samples_read(from: u64, to: u64, bits: &[u128]) -> Read {
+    fn read_returning_samples(from: u64, to: u64, bits: &[u128]) -> Read {
         Read {
             reader: 0,
             node: 0,
             writer: 1,
-            invoked: millis(from),
-            completed: millis(to),
+            invoked: duration_from_ms(from),
+            completed: duration_from_ms(to),
             result: ReadResult::Samples(bits.to_vec()),
             violations: Vec::new(),
         }
     }
 
-    fn sums_read(from: u64, to: u64, count: f64, sum: f64) -> Read {
-        Read { result: ReadResult::Sums { count, sum }, ..samples_read(from, to, &[]) }
+    fn read_returning_sums(from: u64, to: u64, count: f64, sum: f64) -> Read {
+        Read { result: ReadResult::Sums { count, sum }, ..read_returning_samples(from, to, &[]) }
     }
 
     fn format_violations(violations: &[Violation]) -> String {
@@ -455,25 +468,29 @@ mod tests {
     fn consistent_histories_pass() {
         let log = writer_log(&[(0, Some(10)), (20, None), (40, Some(60))]);
         let spec = log.spec;
-        let first_round_sum = spec.round_sum(0);
-        let acked_sum = spec.round_sum(0) + spec.round_sum(2);
+        let first_round_sum = spec.sum_of_round_values(0);
+        let acked_sum = spec.sum_of_round_values(0) + spec.sum_of_round_values(2);
         let reads = [
-            samples_read(5, 8, &[0b01]),
-            samples_read(15, 25, &[0b11]),
-            samples_read(30, 35, &[0b11, 0b10]),
-            // Not acknowledged when the read began.
-            samples_read(45, 70, &[0b11, 0b10]),
-            samples_read(80, 90, &[0b11, 0b10, 0b11]),
-            sums_read(15, 25, 2.0, first_round_sum),
-            sums_read(80, 90, 4.0, acked_sum),
+            read_returning_samples(5, 8, &[0b01]),
+            read_returning_samples(15, 25, &[0b11]),
+            read_returning_samples(30, 35, &[0b11, 0b10]),
+            // This read may miss the third write request, which was not yet acknowledged when the
+            // read began.
+            read_returning_samples(45, 70, &[0b11, 0b10]),
+            read_returning_samples(80, 90, &[0b11, 0b10, 0b11]),
+            read_returning_sums(15, 25, 2.0, first_round_sum),
+            read_returning_sums(80, 90, 4.0, acked_sum),
         ];
-        assert_eq!(format_violations(&check(&log, &reads)), "");
+        assert_eq!(format_violations(&find_violations(&log, &reads)), "");
     }
 
     #[test]
     fn lost_acknowledged_sample_is_detected() {
         let log = writer_log(&[(0, Some(10)), (20, Some(30))]);
-        let violations = check(&log, &[samples_read(12, 15, &[0b11]), samples_read(40, 50, &[0b11, 0b01])]);
+        let violations = find_violations(
+            &log,
+            &[read_returning_samples(12, 15, &[0b11]), read_returning_samples(40, 50, &[0b11, 0b01])],
+        );
         assert!(
             matches!(violations[..], [Violation::Lost { sample: (1, 1, 1), .. }]),
             "{}",
@@ -484,9 +501,9 @@ mod tests {
     #[test]
     fn stale_read_is_distinguished_from_a_loss() {
         let log = writer_log(&[(0, Some(10)), (20, Some(30))]);
-        let mut other = samples_read(60, 70, &[0b11, 0b11]);
+        let mut other = read_returning_samples(60, 70, &[0b11, 0b11]);
         other.reader = 1;
-        let violations = check(&log, &[samples_read(40, 50, &[0b11]), other]);
+        let violations = find_violations(&log, &[read_returning_samples(40, 50, &[0b11]), other]);
         assert!(
             matches!(violations[..], [Violation::Stale { sample: (1, 1, 0), .. }]),
             "{}",
@@ -495,19 +512,22 @@ mod tests {
     }
 
     #[test]
-    fn shrinking_read_is_detected_even_for_unacknowledged_samples() {
+    fn non_monotonic_read_is_detected_even_for_unacknowledged_samples() {
         let log = writer_log(&[(0, None)]);
-        let violations = check(&log, &[samples_read(5, 8, &[0b11]), samples_read(9, 12, &[0b01])]);
+        let violations = find_violations(
+            &log,
+            &[read_returning_samples(5, 8, &[0b11]), read_returning_samples(9, 12, &[0b01])],
+        );
         assert!(
             matches!(violations[..], [Violation::Shrunk { sample: (1, 0, 1), .. }]),
             "{}",
             format_violations(&violations)
         );
 
-        let mut other = samples_read(9, 12, &[0b01]);
+        let mut other = read_returning_samples(9, 12, &[0b01]);
         other.reader = 1;
         assert_eq!(
-            format_violations(&check(&log, &[samples_read(5, 8, &[0b11]), other])),
+            format_violations(&find_violations(&log, &[read_returning_samples(5, 8, &[0b11]), other])),
             "",
             "reads are only monotonic per reader"
         );
@@ -516,13 +536,13 @@ mod tests {
     #[test]
     fn phantom_samples_are_detected() {
         let log = writer_log(&[(0, Some(10)), (50, Some(60))]);
-        let early = check(&log, &[samples_read(20, 30, &[0b11, 0b01])]);
+        let early = find_violations(&log, &[read_returning_samples(20, 30, &[0b11, 0b01])]);
         assert!(
             matches!(early[..], [Violation::Phantom { .. }]),
             "sent later: {}",
             format_violations(&early)
         );
-        let never = check(&log, &[samples_read(70, 80, &[0b11, 0b11, 0b10])]);
+        let never = find_violations(&log, &[read_returning_samples(70, 80, &[0b11, 0b11, 0b10])]);
         assert!(
             matches!(never[..], [Violation::Phantom { series: (1, 1), .. }]),
             "{}",
@@ -533,7 +553,7 @@ mod tests {
     #[test]
     fn duplicate_and_altered_samples_are_detected_in_a_result() {
         let spec = WriterSpec { id: 1, series: 2, start_ms: 10_000, histograms: false };
-        let value = |round| spec.value(round, 0).to_string();
+        let value = |round| spec.sample_value(round, 0).to_string();
         let result = |values: Value| json!([{"metric": {"n": "0"}, "values": values}]);
 
         let (bits, violations) =
@@ -574,7 +594,7 @@ mod tests {
     #[test]
     fn float_in_place_of_a_histogram_is_detected() {
         let spec = WriterSpec { id: 1, series: 3, start_ms: 10_000, histograms: true };
-        let value = spec.value(0, 2).to_string();
+        let value = spec.sample_value(0, 2).to_string();
         let result = json!([{"metric": {"n": "2"}, "values": [[10.0, value]]}]);
         let (_, violations) = parse_samples(spec, &result).unwrap();
         assert!(matches!(violations[..], [Violation::Phantom { .. }]), "{}", format_violations(&violations));
@@ -592,15 +612,20 @@ mod tests {
     #[test]
     fn partial_and_decreasing_sums_are_detected() {
         let log = writer_log(&[(0, Some(10)), (20, Some(30))]);
-        let total = log.spec.round_sum(0) + log.spec.round_sum(1);
-        let partial = check(&log, &[sums_read(40, 50, 3.0, total)]);
+        let total = log.spec.sum_of_round_values(0) + log.spec.sum_of_round_values(1);
+        let partial = find_violations(&log, &[read_returning_sums(40, 50, 3.0, total)]);
         assert!(matches!(partial[..], [Violation::Sums { .. }]), "{}", format_violations(&partial));
-        let too_much = check(&log, &[sums_read(40, 50, 4.0, total + 1.0)]);
+        let too_much = find_violations(&log, &[read_returning_sums(40, 50, 4.0, total + 1.0)]);
         assert!(matches!(too_much[..], [Violation::Sums { .. }]), "{}", format_violations(&too_much));
 
         let unacked = writer_log(&[(0, None)]);
-        let falling =
-            check(&unacked, &[sums_read(5, 6, 2.0, unacked.spec.round_sum(0)), sums_read(7, 8, 1.0, 0.0)]);
+        let falling = find_violations(
+            &unacked,
+            &[
+                read_returning_sums(5, 6, 2.0, unacked.spec.sum_of_round_values(0)),
+                read_returning_sums(7, 8, 1.0, 0.0),
+            ],
+        );
         assert!(matches!(falling[..], [Violation::Sums { .. }]), "{}", format_violations(&falling));
     }
 
@@ -608,7 +633,7 @@ mod tests {
     fn permanent_rejection_is_detected() {
         let mut log = writer_log(&[(0, None)]);
         log.rejections.push("400 no".into());
-        let violations = check(&log, &[]);
+        let violations = find_violations(&log, &[]);
         assert!(matches!(violations[..], [Violation::Rejected { .. }]), "{}", format_violations(&violations));
     }
 }

@@ -17,8 +17,8 @@
 //!   bodies as third-party clients do.
 //! - `production` runs six nodes with all features enabled, secured by `tls`.
 //!
-//! Tests that need root or a tool declare it through [`tier`]. They print why they are skipped, or
-//! fail if `REQUIRE_TIERS` names their tier.
+//! Tests that need root or a tool declare it through [`can_run_tier`]. They print why they are
+//! skipped, or fail if `REQUIRE_TIERS` names their tier.
 
 pub mod alerts;
 pub mod clock;
@@ -50,7 +50,8 @@ pub mod tls;
 pub mod trace;
 pub mod wire;
 
-/// Whether a test of `tier` can run; `missing` names the absent prerequisite, if any. Prints `skipped: tier …`, which
+/// Returns whether a test of `tier`, a class of tests with a common prerequisite, can run.
+/// `missing` names the absent prerequisite, if any. In that case it prints `skipped: tier …`, which
 /// `scripts/summary.py` counts as a skipped test.
 ///
 /// # Panics
@@ -60,7 +61,7 @@ pub mod wire;
     clippy::print_stdout,
     reason = "tests read their tier from the environment and say why they skip"
 )]
-pub fn tier(tier: &str, missing: Option<String>) -> bool {
+pub fn can_run_tier(tier: &str, missing: Option<String>) -> bool {
     let Some(missing) = missing else { return true };
     let required = std::env::var("REQUIRE_TIERS").unwrap_or_default();
     assert!(!required.split(',').any(|t| t == tier || t == "all"), "tier {tier} is required, but {missing}");
@@ -72,7 +73,7 @@ pub fn tier(tier: &str, missing: Option<String>) -> bool {
 ///
 /// # Errors
 /// The file cannot be read, or lacks some of the lines, which the error lists.
-pub fn check_documented(page: &str, lines: impl Iterator<Item = String>) -> anyhow::Result<()> {
+pub fn check_docs_page_contains(page: &str, lines: impl Iterator<Item = String>) -> anyhow::Result<()> {
     let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
     let text = std::fs::read_to_string(file)?;
     let missing: Vec<String> = lines.filter(|line| !text.lines().any(|present| present == line)).collect();

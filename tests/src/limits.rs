@@ -40,14 +40,14 @@ impl Cgroup {
         Ok(Self { dir, root })
     }
 
-    /// Creates a group whose processes are OOM-killed if they need more than `bytes` of memory.
+    /// Creates a cgroup whose processes are OOM-killed if they need more than `bytes` of memory.
     pub fn with_memory_limit(bytes: u64) -> Result<Self> {
         let group = Self::new(0)?;
         group.write_control_file("memory.limit_in_bytes", bytes)?;
         Ok(group)
     }
 
-    /// Creates a group whose processes share `percent` percent of one core.
+    /// Creates a cgroup whose processes share `percent` percent of one core.
     pub fn with_cpu_limit(percent: u64) -> Result<Self> {
         let group = Self::new(1)?;
         group.write_control_file("cpu.cfs_period_us", PERIOD_MICROS)?;
@@ -55,7 +55,8 @@ impl Cgroup {
         Ok(group)
     }
 
-    /// Changes the quota of a group from [`Cgroup::with_cpu_limit`]. `percent` must be at least 1.
+    /// Changes the CPU quota of a cgroup created by [`Cgroup::with_cpu_limit`]. `percent` must be
+    /// at least 1.
     pub fn set_cpu_limit(&self, percent: u64) -> Result<()> {
         self.write_control_file("cpu.cfs_quota_us", PERIOD_MICROS * percent / 100)
     }
@@ -66,12 +67,12 @@ impl Cgroup {
             .with_context(|| format!("writing {value} to {}", path.display()))
     }
 
-    /// Moves a running process, with all its threads, into the group.
+    /// Moves a running process, with all its threads, into the cgroup.
     pub fn add_process(&self, pid: u32) -> Result<()> {
         self.write_control_file("cgroup.procs", pid)
     }
 
-    /// Returns the launch options that start a process in the group.
+    /// Returns the launch options that start a process in the cgroup.
     pub fn launch_options(&self) -> LaunchOptions {
         let script = format!("echo $$ > {}/cgroup.procs && exec \"$@\"", self.dir.display());
         LaunchOptions {
@@ -80,12 +81,12 @@ impl Cgroup {
         }
     }
 
-    /// Returns the number of OOM kills in the group.
+    /// Returns the number of OOM kills in the cgroup.
     pub fn oom_kills(&self) -> Result<u64> {
         self.read_counter("memory.oom_control", "oom_kill ")
     }
 
-    /// Returns the number of scheduler periods in which the group was throttled.
+    /// Returns the number of CPU scheduler periods in which the cgroup was throttled.
     pub fn throttled_periods(&self) -> Result<u64> {
         self.read_counter("cpu.stat", "nr_throttled ")
     }
@@ -108,7 +109,8 @@ impl Drop for Cgroup {
     }
 }
 
-/// The CPU time that a process has used so far, with all its threads, to a hundredth of a second.
+/// Returns the CPU time that a process has used so far, with all its threads, to a hundredth of a
+/// second.
 pub fn process_cpu_time(pid: u32) -> Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("the process is gone")?;
     // The process name may contain spaces. It is followed by the state, ten more fields, and the

@@ -1,7 +1,8 @@
 //! Clients that write and read while faults happen: threads that run until stopped, and record everything.
 //!
-//! A writer stays with a node until a write is not acknowledged, then moves to the next one, and retries
-//! writes with an unknown outcome before new ones. A reader queries a different node each time.
+//! A writer stays with a node until a write is not acknowledged, then moves to the next one, and
+//! retries writes with an unknown outcome before new ones. A reader queries a random node each
+//! time, or the next node after a failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::oracle::{Reader, Writer};
 use crate::random_query::Random;
 
 const SERIES_PER_WRITER: u64 = 14;
-/// The delay between two rounds of a writer.
+/// The delay between two write requests of a writer.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay between two reads of a reader.
 const READ_INTERVAL: Duration = Duration::from_millis(150);
@@ -34,7 +35,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Debug, Default)]
 struct Progress {
     should_stop: bool,
-    /// The number of acknowledged rounds of each writer.
+    /// The number of acknowledged write requests of each writer.
     acked: Vec<u64>,
     /// The number of write attempts that were not acknowledged.
     failed_writes: u64,
@@ -44,12 +45,12 @@ struct Progress {
     leader_changes: u64,
 }
 
-/// The number and the speed of the clients.
+/// The number of test clients and their request rate.
 #[derive(Clone, Copy, Debug)]
 pub struct Intensity {
-    /// Number of writers, at most one for each node.
+    /// The number of writing clients, at most one for each node.
     pub writers: usize,
-    /// Number of readers.
+    /// The number of reading clients.
     pub readers: usize,
     /// The factor by which all intervals between requests are longer than at full speed.
     pub slowdown: u32,
@@ -80,10 +81,10 @@ impl Shared {
     }
 }
 
-/// A snapshot of the load's progress.
+/// A snapshot of how many writes and reads of the test load have succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProgressMark {
-    /// The number of acknowledged rounds of each writer.
+    /// The number of acknowledged write requests of each writer.
     pub acked: Vec<u64>,
     /// The number of successful reads.
     pub reads: u64,
@@ -100,9 +101,9 @@ pub struct Load {
 
 /// The clients of a stopped load, with their histories.
 pub struct FinishedLoad {
-    /// The writers, with their logs.
+    /// The stopped writers, each with the history of its write requests.
     pub writers: Vec<Writer>,
-    /// The readers, with their reads.
+    /// The stopped readers, each with the results of its queries.
     pub readers: Vec<Reader>,
     /// The number of write attempts that were not acknowledged.
     pub failed_writes: u64,
@@ -123,7 +124,8 @@ impl Load {
         Self::start_with_intensity(addresses, clock, seed, first_id, intensity)
     }
 
-    /// Like [`Load::start`], with the given intensity.
+    /// Starts the writers and readers like [`Load::start`], with the client counts and request rate
+    /// of `intensity`.
     pub fn start_with_intensity(
         addresses: &[String],
         clock: &Arc<dyn Clock>,
@@ -166,20 +168,20 @@ impl Load {
         Ok(Self { shared, specs, writers, readers, watcher })
     }
 
-    /// Returns the parameters of the writers.
+    /// Returns the parameters that determine the samples of each writer.
     pub fn writer_specs(&self) -> Vec<WriterSpec> {
         self.specs.clone()
     }
 
-    /// Returns the current progress.
-    pub fn progress(&self) -> ProgressMark {
+    /// Returns a snapshot of the numbers of acknowledged writes and successful reads so far.
+    pub fn progress_snapshot(&self) -> ProgressMark {
         let progress = self.shared.progress.lock();
         ProgressMark { acked: progress.acked.clone(), reads: progress.reads }
     }
 
-    /// Returns the number of rounds that all writers together had acknowledged since `mark`.
-    pub fn acked_since(&self, mark: &ProgressMark) -> u64 {
-        self.progress().acked.iter().sum::<u64>() - mark.acked.iter().sum::<u64>()
+    /// Returns the number of write requests, over all writers, that were acknowledged since `mark`.
+    pub fn writes_acked_since(&self, mark: &ProgressMark) -> u64 {
+        self.progress_snapshot().acked.iter().sum::<u64>() - mark.acked.iter().sum::<u64>()
     }
 
     /// Returns the number of leader changes so far.
@@ -187,8 +189,8 @@ impl Load {
         self.shared.progress.lock().leader_changes
     }
 
-    /// Waits until, since `mark`, every writer has had `rounds` rounds acknowledged and `reads`
-    /// reads have succeeded. Fails after `timeout`.
+    /// Waits until, since `mark`, every writer has had `rounds` write requests acknowledged and
+    /// `reads` reads have succeeded. Fails after `timeout`.
     pub fn wait_for_progress(
         &self,
         mark: &ProgressMark,
@@ -220,7 +222,7 @@ impl Load {
     }
 
     /// Stops the clients and returns them with their histories.
-    pub fn finish(self) -> Result<FinishedLoad> {
+    pub fn stop_clients(self) -> Result<FinishedLoad> {
         self.shared.progress.lock().should_stop = true;
         self.shared.changed.notify_all();
 
@@ -244,7 +246,8 @@ fn run_writer(shared: &Shared, mut writer: Writer, index: usize) -> Writer {
     loop {
         // The writer records an error as an unknown outcome or as a rejection, which the history
         // check reports.
-        let acked = writer.send_or_retry(&shared.addresses[node]).is_ok_and(|reply| reply.status < 300);
+        let acked =
+            writer.retry_or_send_next_write(&shared.addresses[node]).is_ok_and(|reply| reply.status < 300);
 
         let mut progress = shared.progress.lock();
         if acked {
@@ -270,14 +273,17 @@ fn run_reader(shared: &Shared, mut reader: Reader, specs: &[WriterSpec], mut ran
     let mut node = 0;
     let mut failed = false;
     loop {
-        // Like a writer, move on to the next node after a failure.
-        node =
-            if failed { (node + 1) % shared.addresses.len() } else { random.below(shared.addresses.len()) };
+        // Query a random node, or the next node after a failure.
+        node = if failed {
+            (node + 1) % shared.addresses.len()
+        } else {
+            random.next_below(shared.addresses.len())
+        };
 
-        let spec = specs[random.below(specs.len())];
+        let spec = specs[random.next_below(specs.len())];
         let address = &shared.addresses[node];
-        let result = if random.once_in(3) {
-            reader.read_sums(spec, node, address)
+        let result = if random.chance_one_in(3) {
+            reader.read_count_and_sum(spec, node, address)
         } else {
             reader.read_samples(spec, node, address)
         };

@@ -21,7 +21,7 @@ use promql::ast::{
 
 use window::{eval_range_function, quantile};
 
-/// Label values by label name.
+/// A label set, as a map from label name to value.
 pub type LabelMap = BTreeMap<String, String>;
 
 /// The value of an expression at one time.
@@ -31,7 +31,7 @@ enum Value {
     Vector(Vec<(LabelMap, f64)>),
 }
 
-/// A series and its samples.
+/// The labels of a series, and its samples as (timestamp, value) pairs.
 type Samples = (LabelMap, Vec<(i64, f64)>);
 
 /// The step of subqueries that specify none.
@@ -68,14 +68,14 @@ impl NaiveEvaluator {
     ///
     /// # Errors
     /// The query fails or is not supported. The message is brief and does not match the engine's.
-    pub fn evaluate(
+    pub fn evaluate_at_times(
         &self,
         expr: &Expr,
         times: impl Iterator<Item = i64>,
     ) -> Result<BTreeMap<LabelMap, Vec<(i64, f64)>>, String> {
         let mut result: BTreeMap<LabelMap, Vec<(i64, f64)>> = BTreeMap::new();
         for time in times {
-            let vector = match self.eval_at(expr, time)? {
+            let vector = match self.eval_expr_at(expr, time)? {
                 Value::Scalar(value) => vec![(LabelMap::new(), value)],
                 Value::Vector(vector) => vector,
             };
@@ -86,11 +86,11 @@ impl NaiveEvaluator {
         Ok(result)
     }
 
-    fn eval_at(&self, expr: &Expr, time: i64) -> Result<Value, String> {
+    fn eval_expr_at(&self, expr: &Expr, time: i64) -> Result<Value, String> {
         Ok(match &expr.kind {
             ExprKind::Number { value, .. } => Value::Scalar(*value),
-            ExprKind::Paren(inner) | ExprKind::Unary(false, inner) => self.eval_at(inner, time)?,
-            ExprKind::Unary(true, inner) => match self.eval_at(inner, time)? {
+            ExprKind::Paren(inner) | ExprKind::Unary(false, inner) => self.eval_expr_at(inner, time)?,
+            ExprKind::Unary(true, inner) => match self.eval_expr_at(inner, time)? {
                 Value::Scalar(value) => Value::Scalar(-value),
                 Value::Vector(vector) => {
                     let negated =
@@ -114,7 +114,7 @@ impl NaiveEvaluator {
             }
             ExprKind::Call(call) => Value::Vector(ensure_unique_labels(self.eval_call(call, time)?)?),
             ExprKind::Aggregate(aggregate) => {
-                let Value::Vector(vector) = self.eval_at(&aggregate.expr, time)? else {
+                let Value::Vector(vector) = self.eval_expr_at(&aggregate.expr, time)? else {
                     return Err("no vector".into());
                 };
                 let param = match &aggregate.param {
@@ -124,8 +124,8 @@ impl NaiveEvaluator {
                 Value::Vector(eval_aggregation(aggregate, param, vector))
             }
             ExprKind::Binary(binary) => {
-                let lhs = self.eval_at(&binary.lhs, time)?;
-                let rhs = self.eval_at(&binary.rhs, time)?;
+                let lhs = self.eval_expr_at(&binary.lhs, time)?;
+                let rhs = self.eval_expr_at(&binary.rhs, time)?;
                 eval_binary(binary, lhs, rhs)?
             }
             _ => return Err("unsupported expression".into()),
@@ -133,7 +133,7 @@ impl NaiveEvaluator {
     }
 
     fn eval_scalar(&self, expr: &Expr, time: i64) -> Result<f64, String> {
-        match self.eval_at(expr, time)? {
+        match self.eval_expr_at(expr, time)? {
             Value::Scalar(value) => Ok(value),
             Value::Vector(_) => Err("no scalar".into()),
         }
@@ -159,7 +159,9 @@ impl NaiveEvaluator {
             return Ok(vector);
         }
 
-        let Value::Vector(inner) = self.eval_at(&call.args[0], time)? else { return Err("no vector".into()) };
+        let Value::Vector(inner) = self.eval_expr_at(&call.args[0], time)? else {
+            return Err("no vector".into());
+        };
         for (labels, value) in inner {
             let value = match name {
                 "abs" => value.abs(),
@@ -203,7 +205,7 @@ impl NaiveEvaluator {
 
                 let mut series: BTreeMap<LabelMap, Vec<(i64, f64)>> = BTreeMap::new();
                 for step_time in times {
-                    let Value::Vector(vector) = self.eval_at(&subquery.expr, step_time)? else {
+                    let Value::Vector(vector) = self.eval_expr_at(&subquery.expr, step_time)? else {
                         return Err("no vector".into());
                     };
                     for (labels, value) in ensure_unique_labels(vector)? {
@@ -260,7 +262,7 @@ fn eval_aggregation(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f6
     if let AggregateOp::Topk | AggregateOp::Bottomk = aggregate.op {
         let mut picked = Vec::new();
         for mut group in groups.into_values() {
-            // NaN sorts last for both operators. Ties are broken by labels.
+            // NaN sorts last for both `topk` and `bottomk`. Ties are broken by labels.
             group.sort_by(|(a_labels, a), (b_labels, b)| {
                 let order =
                     if aggregate.op == AggregateOp::Topk { b.partial_cmp(a) } else { a.partial_cmp(b) };

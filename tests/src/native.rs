@@ -19,17 +19,18 @@ use crate::history::WriterSpec;
 
 const CUSTOM_BOUNDS: [f64; 4] = [0.25, 0.5, 1.0, 10.0];
 const ZERO_THRESHOLD: f64 = 1.0 / 1024.0;
-/// The number of rounds after which the bucket counts reset.
+/// The number of write requests after which the bucket counts of a test histogram reset.
 const ROUNDS_PER_RESET: u64 = 40;
-/// The number of rounds after which the bucket layout changes.
+/// The number of write requests after which the bucket layout of a test histogram changes.
 const ROUNDS_PER_LAYOUT: u64 = 16;
 
-/// Whether the series with this number carries histograms, if its writer sends any.
+/// Returns whether the series with this number carries native histograms, for a writer that sends
+/// histograms.
 pub fn is_histogram_series(series: u64) -> bool {
     series % 7 == 2
 }
 
-/// Builds the histogram that a writer sends for a round and series.
+/// Builds the histogram that a writer sends for `series` in write request number `round`.
 pub fn build_histogram(spec: &WriterSpec, round: u64, series: u64) -> Histogram {
     let counts =
         |from: u64, step: f64| (0..4).map(|n| (round % ROUNDS_PER_RESET + from + n) as f64 + step).collect();
@@ -39,7 +40,7 @@ pub fn build_histogram(spec: &WriterSpec, round: u64, series: u64) -> Histogram 
         vec![Span { offset: first + shift, length: 2 }, Span { offset: 1 + shift % 2, length: 2 }]
     };
 
-    let mut histogram = Histogram { sum: spec.value(round, series), ..Histogram::default() };
+    let mut histogram = Histogram { sum: spec.sample_value(round, series), ..Histogram::default() };
     match (spec.id + series) % 3 {
         0 => {
             histogram.integer = true;
@@ -75,13 +76,13 @@ pub fn build_histogram(spec: &WriterSpec, round: u64, series: u64) -> Histogram 
 type Bucket = (u64, u64, u64, u64);
 
 /// Returns the populated buckets of `h` in the API's format, in ascending order.
-fn api_buckets(h: &Histogram) -> Vec<Bucket> {
+fn buckets_in_api_format(h: &Histogram) -> Vec<Bucket> {
     let bound = |index: i32| match &h.custom_values {
         Some(bounds) => match usize::try_from(index) {
             Ok(position) => bounds.get(position).copied().unwrap_or(f64::INFINITY),
             Err(_) => f64::NEG_INFINITY,
         },
-        // 2^(2^-schema): 2 for schema 0, 4 for schema -1.
+        // The bucket growth factor is 2^(2^-schema): 2 for schema 0, 4 for schema -1.
         None => 2f64.powi(index << -h.schema),
     };
 
@@ -122,7 +123,7 @@ fn api_buckets(h: &Histogram) -> Vec<Bucket> {
 ///
 /// # Errors
 /// `returned` is not in the API's histogram format.
-pub fn matches_response(sent: &Histogram, returned: &Value) -> Result<bool> {
+pub fn histogram_matches_response(sent: &Histogram, returned: &Value) -> Result<bool> {
     let parse_bits = |value: &Value| -> Result<u64> {
         let text = value.as_str().context("a number in quotes")?;
         Ok(text.parse::<f64>().with_context(|| format!("not a number: {text}"))?.to_bits())
@@ -142,7 +143,7 @@ pub fn matches_response(sent: &Histogram, returned: &Value) -> Result<bool> {
 
     let totals_match = parse_bits(&returned["sum"])? == sent.sum.to_bits()
         && parse_bits(&returned["count"])? == sent.count.to_bits();
-    Ok(totals_match && returned_buckets == api_buckets(sent))
+    Ok(totals_match && returned_buckets == buckets_in_api_format(sent))
 }
 
 #[cfg(test)]
@@ -160,14 +161,15 @@ mod tests {
         let spec = writer_spec();
         assert_eq!(spec.histogram_series_count(), 2);
 
-        // Writer 1: series 2 is exponential, with integers; series 9 has fractions.
-        let sum = spec.value(1, 2).to_string();
+        // For writer 1, series 2 has exponential buckets with integer counts, and series 9 has
+        // fractional counts.
+        let sum = spec.sample_value(1, 2).to_string();
         let returned = json!({"count": "15", "sum": sum, "buckets": [
             [3, "-0.0009765625", "0.0009765625", "1"],
             [0, "0.125", "0.25", "2"], [0, "0.25", "0.5", "3"], [0, "1", "2", "4"], [0, "2", "4", "5"]]});
-        assert!(matches_response(&build_histogram(&spec, 1, 2), &returned)?);
+        assert!(histogram_matches_response(&build_histogram(&spec, 1, 2), &returned)?);
         assert!(
-            !matches_response(&build_histogram(&spec, 2, 2), &returned)?,
+            !histogram_matches_response(&build_histogram(&spec, 2, 2), &returned)?,
             "the histogram of another round must not match"
         );
 
@@ -176,18 +178,18 @@ mod tests {
         {
             let mut other = returned.clone();
             *other.pointer_mut(pointer).context("no such field")? = json!(value);
-            assert!(!matches_response(&build_histogram(&spec, 1, 2), &other)?, "{pointer} {value}");
+            assert!(!histogram_matches_response(&build_histogram(&spec, 1, 2), &other)?, "{pointer} {value}");
         }
 
         let custom = WriterSpec { id: 3, ..spec };
-        let returned = json!({"count": "10", "sum": custom.value(0, 2).to_string(), "buckets": [
+        let returned = json!({"count": "10", "sum": custom.sample_value(0, 2).to_string(), "buckets": [
             [3, "-Inf", "0.25", "1"], [0, "0.25", "0.5", "2"], [0, "0.5", "1", "3"], [0, "1", "10", "4"]]});
-        assert!(matches_response(&build_histogram(&custom, 0, 2), &returned)?);
+        assert!(histogram_matches_response(&build_histogram(&custom, 0, 2), &returned)?);
         Ok(())
     }
 
     #[test]
-    fn every_kind_and_layout_is_sent() {
+    fn writers_send_every_histogram_kind_and_change_bucket_layouts() {
         let kinds =
             (1..4).flat_map(|id| (0..14).filter(|n| is_histogram_series(*n)).map(move |n| (id + n) % 3));
         assert_eq!(kinds.collect::<std::collections::BTreeSet<_>>().len(), 3);

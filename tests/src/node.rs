@@ -46,10 +46,11 @@ struct PortBlock {
 impl PortBlock {
     const COUNT: u32 = 200;
 
-    fn reserve() -> Result<Self> {
+    fn reserve_ports() -> Result<Self> {
         for block in 0..60 {
             let path = std::env::temp_dir().join(format!("isobar-tests-ports-{block}"));
-            // A file left by another user's run can be locked, but not written.
+            // Open an existing lock file read-only: one left by another user's run can be locked,
+            // but not written.
             let lock = File::open(&path).or_else(|_| File::create(&path))?;
             if lock.try_lock().is_ok() {
                 return Ok(Self {
@@ -67,8 +68,8 @@ impl PortBlock {
 ///
 /// # Errors
 /// No port is free.
-pub fn free_address() -> Result<String> {
-    static PORTS: LazyLock<Result<PortBlock>> = LazyLock::new(PortBlock::reserve);
+pub fn free_loopback_address() -> Result<String> {
+    static PORTS: LazyLock<Result<PortBlock>> = LazyLock::new(PortBlock::reserve_ports);
     let ports = PORTS.as_ref().map_err(|e| anyhow!("{e:#}"))?;
     for _ in 0..PortBlock::COUNT {
         let port = ports.first + ports.next.fetch_add(1, Ordering::Relaxed) % PortBlock::COUNT;
@@ -85,13 +86,13 @@ pub fn free_address() -> Result<String> {
 pub struct LaunchOptions {
     /// A wrapper command that executes the binary in its own process, such as `ip netns exec NAME`.
     pub wrapper: Vec<String>,
-    /// Additional environment variables.
+    /// Additional environment variables for the process.
     pub environment: Vec<(String, String)>,
     /// The listen addresses for clients and for peers. With `None`, free loopback ports are used.
     pub listen: Option<(String, String)>,
 }
 
-/// A running node.
+/// A running Isobar process under test, with its captured log.
 #[derive(Debug)]
 pub struct Node {
     child: Child,
@@ -113,27 +114,27 @@ impl Node {
 
     /// Waits until the node logs that it is ready to serve.
     pub fn wait_until_ready(&mut self) -> Result<()> {
-        self.wait_for_address("ready to serve")
+        self.wait_for_logged_address("ready to serve")
     }
 
     /// Waits until the node serves HTTP, even if it is not ready.
     pub fn wait_for_http(&mut self) -> Result<()> {
-        self.wait_for_address("serving HTTP")
+        self.wait_for_logged_address("serving HTTP")
     }
 
-    fn wait_for_address(&mut self, text: &str) -> Result<()> {
+    fn wait_for_logged_address(&mut self, text: &str) -> Result<()> {
         let line = self.wait_for_log(text)?;
         let address = line.split("address=").nth(1).context("the line names no address")?;
         self.address = address.split_whitespace().next().unwrap_or(address).trim_matches('"').to_owned();
         Ok(())
     }
 
-    /// Starts the binary without waiting for it.
+    /// Starts the binary on the data directory `data`, without waiting until it is ready.
     pub fn spawn(data: &Path, flags: &[&str]) -> Result<Self> {
         Self::spawn_with_options(data, flags, &LaunchOptions::default())
     }
 
-    /// Like [`Node::spawn`], with the given launch options.
+    /// Starts the binary with the given launch options, without waiting until it is ready.
     pub fn spawn_with_options(data: &Path, flags: &[&str], options: &LaunchOptions) -> Result<Self> {
         let binary = binary_path();
         let free_ports = || ("127.0.0.1:0".to_owned(), "127.0.0.1:0".to_owned());
@@ -171,7 +172,7 @@ impl Node {
     /// Waits for a log line that contains `text`, and returns it. Fails with the log if the process
     /// exits first.
     pub fn wait_for_log(&mut self, text: &str) -> Result<String> {
-        let time_left = start_timeout();
+        let time_left = start_log_timeout();
         loop {
             match self.lines.recv_timeout(time_left()) {
                 Ok(line) => {
@@ -185,12 +186,12 @@ impl Node {
         }
     }
 
-    /// Whether the process is still running.
+    /// Returns whether the node's process is still running.
     pub fn is_running(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_none())
     }
 
-    /// The process id.
+    /// Returns the id of the node's process.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
@@ -220,15 +221,15 @@ impl Node {
     }
 
     /// Sends a GET request for `path`, and returns the status and the body.
-    pub fn get(&self, path: &str) -> Result<(u16, String)> {
-        let (status, body) = self.client().request("GET", path, &[], &[])?;
+    pub fn http_get(&self, path: &str) -> Result<(u16, String)> {
+        let (status, body) = self.client().fetch_status_and_body("GET", path, &[], &[])?;
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     }
 
     /// Sends a GET request to the HTTP API, and returns the `data` of the response. Fails unless
     /// the response reports success.
     pub fn get_api_data(&self, path: &str) -> Result<Value> {
-        let (status, body) = self.get(path)?;
+        let (status, body) = self.http_get(path)?;
         let response: Value =
             serde_json::from_str(&body).with_context(|| format!("{path}: {status} {body}"))?;
         if status != 200 || response["status"] != "success" {
@@ -238,7 +239,7 @@ impl Node {
     }
 
     /// Returns the result of an instant query at `time` in seconds, or at the current time.
-    pub fn query(&self, expression: &str, time: Option<f64>) -> Result<Value> {
+    pub fn instant_query(&self, expression: &str, time: Option<f64>) -> Result<Value> {
         let time = time.map_or(String::new(), |t| format!("&time={t}"));
         Ok(self.get_api_data(&format!("/api/v1/query?query={}{time}", percent_encode(expression)))?["result"]
             .clone())
@@ -246,7 +247,7 @@ impl Node {
 
     /// Returns the value of an instant query with one sample, or `None` if the result is empty.
     pub fn query_value(&self, expression: &str, time: Option<f64>) -> Result<Option<f64>> {
-        let result = self.query(expression, time)?;
+        let result = self.instant_query(expression, time)?;
         let list = result.as_array().context("a vector")?;
         if list.len() > 1 {
             bail!("{expression} returns {} series", list.len());
@@ -258,7 +259,7 @@ impl Node {
 
     /// Retries `attempt` until it returns `Some`, and reads the log between attempts. After
     /// `timeout`, fails with the error of the last attempt, or with "not yet".
-    pub fn eventually<T>(
+    pub fn poll_until_some<T>(
         &mut self,
         timeout: Duration,
         description: &str,
@@ -289,8 +290,8 @@ impl Node {
         bail!("{description}: {last_error} after {timeout:?}; the log:\n{}", self.log.join("\n"))
     }
 
-    /// Sends a signal by its name (`TERM`, `STOP`, `CONT`, `HUP`).
-    pub fn signal(&self, name: &str) -> Result<()> {
+    /// Sends a signal to the node's process, by its name (`TERM`, `STOP`, `CONT`, `HUP`).
+    pub fn send_signal(&self, name: &str) -> Result<()> {
         let status = Command::new("kill").arg(format!("-{name}")).arg(self.pid().to_string()).status()?;
         if !status.success() {
             bail!("kill -{name} {} failed", self.pid());
@@ -316,12 +317,12 @@ impl Node {
 
     /// Sends SIGTERM, waits for the process to exit, and returns its exit status and complete log.
     pub fn stop(mut self) -> Result<(ExitStatus, Vec<String>)> {
-        self.signal("TERM")?;
+        self.send_signal("TERM")?;
         self.wait_for_exit()
     }
 
-    /// The log so far, read without waiting.
-    pub fn log(&mut self) -> &[String] {
+    /// Returns the lines that the process has logged so far, without waiting for more.
+    pub fn read_log(&mut self) -> &[String] {
         while let Ok(line) = self.lines.try_recv() {
             self.log.push(line);
         }
@@ -331,7 +332,7 @@ impl Node {
     /// Waits for the process to exit, and returns its exit status and complete log. Fails on
     /// timeout.
     pub fn wait_for_exit(&mut self) -> Result<(ExitStatus, Vec<String>)> {
-        let time_left = start_timeout();
+        let time_left = start_log_timeout();
         loop {
             match self.lines.recv_timeout(time_left()) {
                 Ok(line) => self.log.push(line),
@@ -346,7 +347,7 @@ impl Node {
 }
 
 /// Returns a function that reports how much of [`LOG_TIMEOUT`], counted from now, remains.
-fn start_timeout() -> impl Fn() -> Duration {
+fn start_log_timeout() -> impl Fn() -> Duration {
     let clock = SystemClock::new();
     let deadline = clock.monotonic_time() + LOG_TIMEOUT;
     move || deadline.saturating_sub(clock.monotonic_time())

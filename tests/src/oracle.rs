@@ -1,4 +1,5 @@
-//! A remote-write sender that records its responses, a reader that records its results, and the comparison.
+//! Test clients for consistency checks: a remote write sender that records its responses, a reader
+//! that records its results, and the comparison of the two.
 //!
 //! Each sample has a unique value (writer × 2^32 + round × 1000 + series), is sent as a new sample
 //! at most once, and is acknowledged, permanently rejected, or of unknown outcome (5xx, broken
@@ -32,14 +33,14 @@ const HISTOGRAM_METRIC: &str = "oracle_native";
 pub struct Reply {
     /// The HTTP status code.
     pub status: u16,
-    /// Header lines, in lower case.
+    /// The response's header lines, in lower case.
     pub headers: String,
     /// The response body, as text.
     pub body: String,
 }
 
-/// A remote write client that sends one sample for each of its series per round, and records the
-/// outcomes.
+/// A remote write client that records the outcome of each request. Each request, called a round,
+/// has one sample for each of the client's series.
 pub struct Writer {
     log: WriterLog,
     instances: Vec<String>,
@@ -56,7 +57,7 @@ impl std::fmt::Debug for Writer {
             f,
             "Writer({}: {rounds} rounds, {} acked, unknown {:?})",
             self.log.spec.id,
-            self.acked_rounds(),
+            self.acked_write_count(),
             self.unknown_rounds
         )
     }
@@ -86,8 +87,8 @@ impl Writer {
         Self::with_instances(id, series, instances, Arc::new(SystemClock::new()))
     }
 
-    /// Like [`Writer::new`], but assigns the series to `instances` in turn, and records its history
-    /// with `clock`.
+    /// Creates a writer whose series are assigned to `instances` in turn, and which timestamps its
+    /// history with `clock`. See [`Writer::new`].
     pub fn with_instances(id: u64, series: u64, instances: Vec<String>, clock: Arc<dyn Clock>) -> Self {
         assert!(series <= MAX_SERIES && !instances.is_empty(), "a writer of {series} series");
         let spec = WriterSpec { id, series, start_ms: clock.now_ms() - 9_000_000, histograms: false };
@@ -101,16 +102,16 @@ impl Writer {
         }
     }
 
-    /// Makes some series carry native histograms ([`native::is_histogram_series`]). Rounds then
-    /// alternate between remote write 2.0 and 1.0.
+    /// Makes some series carry native histograms ([`native::is_histogram_series`]). The writer's
+    /// requests then alternate between remote write 2.0 and 1.0.
     #[must_use]
     pub fn with_histograms(mut self) -> Self {
         self.log.spec.histograms = true;
         self
     }
 
-    /// Sets the response timeout, which is 60 s by default. The outcome of a round that times out
-    /// is unknown.
+    /// Sets the response timeout, which is 60 s by default. The outcome of a write request that
+    /// times out is unknown.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -122,14 +123,14 @@ impl Writer {
         self.log.spec
     }
 
-    /// Returns the writer's history so far.
+    /// Returns the history of the writer's requests and their outcomes so far.
     pub fn log(&self) -> &WriterLog {
         &self.log
     }
 
     /// Returns the sorted labels of series number `n`.
     fn series_labels(&self, n: u64) -> Vec<(&'static str, String)> {
-        let name = if self.log.spec.is_native(n) { HISTOGRAM_METRIC } else { FLOAT_METRIC };
+        let name = if self.log.spec.is_histogram_series(n) { HISTOGRAM_METRIC } else { FLOAT_METRIC };
         vec![
             ("__name__", name.to_owned()),
             ("instance", self.instances[n as usize % self.instances.len()].clone()),
@@ -139,23 +140,23 @@ impl Writer {
         ]
     }
 
-    /// Returns the protocol version and the compressed body of a round's request.
-    fn encode_round(&self, round: u64) -> Result<(Version, Vec<u8>)> {
+    /// Returns the protocol version and the compressed body of write request number `round`.
+    fn encode_round_request(&self, round: u64) -> Result<(Version, Vec<u8>)> {
         let spec = self.log.spec;
-        let timestamp = spec.timestamp(round);
+        let timestamp = spec.round_timestamp_ms(round);
         if !spec.histograms {
-            let series =
-                (0..spec.series).map(|n| (self.series_labels(n), vec![(timestamp, spec.value(round, n))]));
+            let series = (0..spec.series)
+                .map(|n| (self.series_labels(n), vec![(timestamp, spec.sample_value(round, n))]));
             return Ok((Version::V1, encode_write_request(series)));
         }
 
         let series = |n: u64| -> Result<Series> {
             let labels = Labels::from_pairs(self.series_labels(n))?;
             let series = Series { labels, ..Series::default() };
-            Ok(if spec.is_native(n) {
+            Ok(if spec.is_histogram_series(n) {
                 series.with_histogram(timestamp, native::build_histogram(&spec, round, n))
             } else {
-                series.with_float(timestamp, spec.value(round, n))
+                series.with_float(timestamp, spec.sample_value(round, n))
             })
         };
 
@@ -167,36 +168,37 @@ impl Writer {
         Ok((version, snappy_uncompressed(&body)))
     }
 
-    /// Sends the next round to `address` and records the outcome. Fails if the connection breaks or
-    /// the round is rejected permanently.
-    pub fn send(&mut self, address: &str) -> Result<Reply> {
+    /// Sends the next write request to `address` and records the outcome. Fails if the connection
+    /// breaks or the request is rejected permanently.
+    pub fn send_next_write(&mut self, address: &str) -> Result<Reply> {
         let round = self.log.rounds.len() as u64;
         ensure!(round < MAX_ROUNDS, "writer {} has reached its round limit", self.log.spec.id);
         self.log.rounds.push(Round { invoked: self.clock.monotonic_time(), acked: None, attempts: 0 });
-        self.send_round(address, round)
+        self.send_write_for_round(address, round)
     }
 
-    /// Resends all rounds with an unknown outcome, as a real sender would.
-    pub fn retry_unknown(&mut self, address: &str) -> Result<()> {
+    /// Resends all write requests with an unknown outcome, as a real sender would.
+    pub fn retry_unacknowledged_writes(&mut self, address: &str) -> Result<()> {
         for round in self.unknown_rounds.clone() {
-            self.send_round(address, round)?;
+            self.send_write_for_round(address, round)?;
         }
         Ok(())
     }
 
-    /// Resends the oldest round with an unknown outcome, or sends the next round if there is none.
-    pub fn send_or_retry(&mut self, address: &str) -> Result<Reply> {
+    /// Resends the oldest write request with an unknown outcome, or sends the next request if there
+    /// is none.
+    pub fn retry_or_send_next_write(&mut self, address: &str) -> Result<Reply> {
         match self.unknown_rounds.first().copied() {
-            Some(round) => self.send_round(address, round),
-            None => self.send(address),
+            Some(round) => self.send_write_for_round(address, round),
+            None => self.send_next_write(address),
         }
     }
 
-    fn send_round(&mut self, address: &str, round: u64) -> Result<Reply> {
+    fn send_write_for_round(&mut self, address: &str, round: u64) -> Result<Reply> {
         self.unknown_rounds.insert(round);
         self.log.rounds[round as usize].attempts += 1;
 
-        let (version, body) = self.encode_round(round)?;
+        let (version, body) = self.encode_round_request(round)?;
         let reply = match self.post_write_request(address, version, &body) {
             Ok(reply) => reply,
             Err(error) => {
@@ -227,7 +229,10 @@ impl Writer {
         let is_complete = reports_count("samples", spec.series - spec.histogram_series_count())
             && reports_count("histograms", spec.histogram_series_count());
         if version == Version::V2 && !is_complete {
-            let rejection = format!("round {round} was acknowledged, but not all of it: {}", reply.headers);
+            let rejection = format!(
+                "round {round} was acknowledged, but not all samples were reported as written: {}",
+                reply.headers
+            );
             self.log.rejections.push(rejection);
         }
     }
@@ -241,7 +246,7 @@ impl Writer {
         }
         let Some((_, reader)) = &mut self.connection else { bail!("no connection") };
 
-        let (content_type, version_header) = version.headers();
+        let (content_type, version_header) = version.header_values();
         let head = format!(
             "POST /api/v1/write HTTP/1.1\r\nHost: {address}\r\nContent-Type: {content_type}\r\n\
              Content-Encoding: snappy\r\nX-Prometheus-Remote-Write-Version: {version_header}\r\nContent-Length: {}\r\n\r\n",
@@ -274,20 +279,20 @@ impl Writer {
         Ok(Reply { status, headers, body: String::from_utf8_lossy(&body).into_owned() })
     }
 
-    /// Returns the number of acknowledged rounds.
-    pub fn acked_rounds(&self) -> usize {
+    /// Returns the number of acknowledged write requests.
+    pub fn acked_write_count(&self) -> usize {
         self.log.rounds.iter().filter(|round| round.acked.is_some()).count()
     }
 
-    /// Returns the number of rounds with an unknown outcome.
-    pub fn unknown_round_count(&self) -> usize {
+    /// Returns the number of write requests with an unknown outcome.
+    pub fn unknown_outcome_write_count(&self) -> usize {
         self.unknown_rounds.len()
     }
 
-    /// Returns the timestamp of the newest round in seconds.
+    /// Returns the timestamp of the samples in the newest write request, in seconds.
     pub fn last_timestamp_seconds(&self) -> f64 {
         let last = self.log.rounds.len().saturating_sub(1);
-        self.log.spec.timestamp(last as u64) as f64 / 1000.0
+        self.log.spec.round_timestamp_ms(last as u64) as f64 / 1000.0
     }
 
     /// Reads all samples of this writer from `node` and checks them against its history. Returns
@@ -295,7 +300,7 @@ impl Writer {
     pub fn check_stored_samples(&self, node: &Node) -> Result<usize> {
         let mut reader = Reader::new(0, Arc::clone(&self.clock));
         reader.read_samples(self.log.spec, 0, &node.address)?;
-        let violations = history::check(&self.log, &reader.reads);
+        let violations = history::find_violations(&self.log, &reader.reads);
         if !violations.is_empty() {
             let first: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
             bail!("writer {}: {} wrong samples, the first: {first:#?}", self.log.spec.id, violations.len());
@@ -321,7 +326,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Creates the reader with this number, which records its history with `clock`.
+    /// Creates a reader that is identified by `number` and timestamps its history with `clock`.
     pub fn new(number: usize, clock: Arc<dyn Clock>) -> Self {
         let timeout = Duration::from_secs(60);
         Self { number, clock, timeout, reads: Vec::new(), failed: 0, client: None }
@@ -381,8 +386,9 @@ impl Reader {
         })
     }
 
-    /// Like [`Reader::read_samples`], but queries only the count and the sum of the samples.
-    pub fn read_sums(&mut self, spec: WriterSpec, node: usize, address: &str) -> Result<()> {
+    /// Queries the count and the sum of a writer's samples from node `node` at `address`, and
+    /// records the result.
+    pub fn read_count_and_sum(&mut self, spec: WriterSpec, node: usize, address: &str) -> Result<()> {
         self.record_read(spec, node, |this| {
             let writer = format!("writer=\"{}\"", spec.id);
             let with_label =

@@ -14,7 +14,7 @@ use crate::node::LaunchOptions;
 
 /// The client port and the peer port of a node in its namespace.
 const PORTS: (u16, u16) = (9090, 9095);
-/// The last byte of the first node's address; the bridge has 1.
+/// The last octet of the first node's IP address. The bridge's address ends in 1.
 const FIRST_NODE_OCTET: u8 = 10;
 
 /// Returns the prerequisite for network namespaces that this machine lacks, if any.
@@ -35,7 +35,7 @@ pub struct PacketNetwork {
     name: String,
     subnet: [u8; 3],
     nodes: usize,
-    /// Holds the file with the cluster secret.
+    /// The temporary directory that holds the cluster secret file.
     dir: TempDir,
 }
 
@@ -88,7 +88,7 @@ impl PacketNetwork {
         ip(&format!("link set {bridge} up"))?;
 
         for index in 0..nodes {
-            let namespace = network.namespace(index);
+            let namespace = network.namespace_name(index);
             let link = format!("{bridge}{}", (b'a' + index as u8) as char);
             ip(&format!("netns add {namespace}"))?;
             ip(&format!("link add {link} type veth peer name eth0 netns {namespace}"))?;
@@ -109,31 +109,35 @@ impl PacketNetwork {
         self.host_address(FIRST_NODE_OCTET + index as u8)
     }
 
-    fn namespace(&self, index: usize) -> String {
+    fn namespace_name(&self, index: usize) -> String {
         format!("{}n{index}", self.name)
     }
 
     /// Returns the client address and the peer address of a node.
-    pub fn addresses(&self, index: usize) -> (String, String) {
+    pub fn client_and_peer_addresses(&self, index: usize) -> (String, String) {
         let node = self.node_ip(index);
         (format!("{node}:{}", PORTS.0), format!("{node}:{}", PORTS.1))
     }
 
     /// Returns the flags that nodes need to listen on non-loopback addresses.
-    pub(crate) fn flags(&self) -> Vec<String> {
+    pub(crate) fn node_flags(&self) -> Vec<String> {
         let secret = self.dir.path().join("secret");
         vec!["--cluster.insecure".to_owned(), format!("--cluster.secret-file={}", secret.display())]
     }
 
     /// Returns the launch options that start a node in its namespace.
     pub fn launch_options(&self, index: usize) -> LaunchOptions {
-        let wrapper = ["ip", "netns", "exec", &self.namespace(index)].map(str::to_owned).to_vec();
-        LaunchOptions { wrapper, listen: Some(self.addresses(index)), ..LaunchOptions::default() }
+        let wrapper = ["ip", "netns", "exec", &self.namespace_name(index)].map(str::to_owned).to_vec();
+        LaunchOptions {
+            wrapper,
+            listen: Some(self.client_and_peer_addresses(index)),
+            ..LaunchOptions::default()
+        }
     }
 
     /// Makes a node drop `percent` percent of the packets from other nodes.
     pub fn set_packet_loss(&self, index: usize, percent: u8) -> Result<()> {
-        self.install_rules(
+        self.install_drop_rules(
             index,
             &format!("ip saddr {} numgen random mod 100 < {percent}", self.node_address_range()),
             "",
@@ -141,9 +145,9 @@ impl PacketNetwork {
     }
 
     /// Drops all packets between a node and the others, in both directions.
-    pub fn isolate(&self, index: usize) -> Result<()> {
+    pub fn isolate_node(&self, index: usize) -> Result<()> {
         let others = self.node_address_range();
-        self.install_rules(index, &format!("ip saddr {others}"), &format!("ip daddr {others} drop;"))
+        self.install_drop_rules(index, &format!("ip saddr {others}"), &format!("ip daddr {others} drop;"))
     }
 
     /// Returns the address range of all nodes, in nftables syntax.
@@ -151,20 +155,20 @@ impl PacketNetwork {
         format!("{}-{}", self.node_ip(0), self.node_ip(self.nodes.max(2) - 1))
     }
 
-    fn install_rules(&self, index: usize, input_match: &str, output_rule: &str) -> Result<()> {
+    fn install_drop_rules(&self, index: usize, input_match: &str, output_rule: &str) -> Result<()> {
         let rules = format!(
             "table inet faults {{\n\
              chain arriving {{ type filter hook input priority 0; iif \"eth0\" {input_match} counter drop; }}\n\
              chain leaving {{ type filter hook output priority 0; {output_rule} }}\n}}\n"
         );
-        run_command(&["ip", "netns", "exec", &self.namespace(index), "nft", "-f", "-"], Some(&rules))
+        run_command(&["ip", "netns", "exec", &self.namespace_name(index), "nft", "-f", "-"], Some(&rules))
             .map(|_| ())
     }
 
     /// Returns the number of incoming packets that a node's rules have dropped.
     pub fn dropped_packets(&self, index: usize) -> Result<u64> {
         let text = run_command(
-            &["ip", "netns", "exec", &self.namespace(index), "nft", "list", "table", "inet", "faults"],
+            &["ip", "netns", "exec", &self.namespace_name(index), "nft", "list", "table", "inet", "faults"],
             None,
         )?;
         let count = text.split("counter packets ").nth(1).and_then(|rest| rest.split(' ').next());
@@ -172,9 +176,9 @@ impl PacketNetwork {
     }
 
     /// Removes the rules that drop a node's packets.
-    pub fn heal(&self, index: usize) -> Result<()> {
+    pub fn remove_drop_rules(&self, index: usize) -> Result<()> {
         let line =
-            ["ip", "netns", "exec", &self.namespace(index), "nft", "delete", "table", "inet", "faults"];
+            ["ip", "netns", "exec", &self.namespace_name(index), "nft", "delete", "table", "inet", "faults"];
         run_command(&line, None).map(|_| ())
     }
 }
@@ -184,7 +188,7 @@ impl Drop for PacketNetwork {
         // Errors are ignored because setup may have been incomplete. Deleting a namespace also
         // deletes its links.
         for index in 0..self.nodes {
-            let _ = run_command(&["ip", "netns", "del", &self.namespace(index)], None);
+            let _ = run_command(&["ip", "netns", "del", &self.namespace_name(index)], None);
         }
         let _ = run_command(&["ip", "link", "del", &self.name], None);
     }

@@ -20,7 +20,7 @@ impl Drop for ChildGuard {
     }
 }
 
-/// The path of one of the repository's scripts.
+/// Returns the path of the script `name` in the repository's `scripts` directory.
 pub fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace").join("scripts").join(name)
 }
@@ -54,7 +54,7 @@ pub fn seaweedfs_binary() -> Result<String, String> {
     path_from_script("seaweedfs.sh", &[])
 }
 
-/// The path that one of the repository's scripts prints, or its error message.
+/// Runs one of the repository's scripts and returns the path that it prints, or its error message.
 fn path_from_script(name: &str, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(script_path(name)).args(arguments).output();
     let output = output.map_err(|e| e.to_string())?;
@@ -86,7 +86,7 @@ pub fn start_prometheus(binary: &str, dir: &Path, features: &str) -> Result<(Chi
 
     let (sender, address) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        // The address and the readiness are logged in either order.
+        // Prometheus logs its listen address and its readiness in either order.
         let mut listening = None;
         let mut ready = false;
         for line in log.lines().map_while(Result::ok) {
@@ -95,7 +95,7 @@ pub fn start_prometheus(binary: &str, dir: &Path, features: &str) -> Result<(Chi
             }
             ready |= line.contains("Server is ready to receive web requests");
             if ready && let Some(address) = listening.take() {
-                // The test may have ended.
+                // Ignore a send error: the test may have ended and dropped the receiver.
                 let _ = sender.send(address);
             }
         }

@@ -18,7 +18,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A request that the mock API server received.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordedRequest {
-    /// The arrival time in Unix milliseconds.
+    /// The time at which the request arrived, in Unix milliseconds.
     pub at_ms: i64,
     /// The process that sent the request, see [`crate::scrape_targets::PID_HEADER_CONFIG`].
     pub process: u32,
@@ -29,7 +29,8 @@ type Changes = Vec<(&'static str, Value)>;
 
 #[derive(Default)]
 struct State {
-    /// The changes by group, version and plural name, such as `v1/pods`.
+    /// The watch events of each kind, keyed by API group, version and plural name, such as
+    /// `v1/pods`.
     kinds: BTreeMap<String, Changes>,
     requests: Vec<RecordedRequest>,
 }
@@ -53,14 +54,14 @@ fn current_objects(changes: &[(&str, Value)]) -> Vec<Value> {
 /// A mock Kubernetes API server.
 #[derive(Clone)]
 pub struct MockKubernetes {
-    /// `127.0.0.2:PORT`, which is the same server for every node and is not a node's own loopback
-    /// address.
+    /// The address of the mock API server, `127.0.0.2:PORT`. It is the same for every node, and
+    /// differs from the nodes' own loopback address.
     pub address: String,
     state: Arc<(Mutex<State>, Condvar)>,
 }
 
 impl MockKubernetes {
-    /// Starts the server without any objects.
+    /// Starts the mock Kubernetes API server without any objects.
     ///
     /// # Errors
     /// No port is free.
@@ -85,7 +86,7 @@ impl MockKubernetes {
     pub fn add_pod(&self, name: &str, address: &str) -> Result<()> {
         let (ip, port) = address.rsplit_once(':').context("a port")?;
         let port: u16 = port.parse()?;
-        self.put(
+        self.put_object(
             "v1/pods",
             json!({
                 "metadata": {"namespace": "shop", "name": name},
@@ -98,12 +99,12 @@ impl MockKubernetes {
 
     /// Adds an object of a kind (`group/version/plural`), or replaces the object with the same
     /// name.
-    pub fn put(&self, kind: &str, object: Value) {
+    pub fn put_object(&self, kind: &str, object: Value) {
         self.record_change(kind, "MODIFIED", object);
     }
 
-    /// Deletes an object.
-    pub fn delete(&self, kind: &str, namespace: &str, name: &str) {
+    /// Deletes a Kubernetes object, and sends a `DELETED` event to the watches of its kind.
+    pub fn delete_object(&self, kind: &str, namespace: &str, name: &str) {
         self.record_change(kind, "DELETED", json!({"metadata": {"namespace": namespace, "name": name}}));
     }
 
@@ -116,12 +117,12 @@ impl MockKubernetes {
     }
 
     /// Returns the current objects of a kind.
-    pub fn objects(&self, kind: &str) -> Vec<Value> {
+    pub fn objects_of_kind(&self, kind: &str) -> Vec<Value> {
         self.state.0.lock().kinds.get(kind).map(|changes| current_objects(changes)).unwrap_or_default()
     }
 
-    /// All requests so far.
-    pub fn requests(&self) -> Vec<RecordedRequest> {
+    /// Returns all requests that the mock API server has received so far.
+    pub fn recorded_requests(&self) -> Vec<RecordedRequest> {
         self.state.0.lock().requests.clone()
     }
 
@@ -154,7 +155,7 @@ impl MockKubernetes {
             let path = line.split([' ', '?']).nth(1).context("a path")?;
             let mut parts: Vec<&str> = path.split('/').skip(2).collect();
             if parts.contains(&"namespaces") {
-                // `v1/namespaces/NAMESPACE/secrets/NAME`
+                // Ignore the namespace in a path such as `v1/namespaces/NAMESPACE/secrets/NAME`.
                 let position = parts.iter().position(|part| *part == "namespaces").context("a namespace")?;
                 parts.drain(position..position + 2);
             }
@@ -163,11 +164,11 @@ impl MockKubernetes {
                 let object: Value = serde_json::from_reader((&mut reader).take(length))?;
                 let kind = parts.join("/");
                 let exists = self
-                    .objects(&kind)
+                    .objects_of_kind(&kind)
                     .iter()
                     .any(|other| other["metadata"]["name"] == object["metadata"]["name"]);
                 if !exists {
-                    self.put(&kind, object);
+                    self.put_object(&kind, object);
                 }
                 write!(
                     stream,
@@ -220,7 +221,8 @@ impl MockKubernetes {
         list_kind(&kind.join("/"))?.0.into_iter().find(|object| object["metadata"]["name"] == *name)
     }
 
-    /// Streams the changes of a kind after the first `sent`, until the client disconnects.
+    /// Streams the watch events of a kind, skipping the first `sent` events, until the client
+    /// disconnects.
     fn serve_watch(&self, stream: &mut TcpStream, kind: &str, mut sent: usize) -> Result<()> {
         write!(stream, "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n")?;
         loop {

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 mod shutdown;
 
-/// The file that fills a disk.
+/// The name of the file that is written to fill a disk.
 const FILLER: &str = "filler";
 
 /// Returns the prerequisite for loop-mounted disks that this machine lacks, if any.
@@ -104,7 +104,7 @@ impl Disk {
     }
 
     /// Fills the disk completely, and returns the number of bytes written.
-    pub fn fill(&self) -> Result<u64> {
+    pub fn fill_completely(&self) -> Result<u64> {
         let mut file = std::fs::File::create(self.mount_point().join(FILLER))?;
         let block = vec![1_u8; 256 << 10];
         while std::io::Write::write_all(&mut file, &block).is_ok() {}
@@ -112,7 +112,7 @@ impl Disk {
     }
 
     /// Allocates all free space but `remaining` bytes.
-    pub fn fill_except(&self, remaining: u64) -> Result<()> {
+    pub fn fill_leaving_free_bytes(&self, remaining: u64) -> Result<()> {
         let output =
             Command::new("df").args(["--block-size=1", "--output=avail"]).arg(self.mount_point()).output()?;
         let output = String::from_utf8(output.stdout)?;
@@ -126,8 +126,9 @@ impl Disk {
         )
     }
 
-    /// Releases the space that [`Disk::fill`] or [`Disk::fill_except`] took.
-    pub fn remove_filler(&self) -> Result<()> {
+    /// Releases the disk space that [`Disk::fill_completely`] or [`Disk::fill_leaving_free_bytes`]
+    /// took.
+    pub fn remove_filler_file(&self) -> Result<()> {
         std::fs::remove_file(self.mount_point().join(FILLER)).context("removing what filled the disk")
     }
 
@@ -145,8 +146,9 @@ impl Disk {
     /// Unmounts the failed disk and mounts it again, with only the data that was durable.
     pub fn remount(&mut self) -> Result<()> {
         self.unmount()?;
-        // A mount namespace that was made meanwhile (the pods of another test) has a copy of the mount, which keeps the dead
-        // file system alive: it would be mounted again. Removing the mount point detaches all copies.
+        // A mount namespace created in the meantime, such as for another test's pods, has a copy of
+        // the mount. That copy keeps the failed file system alive, so it would be mounted again.
+        // Removing the mount point detaches all copies.
         std::fs::remove_dir(self.mount_point())?;
         std::fs::create_dir(self.mount_point())?;
         self.mount()
@@ -160,7 +162,7 @@ impl Disk {
     }
 }
 
-/// Whether every thread of a process is stopped (or gone).
+/// Returns whether every thread of a process is stopped or has exited.
 fn all_threads_stopped(pid: &str) -> Result<bool> {
     for thread in std::fs::read_dir(format!("/proc/{pid}/task")).context("the process is gone")? {
         let status = std::fs::read_to_string(thread?.path().join("status")).unwrap_or_default();

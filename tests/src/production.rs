@@ -31,29 +31,31 @@ pub use actions::{ACTIONS, Action};
 use client::Api;
 use config::Config;
 use size_limit::SizeLimit;
-use wait::{POLL_INTERVAL, now_ms, wait_for};
+use wait::{POLL_INTERVAL, now_ms, retry_until_ok};
 use workloads::Workload;
 
 const NODES: usize = 6;
 const ZONES: usize = 3;
-/// Gives each node three replicas, one more than can be transferred to a node at once.
+/// The number of shards. It gives each node three replicas, one more than can be transferred to a
+/// node at once.
 const SHARDS: u32 = 6;
-/// Longer than a restarted node takes to seal its days.
+/// How long to wait for past days to be sealed into day files. It is longer than a restarted node
+/// takes for that.
 const SEALING_GRACE_MS: i64 = 10_000;
 
 /// The parameters of one run of the production scenario.
 pub struct Plan {
-    /// Determines the order of the actions and the nodes that they affect.
+    /// The random seed, which determines the order of the actions and the nodes that they affect.
     pub seed: u64,
     /// The actions to run. Each runs at least once, after the initial rolling restart.
     pub actions: Vec<Action>,
-    /// The actions are repeated until this time has passed.
+    /// The minimum duration of the run. The actions are repeated until it has passed.
     pub duration: Duration,
-    /// A Prometheus binary that writes to the cluster.
+    /// The path of a Prometheus binary that remote-writes to the cluster, if one is available.
     pub prometheus: Option<String>,
 }
 
-/// A run in progress.
+/// The state of a running production scenario: the cluster, its configuration and the workloads.
 struct Production {
     workloads: Vec<Box<dyn Workload>>,
     cluster: Cluster,
@@ -64,12 +66,13 @@ struct Production {
     clock: SystemClock,
 }
 
-/// Runs the scenario and prints its progress. An error has the seed and the path of the nodes' logs.
-pub fn run(plan: &Plan) -> Result<()> {
+/// Runs the production scenario and prints its progress. An error includes the seed and the path of
+/// the nodes' logs.
+pub fn run_scenario(plan: &Plan) -> Result<()> {
     let mut production = Production::start(plan).context("starting the cluster")?;
     let Err(error) = production.run_schedule(plan) else { return Ok(()) };
 
-    let logs = crate::scenario::save_logs("production", plan.seed, &production.cluster.logs())?;
+    let logs = crate::scenario::save_logs("production", plan.seed, &production.cluster.all_node_logs())?;
     Err(error.context(format!("production with seed {}; the logs are in {}", plan.seed, logs.display())))
 }
 
@@ -77,12 +80,12 @@ impl Production {
     fn start(plan: &Plan) -> Result<Self> {
         let clock = SystemClock::new();
         let security = Arc::new(Security::new()?);
-        let workloads = workloads::create_all(plan, &security)?;
+        let workloads = workloads::create_all_workloads(plan, &security)?;
 
         let mut config = Config::new()?;
-        backups::configure(&mut config);
+        backups::configure_backups(&mut config);
         for workload in &workloads {
-            workload.configure(&mut config)?;
+            workload.add_config(&mut config)?;
         }
 
         let cluster = Cluster::start(Options {
@@ -108,11 +111,12 @@ impl Production {
 
     fn run_schedule(&mut self, plan: &Plan) -> Result<()> {
         self.print_progress(&format!("starting the workloads with seed {}", plan.seed));
-        self.size_limit.relax(&self.cluster)?;
+        self.size_limit.raise_limit_to_default(&self.cluster)?;
         for workload in &mut self.workloads {
-            workload.start(&self.cluster)?;
+            workload.start_sending(&self.cluster)?;
         }
-        // Without a restart, past days are sealed only after ten minutes without writes.
+        // Restart the nodes first. Otherwise, past days are sealed into day files only after ten
+        // minutes without writes.
         self.run_action(actions::ROLLING_RESTART)?;
 
         let mut remaining = Vec::new();
@@ -122,12 +126,12 @@ impl Production {
                 ensure!(!plan.actions.is_empty(), "no action is selected");
                 remaining.clone_from(&plan.actions);
             }
-            let action = remaining.swap_remove(self.random.below(remaining.len()));
+            let action = remaining.swap_remove(self.random.next_below(remaining.len()));
             self.run_action(action)?;
             completed += 1;
         }
 
-        self.finish()?;
+        self.finish_workloads()?;
         self.print_progress(&format!("passed {} actions", completed + 1));
         Ok(())
     }
@@ -139,19 +143,21 @@ impl Production {
     }
 
     fn check_recovery(&mut self) -> Result<()> {
-        placement::wait_until_balanced(&self.random_api())?;
-        self.seal_history()?;
-        self.size_limit.tighten(&self.cluster)?;
+        placement::wait_until_balanced(&self.random_node_api())?;
+        self.ensure_history_is_sealed()?;
+        self.size_limit.lower_limit_to_fit_data(&self.cluster)?;
 
-        self.checkpoint()?;
-        backups::check_newest_restores(&self.config)
+        self.advance_and_check_workloads()?;
+        backups::check_newest_backup_is_restorable(&self.config)
     }
 
-    /// A new replica that replays the Raft log, instead of fetching a snapshot, seals its days only after ten minutes or a restart.
-    fn seal_history(&mut self) -> Result<()> {
+    /// Waits until all replicas have sealed the past days into day files, and restarts the nodes if
+    /// needed. A new replica that replays the Raft log, instead of fetching a snapshot, seals its
+    /// days only after ten minutes or a restart.
+    fn ensure_history_is_sealed(&mut self) -> Result<()> {
         let deadline_ms = now_ms() + SEALING_GRACE_MS;
         while now_ms() < deadline_ms {
-            if workloads::history::check_sealed(&self.cluster).is_ok() {
+            if workloads::history::check_days_are_sealed(&self.cluster).is_ok() {
                 return Ok(());
             }
             std::thread::park_timeout(POLL_INTERVAL);
@@ -159,15 +165,16 @@ impl Production {
 
         self.print_progress("restarting the nodes to seal the history of new replicas");
         (actions::ROLLING_RESTART.run)(self)?;
-        placement::wait_until_balanced(&self.random_api())?;
-        wait_for("the history is sealed", || workloads::history::check_sealed(&self.cluster))
+        placement::wait_until_balanced(&self.random_node_api())?;
+        retry_until_ok("the history is sealed", || workloads::history::check_days_are_sealed(&self.cluster))
     }
 
-    /// Requires that all workloads make progress and that their results are correct. Actions call this during their fault.
-    fn checkpoint(&mut self) -> Result<()> {
-        let api = self.random_api();
+    /// Runs a checkpoint: checks that all workloads make progress and that their results are
+    /// correct. Actions call this during their fault.
+    fn advance_and_check_workloads(&mut self) -> Result<()> {
+        let api = self.random_node_api();
         for workload in &mut self.workloads {
-            workload.advance(&api)?;
+            workload.wait_for_progress(&api)?;
         }
         self.check_workloads(&api, now_ms())
     }
@@ -175,27 +182,27 @@ impl Production {
     fn check_workloads(&mut self, api: &Api, as_of_ms: i64) -> Result<()> {
         let panics = self.cluster.logged_panics();
         ensure!(panics.is_empty(), "panics: {panics:#?}");
-        self.workloads.iter().try_for_each(|workload| workload.check(api, as_of_ms))
+        self.workloads.iter().try_for_each(|workload| workload.check_stored_data(api, as_of_ms))
     }
 
-    fn finish(&mut self) -> Result<()> {
-        let api = self.random_api();
+    fn finish_workloads(&mut self) -> Result<()> {
+        let api = self.random_node_api();
         for index in 0..self.workloads.len() {
-            let summary = self.workloads[index].finish(&api)?;
+            let summary = self.workloads[index].finish_and_summarize(&api)?;
             self.print_progress(&summary);
         }
 
         for node in 0..NODES {
             self.check_workloads(&Api::for_node(&self.cluster, node), now_ms())
-                .with_context(|| format!("in the final check of node {}", self.cluster.name(node)))?;
+                .with_context(|| format!("in the final check of node {}", self.cluster.node_name(node)))?;
         }
         Ok(())
     }
 
     /// Returns the API of a random running node.
-    fn random_api(&mut self) -> Api {
-        let running = self.cluster.running_nodes();
-        Api::for_node(&self.cluster, running[self.random.below(running.len())])
+    fn random_node_api(&mut self) -> Api {
+        let running = self.cluster.running_node_indexes();
+        Api::for_node(&self.cluster, running[self.random.next_below(running.len())])
     }
 
     #[allow(clippy::print_stdout, reason = "a long run shows its progress")]

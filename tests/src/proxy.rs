@@ -39,12 +39,12 @@ const MAX_HELLO_BYTES: usize = 1024;
 /// and cluster id.
 const NODE_ID_RANGE: std::ops::Range<usize> = 19..27;
 
-/// One end of a link.
+/// The sender or receiver of a proxied network link: a client or a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum LinkEnd {
     /// Any client that connects to a node's client address.
     Client,
-    /// The node with this index.
+    /// A cluster node, identified by its index in the test cluster.
     Node(usize),
     /// A node that is not registered yet ([`Proxy::register_node`]), or a caller that is not a
     /// node.
@@ -54,28 +54,28 @@ pub enum LinkEnd {
 /// The faults that apply to a link.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkCondition {
-    /// Whether all bytes are held back until the condition is lifted.
+    /// Whether the link holds back all bytes until it is unblocked.
     pub is_blocked: bool,
-    /// The minimum delay of every byte.
+    /// The minimum delay that the link adds to every byte.
     pub delay: Duration,
     /// The maximum random delay on top of `delay`.
     pub jitter: Duration,
-    /// The bandwidth limit, if any.
+    /// The bandwidth limit of the link, or `None` for unlimited bandwidth.
     pub bytes_per_second: Option<u64>,
 }
 
 impl LinkCondition {
-    /// Returns a condition that holds back all bytes.
-    pub fn blocked() -> Self {
+    /// Returns a link condition that holds back all bytes.
+    pub fn fully_blocked() -> Self {
         Self { is_blocked: true, ..Self::default() }
     }
 
-    /// Returns a condition that delays all bytes by `delay` ± `jitter`.
-    pub fn delayed(delay: Duration, jitter: Duration) -> Self {
+    /// Returns a link condition that delays all bytes by `delay` ± `jitter`.
+    pub fn with_delay(delay: Duration, jitter: Duration) -> Self {
         Self { delay: delay.saturating_sub(jitter), jitter: jitter * 2, ..Self::default() }
     }
 
-    /// Returns a condition that limits the bandwidth.
+    /// Returns a link condition that limits the bandwidth to `bytes_per_second`.
     pub fn rate_limited(bytes_per_second: u64) -> Self {
         Self { bytes_per_second: Some(bytes_per_second), ..Self::default() }
     }
@@ -84,26 +84,27 @@ impl LinkCondition {
 /// The traffic that the proxy has forwarded, and that faults have affected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Bytes relayed, whatever the condition.
-    pub passed: u64,
-    /// Bytes that a blocked link held back.
-    pub held: u64,
-    /// Bytes that were delayed.
-    pub delayed: u64,
-    /// Bytes that were subject to a bandwidth limit.
-    pub limited: u64,
+    /// The number of bytes that the proxy relayed, with or without faults.
+    pub relayed_bytes: u64,
+    /// The number of bytes that a blocked link held back.
+    pub held_bytes: u64,
+    /// The number of bytes that the proxy delayed.
+    pub delayed_bytes: u64,
+    /// The number of bytes that were subject to a bandwidth limit.
+    pub rate_limited_bytes: u64,
     /// Connections reset by [`Proxy::reset_connections`].
     pub resets: u64,
-    /// Connections reset in the middle of a message by [`Proxy::cut_after`].
+    /// Connections reset in the middle of a message by [`Proxy::cut_after_bytes`].
     pub cuts: u64,
-    /// Connections opened.
+    /// The number of connections opened through the proxy.
     pub connections: u64,
 }
 
 #[derive(Debug, Default)]
 struct Link {
     condition: LinkCondition,
-    /// Bytes that still pass before the connection that carries them is reset.
+    /// The number of bytes that the link still forwards before it resets the connection that
+    /// carries them.
     cut_after: Option<u64>,
     /// When a rate-limited link can carry the next byte.
     free_at: Option<Instant>,
@@ -114,14 +115,14 @@ struct Link {
 #[derive(Clone, Copy, Debug)]
 enum Caller {
     Client,
-    /// A node, by its id, which may be registered later.
+    /// A calling node, identified by its node id. The id may be mapped to an index later.
     Node(u64),
 }
 
 #[derive(Debug)]
 struct Connection {
     caller: Caller,
-    to: usize,
+    callee: usize,
     /// Set to true to reset the connection.
     reset: watch::Sender<bool>,
 }
@@ -129,13 +130,13 @@ struct Connection {
 #[derive(Debug)]
 struct State {
     links: HashMap<(LinkEnd, LinkEnd), Link>,
-    names: HashMap<u64, usize>,
-    peers: HashMap<usize, SocketAddr>,
-    clients: HashMap<usize, SocketAddr>,
+    node_index_by_id: HashMap<u64, usize>,
+    peer_addresses: HashMap<usize, SocketAddr>,
+    client_addresses: HashMap<usize, SocketAddr>,
     connections: Vec<Weak<Connection>>,
     random: Random,
     /// The condition to which links between nodes return when they are healed.
-    standing: LinkCondition,
+    baseline: LinkCondition,
 }
 
 #[derive(Debug)]
@@ -151,13 +152,13 @@ pub struct Proxy {
     runtime: Runtime,
 }
 
-/// When and how much of a chunk is forwarded.
+/// When the proxy forwards a chunk of bytes, and how much of it.
 struct Delivery {
     deliver_at: Instant,
-    /// The number of bytes to forward.
+    /// The number of bytes of the chunk that are forwarded.
     forward_len: usize,
-    /// Whether the connection is reset after those bytes.
-    cut: bool,
+    /// Whether the connection is reset after `forward_len` bytes have been forwarded.
+    reset_after: bool,
 }
 
 impl Proxy {
@@ -172,53 +173,57 @@ impl Proxy {
 
         let state = State {
             links: HashMap::new(),
-            names: HashMap::new(),
-            peers: HashMap::new(),
-            clients: HashMap::new(),
+            node_index_by_id: HashMap::new(),
+            peer_addresses: HashMap::new(),
+            client_addresses: HashMap::new(),
             connections: Vec::new(),
             random: Random::new(seed),
-            standing: LinkCondition::default(),
+            baseline: LinkCondition::default(),
         };
         let shared = Arc::new(Shared { state: Mutex::new(state), changed: watch::channel(0).0 });
         Ok(Self { shared, runtime })
     }
 
-    /// Opens and returns the address at which other nodes reach `node`.
+    /// Opens a proxy port at which other nodes reach `node`, and returns its address.
     pub fn listen_for_peers(&self, node: usize) -> Result<String> {
-        self.listen(node, true)
+        self.open_listener(node, true)
     }
 
-    /// Opens and returns the address at which clients reach `node`.
+    /// Opens a proxy port at which clients reach `node`, and returns its address.
     pub fn listen_for_clients(&self, node: usize) -> Result<String> {
-        self.listen(node, false)
+        self.open_listener(node, false)
     }
 
-    fn listen(&self, to: usize, is_peer_port: bool) -> Result<String> {
+    fn open_listener(&self, callee: usize, is_peer_port: bool) -> Result<String> {
         let listener = self.runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
         let address = listener.local_addr()?;
         let shared = Arc::clone(&self.shared);
         self.runtime.spawn(async move {
             while let Ok((downstream, _)) = listener.accept().await {
-                tokio::spawn(proxy_connection(Arc::clone(&shared), downstream, to, is_peer_port));
+                tokio::spawn(proxy_connection(Arc::clone(&shared), downstream, callee, is_peer_port));
             }
         });
         Ok(address.to_string())
     }
 
     /// Sets the real peer and client addresses of `node`. Until then, connections to it are reset.
-    pub fn set_upstream(&self, node: usize, peers: &str, clients: &str) -> Result<()> {
+    pub fn set_upstream(&self, node: usize, peer_address: &str, client_address: &str) -> Result<()> {
         let mut state = self.shared.state.lock();
-        state.peers.insert(node, peers.parse().with_context(|| format!("an address: {peers:?}"))?);
-        state.clients.insert(node, clients.parse().with_context(|| format!("an address: {clients:?}"))?);
+        state
+            .peer_addresses
+            .insert(node, peer_address.parse().with_context(|| format!("an address: {peer_address:?}"))?);
+        state
+            .client_addresses
+            .insert(node, client_address.parse().with_context(|| format!("an address: {client_address:?}"))?);
         Ok(())
     }
 
     /// Maps the node id `id` to the node index `index`, also for connections that are already open.
     pub fn register_node(&self, id: u64, index: usize) {
-        self.shared.state.lock().names.insert(id, index);
+        self.shared.state.lock().node_index_by_id.insert(id, index);
     }
 
-    /// Sets the condition of the link from one end to another.
+    /// Sets the network faults of the one-way link from `from` to `to`.
     pub fn set_condition(&self, from: LinkEnd, to: LinkEnd, condition: LinkCondition) {
         let mut state = self.shared.state.lock();
         let link = state.links.entry((from, to)).or_default();
@@ -228,14 +233,14 @@ impl Proxy {
         self.shared.changed.send_modify(|version| *version += 1);
     }
 
-    /// Sets the condition of all links between nodes that have been used so far. [`Proxy::heal`]
-    /// returns them to this condition.
+    /// Sets the baseline condition of all links between nodes that have been used so far.
+    /// [`Proxy::heal_links`] returns them to this condition.
     pub fn set_baseline(&self, condition: &LinkCondition) {
-        self.shared.state.lock().standing = condition.clone();
-        self.heal();
+        self.shared.state.lock().baseline = condition.clone();
+        self.heal_links();
     }
 
-    /// Sets the condition of the links between two ends, in both directions.
+    /// Sets the network faults of the links between `a` and `b`, in both directions.
     pub fn set_both_directions(&self, a: LinkEnd, b: LinkEnd, condition: &LinkCondition) {
         self.set_condition(a, b, condition.clone());
         self.set_condition(b, a, condition.clone());
@@ -243,12 +248,12 @@ impl Proxy {
 
     /// Clears the faults of all links, except the baseline ([`Proxy::set_baseline`]), and cancels
     /// pending cuts.
-    pub fn heal(&self) {
+    pub fn heal_links(&self) {
         let mut state = self.shared.state.lock();
-        let standing = state.standing.clone();
+        let baseline = state.baseline.clone();
         for ((from, to), link) in &mut state.links {
             let is_client_link = [*from, *to].contains(&LinkEnd::Client);
-            link.condition = if is_client_link { LinkCondition::default() } else { standing.clone() };
+            link.condition = if is_client_link { LinkCondition::default() } else { baseline.clone() };
             link.free_at = None;
             link.cut_after = None;
         }
@@ -256,12 +261,14 @@ impl Proxy {
         self.shared.changed.send_modify(|version| *version += 1);
     }
 
-    /// Resets the connection that carries the byte after the next `bytes` from one end to the other.
-    pub fn cut_after(&self, from: LinkEnd, to: LinkEnd, bytes: u64) {
+    /// Lets `bytes` more bytes pass from `from` to `to`, then resets the connection that carries
+    /// the next byte.
+    pub fn cut_after_bytes(&self, from: LinkEnd, to: LinkEnd, bytes: u64) {
         self.shared.state.lock().links.entry((from, to)).or_default().cut_after = Some(bytes);
     }
 
-    /// Resets all connections between two ends, whichever opened them. Returns their number.
+    /// Resets all connections between `a` and `b`, whichever side opened them. Returns the number
+    /// of connections reset.
     pub fn reset_connections(&self, a: LinkEnd, b: LinkEnd) -> u64 {
         let mut state = self.shared.state.lock();
         let open: Vec<Arc<Connection>> = state.connections.iter().filter_map(Weak::upgrade).collect();
@@ -269,7 +276,7 @@ impl Proxy {
 
         for connection in open {
             let from = state.resolve_caller(connection.caller);
-            let to = LinkEnd::Node(connection.to);
+            let to = LinkEnd::Node(connection.callee);
             if (from, to) == (a, b) || (from, to) == (b, a) {
                 connection.reset.send_replace(true);
                 state.links.entry((from, to)).or_default().counters.resets += 1;
@@ -279,21 +286,21 @@ impl Proxy {
         count
     }
 
-    /// Returns the counters of the link from one end to another.
+    /// Returns the traffic counters of the link from `from` to `to`.
     pub fn link_counters(&self, from: LinkEnd, to: LinkEnd) -> Counters {
         self.shared.state.lock().links.get(&(from, to)).map(|link| link.counters).unwrap_or_default()
     }
 
     /// Returns the sum of the counters of all links.
-    pub fn counters(&self) -> Counters {
+    pub fn total_counters(&self) -> Counters {
         let state = self.shared.state.lock();
         state.links.values().fold(Counters::default(), |sum, link| {
             let counters = link.counters;
             Counters {
-                passed: sum.passed + counters.passed,
-                held: sum.held + counters.held,
-                delayed: sum.delayed + counters.delayed,
-                limited: sum.limited + counters.limited,
+                relayed_bytes: sum.relayed_bytes + counters.relayed_bytes,
+                held_bytes: sum.held_bytes + counters.held_bytes,
+                delayed_bytes: sum.delayed_bytes + counters.delayed_bytes,
+                rate_limited_bytes: sum.rate_limited_bytes + counters.rate_limited_bytes,
                 resets: sum.resets + counters.resets,
                 cuts: sum.cuts + counters.cuts,
                 connections: sum.connections + counters.connections,
@@ -306,7 +313,9 @@ impl State {
     fn resolve_caller(&self, caller: Caller) -> LinkEnd {
         match caller {
             Caller::Client => LinkEnd::Client,
-            Caller::Node(id) => self.names.get(&id).map_or(LinkEnd::Unknown, |index| LinkEnd::Node(*index)),
+            Caller::Node(id) => {
+                self.node_index_by_id.get(&id).map_or(LinkEnd::Unknown, |index| LinkEnd::Node(*index))
+            }
         }
     }
 }
@@ -316,7 +325,7 @@ impl Shared {
     /// the callee to the caller.
     fn link_ends(state: &State, connection: &Connection, is_reverse: bool) -> (LinkEnd, LinkEnd) {
         let caller = state.resolve_caller(connection.caller);
-        let callee = LinkEnd::Node(connection.to);
+        let callee = LinkEnd::Node(connection.callee);
         if is_reverse { (callee, caller) } else { (caller, callee) }
     }
 
@@ -334,28 +343,28 @@ impl Shared {
             let free = link.free_at.map_or(now, |at| at.max(now));
             deliver_at = free + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
             link.free_at = Some(deliver_at);
-            link.counters.limited += bytes;
+            link.counters.rate_limited_bytes += bytes;
         }
 
         let LinkCondition { delay, jitter, .. } = link.condition;
         if !delay.is_zero() || !jitter.is_zero() {
             deliver_at += delay + jitter.mul_f64((random % 1000) as f64 / 1000.0);
-            link.counters.delayed += bytes;
+            link.counters.delayed_bytes += bytes;
         }
 
-        link.counters.passed += bytes;
+        link.counters.relayed_bytes += bytes;
         match &mut link.cut_after {
             Some(remaining) if *remaining < bytes => {
                 let forward_len = *remaining as usize;
                 link.cut_after = None;
                 link.counters.cuts += 1;
-                Delivery { deliver_at, forward_len, cut: true }
+                Delivery { deliver_at, forward_len, reset_after: true }
             }
             Some(remaining) => {
                 *remaining -= bytes;
-                Delivery { deliver_at, forward_len: len, cut: false }
+                Delivery { deliver_at, forward_len: len, reset_after: false }
             }
-            None => Delivery { deliver_at, forward_len: len, cut: false },
+            None => Delivery { deliver_at, forward_len: len, reset_after: false },
         }
     }
 
@@ -372,7 +381,7 @@ impl Shared {
                     return;
                 }
                 if !std::mem::replace(&mut counted, true) {
-                    link.counters.held += bytes as u64;
+                    link.counters.held_bytes += bytes as u64;
                 }
             }
             if changed.changed().await.is_err() {
@@ -384,11 +393,11 @@ impl Shared {
 
 /// Makes the socket close with a TCP reset instead of an orderly shutdown.
 fn reset_on_close(stream: &TcpStream) {
-    // A socket that is gone already needs no reset.
+    // An error means that the socket is already closed and needs no reset.
     let _ = stream.set_zero_linger();
 }
 
-async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, to: usize, is_peer_port: bool) {
+async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee: usize, is_peer_port: bool) {
     let mut hello_bytes = Vec::new();
     let caller = if is_peer_port {
         match read_hello(&mut downstream, &mut hello_bytes).await {
@@ -401,17 +410,22 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, to: us
 
     let upstream_address = {
         let state = shared.state.lock();
-        if is_peer_port { state.peers.get(&to).copied() } else { state.clients.get(&to).copied() }
+        if is_peer_port {
+            state.peer_addresses.get(&callee).copied()
+        } else {
+            state.client_addresses.get(&callee).copied()
+        }
     };
     let Some(upstream_address) = upstream_address else { return reset_on_close(&downstream) };
     let Ok(mut upstream) = TcpStream::connect(upstream_address).await else {
         return reset_on_close(&downstream);
     };
-    // Without this every small message would wait for the acknowledgement of the one before.
+    // Disable Nagle's algorithm, or every small message would wait for the acknowledgement of the
+    // previous one.
     let (_, _) = (downstream.set_nodelay(true), upstream.set_nodelay(true));
 
     let (sender, mut resets) = watch::channel(false);
-    let connection = Arc::new(Connection { caller, to, reset: sender });
+    let connection = Arc::new(Connection { caller, callee, reset: sender });
     {
         let mut state = shared.state.lock();
         state.connections.retain(|weak| weak.strong_count() > 0);
@@ -459,8 +473,8 @@ async fn forward_stream<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     shared: &Shared,
     connection: &Connection,
     is_reverse: bool,
-    mut from: R,
-    mut to: W,
+    mut reader: R,
+    mut writer: W,
     initial_bytes: Vec<u8>,
 ) -> std::io::Result<()> {
     let (sender, mut chunks) = mpsc::channel::<(Delivery, Vec<u8>)>(MAX_QUEUED_CHUNKS);
@@ -475,7 +489,7 @@ async fn forward_stream<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             }
 
             bytes.resize(CHUNK_BYTES, 0);
-            let len = from.read(&mut bytes).await?;
+            let len = reader.read(&mut bytes).await?;
             bytes.truncate(len);
             if len == 0 {
                 return Ok(());
@@ -484,19 +498,20 @@ async fn forward_stream<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     };
 
     let write = async move {
-        let mut last = Instant::now();
-        while let Some((Delivery { deliver_at, forward_len, cut }, bytes)) = chunks.recv().await {
-            // Jitter does not reorder a stream.
-            last = last.max(deliver_at);
-            tokio::time::sleep_until(last).await;
+        let mut last_delivery = Instant::now();
+        while let Some((Delivery { deliver_at, forward_len, reset_after: cut }, bytes)) = chunks.recv().await
+        {
+            // Never deliver a chunk before the previous one: jitter must not reorder a TCP stream.
+            last_delivery = last_delivery.max(deliver_at);
+            tokio::time::sleep_until(last_delivery).await;
             shared.wait_until_unblocked(connection, is_reverse, bytes.len()).await;
-            to.write_all(&bytes[..forward_len]).await?;
+            writer.write_all(&bytes[..forward_len]).await?;
             if cut {
                 return Err(std::io::ErrorKind::ConnectionReset.into());
             }
         }
         shared.wait_until_unblocked(connection, is_reverse, 0).await;
-        to.shutdown().await
+        writer.shutdown().await
     };
 
     tokio::try_join!(read, write).map(|((), ())| ())
@@ -508,7 +523,7 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: Duration = Duration::from_secs(20);
+    const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Starts an echo server and returns its address.
     fn start_echo_server() -> SocketAddr {
@@ -545,7 +560,7 @@ mod tests {
         let echo = start_echo_server().to_string();
         proxy.set_upstream(1, &echo, &echo).unwrap();
         let stream = std::net::TcpStream::connect(peers).unwrap();
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
         (proxy, stream)
     }
 
@@ -563,8 +578,8 @@ mod tests {
         let hello = hello_message(0xabcd);
         assert_eq!(send_and_read_echo(&mut stream, &hello), hello);
         let link = proxy.link_counters(LinkEnd::Node(0), LinkEnd::Node(1));
-        assert_eq!((link.passed, link.connections), (42, 1));
-        assert_eq!(proxy.link_counters(LinkEnd::Node(1), LinkEnd::Node(0)).passed, 42);
+        assert_eq!((link.relayed_bytes, link.connections), (42, 1));
+        assert_eq!(proxy.link_counters(LinkEnd::Node(1), LinkEnd::Node(0)).relayed_bytes, 42);
         assert_eq!(proxy.link_counters(LinkEnd::Unknown, LinkEnd::Node(1)), Counters::default());
     }
 
@@ -574,20 +589,20 @@ mod tests {
         send_and_read_echo(&mut stream, &hello_message(5));
         proxy.register_node(5, 0);
 
-        proxy.set_condition(LinkEnd::Node(1), LinkEnd::Node(0), LinkCondition::blocked());
+        proxy.set_condition(LinkEnd::Node(1), LinkEnd::Node(0), LinkCondition::fully_blocked());
         stream.write_all(b"ping").unwrap();
         stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let mut echoed = [0; 4];
-        assert!(stream.read_exact(&mut echoed).is_err(), "nothing comes back");
-        assert_eq!(proxy.link_counters(LinkEnd::Node(1), LinkEnd::Node(0)).held, 4);
+        assert!(stream.read_exact(&mut echoed).is_err(), "the blocked link delivers no echo");
+        assert_eq!(proxy.link_counters(LinkEnd::Node(1), LinkEnd::Node(0)).held_bytes, 4);
         assert_eq!(
-            proxy.link_counters(LinkEnd::Node(0), LinkEnd::Node(1)).held,
+            proxy.link_counters(LinkEnd::Node(0), LinkEnd::Node(1)).held_bytes,
             0,
             "the other direction is open"
         );
 
-        proxy.heal();
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        proxy.heal_links();
+        stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
         stream.read_exact(&mut echoed).unwrap();
         assert_eq!(&echoed, b"ping");
     }
@@ -601,7 +616,7 @@ mod tests {
         proxy.set_condition(
             LinkEnd::Node(0),
             LinkEnd::Node(1),
-            LinkCondition::delayed(Duration::from_millis(80), Duration::from_millis(30)),
+            LinkCondition::with_delay(Duration::from_millis(80), Duration::from_millis(30)),
         );
         let started = Instant::now();
         send_and_read_echo(&mut stream, b"ping");
@@ -612,8 +627,8 @@ mod tests {
         send_and_read_echo(&mut stream, &vec![1; 20_000]);
         assert!(started.elapsed() >= Duration::from_millis(190), "{:?}", started.elapsed());
 
-        let link = proxy.counters();
-        assert_eq!((link.delayed, link.limited), (4, 20_000));
+        let totals = proxy.total_counters();
+        assert_eq!((totals.delayed_bytes, totals.rate_limited_bytes), (4, 20_000));
     }
 
     #[test]
@@ -622,20 +637,20 @@ mod tests {
         send_and_read_echo(&mut stream, &hello_message(5));
         proxy.register_node(5, 0);
 
-        proxy.cut_after(LinkEnd::Node(0), LinkEnd::Node(1), 6);
+        proxy.cut_after_bytes(LinkEnd::Node(0), LinkEnd::Node(1), 6);
         assert_eq!(send_and_read_echo(&mut stream, b"ping"), b"ping");
         stream.write_all(b"pong").unwrap();
         let mut rest = Vec::new();
         let result = stream.read_to_end(&mut rest);
         assert!(result.is_err() && rest.len() <= 2, "{result:?} {rest:?}");
-        assert_eq!(proxy.counters().cuts, 1);
+        assert_eq!(proxy.total_counters().cuts, 1);
 
         let clients = proxy.listen_for_clients(1).unwrap();
         let mut stream = std::net::TcpStream::connect(clients).unwrap();
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
         send_and_read_echo(&mut stream, b"ping");
         assert_eq!(proxy.reset_connections(LinkEnd::Client, LinkEnd::Node(1)), 1);
         assert!(stream.read_to_end(&mut rest).is_err());
-        assert_eq!(proxy.counters().resets, 1);
+        assert_eq!(proxy.total_counters().resets, 1);
     }
 }

@@ -14,13 +14,13 @@ use serde_json::Value;
 /// A notification that the mock receiver got.
 #[derive(Clone, Debug, Default)]
 pub struct Received {
-    /// The URL path of the request.
+    /// The URL path of the notification request.
     pub path: String,
-    /// Headers, their names in lower case.
+    /// The request headers, with their names in lower case.
     pub headers: BTreeMap<String, String>,
-    /// The body, which is JSON.
+    /// The request body, parsed as JSON.
     pub body: Value,
-    /// The arrival time in Unix milliseconds.
+    /// The time at which the notification arrived, in Unix milliseconds.
     pub received_ms: i64,
     /// The status of the response, or 0 if none has been sent.
     pub status: u16,
@@ -29,13 +29,14 @@ pub struct Received {
 /// How the mock receiver responds to requests for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReceiverBehavior {
-    /// Responds with this status.
+    /// Responds to every request with the given HTTP status code.
     Status(u16),
-    /// Responds with 429 and this `Retry-After` in seconds.
+    /// Responds with status 429 and the given number of seconds in `Retry-After`.
     Busy(u32),
-    /// Responds with 422 if the body contains this word.
+    /// Responds with status 422 if the request body contains the given word, and with 200
+    /// otherwise.
     Rejects(&'static str),
-    /// Responds with 200 after this delay.
+    /// Responds with status 200 after the given delay.
     Delayed(Duration),
     /// Responds with 200, but closes the connection before the body.
     Cut,
@@ -46,7 +47,7 @@ pub enum ReceiverBehavior {
 #[derive(Default)]
 struct State {
     received: Vec<Received>,
-    /// The behavior of each path. The default is status 200.
+    /// The configured behavior for each URL path. Other paths respond with status 200.
     behaviors: BTreeMap<String, ReceiverBehavior>,
     /// The number of connections that began with a TLS handshake, which this server does not
     /// support.
@@ -59,7 +60,7 @@ type Shared = (Mutex<State>, Condvar);
 /// with an error whose body never ends, and other paths respond `ok` by default.
 #[derive(Clone)]
 pub struct Receivers {
-    /// `127.0.0.1:PORT`.
+    /// The address that the mock server listens on, as `127.0.0.1:PORT`.
     pub address: String,
     state: Arc<Shared>,
 }
@@ -68,7 +69,7 @@ impl Receivers {
     /// Starts the server on a free loopback port.
     ///
     /// # Errors
-    /// No port is free.
+    /// Fails if no port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let receivers = Self { address: listener.local_addr()?.to_string(), state: Arc::default() };
@@ -76,7 +77,7 @@ impl Receivers {
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 let state = Arc::clone(&state);
-                // The thread ends when the sender disconnects.
+                // Serve each connection on its own thread, which ends when the sender disconnects.
                 std::thread::spawn(move || serve_connection(stream, &state));
             }
         });
@@ -88,7 +89,7 @@ impl Receivers {
         self.set_behavior(path, ReceiverBehavior::Status(status));
     }
 
-    /// Sets the behavior of `path`, also for requests that are being held.
+    /// Sets how the mock receiver responds at `path`, also for requests that it is holding.
     pub fn set_behavior(&self, path: &str, behavior: ReceiverBehavior) {
         self.state.0.lock().behaviors.insert(path.to_owned(), behavior);
         self.state.1.notify_all();
@@ -100,13 +101,13 @@ impl Receivers {
     }
 
     /// Returns the notifications that `path` has received, in arrival order.
-    pub fn received(&self, path: &str) -> Vec<Received> {
+    pub fn notifications_at(&self, path: &str) -> Vec<Received> {
         self.state.0.lock().received.iter().filter(|received| received.path == path).cloned().collect()
     }
 
     /// Returns the first body received at `path` that satisfies `predicate`.
     pub fn find_body(&self, path: &str, predicate: impl Fn(&Value) -> bool) -> Option<Value> {
-        self.received(path).into_iter().map(|received| received.body).find(|body| predicate(body))
+        self.notifications_at(path).into_iter().map(|received| received.body).find(|body| predicate(body))
     }
 }
 

@@ -16,13 +16,13 @@ use model::{Exemplar, Histogram, Labels, MetricKind, TenantId, TimeRange};
 pub struct Series {
     /// The labels of the series, including the metric name.
     pub labels: Labels,
-    /// Floats: timestamp, value, start timestamp (0 = none).
+    /// The float samples, each as timestamp, value and start timestamp (0 = none).
     pub samples: Vec<(i64, f64, i64)>,
-    /// Histograms: timestamp, histogram, start timestamp (0 = none).
+    /// The histogram samples, each as timestamp, histogram and start timestamp (0 = none).
     pub histograms: Vec<(i64, Arc<Histogram>, i64)>,
     /// The exemplars attached to the series.
     pub exemplars: Vec<Exemplar>,
-    /// The metric type, help and unit. They are only encoded for 2.0.
+    /// The metric type, help and unit. They are only encoded for remote write 2.0.
     pub metadata: Option<(MetricKind, String, String)>,
 }
 
@@ -56,10 +56,10 @@ impl Series {
     }
 }
 
-/// Converts all series of `source` into series to send.
+/// Converts all series of `source` into series for a remote write request.
 ///
 /// # Errors
-/// When `source` cannot be read.
+/// Fails if `source` cannot be read.
 pub fn series_from_source(source: &MemorySource) -> Result<Vec<Series>> {
     let request = SelectRequest {
         tenant: TenantId::anonymous(),
@@ -100,26 +100,26 @@ impl ProtoWriter {
     }
 
     /// Appends a varint as field `number`.
-    pub fn varint(&mut self, number: u64, value: u64) -> &mut Self {
+    pub fn put_varint(&mut self, number: u64, value: u64) -> &mut Self {
         self.put_raw_varint(number << 3);
         self.put_raw_varint(value);
         self
     }
 
     /// Appends a zigzag-encoded varint as field `number`.
-    pub fn signed_varint(&mut self, number: u64, value: i64) -> &mut Self {
-        self.varint(number, ((value << 1) ^ (value >> 63)) as u64)
+    pub fn put_signed_varint(&mut self, number: u64, value: i64) -> &mut Self {
+        self.put_varint(number, ((value << 1) ^ (value >> 63)) as u64)
     }
 
     /// Appends a double as field `number`.
-    pub fn double(&mut self, number: u64, value: f64) -> &mut Self {
+    pub fn put_double(&mut self, number: u64, value: f64) -> &mut Self {
         self.put_raw_varint(number << 3 | 1);
         self.0.extend_from_slice(&value.to_bits().to_le_bytes());
         self
     }
 
     /// Appends bytes, a string or an embedded message as field `number`.
-    pub fn bytes(&mut self, number: u64, bytes: &[u8]) -> &mut Self {
+    pub fn put_bytes(&mut self, number: u64, bytes: &[u8]) -> &mut Self {
         self.put_raw_varint(number << 3 | 2);
         self.put_raw_varint(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
@@ -127,14 +127,14 @@ impl ProtoWriter {
     }
 
     /// Appends packed varints as field `number`.
-    pub fn packed_varints(&mut self, number: u64, values: impl IntoIterator<Item = u64>) -> &mut Self {
+    pub fn put_packed_varints(&mut self, number: u64, values: impl IntoIterator<Item = u64>) -> &mut Self {
         let mut inner = Self::default();
         values.into_iter().for_each(|value| inner.put_raw_varint(value));
-        self.bytes(number, &inner.0)
+        self.put_bytes(number, &inner.0)
     }
 }
 
-/// The symbol table of a 2.0 request. Symbol 0 is the empty string.
+/// The symbol table of a remote write 2.0 request. Symbol 0 is the empty string.
 #[derive(Debug)]
 struct Symbols {
     strings: Vec<String>,
@@ -142,7 +142,7 @@ struct Symbols {
 }
 
 impl Symbols {
-    fn intern(&mut self, text: &str) -> u64 {
+    fn intern_symbol(&mut self, text: &str) -> u64 {
         if let Some(index) = self.indexes.get(text) {
             return *index;
         }
@@ -155,8 +155,8 @@ impl Symbols {
     fn label_refs(&mut self, labels: &Labels) -> Vec<u64> {
         let mut refs = Vec::new();
         for (name, value) in labels {
-            refs.push(self.intern(name));
-            refs.push(self.intern(value));
+            refs.push(self.intern_symbol(name));
+            refs.push(self.intern_symbol(value));
         }
         refs
     }
@@ -169,38 +169,41 @@ pub fn encode_v2(all_series: &[Series]) -> Vec<u8> {
 
     for series in all_series {
         let mut out = ProtoWriter::default();
-        out.packed_varints(1, symbols.label_refs(&series.labels));
+        out.put_packed_varints(1, symbols.label_refs(&series.labels));
         for (timestamp, value, start) in &series.samples {
             let mut sample = ProtoWriter::default();
-            sample.double(1, *value).varint(2, *timestamp as u64);
+            sample.put_double(1, *value).put_varint(2, *timestamp as u64);
             if *start != 0 {
-                sample.varint(3, *start as u64);
+                sample.put_varint(3, *start as u64);
             }
-            out.bytes(2, &sample.0);
+            out.put_bytes(2, &sample.0);
         }
 
         for (timestamp, histogram, start) in &series.histograms {
-            out.bytes(3, &encode_histogram(histogram, *timestamp, *start).0);
+            out.put_bytes(3, &encode_histogram(histogram, *timestamp, *start).0);
         }
 
         for exemplar in &series.exemplars {
             let mut message = ProtoWriter::default();
-            message.packed_varints(1, symbols.label_refs(&exemplar.labels));
-            message.double(2, exemplar.value).varint(3, exemplar.timestamp as u64);
-            out.bytes(4, &message.0);
+            message.put_packed_varints(1, symbols.label_refs(&exemplar.labels));
+            message.put_double(2, exemplar.value).put_varint(3, exemplar.timestamp as u64);
+            out.put_bytes(4, &message.0);
         }
 
         if let Some((kind, help, unit)) = &series.metadata {
-            let help = symbols.intern(help);
-            let unit = symbols.intern(unit);
-            out.bytes(5, &ProtoWriter::default().varint(1, *kind as u64).varint(3, help).varint(4, unit).0);
+            let help = symbols.intern_symbol(help);
+            let unit = symbols.intern_symbol(unit);
+            out.put_bytes(
+                5,
+                &ProtoWriter::default().put_varint(1, *kind as u64).put_varint(3, help).put_varint(4, unit).0,
+            );
         }
-        encoded_series.bytes(5, &out.0);
+        encoded_series.put_bytes(5, &out.0);
     }
 
     let mut request = ProtoWriter::default();
     for symbol in &symbols.strings {
-        request.bytes(4, symbol.as_bytes());
+        request.put_bytes(4, symbol.as_bytes());
     }
     request.0.extend_from_slice(&encoded_series.0);
     request.0
@@ -210,7 +213,10 @@ pub fn encode_v2(all_series: &[Series]) -> Vec<u8> {
 pub fn encode_v1(all_series: &[Series]) -> Vec<u8> {
     let put_labels = |out: &mut ProtoWriter, put_labels: &Labels| {
         for (name, value) in put_labels {
-            out.bytes(1, &ProtoWriter::default().bytes(1, name.as_bytes()).bytes(2, value.as_bytes()).0);
+            out.put_bytes(
+                1,
+                &ProtoWriter::default().put_bytes(1, name.as_bytes()).put_bytes(2, value.as_bytes()).0,
+            );
         }
     };
 
@@ -219,41 +225,44 @@ pub fn encode_v1(all_series: &[Series]) -> Vec<u8> {
         let mut out = ProtoWriter::default();
         put_labels(&mut out, &series.labels);
         for (timestamp, value, _) in &series.samples {
-            out.bytes(2, &ProtoWriter::default().double(1, *value).varint(2, *timestamp as u64).0);
+            out.put_bytes(
+                2,
+                &ProtoWriter::default().put_double(1, *value).put_varint(2, *timestamp as u64).0,
+            );
         }
 
         for exemplar in &series.exemplars {
             let mut message = ProtoWriter::default();
             put_labels(&mut message, &exemplar.labels);
-            message.double(2, exemplar.value).varint(3, exemplar.timestamp as u64);
-            out.bytes(3, &message.0);
+            message.put_double(2, exemplar.value).put_varint(3, exemplar.timestamp as u64);
+            out.put_bytes(3, &message.0);
         }
 
         for (timestamp, histogram, _) in &series.histograms {
-            out.bytes(4, &encode_histogram(histogram, *timestamp, 0).0);
+            out.put_bytes(4, &encode_histogram(histogram, *timestamp, 0).0);
         }
-        request.bytes(1, &out.0);
+        request.put_bytes(1, &out.0);
     }
     request.0
 }
 
-/// Encodes a histogram message, whose field numbers are the same in both versions.
+/// Encodes a histogram message, whose field numbers are the same in remote write 1.0 and 2.0.
 pub fn encode_histogram(h: &Histogram, timestamp: i64, start: i64) -> ProtoWriter {
     let mut out = ProtoWriter::default();
     if h.integer {
-        out.varint(1, h.count as u64).varint(6, h.zero_count as u64);
+        out.put_varint(1, h.count as u64).put_varint(6, h.zero_count as u64);
     } else {
-        out.double(2, h.count).double(7, h.zero_count);
+        out.put_double(2, h.count).put_double(7, h.zero_count);
     }
-    out.double(3, h.sum).signed_varint(4, i64::from(h.schema)).double(5, h.zero_threshold);
+    out.put_double(3, h.sum).put_signed_varint(4, i64::from(h.schema)).put_double(5, h.zero_threshold);
 
     for (spans_field, spans, buckets) in
         [(8, &h.negative_spans, &h.negative_buckets), (11, &h.positive_spans, &h.positive_buckets)]
     {
         for Span { offset, length } in spans {
             let mut span = ProtoWriter::default();
-            span.signed_varint(1, i64::from(*offset)).varint(2, u64::from(*length));
-            out.bytes(spans_field, &span.0);
+            span.put_signed_varint(1, i64::from(*offset)).put_varint(2, u64::from(*length));
+            out.put_bytes(spans_field, &span.0);
         }
 
         if h.integer {
@@ -262,20 +271,20 @@ pub fn encode_histogram(h: &Histogram, timestamp: i64, start: i64) -> ProtoWrite
                 let delta = *count as i64 - std::mem::replace(&mut last, *count as i64);
                 ((delta << 1) ^ (delta >> 63)) as u64
             });
-            out.packed_varints(spans_field + 1, deltas.collect::<Vec<_>>());
+            out.put_packed_varints(spans_field + 1, deltas.collect::<Vec<_>>());
         } else {
             let counts: Vec<u8> = buckets.iter().flat_map(|count| count.to_bits().to_le_bytes()).collect();
-            out.bytes(spans_field + 2, &counts);
+            out.put_bytes(spans_field + 2, &counts);
         }
     }
 
-    out.varint(14, h.reset_hint as u64).varint(15, timestamp as u64);
+    out.put_varint(14, h.reset_hint as u64).put_varint(15, timestamp as u64);
     if let Some(bounds) = &h.custom_values {
         let bytes: Vec<u8> = bounds.iter().flat_map(|bound| bound.to_bits().to_le_bytes()).collect();
-        out.bytes(16, &bytes);
+        out.put_bytes(16, &bytes);
     }
     if start != 0 {
-        out.varint(17, start as u64);
+        out.put_varint(17, start as u64);
     }
     out
 }
@@ -291,7 +300,7 @@ pub enum Version {
 
 impl Version {
     /// Returns the values of the `Content-Type` and `X-Prometheus-Remote-Write-Version` headers.
-    pub fn headers(self) -> (&'static str, &'static str) {
+    pub fn header_values(self) -> (&'static str, &'static str) {
         match self {
             Self::V1 => ("application/x-protobuf", "0.1.0"),
             Self::V2 => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
@@ -312,14 +321,14 @@ pub struct WriteResponse {
 }
 
 /// Compresses `body` and sends it as a write request, for `tenant` if one is set.
-pub fn send(
+pub fn send_write_request(
     client: &mut Client,
     version: Version,
     tenant: Option<&str>,
     body: &[u8],
 ) -> Result<WriteResponse> {
     let compressed = snap::raw::Encoder::new().compress_vec(body).context("compressing")?;
-    let (content_type, version_header) = version.headers();
+    let (content_type, version_header) = version.header_values();
     let mut headers = vec![
         ("Content-Type", content_type),
         ("Content-Encoding", "snappy"),

@@ -29,11 +29,12 @@ use crate::random_query::Random;
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of readers in the background load.
 const READERS: usize = 2;
-/// The number of rounds that each writer sends before the first fault.
+/// The number of write rounds (one sample for each of a writer's series) that each writer sends
+/// before the first fault.
 const WARM_UP_ROUNDS: u64 = 5;
 /// The ID of the reader that reads everything back at the end.
 const FINAL_READER_ID: usize = 1_000;
-/// The minimum number of rounds that must be acknowledged while faults are active.
+/// The minimum number of write rounds that must be acknowledged while faults are active.
 const MIN_ACKED_DURING_FAULTS: u64 = 10;
 
 /// A running fault scenario.
@@ -51,7 +52,7 @@ pub struct Scenario {
     /// The observed effects of each fault, as a count of held bytes, reset connections, ended
     /// processes or failed calls.
     pub fault_effects: BTreeMap<Fault, u64>,
-    /// Reads made in addition to those of the background load.
+    /// The query results that the scenario recorded in addition to those of the background readers.
     pub reads: Vec<Read>,
     /// The start, end and kind of each injected fault.
     fault_windows: Vec<(Duration, Duration, Fault)>,
@@ -66,15 +67,15 @@ pub struct Scenario {
 pub struct Report {
     /// The number of observed effects of each fault.
     pub fault_effects: BTreeMap<Fault, u64>,
-    /// The number of acknowledged rounds.
-    pub acked: u64,
-    /// The number of rounds acknowledged while a fault was active.
+    /// The number of acknowledged write rounds. A round has one sample for each series of a writer.
+    pub acked_rounds: u64,
+    /// The number of write rounds acknowledged while a fault was active.
     pub acked_during_faults: u64,
-    /// The number of samples in acknowledged rounds.
+    /// The number of samples in acknowledged write rounds.
     pub samples: u64,
     /// The number of acknowledged samples that are native histograms.
     pub histograms: u64,
-    /// The number of checked reads.
+    /// The number of reads that were checked against the history of writes.
     pub reads: u64,
     /// The number of writes that had to be retried.
     pub failed_writes: u64,
@@ -95,8 +96,8 @@ impl std::fmt::Display for Report {
         write!(
             f,
             "{} rounds ({} samples, {} of them histograms) acknowledged, {} of them during faults, {} writes sent again; {} reads checked, {} \
-             without an answer; leaders replaced {} times; whole {:.1?} after healing; 0 samples lost, doubled, stale",
-            self.acked,
+             without a response; leaders replaced {} times; healthy {:.1?} after healing; 0 samples lost, duplicated or stale",
+            self.acked_rounds,
             self.samples,
             self.histograms,
             self.acked_during_faults,
@@ -107,13 +108,11 @@ impl std::fmt::Display for Report {
             self.recovery_time
         )?;
 
-        if let Some(NotificationStats { notified: told, repeated: twice, max_delay_ms: longest }) =
-            self.alerts
-        {
+        if let Some(NotificationStats { notified, repeated, max_delay_ms }) = self.alerts {
             write!(
                 f,
-                "\n  {told} beginnings and ends of alerts told, {twice} of them twice with the same key, the last after {:.1} s",
-                longest as f64 / 1000.0
+                "\n  {notified} firing and resolved alerts notified, {repeated} of them twice with the same key, longest delay {:.1} s",
+                max_delay_ms as f64 / 1000.0
             )?;
         }
 
@@ -129,7 +128,7 @@ impl std::fmt::Display for Report {
 /// failure, the error includes the seed and the path of a file with the logs of all nodes.
 pub fn run_scenario(name: &str, options: Options, faults: &[Fault]) -> Result<Report> {
     let seed = options.seed;
-    let cluster = Cluster::start(options).with_context(|| format!("{name}: forming"))?;
+    let cluster = Cluster::start(options).with_context(|| format!("{name}: bootstrapping"))?;
     run_on_cluster(name, seed, cluster, 1, faults).map(|(report, _)| report)
 }
 
@@ -142,21 +141,21 @@ pub fn run_with_background_faults(
     faults: &[Fault],
 ) -> Result<Report> {
     let seed = options.seed;
-    let cluster = Cluster::start(options).with_context(|| format!("{name}: forming"))?;
+    let cluster = Cluster::start(options).with_context(|| format!("{name}: bootstrapping"))?;
     run_on_cluster_with_background_faults(name, seed, cluster, 1, background, faults)
         .map(|(report, _)| report)
 }
 
 /// Like [`run_scenario`], but uses an existing cluster and returns it. Writer IDs start at
-/// `first_id`.
+/// `first_writer_id`.
 pub fn run_on_cluster(
     name: &str,
     seed: u64,
     cluster: Cluster,
-    first_id: u64,
+    first_writer_id: u64,
     faults: &[Fault],
 ) -> Result<(Report, Cluster)> {
-    run_on_cluster_with_background_faults(name, seed, cluster, first_id, &[], faults)
+    run_on_cluster_with_background_faults(name, seed, cluster, first_writer_id, &[], faults)
 }
 
 /// Like [`run_on_cluster`], but with `background` faults active throughout.
@@ -164,11 +163,11 @@ pub fn run_on_cluster_with_background_faults(
     name: &str,
     seed: u64,
     cluster: Cluster,
-    first_id: u64,
+    first_writer_id: u64,
     background: &[Fault],
     faults: &[Fault],
 ) -> Result<(Report, Cluster)> {
-    let mut scenario = Scenario::start(name, seed, cluster, first_id)?;
+    let mut scenario = Scenario::start(name, seed, cluster, first_writer_id)?;
     let injected = scenario.inject_faults(background, faults);
 
     let Scenario {
@@ -186,7 +185,7 @@ pub fn run_on_cluster_with_background_faults(
     match outcome {
         Ok(report) => Ok((report, cluster)),
         Err(error) => {
-            let log_path = save_logs(&name, seed, &cluster.logs())?;
+            let log_path = save_logs(&name, seed, &cluster.all_node_logs())?;
             Err(error.context(format!("{name} with seed {seed}; the logs are in {}", log_path.display())))
         }
     }
@@ -195,12 +194,12 @@ pub fn run_on_cluster_with_background_faults(
 /// Adds the consistency violations that clients have observed so far to an error that ended a
 /// scenario early.
 fn add_violations_to_error(error: anyhow::Error, load: Load, mut reads: Vec<Read>) -> anyhow::Error {
-    let done = match load.finish() {
+    let finished_load = match load.stop_clients() {
         Ok(done) => done,
         Err(load_error) => return error.context(load_error),
     };
-    reads.extend(done.readers.into_iter().flat_map(|reader| reader.reads));
-    match check_histories(&done.writers, &reads) {
+    reads.extend(finished_load.readers.into_iter().flat_map(|reader| reader.reads));
+    match check_histories(&finished_load.writers, &reads) {
         Ok(()) => error,
         Err(violations) => error.context(violations),
     }
@@ -210,11 +209,15 @@ fn add_violations_to_error(error: anyhow::Error, load: Load, mut reads: Vec<Read
 pub(crate) fn check_histories(writers: &[Writer], reads: &[Read]) -> Result<()> {
     let violations: Vec<String> = writers
         .iter()
-        .flat_map(|writer| history::check(writer.log(), reads))
+        .flat_map(|writer| history::find_violations(writer.log(), reads))
         .map(|violation| violation.to_string())
         .collect();
-    let first: Vec<&String> = violations.iter().take(10).collect();
-    ensure!(violations.is_empty(), "{} consistency violations, starting with: {first:#?}", violations.len());
+    let first_violations: Vec<&String> = violations.iter().take(10).collect();
+    ensure!(
+        violations.is_empty(),
+        "{} consistency violations, starting with: {first_violations:#?}",
+        violations.len()
+    );
     Ok(())
 }
 
@@ -228,11 +231,11 @@ pub(crate) fn save_logs(name: &str, seed: u64, logs: &str) -> Result<PathBuf> {
 /// Returns the shard of the series that a [`Writer`] sends for `instance`.
 pub fn shard_of_instance(instance: &str) -> Result<ShardId> {
     let labels = Labels::from_pairs([("__name__", "oracle"), ("instance", instance), ("job", "oracle")])?;
-    Ok(ShardMap::initial(SHARDS).route(placement_key(&TenantId::anonymous(), &labels), 0))
+    Ok(ShardMap::new_initial(SHARDS).route_sample(placement_key(&TenantId::anonymous(), &labels), 0))
 }
 
-/// Returns an instance whose series all belong to `shard` and are distinct from those of the
-/// background load.
+/// Returns an `instance` label value whose series all belong to `shard` and are distinct from those
+/// of the background load.
 pub fn find_instance_in_shard(shard: ShardId) -> Result<String> {
     for n in 0..1_000 {
         let instance = format!("probe-{n}");
@@ -245,14 +248,14 @@ pub fn find_instance_in_shard(shard: ShardId) -> Result<String> {
 
 /// Returns the IDs of all shards of a test cluster.
 pub fn all_shards() -> Vec<ShardId> {
-    ShardMap::initial(SHARDS).all_shards()
+    ShardMap::new_initial(SHARDS).all_shards()
 }
 
 impl Scenario {
-    fn start(name: &str, seed: u64, cluster: Cluster, first_id: u64) -> Result<Self> {
+    fn start(name: &str, seed: u64, cluster: Cluster, first_writer_id: u64) -> Result<Self> {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-        let load = Load::start(&cluster.addresses, &clock, seed, first_id, READERS)?;
-        let next_writer_id = first_id + cluster.len() as u64;
+        let load = Load::start(&cluster.addresses, &clock, seed, first_writer_id, READERS)?;
+        let next_writer_id = first_writer_id + cluster.len() as u64;
 
         let scenario = Self {
             name: name.to_owned(),
@@ -266,7 +269,12 @@ impl Scenario {
             disruption_window: None,
             next_writer_id,
         };
-        scenario.load.wait_for_progress(&scenario.load.progress(), WARM_UP_ROUNDS, 1, RECOVERY_TIMEOUT)?;
+        scenario.load.wait_for_progress(
+            &scenario.load.progress_snapshot(),
+            WARM_UP_ROUNDS,
+            1,
+            RECOVERY_TIMEOUT,
+        )?;
         Ok(scenario)
     }
 
@@ -280,21 +288,22 @@ impl Scenario {
 
     /// Injects `faults` in sequence while the `background` faults stay active.
     fn inject_faults(&mut self, background: &[Fault], faults: &[Fault]) -> Result<()> {
-        let from = self.clock.now_ms();
+        let start_ms = self.clock.now_ms();
         let active_faults = background
             .iter()
-            .map(|fault| BackgroundFault::begin(self, *fault))
+            .map(|fault| BackgroundFault::start_fault(self, *fault))
             .collect::<Result<Vec<_>>>()?;
 
         for fault in faults {
-            self.inject_fault(*fault).with_context(|| format!("{fault:?} ({})", fault.invariants()))?;
+            self.inject_fault(*fault)
+                .with_context(|| format!("{fault:?} ({})", fault.tested_invariants()))?;
         }
 
         for active in active_faults {
-            let (fault, effects) = active.end(self)?;
+            let (fault, effects) = active.end_fault(self)?;
             *self.fault_effects.entry(fault).or_default() += effects;
             if let Some(alerts) = &mut self.cluster.alerts {
-                alerts.record_fault(from, self.clock.now_ms(), false);
+                alerts.record_fault(start_ms, self.clock.now_ms(), false);
             }
         }
         Ok(())
@@ -304,7 +313,7 @@ impl Scenario {
     fn inject_fault(&mut self, fault: Fault) -> Result<()> {
         let started_at = self.clock.monotonic_time();
         let from = self.clock.now_ms();
-        let effects = crate::faults::inject(self, fault)?;
+        let effects = crate::faults::inject_fault(self, fault)?;
 
         let (from, to) = self.disruption_window.take().unwrap_or((from, self.clock.now_ms()));
         if let Some(alerts) = &mut self.cluster.alerts
@@ -341,57 +350,62 @@ impl FinalChecks<'_> {
     /// Heals the cluster, reads all data back before and after a full restart, and checks the
     /// histories.
     fn heal_and_verify(mut self, cluster: &mut Cluster, load: Load, faults: &[Fault]) -> Result<Report> {
-        cluster.proxy.heal();
-        cluster.restart_stopped()?;
+        cluster.proxy.heal_links();
+        cluster.restart_stopped_nodes()?;
         let recovery_time = cluster.wait_until_healthy(RECOVERY_TIMEOUT).context("after healing")?;
         let alerts = check_alerts(cluster, &load, &*self.clock)?;
 
-        let done = load.finish()?;
-        let mut writers = done.writers;
+        let finished_load = load.stop_clients()?;
+        let mut writers = finished_load.writers;
         for writer in &mut writers {
-            self.retry_unknown_rounds(writer, cluster)?;
+            self.retry_unacknowledged_writes(writer, cluster)?;
         }
 
         for (i, shard) in all_shards().into_iter().enumerate() {
             let mut writer = create_probe_writer(self.next_writer_id + i as u64, Some(shard), &self.clock)?;
             for address in &cluster.addresses {
-                let reply = writer.send(address)?;
+                let reply = writer.send_next_write(address)?;
                 ensure!(reply.status < 300, "a fresh write to shard {shard} after healing: {reply:?}");
             }
             writers.push(writer);
         }
 
-        let shapes: Vec<WriterSpec> = writers.iter().map(Writer::spec).collect();
+        let writer_specs: Vec<WriterSpec> = writers.iter().map(Writer::spec).collect();
         let mut final_reader =
             Reader::new(FINAL_READER_ID, Arc::clone(&self.clock)).with_timeout(RECOVERY_TIMEOUT);
-        read_back(&mut final_reader, &shapes, cluster)?;
+        read_back_from_all_nodes(&mut final_reader, &writer_specs, cluster)?;
 
-        let from = self.clock.now_ms();
-        for node in cluster.running_nodes() {
-            cluster.stop(node)?;
+        let outage_start_ms = self.clock.now_ms();
+        for node in cluster.running_node_indexes() {
+            cluster.stop_node(node)?;
         }
-        cluster.restart_stopped()?;
+        cluster.restart_stopped_nodes()?;
         if let Some(alerts) = &mut cluster.alerts {
-            alerts.record_fault(from, self.clock.now_ms(), true);
+            alerts.record_fault(outage_start_ms, self.clock.now_ms(), true);
         }
-        read_back(&mut final_reader, &shapes, cluster)?;
+        read_back_from_all_nodes(&mut final_reader, &writer_specs, cluster)?;
 
-        let failed_reads = done.readers.iter().map(|reader| reader.failed).sum();
-        self.reads.extend(done.readers.into_iter().flat_map(|reader| reader.reads));
+        let failed_reads = finished_load.readers.iter().map(|reader| reader.failed).sum();
+        self.reads.extend(finished_load.readers.into_iter().flat_map(|reader| reader.reads));
         self.reads.append(&mut final_reader.reads);
         check_histories(&writers, &self.reads)?;
         let panics = cluster.logged_panics();
         ensure!(panics.is_empty(), "panics: {panics:#?}");
 
-        let mut report =
-            self.into_report(&writers, failed_reads, done.failed_writes, done.leader_changes, recovery_time);
+        let mut report = self.into_report(
+            &writers,
+            failed_reads,
+            finished_load.failed_writes,
+            finished_load.leader_changes,
+            recovery_time,
+        );
         report.alerts = alerts;
 
         for fault in faults {
-            let seen = report.fault_effects.get(fault).copied().unwrap_or(0);
-            ensure!(seen > 0, "{fault:?} had no observed effect");
+            let effects = report.fault_effects.get(fault).copied().unwrap_or(0);
+            ensure!(effects > 0, "{fault:?} had no observed effect");
         }
-        let needs_leaders = faults.iter().any(|fault| fault.replaces_leaders());
+        let needs_leaders = faults.iter().any(|fault| fault.causes_leader_change());
         ensure!(!needs_leaders || report.leader_changes > 0, "no leader was ever replaced");
         ensure!(report.histograms > 0, "no histogram was acknowledged");
         ensure!(
@@ -402,12 +416,13 @@ impl FinalChecks<'_> {
         Ok(report)
     }
 
-    /// Retries rounds with an unknown outcome until all are acknowledged.
-    fn retry_unknown_rounds(&self, writer: &mut Writer, cluster: &Cluster) -> Result<()> {
+    /// Retries the write rounds whose outcome is unknown until all are acknowledged.
+    fn retry_unacknowledged_writes(&self, writer: &mut Writer, cluster: &Cluster) -> Result<()> {
         let deadline = self.clock.monotonic_time() + RECOVERY_TIMEOUT;
-        while writer.unknown_round_count() > 0 && writer.log().rejections.is_empty() {
-            // An error leaves the round unknown, and the loop goes on until the deadline.
-            let _ = writer.retry_unknown(&cluster.addresses[0]);
+        while writer.unknown_outcome_write_count() > 0 && writer.log().rejections.is_empty() {
+            // If the retry fails, the outcome of the write stays unknown, and the loop tries again
+            // until the deadline.
+            let _ = writer.retry_unacknowledged_writes(&cluster.addresses[0]);
             ensure!(
                 self.clock.monotonic_time() < deadline,
                 "{}: {writer:?} still has unacknowledged rounds {RECOVERY_TIMEOUT:?} after healing",
@@ -439,7 +454,7 @@ impl FinalChecks<'_> {
             let log = writer.log();
             let mut acked: Vec<Duration> = log.rounds.iter().filter_map(|round| round.acked).collect();
             acked.sort_unstable();
-            report.acked += acked.len() as u64;
+            report.acked_rounds += acked.len() as u64;
             report.samples += acked.len() as u64 * log.spec.series;
             report.histograms += acked.len() as u64 * log.spec.histogram_series_count();
 
@@ -462,17 +477,17 @@ impl FinalChecks<'_> {
 /// arrived. Fails if an invariant is violated or a notification is missing.
 fn check_alerts(cluster: &Cluster, load: &Load, clock: &dyn Clock) -> Result<Option<NotificationStats>> {
     let Some(alerts) = &cluster.alerts else { return Ok(None) };
-    while clock.now_ms() < alerts.checkable_after_ms() {
+    while clock.now_ms() < alerts.earliest_check_time_ms() {
         load.run_for(Duration::from_millis(200));
     }
 
     let until = clock.now_ms();
     let deadline = clock.monotonic_time() + RECOVERY_TIMEOUT;
     loop {
-        match alerts.check(&cluster.addresses[0], until) {
-            Ok(judged) => {
-                ensure!(judged.notified > 0, "no alert was checked");
-                return Ok(Some(judged));
+        match alerts.check_rules_and_notifications(&cluster.addresses[0], until) {
+            Ok(stats) => {
+                ensure!(stats.notified > 0, "no alert was checked");
+                return Ok(Some(stats));
             }
             Err(error) if clock.monotonic_time() > deadline => return Err(error),
             // Missing notifications may still arrive.
@@ -482,13 +497,19 @@ fn check_alerts(cluster: &Cluster, load: &Load, clock: &dyn Clock) -> Result<Opt
 }
 
 /// Reads every writer's samples and sums from every node.
-fn read_back(reader: &mut Reader, shapes: &[WriterSpec], cluster: &Cluster) -> Result<()> {
+fn read_back_from_all_nodes(
+    reader: &mut Reader,
+    writer_specs: &[WriterSpec],
+    cluster: &Cluster,
+) -> Result<()> {
     for (node, address) in cluster.addresses.iter().enumerate() {
-        for shape in shapes {
+        for spec in writer_specs {
             reader
-                .read_samples(*shape, node, address)
+                .read_samples(*spec, node, address)
                 .with_context(|| format!("reading back from node {node}"))?;
-            reader.read_sums(*shape, node, address).with_context(|| format!("summing up on node {node}"))?;
+            reader
+                .read_count_and_sum(*spec, node, address)
+                .with_context(|| format!("summing up on node {node}"))?;
         }
     }
     Ok(())
@@ -499,7 +520,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shard_has_an_instance_and_the_load_reaches_all() -> Result<()> {
+    fn probe_instances_and_background_load_cover_every_shard() -> Result<()> {
         for shard in all_shards() {
             assert_eq!(shard_of_instance(&find_instance_in_shard(shard)?)?, shard);
         }

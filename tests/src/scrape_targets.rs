@@ -16,10 +16,10 @@ pub const METRIC: &str = "stub_scrape";
 /// the PID.
 pub const PID_HEADER_CONFIG: &str = "http_headers: {X-Process: {files: [/proc/self/stat]}}";
 
-/// A scrape of a stub target. Its number is its index in [`Stubs::scrapes`].
+/// A scrape of a stub target. Its number is its index in [`Stubs::recorded_scrapes`].
 #[derive(Clone, Debug)]
 pub struct Scrape {
-    /// The time at which the request arrived, in Unix ms.
+    /// The time at which the scrape request arrived, in Unix ms.
     pub at_ms: i64,
     /// The request path, which identifies the target.
     pub path: String,
@@ -40,7 +40,7 @@ impl Stubs {
     /// Starts the server for the stub targets.
     ///
     /// # Errors
-    /// No port is free.
+    /// Fails if no port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.2:0")?;
         let stubs = Self { address: listener.local_addr()?.to_string(), scrapes: Arc::default() };
@@ -49,7 +49,7 @@ impl Stubs {
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 let scrapes = Arc::clone(&scrapes);
-                // The thread ends when the scraper disconnects.
+                // Serve each connection on its own thread, which ends when the scraper disconnects.
                 std::thread::spawn(move || serve_connection(stream, &scrapes));
             }
         });
@@ -57,7 +57,7 @@ impl Stubs {
     }
 
     /// Returns all scrapes so far, indexed by scrape number.
-    pub fn scrapes(&self) -> Vec<Scrape> {
+    pub fn recorded_scrapes(&self) -> Vec<Scrape> {
         self.scrapes.lock().clone()
     }
 }

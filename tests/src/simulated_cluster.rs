@@ -2,7 +2,7 @@
 //! wire encoding but in one process. The result can be compared with a local evaluation over all
 //! series.
 
-use engine::distribute::{Fragment, Partial, Plan, Pushdown, plan, run};
+use engine::distribute::{Fragment, Partial, Plan, Pushdown, plan_query, run_parts};
 use engine::{Annotation, EvalContext, EvalResult, SampleValue, Value, evaluate};
 use model::seam::fake::MemorySource;
 use model::seam::{
@@ -15,7 +15,7 @@ use promql::ast::Expr;
 /// Series distributed over the shards and nodes of a simulated cluster.
 #[derive(Debug)]
 pub struct SimulatedCluster {
-    /// The shards of each node.
+    /// The shards of each simulated node, each as an in-memory series source.
     nodes: Vec<Vec<MemorySource>>,
 }
 
@@ -60,14 +60,14 @@ impl SimulatedCluster {
         Self { nodes: shards_by_node }
     }
 
-    /// Describes the number of shards and nodes, for messages.
+    /// Returns text such as `4 shards in 2 nodes`, for failure messages.
     pub fn describe_layout(&self) -> String {
         let shards: usize = self.nodes.iter().map(Vec::len).sum();
         format!("{shards} shards in {} nodes", self.nodes.len())
     }
 
-    /// Returns the series of the first node as one source, in a different order than in the
-    /// original source.
+    /// Returns the series of the first simulated node as one source. Their order differs from that
+    /// in the source that the cluster was built from.
     pub fn first_node_source(&self) -> impl SeriesSource + '_ {
         MultiShardSource(&self.nodes[0])
     }
@@ -77,8 +77,8 @@ impl SimulatedCluster {
     /// # Errors
     /// Returns the message of the evaluation error.
     pub fn evaluate(&self, expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<EvalResult, String> {
-        // Three nodes simulate regions, which also push down joins. Any other number simulates the
-        // nodes of one cluster.
+        // A cluster of exactly three nodes simulates regions, which also push down joins. Any other
+        // number of nodes simulates a single cluster.
         let pushdowns = [Pushdown::Joins, Pushdown::Everything, Pushdown::Nothing];
         for pushdown in pushdowns.into_iter().skip(usize::from(self.nodes.len() != 3)) {
             if let Some(result) = self.evaluate_with_pushdown(expr, grid, ctx, pushdown)? {
@@ -88,7 +88,8 @@ impl SimulatedCluster {
         Err("raw series cannot fail to be evaluated".into())
     }
 
-    /// Returns the total encoded sizes of the fragments and of the partials for `expr`, in bytes.
+    /// Returns the total encoded sizes in bytes of the query fragments sent to the nodes for
+    /// `expr`, and of the partial results that they return.
     ///
     /// # Errors
     /// As for [`SimulatedCluster::evaluate`].
@@ -99,7 +100,7 @@ impl SimulatedCluster {
         ctx: &EvalContext,
         pushdown: Pushdown,
     ) -> Result<(usize, usize), String> {
-        let plan = plan(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
+        let plan = plan_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
         let mut bytes = (0, 0);
         for node in 0..self.nodes.len() {
             let fragment = self.encode_fragment(node, plan.parts(), ctx);
@@ -130,7 +131,7 @@ impl SimulatedCluster {
     fn run_fragment(&self, node: usize, fragment: &[u8]) -> Result<Vec<u8>, String> {
         let fragment = Fragment::decode(fragment).map_err(|e| e.to_string())?;
         let ctx = fragment.eval_context(QueryBudget::unlimited());
-        let partial = run(&fragment.parts, &MultiShardSource(&self.nodes[node]), &ctx, node as u32);
+        let partial = run_parts(&fragment.parts, &MultiShardSource(&self.nodes[node]), &ctx, node as u32);
         Ok(partial.map_err(|e| e.to_string())?.encode())
     }
 
@@ -146,23 +147,24 @@ impl SimulatedCluster {
         ctx: &EvalContext,
         pushdown: Pushdown,
     ) -> Result<Option<EvalResult>, String> {
-        let mut plan = plan(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
-        let sides: Vec<_> = plan.inputs().map(|side| self.gather_partials(expr, side, ctx)).collect();
+        let mut plan = plan_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
+        let sides: Vec<_> =
+            plan.broadcast_plans().map(|side| self.gather_partial_results(expr, side, ctx)).collect();
         for side in sides {
-            if !plan.provide_input(side?, ctx).map_err(|e| e.to_string())? {
+            if !plan.provide_broadcast_input(side?, ctx).map_err(|e| e.to_string())? {
                 return Ok(None);
             }
         }
 
-        let merged = self.gather_partials(expr, &plan, ctx)?;
+        let merged = self.gather_partial_results(expr, &plan, ctx)?;
         if merged.error().is_some() && pushdown != Pushdown::Nothing {
             return Ok(None);
         }
-        plan.finish(merged, ctx).map(Some).map_err(|e| e.to_string())
+        plan.evaluate_root(merged, ctx).map(Some).map_err(|e| e.to_string())
     }
 
-    /// Runs the parts of `plan` on all nodes and merges the partials.
-    fn gather_partials(&self, expr: &Expr, plan: &Plan, ctx: &EvalContext) -> Result<Partial, String> {
+    /// Runs the pushed-down parts of `plan` on all nodes and merges their partial results.
+    fn gather_partial_results(&self, expr: &Expr, plan: &Plan, ctx: &EvalContext) -> Result<Partial, String> {
         let mut partials = Vec::new();
         for node in 0..self.nodes.len() {
             let bytes = self.run_fragment(node, &self.encode_fragment(node, plan.parts(), ctx))?;
@@ -177,7 +179,8 @@ impl SimulatedCluster {
             |bytes: &[u8]| Partial::decode(bytes, plan.parts(), &ctx.budget).map_err(|e| e.to_string());
         let bytes: Vec<Vec<u8>> = partials.iter().map(Partial::encode).collect();
 
-        // Merging one by one in order and in pairs in reverse order must produce the same bytes.
+        // Merging the partial results one by one in order, and in pairs in reverse order, must
+        // produce the same bytes.
         let mut forwards = plan.empty_partial(&ctx.budget);
         for partial in partials {
             forwards.merge(partial).map_err(|e| e.to_string())?;
@@ -199,18 +202,22 @@ impl SimulatedCluster {
     }
 }
 
-/// Checks that two outcomes are bit-identical, including their annotations. All NaNs are considered
-/// equal.
+/// Checks that two query outcomes are bit-identical, including their annotations. All NaNs are
+/// considered equal.
 ///
 /// # Errors
-/// Describes the difference.
+/// Returns a description of the difference.
 pub fn check_same_outcome(local: &Outcome, distributed: &Outcome, query: &str) -> Result<(), String> {
     match (local, distributed) {
         (Err(a), Err(b)) if a == b => Ok(()),
         (Ok(a), Ok(b)) => {
             check_values_equal(&a.value, &b.value)?;
             let render_annotations = |result: &EvalResult| {
-                result.annotations.iter().map(|n: &Annotation| (n.kind, n.render(query))).collect::<Vec<_>>()
+                result
+                    .annotations
+                    .iter()
+                    .map(|n: &Annotation| (n.kind, n.format_with_position(query)))
+                    .collect::<Vec<_>>()
             };
             let a = render_annotations(a);
             let b = render_annotations(b);
@@ -223,11 +230,11 @@ pub fn check_same_outcome(local: &Outcome, distributed: &Outcome, query: &str) -
     }
 }
 
-/// Checks that two outcomes have bit-identical values or are both errors. Ignores annotations and
-/// error messages.
+/// Checks that two query outcomes have bit-identical values or are both errors. Ignores annotations
+/// and error messages.
 ///
 /// # Errors
-/// Describes the difference.
+/// Returns a description of the difference.
 pub fn check_same_values(a: &Outcome, b: &Outcome) -> Result<(), String> {
     match (a, b) {
         (Err(_), Err(_)) => Ok(()),
@@ -246,11 +253,11 @@ pub fn evaluate_locally(
     evaluate(expr, grid, source, ctx).map_err(|e| e.to_string())
 }
 
-fn same_float(a: f64, b: f64) -> bool {
+fn floats_are_identical(a: f64, b: f64) -> bool {
     a.to_bits() == b.to_bits() || (a.is_nan() && b.is_nan())
 }
 
-fn same_histogram(a: &Histogram, b: &Histogram) -> bool {
+fn histograms_are_identical(a: &Histogram, b: &Histogram) -> bool {
     let normalize_nans = |h: &Histogram| {
         let mut h = h.clone();
         for value in [&mut h.sum, &mut h.count, &mut h.zero_count]
@@ -268,7 +275,9 @@ fn same_histogram(a: &Histogram, b: &Histogram) -> bool {
 
 fn check_values_equal(a: &Value, b: &Value) -> Result<(), String> {
     let equal = match (a, b) {
-        (Value::Scalar(a), Value::Scalar(b)) => a.timestamp == b.timestamp && same_float(a.value, b.value),
+        (Value::Scalar(a), Value::Scalar(b)) => {
+            a.timestamp == b.timestamp && floats_are_identical(a.value, b.value)
+        }
         (Value::String(a, at), Value::String(b, bt)) => a == b && at == bt,
         (Value::Vector(a), Value::Vector(b)) => {
             a.len() == b.len()
@@ -276,8 +285,10 @@ fn check_values_equal(a: &Value, b: &Value) -> Result<(), String> {
                     a.labels == b.labels
                         && a.timestamp == b.timestamp
                         && match (&a.value, &b.value) {
-                            (SampleValue::Float(a), SampleValue::Float(b)) => same_float(*a, *b),
-                            (SampleValue::Histogram(a), SampleValue::Histogram(b)) => same_histogram(a, b),
+                            (SampleValue::Float(a), SampleValue::Float(b)) => floats_are_identical(*a, *b),
+                            (SampleValue::Histogram(a), SampleValue::Histogram(b)) => {
+                                histograms_are_identical(a, b)
+                            }
                             _ => false,
                         }
                 })
@@ -288,12 +299,11 @@ fn check_values_equal(a: &Value, b: &Value) -> Result<(), String> {
                     a.labels == b.labels
                         && a.floats.len() == b.floats.len()
                         && a.histograms.len() == b.histograms.len()
-                        && a.floats
-                            .iter()
-                            .zip(&b.floats)
-                            .all(|(a, b)| a.timestamp == b.timestamp && same_float(a.value, b.value))
+                        && a.floats.iter().zip(&b.floats).all(|(a, b)| {
+                            a.timestamp == b.timestamp && floats_are_identical(a.value, b.value)
+                        })
                         && a.histograms.iter().zip(&b.histograms).all(|(a, b)| {
-                            a.timestamp == b.timestamp && same_histogram(&a.histogram, &b.histogram)
+                            a.timestamp == b.timestamp && histograms_are_identical(&a.histogram, &b.histogram)
                         })
                 })
         }
@@ -303,8 +313,8 @@ fn check_values_equal(a: &Value, b: &Value) -> Result<(), String> {
     if equal { Ok(()) } else { Err(format!("values differ:\n  {a:?}\n  {b:?}")) }
 }
 
-/// Several shards as one source, read in reverse order. It returns only the data that a projection
-/// requests, and runs per-shard work on one thread per shard.
+/// A series source that combines several shards and reads them in reverse order. It returns only
+/// the data that a projection requests, and runs per-shard work on one thread per shard.
 struct MultiShardSource<'s>(&'s [MemorySource]);
 
 struct MultiShardIter<'s> {

@@ -29,20 +29,20 @@ pub struct SinkRecord {
 /// A mock remote write endpoint.
 #[derive(Clone)]
 pub struct Sink {
-    /// The listen address, `127.0.0.1:PORT`.
+    /// The address that the mock endpoint listens on, as `127.0.0.1:PORT`.
     pub address: String,
     state: Arc<Mutex<(SinkRecord, u16)>>,
 }
 
 impl Sink {
-    /// Starts the endpoint, which initially responds with 204.
+    /// Starts the mock remote write endpoint, which initially responds with 204.
     ///
     /// # Errors
-    /// No port is free.
+    /// Fails if no port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let sink = Self { address: listener.local_addr()?.to_string(), state: Arc::default() };
-        sink.respond_with(204);
+        sink.set_response_status(204);
 
         let state = Arc::clone(&sink.state);
         std::thread::spawn(move || {
@@ -59,17 +59,17 @@ impl Sink {
     }
 
     /// Sets the status of future responses. Samples are accepted only if it is 2xx.
-    pub fn respond_with(&self, status: u16) {
+    pub fn set_response_status(&self, status: u16) {
         self.state.lock().1 = status;
     }
 
     /// Returns a record of the requests received so far.
-    pub fn record(&self) -> SinkRecord {
+    pub fn recorded_requests(&self) -> SinkRecord {
         self.state.lock().0.clone()
     }
 
     /// Returns the samples of the first series that has this name and at least these labels.
-    pub fn samples(&self, name: &str, labels: &[(&str, &str)]) -> Vec<(i64, f64)> {
+    pub fn accepted_samples(&self, name: &str, labels: &[(&str, &str)]) -> Vec<(i64, f64)> {
         let has_label =
             |series: &Labels, label: &str, value: &str| series.get(label).is_some_and(|found| found == value);
         let state = self.state.lock();
@@ -146,13 +146,15 @@ fn decode_write_request(
         let mut labels = Labels::new();
         let mut samples = Vec::new();
         let mut previous_name = String::new();
-        for (number, field) in decode_fields(series.bytes()?)? {
-            let inner = decode_fields(field.bytes()?)?;
+        for (number, field) in decode_fields(series.require_bytes()?)? {
+            let inner = decode_fields(field.require_bytes()?)?;
             let find_field =
                 |number| inner.iter().find(|(found, _)| *found == number).map(|(_, field)| field);
             if number == 1 {
                 let text = |number| {
-                    anyhow::Ok(String::from_utf8(find_field(number).context("a string")?.bytes()?.to_vec())?)
+                    anyhow::Ok(String::from_utf8(
+                        find_field(number).context("a string")?.require_bytes()?.to_vec(),
+                    )?)
                 };
                 let name = text(1)?;
                 let value = text(2)?;
@@ -182,7 +184,7 @@ enum Field<'a> {
 }
 
 impl<'a> Field<'a> {
-    fn bytes(&self) -> Result<&'a [u8]> {
+    fn require_bytes(&self) -> Result<&'a [u8]> {
         match self {
             Self::Bytes(bytes) => Ok(bytes),
             Self::Number(_) => anyhow::bail!("a number where a message should be"),
@@ -231,7 +233,7 @@ fn read_varint(rest: &mut &[u8]) -> Result<u64> {
 /// request to a status and a response body.
 ///
 /// # Errors
-/// No port is free.
+/// Fails if no port is free.
 pub fn start_mock_server(
     respond: impl Fn(&str, &[u8]) -> (u16, String) + Send + Sync + 'static,
 ) -> Result<String> {
@@ -242,7 +244,7 @@ pub fn start_mock_server(
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
             let respond = Arc::clone(&respond);
-            // An error means that the client disconnected.
+            // The connection's thread ends with an error if the client disconnects.
             std::thread::spawn(move || -> Result<()> {
                 let mut reader = BufReader::new(stream.try_clone()?);
                 let mut head = String::new();

@@ -13,7 +13,7 @@ use crate::node::Node;
 ///
 /// # Errors
 /// Fails if the node does not start. The error includes its log.
-pub fn spawn(dir: &Path, name: &str, join: Option<&str>, flags: &[&str]) -> Result<(Node, String)> {
+pub fn spawn_node(dir: &Path, name: &str, join: Option<&str>, flags: &[&str]) -> Result<(Node, String)> {
     let mut args = vec![
         "--cluster.name=eu".to_owned(),
         "--cluster.bootstrap-expect=3".to_owned(),
@@ -24,7 +24,7 @@ pub fn spawn(dir: &Path, name: &str, join: Option<&str>, flags: &[&str]) -> Resu
     }
     args.extend(join.map(|address| format!("--cluster.join={address}")));
     args.extend(flags.iter().map(|flag| (*flag).to_owned()));
-    cluster::spawn(&dir.join(name), &args)
+    cluster::spawn_cluster_node(&dir.join(name), &args)
 }
 
 /// Starts nodes `a`, `b` and `c` with `flags`, and waits until all are ready and every shard has a
@@ -34,16 +34,16 @@ pub fn spawn(dir: &Path, name: &str, join: Option<&str>, flags: &[&str]) -> Resu
 /// # Errors
 /// Fails if a node does not start or the cluster does not become healthy in time. The error
 /// includes the node's log.
-pub fn start(dir: &Path, flags: &[&str]) -> Result<(Vec<Node>, String)> {
-    let (first, address) = spawn(dir, "a", None, flags)?;
+pub fn start_cluster(dir: &Path, flags: &[&str]) -> Result<(Vec<Node>, String)> {
+    let (first, address) = spawn_node(dir, "a", None, flags)?;
     let mut nodes = vec![first];
     for name in ["b", "c"] {
-        nodes.push(spawn(dir, name, Some(&address), flags)?.0);
+        nodes.push(spawn_node(dir, name, Some(&address), flags)?.0);
     }
 
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
     Ok((nodes, address))
 }

@@ -14,23 +14,23 @@ use tempfile::TempDir;
 
 use crate::cluster::CLUSTER_TIMEOUT;
 
-/// The password of all users.
+/// The basic auth password of every test user.
 pub const PASSWORD: &str = "test";
 
 /// A user of the HTTP API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum User {
-    /// Unrestricted; uses the default tenant.
+    /// A user who may access every tenant, and uses the default tenant.
     Operator,
-    /// Restricted to the tenant `shop`.
+    /// A user who is restricted to the tenant `shop`.
     Shop,
-    /// Restricted to the tenant `trial`.
+    /// A user who is restricted to the tenant `trial`.
     Trial,
 }
 
 impl User {
     /// The value of the user's `Authorization` header.
-    pub fn authorization(self) -> &'static str {
+    pub fn authorization_header(self) -> &'static str {
         match self {
             Self::Operator => "Basic b3BlcmF0b3I6dGVzdA==",
             Self::Shop => "Basic c2hvcDp0ZXN0",
@@ -91,8 +91,9 @@ impl Security {
         self.directory.path().join("ca.pem")
     }
 
-    /// Returns the flags that make a node use these certificates, secret and users.
-    pub fn flags(&self) -> Vec<String> {
+    /// Returns the command-line flags that make a node use the generated certificates, cluster
+    /// secret and users.
+    pub fn node_flags(&self) -> Vec<String> {
         let files = [
             ("web.config.file", "web.yml"),
             ("cluster.secret-file", "secret"),
@@ -115,7 +116,7 @@ impl Security {
             for client in listener.incoming().flatten() {
                 let upstream = upstream.clone();
                 let config = Arc::clone(&config);
-                // The client sees an error as a closed connection.
+                // If forwarding fails, the client only sees a closed connection.
                 std::thread::spawn(move || forward_requests(client, &upstream, config));
             }
         });
@@ -134,8 +135,8 @@ fn forward_requests(client: TcpStream, upstream: &str, config: Arc<ClientConfig>
     let mut client = BufReader::new(client);
     loop {
         let mut request = Message::read(&mut client)?;
-        if request.header("authorization").is_none() {
-            request.head += &format!("Authorization: {}\r\n", User::Operator.authorization());
+        if request.header_value("authorization").is_none() {
+            request.head += &format!("Authorization: {}\r\n", User::Operator.authorization_header());
         }
         server.get_mut().write_all(&request.encode())?;
         server.get_mut().flush()?;
@@ -147,9 +148,9 @@ fn forward_requests(client: TcpStream, upstream: &str, config: Arc<ClientConfig>
 /// An HTTP/1.1 request or response.
 #[derive(Default)]
 struct Message {
-    /// The start line and the headers, without the empty line.
+    /// The HTTP start line and headers, without the empty line that ends them.
     head: String,
-    /// The body in its transfer encoding.
+    /// The raw HTTP body, including the framing of a chunked transfer encoding.
     body: Vec<u8>,
 }
 
@@ -163,11 +164,12 @@ impl Message {
             }
         }
 
-        if message.header("transfer-encoding") != Some("chunked") {
-            let length = message.header("content-length").map_or(Ok(0), str::parse)?;
+        if message.header_value("transfer-encoding") != Some("chunked") {
+            let length = message.header_value("content-length").map_or(Ok(0), str::parse)?;
             message.read_body(stream, length)?;
             return Ok(message);
         }
+
         loop {
             let line = read_line(stream)?;
             let length = usize::from_str_radix(line.trim(), 16).context("invalid chunk size")?;
@@ -186,7 +188,7 @@ impl Message {
         Ok(())
     }
 
-    fn header(&self, name: &str) -> Option<&str> {
+    fn header_value(&self, name: &str) -> Option<&str> {
         let mut headers = self.head.lines().filter_map(|line| line.split_once(':'));
         headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
     }

@@ -22,7 +22,7 @@ pub struct SyscallInjector {
 impl SyscallInjector {
     /// Starts failing or delaying system calls of process `pid` as `inject` specifies, such as
     /// `fdatasync:error=EIO` or `fdatasync:delay_enter=500000`.
-    pub fn inject(pid: u32, inject: &str) -> Result<Self> {
+    pub fn attach_to_process(pid: u32, inject: &str) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let syscall = inject.split(':').next().unwrap_or(inject);
 
@@ -68,7 +68,7 @@ impl Drop for SyscallInjector {
 pub fn count_injected_calls(file: &Path) -> Result<usize> {
     let trace = match std::fs::read_to_string(file) {
         Ok(trace) => trace,
-        // Not attached yet.
+        // The trace file does not exist until strace has attached.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
         Err(error) => return Err(error).with_context(|| format!("reading {}", file.display())),
     };

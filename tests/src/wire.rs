@@ -27,18 +27,18 @@ impl WriteRequest {
         self
     }
 
-    /// Adds metadata of a gauge.
+    /// Adds gauge metadata with the text `help` for the metric family `family`.
     pub fn with_metadata(mut self, family: &str, help: &str) -> Self {
         let mut entry = ProtoWriter::default();
-        entry.varint(1, 2).bytes(2, family.as_bytes()).bytes(4, help.as_bytes());
+        entry.put_varint(1, 2).put_bytes(2, family.as_bytes()).put_bytes(4, help.as_bytes());
         let mut request = ProtoWriter(self.0);
-        request.bytes(3, &entry.0);
+        request.put_bytes(3, &entry.0);
         self.0 = request.0;
         self
     }
 
     /// Returns the request body as a snappy block.
-    pub fn body(&self) -> Vec<u8> {
+    pub fn compressed_body(&self) -> Vec<u8> {
         compress_snappy(&self.0)
     }
 }
@@ -47,13 +47,13 @@ impl WriteRequest {
 /// expression `value`.
 pub fn encode_read_request(start: i64, end: i64, name: &str, value: &str, streamed: bool) -> Vec<u8> {
     let mut matcher = ProtoWriter::default();
-    matcher.varint(1, 2).bytes(2, name.as_bytes()).bytes(3, value.as_bytes());
+    matcher.put_varint(1, 2).put_bytes(2, name.as_bytes()).put_bytes(3, value.as_bytes());
     let mut query = ProtoWriter::default();
-    query.varint(1, start as u64).varint(2, end as u64).bytes(3, &matcher.0);
+    query.put_varint(1, start as u64).put_varint(2, end as u64).put_bytes(3, &matcher.0);
     let mut request = ProtoWriter::default();
-    request.bytes(1, &query.0);
+    request.put_bytes(1, &query.0);
     if streamed {
-        request.varint(2, 1);
+        request.put_varint(2, 1);
     }
     compress_snappy(&request.0)
 }

@@ -1,4 +1,4 @@
-//! Remote write from an agent, and from a node that also stores the samples.
+//! Tests remote write from an agent, and from a node that also stores the samples.
 
 #[path = "agent/cluster.rs"]
 mod cluster;
@@ -12,20 +12,20 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use tests::can_run_tier;
 use tests::node::Node;
 use tests::peer::{debian_prometheus, start_prometheus};
 use tests::power::{self, Disk};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
-use tests::remote_write::{Series, Version, encode_v1, send};
+use tests::remote_write::{Series, Version, encode_v1, send_write_request};
 use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
-use tests::tier;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes a configuration that scrapes the paths `targets` of `stubs` five times a second and
 /// forwards to `url`. Returns the flag that loads it.
-fn write_config(dir: &Path, stubs: &Stubs, targets: &[&str], url: &str) -> Result<String> {
+fn write_scrape_and_forward_config(dir: &Path, stubs: &Stubs, targets: &[&str], url: &str) -> Result<String> {
     let mut text =
         "global: {scrape_interval: 200ms, external_labels: {site: north}}\nscrape_configs:\n".to_owned();
     for path in targets {
@@ -43,11 +43,11 @@ fn write_config(dir: &Path, stubs: &Stubs, targets: &[&str], url: &str) -> Resul
     Ok(format!("--config.file={}", file.display()))
 }
 
-/// Returns the distinct numbers of the scrapes of `path` that reached `sink`, in order of first
-/// arrival.
+/// Returns the distinct sequence numbers of the scrapes of `path` that reached `sink`, in order of
+/// first arrival.
 fn forwarded_scrapes(sink: &Sink, path: &str) -> Vec<i64> {
     let mut seen = std::collections::BTreeSet::new();
-    let samples = sink.samples(METRIC, &[("job", path), ("site", "north")]);
+    let samples = sink.accepted_samples(METRIC, &[("job", path), ("site", "north")]);
     samples.iter().map(|(_, value)| *value as i64).filter(|number| seen.insert(*number)).collect()
 }
 
@@ -56,48 +56,54 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
     let dir = tempfile::tempdir()?;
     let stubs = Stubs::start()?;
     let sink = Sink::start()?;
-    let config = write_config(dir.path(), &stubs, &["a", "b"], &format!("http://{}/write", sink.address))?;
-    let queue = format!("--storage.agent.path={}", dir.path().join("agent").display());
-    let flags = ["--agent", &config, &queue];
+    let config = write_scrape_and_forward_config(
+        dir.path(),
+        &stubs,
+        &["a", "b"],
+        &format!("http://{}/write", sink.address),
+    )?;
+    let queue_flag = format!("--storage.agent.path={}", dir.path().join("agent").display());
+    let flags = ["--agent", &config, &queue_flag];
     let data = dir.path().join("none");
 
     let mut agent = Node::start(&data, &flags)?;
-    agent.eventually(TIMEOUT, "samples arrive", |_| {
+    agent.poll_until_some(TIMEOUT, "samples arrive", |_| {
         Ok((forwarded_scrapes(&sink, "b").len() > 5).then_some(()))
     })?;
     ensure!(!data.try_exists()?, "an agent has no store");
-    let (status, response) = agent.get("/api/v1/query?query=up")?;
+    let (status, response) = agent.http_get("/api/v1/query?query=up")?;
     ensure!(status == 422 && response.contains("agent"), "{status} {response}");
 
     // During an endpoint outage, samples are queued on disk and survive a kill.
-    sink.respond_with(503);
-    let scrapes_before = stubs.scrapes().len();
-    let rejected_before = sink.record().rejected;
-    agent.eventually(TIMEOUT, "more scrapes and rejected requests", |_| {
-        Ok((stubs.scrapes().len() > scrapes_before + 30 && sink.record().rejected > rejected_before + 3)
+    sink.set_response_status(503);
+    let scrapes_before = stubs.recorded_scrapes().len();
+    let rejected_before = sink.recorded_requests().rejected;
+    agent.poll_until_some(TIMEOUT, "more scrapes and rejected requests", |_| {
+        Ok((stubs.recorded_scrapes().len() > scrapes_before + 30
+            && sink.recorded_requests().rejected > rejected_before + 3)
             .then_some(()))
     })?;
 
     agent.kill()?;
-    let scrapes_at_kill = stubs.scrapes().len() as i64;
+    let scrapes_at_kill = stubs.recorded_scrapes().len() as i64;
     let mut agent = Node::start(&data, &flags)?;
-    agent.eventually(TIMEOUT, "scrapes after the restart", |_| {
-        Ok((stubs.scrapes().len() as i64 > scrapes_at_kill + 10).then_some(()))
+    agent.poll_until_some(TIMEOUT, "scrapes after the restart", |_| {
+        Ok((stubs.recorded_scrapes().len() as i64 > scrapes_at_kill + 10).then_some(()))
     })?;
 
-    sink.respond_with(204);
-    let last = stubs.scrapes().len() as i64;
-    agent.eventually(TIMEOUT, "everything arrives", |_| {
+    sink.set_response_status(204);
+    let scrape_count = stubs.recorded_scrapes().len() as i64;
+    agent.poll_until_some(TIMEOUT, "everything arrives", |_| {
         let has_caught_up =
-            |path| forwarded_scrapes(&sink, path).last().is_some_and(|number| *number >= last);
+            |path| forwarded_scrapes(&sink, path).last().is_some_and(|number| *number >= scrape_count);
         Ok((has_caught_up("a") && has_caught_up("b")).then_some(()))
     })?;
 
-    let scrapes = stubs.scrapes();
+    let scrapes = stubs.recorded_scrapes();
     for path in ["a", "b"] {
         let arrived = forwarded_scrapes(&sink, path);
         ensure!(arrived.is_sorted(), "out of order: {arrived:?}");
-        let scraped = (0..last).filter(|number| scrapes[*number as usize].path.ends_with(path));
+        let scraped = (0..scrape_count).filter(|number| scrapes[*number as usize].path.ends_with(path));
         let lost: Vec<i64> = scraped.filter(|number| !arrived.contains(number)).collect();
         // The kill may lose a scrape that the target had served but the agent had not persisted
         // yet.
@@ -108,7 +114,7 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
         );
     }
 
-    let record = sink.record();
+    let record = sink.recorded_requests();
     ensure!(record.errors.is_empty(), "{:?}", record.errors);
     let (status, log) = agent.stop()?;
     ensure!(status.success(), "{status}: {}", log.join("\n"));
@@ -118,7 +124,7 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
 /// Runs an instant query on the Prometheus at `address` and returns the result.
 fn query_prometheus(address: &str, expression: &str) -> Result<Value> {
     let path = format!("/api/v1/query?query={}", percent_encode(expression));
-    let (status, body) = Client::new(address).request("GET", &path, &[], &[])?;
+    let (status, body) = Client::new(address).fetch_status_and_body("GET", &path, &[], &[])?;
     ensure!(status == 200, "{status} {}", String::from_utf8_lossy(&body));
     Ok(serde_json::from_slice::<Value>(&body)?["data"]["result"].clone())
 }
@@ -131,7 +137,7 @@ fn query_prometheus_value(address: &str, expression: &str) -> Result<Option<f64>
 #[test]
 fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
     let prometheus = debian_prometheus();
-    if !tier("peers", prometheus.as_ref().err().cloned()) {
+    if !can_run_tier("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(prometheus) = prometheus else { return Ok(()) };
@@ -145,24 +151,24 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
 
     let stubs = Stubs::start()?;
     let url = format!("http://{proxy_address}/api/v1/write");
-    let config = write_config(dir.path(), &stubs, &["a", "b"], &url)?;
+    let config = write_scrape_and_forward_config(dir.path(), &stubs, &["a", "b"], &url)?;
     let mut node = Node::start(&dir.path().join("data"), &[&config])?;
-    node.eventually(TIMEOUT, "samples arrive", |_| {
+    node.poll_until_some(TIMEOUT, "samples arrive", |_| {
         Ok(query_prometheus_value(&prometheus_address, "count(up{site=\"north\"} == 1)")?
             .filter(|count| *count == 2.0))
     })?;
 
-    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(0), &LinkCondition::blocked());
-    let before = stubs.scrapes().len();
-    node.eventually(TIMEOUT, "scrapes during the outage", |_| {
-        Ok((stubs.scrapes().len() > before + 20).then_some(()))
+    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(0), &LinkCondition::fully_blocked());
+    let before = stubs.recorded_scrapes().len();
+    node.poll_until_some(TIMEOUT, "scrapes during the outage", |_| {
+        Ok((stubs.recorded_scrapes().len() > before + 20).then_some(()))
     })?;
 
-    proxy.heal();
-    let last = stubs.scrapes().len() as f64;
+    proxy.heal_links();
+    let scrape_count = stubs.recorded_scrapes().len() as f64;
     let newest = format!("min({METRIC})");
-    node.eventually(TIMEOUT, "samples from the outage arrive", |_| {
-        Ok(query_prometheus_value(&prometheus_address, &newest)?.filter(|number| *number >= last))
+    node.poll_until_some(TIMEOUT, "samples from the outage arrive", |_| {
+        Ok(query_prometheus_value(&prometheus_address, &newest)?.filter(|number| *number >= scrape_count))
     })?;
 
     let range_selector = |job: &str, labels: &str| format!("{METRIC}{{job=\"{job}\"{labels}}}[10m]");
@@ -170,7 +176,7 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
         let values =
             |result: &Value| -> Vec<Value> { result[0]["values"].as_array().cloned().unwrap_or_default() };
         let sent = values(&query_prometheus(&prometheus_address, &range_selector(job, ",site=\"north\""))?);
-        let stored = values(&node.query(&range_selector(job, ""), None)?);
+        let stored = values(&node.instant_query(&range_selector(job, ""), None)?);
         ensure!(
             sent.len() > 10 && stored.starts_with(&sent),
             "{job}: {sent:?} is not a prefix of {stored:?}"
@@ -178,9 +184,9 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
     }
 
     let url = format!("http://{proxy_address}/api/v1/write");
-    write_config(dir.path(), &stubs, &["b"], &url)?;
-    node.signal("HUP")?;
-    node.eventually(TIMEOUT, "the series of a removed target become stale in Prometheus", |_| {
+    write_scrape_and_forward_config(dir.path(), &stubs, &["b"], &url)?;
+    node.send_signal("HUP")?;
+    node.poll_until_some(TIMEOUT, "the series of a removed target become stale in Prometheus", |_| {
         Ok(query_prometheus_value(&prometheus_address, "count(up)")?.filter(|count| *count == 1.0))
     })?;
     Ok(())
@@ -213,15 +219,20 @@ fn an_agent_rejects_unsupported_configurations() -> Result<()> {
 
 #[test]
 fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
-    if !tier("root", power::missing_prerequisite()) {
+    if !can_run_tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
 
     let dir = tempfile::tempdir()?;
     let stubs = Stubs::start()?;
     let sink = Sink::start()?;
-    sink.respond_with(503);
-    let config = write_config(dir.path(), &stubs, &["a"], &format!("http://{}/write", sink.address))?;
+    sink.set_response_status(503);
+    let config = write_scrape_and_forward_config(
+        dir.path(),
+        &stubs,
+        &["a"],
+        &format!("http://{}/write", sink.address),
+    )?;
     let mut disk = Disk::new(256)?;
     let queue = format!("--storage.agent.path={}", disk.mount_point().join("agent").display());
     let flags = ["--agent", &config, &queue];
@@ -233,7 +244,7 @@ fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
         for _ in 0..writes {
             let timestamp = SystemClock::new().now_ms().max(acked.last().map_or(0, |last| last + 1));
             let body = encode_v1(&[Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, 1.0)]);
-            let response = send(&mut agent.client(), Version::V1, None, &body)?;
+            let response = send_write_request(&mut agent.client(), Version::V1, None, &body)?;
             ensure!(response.status == 204, "{response:?}");
             acked.push(timestamp);
         }
@@ -244,13 +255,13 @@ fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
     }
 
     let mut agent = Node::start(&dir.path().join("none"), &flags)?;
-    sink.respond_with(204);
-    agent.eventually(TIMEOUT, "everything arrives", |_| {
+    sink.set_response_status(204);
+    agent.poll_until_some(TIMEOUT, "everything arrives", |_| {
         let mut arrived: Vec<i64> =
-            sink.samples("taken", &[("site", "north")]).into_iter().map(|(at, _)| at).collect();
+            sink.accepted_samples("taken", &[("site", "north")]).into_iter().map(|(at, _)| at).collect();
         arrived.dedup();
         Ok((arrived == acked).then_some(()))
     })?;
-    ensure!(sink.record().errors.is_empty(), "{:?}", sink.record().errors);
+    ensure!(sink.recorded_requests().errors.is_empty(), "{:?}", sink.recorded_requests().errors);
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Nodes whose configurations differ: rejected requests, reported drift, and the assignment of work.
+//! Tests nodes whose configurations differ: rejected requests, reported drift, and the assignment
+//! of work.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,12 +9,12 @@ use model::seam::{Clock as _, SystemClock};
 use tests::cluster::{self, CLUSTER_TIMEOUT, run_cluster_command};
 use tests::node::Node;
 use tests::receivers::Receivers;
-use tests::remote_write::{Series, Version, encode_v1, send};
+use tests::remote_write::{Series, Version, encode_v1, send_write_request};
 use tests::three_nodes;
 
 /// Starts three nodes. Each has a separate configuration directory with `files` and its entry of
 /// `configs` as `prometheus.yml`.
-fn start_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str; 3]) -> Result<Vec<Node>> {
+fn start_nodes_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str; 3]) -> Result<Vec<Node>> {
     let mut nodes = Vec::new();
     let mut join = None;
     for (name, config) in ["a", "b", "c"].into_iter().zip(configs) {
@@ -24,7 +25,7 @@ fn start_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str; 3]) -
         }
 
         let flag = format!("--config.file={}", dir.join("prometheus.yml").display());
-        let (node, address) = three_nodes::spawn(root, name, join.as_deref(), &[&flag])?;
+        let (node, address) = three_nodes::spawn_node(root, name, join.as_deref(), &[&flag])?;
         nodes.push(node);
         join.get_or_insert(address);
     }
@@ -34,17 +35,17 @@ fn start_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str; 3]) -
 }
 
 fn has_metric_line(node: &Node, line: &str) -> Result<bool> {
-    Ok(node.get("/metrics")?.1.lines().any(|found| found == line))
+    Ok(node.http_get("/metrics")?.1.lines().any(|found| found == line))
 }
 
-fn wait_for_banner(node: &mut Node, text: &str) -> Result<()> {
-    node.eventually(CLUSTER_TIMEOUT, text, |node| {
+fn wait_for_ui_banner(node: &mut Node, text: &str) -> Result<()> {
+    node.poll_until_some(CLUSTER_TIMEOUT, text, |node| {
         Ok(node.get_api_data("/api/v1/notifications")?.to_string().contains(text).then_some(()))
     })
 }
 
 #[test]
-fn the_alerting_lease_goes_to_the_node_with_the_file_and_the_difference_is_drift() -> Result<()> {
+fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reported() -> Result<()> {
     let root = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
     let alertmanager = format!(
@@ -57,9 +58,9 @@ fn the_alerting_lease_goes_to_the_node_with_the_file_and_the_difference_is_drift
     ];
     let plain = "rule_files: [r.yml]\n";
 
-    let mut nodes = start_with_configs(root.path(), &files, [plain; 3])?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "a node has the lease", |node| {
-        Ok((node.get("/api/v2/silences")?.0 == 200).then_some(()))
+    let mut nodes = start_nodes_with_configs(root.path(), &files, [plain; 3])?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "a node has the lease", |node| {
+        Ok((node.http_get("/api/v2/silences")?.0 == 200).then_some(()))
     })?;
     let holds_lease = |node: &Node| has_metric_line(node, "isobar_alerting_here 1");
     let other = nodes
@@ -71,17 +72,17 @@ fn the_alerting_lease_goes_to_the_node_with_the_file_and_the_difference_is_drift
     let config =
         format!("{plain}global: {{external_labels: {{replica: x}}}}\nisobar: {{alertmanager_file: am.yml}}");
     std::fs::write(root.path().join(format!("{name}-config/prometheus.yml")), config)?;
-    nodes[other].signal("HUP")?;
-    nodes[other].eventually(CLUSTER_TIMEOUT, "the node with the file gets the lease", |node| {
+    nodes[other].send_signal("HUP")?;
+    nodes[other].poll_until_some(CLUSTER_TIMEOUT, "the node with the file gets the lease", |node| {
         Ok(holds_lease(node)?.then_some(()))
     })?;
-    nodes[other].eventually(CLUSTER_TIMEOUT, "the new lease holder notifies", |_| {
+    nodes[other].poll_until_some(CLUSTER_TIMEOUT, "the new lease holder notifies", |_| {
         Ok(receivers.find_body("/r", |body| body["status"] == "firing"))
     })?;
 
     for node in &mut nodes {
-        wait_for_banner(node, &format!("alertmanager-config differs on node {name}"))?;
-        wait_for_banner(node, &format!("external-labels differs on node {name}"))?;
+        wait_for_ui_banner(node, &format!("alertmanager-config differs on node {name}"))?;
+        wait_for_ui_banner(node, &format!("external-labels differs on node {name}"))?;
     }
 
     let status = run_cluster_command(&nodes[0], &["status"])?;
@@ -90,13 +91,13 @@ fn the_alerting_lease_goes_to_the_node_with_the_file_and_the_difference_is_drift
         "{status}"
     );
     ensure!(!status.contains("rule-files"), "the same file in another directory is drift: {status}");
-    nodes[other].eventually(CLUSTER_TIMEOUT, "the drift metric counts both settings", |node| {
+    nodes[other].poll_until_some(CLUSTER_TIMEOUT, "the drift metric counts both settings", |node| {
         Ok(has_metric_line(node, "isobar_cluster_settings_drift 2")?.then_some(()))
     })
 }
 
 #[test]
-fn a_node_with_another_default_tenant_writes_nothing_to_it() -> Result<()> {
+fn node_with_a_mismatched_default_tenant_only_serves_explicit_tenants() -> Result<()> {
     let root = tempfile::tempdir()?;
     let config = |default: &str| {
         let targets: Vec<String> =
@@ -109,26 +110,27 @@ fn a_node_with_another_default_tenant_writes_nothing_to_it() -> Result<()> {
     };
 
     let mut nodes =
-        start_with_configs(root.path(), &[], [&config("house"), &config("house"), &config("team-b")])?;
-    wait_for_banner(&mut nodes[2], "default-tenant differs on node c")?;
+        start_nodes_with_configs(root.path(), &[], [&config("house"), &config("house"), &config("team-b")])?;
+    wait_for_ui_banner(&mut nodes[2], "default-tenant differs on node c")?;
 
     let body =
         encode_v1(&[Series::from_labels(&[("__name__", "x")]).with_float(SystemClock::new().now_ms(), 1.0)]);
-    ensure!(send(&mut nodes[2].client(), Version::V1, None, &body)?.status == 503);
-    ensure!(nodes[2].get("/api/v1/query?query=up")?.0 == 503);
+    ensure!(send_write_request(&mut nodes[2].client(), Version::V1, None, &body)?.status == 503);
+    ensure!(nodes[2].http_get("/api/v1/query?query=up")?.0 == 503);
     ensure!(
         run_cluster_command(&nodes[2], &["status"])?
             .contains("DRIFT: c has default-tenant=team-b, the cluster house")
     );
 
-    nodes[2].eventually(CLUSTER_TIMEOUT, "a named tenant is served", |node| {
-        Ok((send(&mut node.client(), Version::V1, Some("house"), &body)?.status == 204).then_some(()))
+    nodes[2].poll_until_some(CLUSTER_TIMEOUT, "a named tenant is served", |node| {
+        Ok((send_write_request(&mut node.client(), Version::V1, Some("house"), &body)?.status == 204)
+            .then_some(()))
     })?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the other nodes scrape all targets", |node| {
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the other nodes scrape all targets", |node| {
         Ok(node.query_value("count(count_over_time(up[1m]) > 3)", None)?.filter(|count| *count == 20.0))
     })?;
 
-    let (_, team_b_names) = nodes[0].client().request(
+    let (_, team_b_names) = nodes[0].client().fetch_status_and_body(
         "GET",
         "/api/v1/label/__name__/values",
         &[("X-Scope-OrgID", "team-b")],
@@ -147,18 +149,18 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
     let config = format!("--config.file={}", root.path().join("p.yml").display());
 
     let (mut store, address) =
-        cluster::spawn(&root.path().join("a"), &[config.clone(), "--role=store".to_owned()])?;
+        cluster::spawn_cluster_node(&root.path().join("a"), &[config.clone(), "--role=store".to_owned()])?;
     store.wait_until_ready()?;
 
-    wait_for_banner(&mut store, "No running node has both the role rule")?;
+    wait_for_ui_banner(&mut store, "No running node has both the role rule")?;
     ensure!(cluster::fetch_status(&store)?["notes"].to_string().contains("the role rule"));
     ensure!(has_metric_line(&store, r#"isobar_cluster_role_unassigned{role="rule"} 1"#)?);
 
-    let _ruler = cluster::spawn(
+    let _ruler = cluster::spawn_cluster_node(
         &root.path().join("b"),
         &[config, "--role=rule".to_owned(), format!("--cluster.join={address}")],
     )?;
-    store.eventually(CLUSTER_TIMEOUT, "the banner is gone", |node| {
+    store.poll_until_some(CLUSTER_TIMEOUT, "the banner is gone", |node| {
         Ok(node.get_api_data("/api/v1/notifications")?.as_array().is_some_and(Vec::is_empty).then_some(()))
     })
 }
@@ -167,45 +169,51 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
 fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Result<()> {
     let root = tempfile::tempdir()?;
     let config = "--config.file=/dev/null".to_owned();
-    let (mut store, address) =
-        cluster::spawn(&root.path().join("a"), &[config.clone(), "--role=store,alert".to_owned()])?;
+    let (mut store, address) = cluster::spawn_cluster_node(
+        &root.path().join("a"),
+        &[config.clone(), "--role=store,alert".to_owned()],
+    )?;
     store.wait_until_ready()?;
 
     let flags =
         ["--role=rule", "--rules.alert.resend-delay=2s", &format!("--cluster.join={address}"), &config]
             .map(str::to_owned);
-    let (ruler, _) = cluster::spawn(&root.path().join("b"), &flags)?;
+    let (ruler, _) = cluster::spawn_cluster_node(&root.path().join("b"), &flags)?;
 
     let group = b"{name: g, interval: 1s, rules: [{alert: Incident, expr: vector(1)}]}";
-    ensure!(store.client().request("POST", "/config/v1/rules/n", &[], group)?.0 == 202);
-    let fires = |node: &Node| Ok(node.get("/api/v2/alerts")?.1.contains("Incident").then_some(()));
-    store.eventually(CLUSTER_TIMEOUT, "the alert fires", fires)?;
+    ensure!(store.client().fetch_status_and_body("POST", "/config/v1/rules/n", &[], group)?.0 == 202);
+    let fires = |node: &Node| Ok(node.http_get("/api/v2/alerts")?.1.contains("Incident").then_some(()));
+    store.poll_until_some(CLUSTER_TIMEOUT, "the alert fires", fires)?;
 
     ruler.kill()?;
-    wait_for_banner(&mut store, "No running node has both the role rule")?;
-    // The alert was valid for 8 s, and would expire 5 s after that.
+    wait_for_ui_banner(&mut store, "No running node has both the role rule")?;
+    // Wait beyond the time at which the alert would expire without the ruler: its validity of 8 s
+    // plus 5 s.
     let clock = SystemClock::new();
-    store.eventually(CLUSTER_TIMEOUT, "the alert would have expired", |_| {
+    store.poll_until_some(CLUSTER_TIMEOUT, "the alert would have expired", |_| {
         Ok((clock.monotonic_time() > Duration::from_secs(15)).then_some(()))
     })?;
     fires(&store)?.context("the alert was resolved")
 }
 
 #[test]
-fn a_rule_group_runs_once_for_any_path_spelling_and_alongside_a_stored_namesake() -> Result<()> {
+fn rule_file_is_deduplicated_across_paths_and_distinct_from_a_stored_namespace() -> Result<()> {
     let root = tempfile::tempdir()?;
     let files = [("r.yml", "groups: [{name: g, interval: 1s, rules: [{record: of_file, expr: vector(1)}]}]")];
     let configs =
         ["rule_files: [r.yml]", "rule_files: [./r.yml, '*r.yml']", "rule_files: [../c-config/r.yml]"];
-    let mut nodes = start_with_configs(root.path(), &files, configs)?;
+    let mut nodes = start_nodes_with_configs(root.path(), &files, configs)?;
     let count_groups = |node: &Node| {
         Ok::<_, anyhow::Error>(
             node.get_api_data("/api/v1/rules")?["groups"].as_array().context("groups")?.len(),
         )
     };
 
-    let samples = nodes[0].eventually(CLUSTER_TIMEOUT, "the group is evaluated", |node| {
-        Ok(node.query("of_file[1m]", None)?[0]["values"].as_array().filter(|all| all.len() >= 6).cloned())
+    let samples = nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the group is evaluated", |node| {
+        Ok(node.instant_query("of_file[1m]", None)?[0]["values"]
+            .as_array()
+            .filter(|all| all.len() >= 6)
+            .cloned())
     })?;
     let phase = |sample: &serde_json::Value| sample[0].as_f64().map(|at| (at * 1e3).round() as i64 % 1_000);
     ensure!(samples.iter().all(|sample| phase(sample) == phase(&samples[0])), "evaluated twice: {samples:?}");
@@ -213,20 +221,20 @@ fn a_rule_group_runs_once_for_any_path_spelling_and_alongside_a_stored_namesake(
 
     // A namespace of stored rules can have the same name as the relative path of a rule file.
     let dir = root.path().join("a-config");
-    let under = ["env".to_owned(), format!("--chdir={}", dir.display())].into();
-    let launch = tests::node::LaunchOptions { wrapper: under, ..Default::default() };
+    let wrapper = ["env".to_owned(), format!("--chdir={}", dir.display())].into();
+    let launch = tests::node::LaunchOptions { wrapper, ..Default::default() };
     let mut node =
         Node::spawn_with_options(&root.path().join("alone"), &["--config.file=prometheus.yml"], &launch)?;
     node.wait_until_ready()?;
 
     let stored = b"{name: g, interval: 1s, rules: [{record: of_api, expr: vector(1)}]}";
-    ensure!(node.client().request("POST", "/config/v1/rules/r.yml", &[], stored)?.0 == 202);
-    node.eventually(CLUSTER_TIMEOUT, "both groups run", |node| {
+    ensure!(node.client().fetch_status_and_body("POST", "/config/v1/rules/r.yml", &[], stored)?.0 == 202);
+    node.poll_until_some(CLUSTER_TIMEOUT, "both groups run", |node| {
         Ok((count_groups(node)? == 2).then_some(()).and(node.query_value("of_api + of_file", None)?))
     })?;
 
-    ensure!(node.client().request("DELETE", "/config/v1/rules/r.yml", &[], &[])?.0 == 202);
-    node.eventually(CLUSTER_TIMEOUT, "only the group from the file is left", |node| {
+    ensure!(node.client().fetch_status_and_body("DELETE", "/config/v1/rules/r.yml", &[], &[])?.0 == 202);
+    node.poll_until_some(CLUSTER_TIMEOUT, "only the group from the file is left", |node| {
         Ok((count_groups(node)? == 1 && node.query_value("of_api", None)?.is_none()).then_some(()))
     })?;
     ensure!(node.get_api_data("/api/v1/rules")?["groups"][0]["rules"][0]["name"] == "of_file");
@@ -238,29 +246,31 @@ fn a_frozen_node_skips_missed_evaluations() -> Result<()> {
     let root = tempfile::tempdir()?;
     let mut node = Node::start(root.path(), &["--config.file=/dev/null"])?;
     let group = b"{name: g, interval: 1s, rules: [{record: r, expr: vector(time())}]}";
-    ensure!(node.client().request("POST", "/config/v1/rules/n", &[], group)?.0 == 202);
-    node.eventually(CLUSTER_TIMEOUT, "the rule is evaluated", |node| node.query_value("r", None))?;
+    ensure!(node.client().fetch_status_and_body("POST", "/config/v1/rules/n", &[], group)?.0 == 202);
+    node.poll_until_some(CLUSTER_TIMEOUT, "the rule is evaluated", |node| node.query_value("r", None))?;
 
     let clock = SystemClock::new();
-    node.signal("STOP")?;
+    node.send_signal("STOP")?;
     let frozen_at = clock.now_ms() as f64 / 1e3;
-    // The frozen node logs nothing. This call only waits for time to pass.
-    node.eventually(CLUSTER_TIMEOUT, "the node has been frozen for a while", |_| {
+    // Let 9 s pass while the node is frozen. Only the clock is polled, because a frozen node logs
+    // nothing.
+    node.poll_until_some(CLUSTER_TIMEOUT, "the node has been frozen for a while", |_| {
         Ok((clock.monotonic_time() > Duration::from_secs(9)).then_some(()))
     })?;
     let resumed_at = clock.now_ms() as f64 / 1e3;
-    node.signal("CONT")?;
+    node.send_signal("CONT")?;
 
-    node.eventually(CLUSTER_TIMEOUT, "evaluation resumes", |node| {
+    node.poll_until_some(CLUSTER_TIMEOUT, "evaluation resumes", |node| {
         node.query_value(&format!("r > {resumed_at}"), None)
     })?;
     let backfilled = node.query_value("count_over_time(r[6s])", Some(frozen_at + 7.0))?;
     ensure!(backfilled.is_none(), "{backfilled:?} evaluations were backfilled");
-    ensure!(node.log().iter().any(|line| line.contains("evaluations were skipped")));
+    ensure!(node.read_log().iter().any(|line| line.contains("evaluations were skipped")));
     Ok(())
 }
 
-/// A node whose shutdown takes longer than 29 s exits with status 1.
+/// A node whose shutdown takes longer than 29 s exits with status 1, so a successful exit also
+/// shows that it did not hang.
 #[test]
 fn all_nodes_exit_cleanly_when_they_get_sigterm_at_once() -> Result<()> {
     let root = tempfile::tempdir()?;
@@ -272,16 +282,16 @@ fn all_nodes_exit_cleanly_when_they_get_sigterm_at_once() -> Result<()> {
     let rules = format!("groups:\n{}", (0..40).map(group).collect::<String>());
     let config = "rule_files: [r.yml]\nglobal: {scrape_interval: 1s}\nscrape_configs: [{job_name: j, static_configs: [{targets: ['127.0.0.1:1']}]}]";
 
-    let mut nodes = start_with_configs(root.path(), &[("r.yml", &rules)], [config; 3])?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "all alerts fire", |node| {
+    let mut nodes = start_nodes_with_configs(root.path(), &[("r.yml", &rules)], [config; 3])?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "all alerts fire", |node| {
         Ok(node.query_value("count(ALERTS)", None)?.filter(|n| *n == 40.0))
     })?;
 
     // When the last node gets the signal, it has taken over the other nodes' groups and has no
     // quorum.
-    nodes[..2].iter().try_for_each(|node| node.signal("TERM"))?;
+    nodes[..2].iter().try_for_each(|node| node.send_signal("TERM"))?;
     let mut exits = vec![nodes[0].wait_for_exit()?, nodes[1].wait_for_exit()?];
-    nodes[2].signal("TERM")?;
+    nodes[2].send_signal("TERM")?;
     exits.push(nodes[2].wait_for_exit()?);
 
     for (status, log) in exits {

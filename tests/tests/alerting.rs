@@ -1,5 +1,5 @@
-//! Alerting on a running node, from a rule file through the routing tree to mock receivers, and the
-//! Alertmanager API with existing tools.
+//! Tests alerting on a running node, from a rule file through the routing tree to mock receivers,
+//! and the Alertmanager API with existing tools.
 
 use std::path::Path;
 use std::process::Command;
@@ -54,7 +54,7 @@ receivers:
     );
     let mut node = start_node(dir.path(), &threshold_rules(41), &alertmanager)?;
 
-    let hook = node.eventually(TIMEOUT, "the webhook", |_| {
+    let hook = node.poll_until_some(TIMEOUT, "the webhook", |_| {
         Ok(receivers.find_body("/hook", |body| body["status"] == "firing"))
     })?;
     let alert = &hook["alerts"][0];
@@ -70,31 +70,32 @@ receivers:
     );
     ensure!(hook["version"] == "4" && hook["groupKey"] == "{}:{alertname=\"High\"}", "{hook}");
 
-    let slack = node.eventually(TIMEOUT, "slack", |_| Ok(receivers.find_body("/slack/canary", |_| true)))?;
+    let slack =
+        node.poll_until_some(TIMEOUT, "slack", |_| Ok(receivers.find_body("/slack/canary", |_| true)))?;
     // Text from an alert is escaped, so it cannot mention a Slack channel.
     ensure!(
         slack["channel"] == "#ops" && slack["attachments"][0]["text"] == "answer of deep is 42 &lt;!channel>",
         "{slack}"
     );
 
-    node.eventually(TIMEOUT, "ALERTS", |node| {
+    node.poll_until_some(TIMEOUT, "ALERTS", |node| {
         Ok(node
             .query_value("ALERTS{alertname=\"High\", alertstate=\"firing\", job=\"deep\"}", None)?
             .filter(|value| *value == 1.0))
     })?;
 
     std::fs::write(dir.path().join("rules.yml"), threshold_rules(50))?;
-    node.signal("HUP")?;
-    node.eventually(TIMEOUT, "the resolved notification", |_| {
+    node.send_signal("HUP")?;
+    node.poll_until_some(TIMEOUT, "the resolved notification", |_| {
         Ok(receivers.find_body("/hook", |body| body["status"] == "resolved"))
     })?;
-    node.eventually(TIMEOUT, "no ALERTS", |node| {
+    node.poll_until_some(TIMEOUT, "no ALERTS", |node| {
         Ok(node.query_value("ALERTS", None)?.is_none().then_some(()))
     })?;
 
     // Reloading an invalid rule file keeps the previous rules.
     std::fs::write(dir.path().join("rules.yml"), "groups: [{name: a, rules: [{record: a}]}]")?;
-    node.signal("HUP")?;
+    node.send_signal("HUP")?;
     node.wait_for_log("rule 1, \\\"a\\\": field 'expr' must be set in rule")?;
     ensure!(node.query_value("answer", None)? == Some(42.0));
 
@@ -121,11 +122,11 @@ receivers:
     );
 
     let mut node = start_node(dir.path(), &threshold_rules(41), &alertmanager)?;
-    node.eventually(TIMEOUT, "the webhook", |_| Ok(receivers.find_body("/hook", |_| true)))?;
+    node.poll_until_some(TIMEOUT, "the webhook", |_| Ok(receivers.find_body("/hook", |_| true)))?;
 
-    // The hanging and the endless webhook are both retried.
-    let attempts = |path: &str| receivers.received(path).len();
-    node.eventually(TIMEOUT, "retries", |_| {
+    // The webhook that never responds and the one whose response never ends are both retried.
+    let attempts = |path: &str| receivers.notifications_at(path).len();
+    node.poll_until_some(TIMEOUT, "retries", |_| {
         Ok((attempts("/hang/canary") > 1 && attempts("/endless/canary") > 1).then_some(()))
     })?;
     ensure!(attempts("/hook") == 1, "the notification was repeated without a reason");
@@ -158,7 +159,8 @@ receivers:
     )
 }
 
-/// Receivers without a route, whose numbers, lists and secrets amtool must load from the API.
+/// Receivers that no route uses. amtool must be able to parse their numbers, lists and secrets from
+/// the configuration that the API returns.
 const UNUSED_RECEIVERS: &str = "\
 - name: unused
   webhook_configs: [{url: 'http://127.0.0.1:1/', max_alerts: 5, send_resolved: no}]
@@ -174,7 +176,8 @@ const NO_RULES: &str = "groups: []";
 /// Posts JSON and returns the response body. Fails unless the status is 200.
 fn post_json(node: &Node, path: &str, body: &Value) -> Result<Value> {
     let headers = [("content-type", "application/json")];
-    let (status, response) = node.client().request("POST", path, &headers, body.to_string().as_bytes())?;
+    let (status, response) =
+        node.client().fetch_status_and_body("POST", path, &headers, body.to_string().as_bytes())?;
     let response = String::from_utf8_lossy(&response).into_owned();
     ensure!(status == 200, "{path}: {status} {response}");
     Ok(serde_json::from_str(&response).unwrap_or_default())
@@ -184,7 +187,7 @@ fn post_json(node: &Node, path: &str, body: &Value) -> Result<Value> {
 fn a_malformed_alert_does_not_block_valid_ones() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = start_node(dir.path(), NO_RULES, "route: {receiver: a}\nreceivers: [{name: a}]")?;
-    node.eventually(TIMEOUT, "the node accepts alerts", |node| {
+    node.poll_until_some(TIMEOUT, "the node accepts alerts", |node| {
         post_json(node, "/api/v2/alerts", &json!([])).map(Some)
     })?;
 
@@ -192,7 +195,7 @@ fn a_malformed_alert_does_not_block_valid_ones() -> Result<()> {
     let error = post_json(&node, "/api/v2/alerts", &alerts).err().context("an error")?.to_string();
     ensure!(error.contains("422") && error.contains("0.generatorURL"), "{error}");
 
-    let listed = node.get("/api/v2/alerts")?.1;
+    let listed = node.http_get("/api/v2/alerts")?.1;
     ensure!(listed.contains("Good") && !listed.contains("Bad"), "{listed}");
     node.wait_for_log("alerts were dropped").map(drop)
 }
@@ -203,7 +206,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let alertmanager = two_webhooks_config(&receivers.address);
     let mut node = start_node(dir.path(), NO_RULES, &alertmanager)?;
-    let alert = |name: &str, extra_fields: Value| {
+    let build_alert = |name: &str, extra_fields: Value| {
         let mut alert = json!({"labels": {"alertname": name, "severity": "critical"}});
         alert
             .as_object_mut()
@@ -212,8 +215,8 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
         Ok::<_, anyhow::Error>(json!([alert]))
     };
 
-    post_json(&node, "/api/v2/alerts", &alert("Known", json!({}))?)?;
-    node.eventually(TIMEOUT, "the first alert", |_| Ok(receivers.received("/pager").pop()))?;
+    post_json(&node, "/api/v2/alerts", &build_alert("Known", json!({}))?)?;
+    node.poll_until_some(TIMEOUT, "the first alert", |_| Ok(receivers.notifications_at("/pager").pop()))?;
 
     let silence = json!({
         "matchers": [{"name": "alertname", "value": "Known|Quiet", "isRegex": true}],
@@ -223,7 +226,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
         post_json(&node, "/api/v2/silences", &silence)?["silenceID"].as_str().context("an id")?.to_owned();
 
     // The notification log entry is written only after the delivery has finished.
-    node.eventually(TIMEOUT, "the notification log entry", |node| {
+    node.poll_until_some(TIMEOUT, "the notification log entry", |node| {
         Ok(node
             .get_api_data("/api/v1/notification_log")?
             .as_array()
@@ -233,35 +236,36 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     node.kill()?;
 
     let mut restarted = start_node(dir.path(), NO_RULES, &alertmanager)?;
-    let known = restarted.eventually(TIMEOUT, "the alert", |node| {
-        let (status, body) = node.get("/api/v2/alerts")?;
+    let restored_alert = restarted.poll_until_some(TIMEOUT, "the alert", |node| {
+        let (status, body) = node.http_get("/api/v2/alerts")?;
         ensure!(status == 200, "{body}");
         Ok(serde_json::from_str::<Value>(&body)?.as_array().and_then(|all| all.first().cloned()))
     })?;
-    ensure!(known["status"]["silencedBy"] == json!([id]), "{known}");
+    ensure!(restored_alert["status"]["silencedBy"] == json!([id]), "{restored_alert}");
     ensure!(restarted.get_api_data("/api/v1/notification_log")?[0]["receiver"] == "pager");
 
-    post_json(&restarted, "/api/v2/alerts", &alert("Quiet", json!({}))?)?;
-    post_json(&restarted, "/api/v2/alerts", &alert("New", json!({}))?)?;
-    restarted.eventually(TIMEOUT, "the new alert", |_| {
+    post_json(&restarted, "/api/v2/alerts", &build_alert("Quiet", json!({}))?)?;
+    post_json(&restarted, "/api/v2/alerts", &build_alert("New", json!({}))?)?;
+    restarted.poll_until_some(TIMEOUT, "the new alert", |_| {
         Ok(receivers.find_body("/pager", |body| body["groupLabels"]["alertname"] == "New"))
     })?;
 
-    let (status, _) = restarted.client().request("DELETE", &format!("/api/v2/silence/{id}"), &[], &[])?;
+    let (status, _) =
+        restarted.client().fetch_status_and_body("DELETE", &format!("/api/v2/silence/{id}"), &[], &[])?;
     ensure!(status == 200);
     post_json(
         &restarted,
         "/api/v2/alerts",
-        &alert("Known", json!({"endsAt": "2020-01-01T00:00:00Z", "startsAt": "2020-01-01T00:00:00Z"}))?,
+        &build_alert("Known", json!({"endsAt": "2020-01-01T00:00:00Z", "startsAt": "2020-01-01T00:00:00Z"}))?,
     )?;
-    restarted.eventually(TIMEOUT, "the first alert is resolved", |_| {
+    restarted.poll_until_some(TIMEOUT, "the first alert is resolved", |_| {
         Ok(receivers.find_body("/pager", |body| {
             body["status"] == "resolved" && body["groupLabels"]["alertname"] == "Known"
         }))
     })?;
 
     let firing_notifications = |name: &str| {
-        let requests = receivers.received("/pager");
+        let requests = receivers.notifications_at("/pager");
         requests
             .iter()
             .filter(|got| got.body["groupLabels"]["alertname"] == name && got.body["status"] == "firing")
@@ -270,7 +274,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     ensure!(
         (firing_notifications("Known"), firing_notifications("New")) == (1, 1),
         "{:?}",
-        receivers.received("/pager")
+        receivers.notifications_at("/pager")
     );
     restarted.stop()?;
     Ok(())
@@ -313,12 +317,12 @@ fn check_amtool_commands(run: impl Fn(&[&str]) -> Result<String>) -> Result<()> 
 
 #[test]
 fn amtool_works_unchanged() -> Result<()> {
-    let found = peer::debian_package_binary("prometheus-alertmanager", "amtool");
-    if !tests::tier("peers", found.clone().err()) {
+    let binary_lookup = peer::debian_package_binary("prometheus-alertmanager", "amtool");
+    if !tests::can_run_tier("peers", binary_lookup.clone().err()) {
         return Ok(());
     }
 
-    let amtool = found.map_err(anyhow::Error::msg)?;
+    let amtool = binary_lookup.map_err(anyhow::Error::msg)?;
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let mut node =
@@ -330,7 +334,7 @@ fn amtool_works_unchanged() -> Result<()> {
         run_alert_cli(Command::new(&amtool), &address, &["cluster", "show"])?;
     }
 
-    node.eventually(TIMEOUT, "the alert", |_| {
+    node.poll_until_some(TIMEOUT, "the alert", |_| {
         Ok(receivers.find_body("/pager", |body| body["commonAnnotations"]["summary"] == "it is full"))
     })?;
     node.stop()?;
@@ -351,7 +355,7 @@ fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     };
 
     check_amtool_commands(isobar)?;
-    node.eventually(TIMEOUT, "the notification log entry", |_| {
+    node.poll_until_some(TIMEOUT, "the notification log entry", |_| {
         Ok(isobar(&["log", "pager"])?.contains("Full").then_some(()))
     })?;
     ensure!(!isobar(&["log", "--failed"])?.contains("Full"));
@@ -359,7 +363,7 @@ fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     // A recurring silence that covers all hours of every day.
     let id = isobar(&["silence", "add", "-c", "night", "-d", "52w", "--times", "00:00-24:00", "disk=sda"])?;
     ensure!(!isobar(&["query"])?.contains("Full"), "the alert is silenced");
-    let (_, silence) = node.get(&format!("/api/v2/silence/{}", id.trim()))?;
+    let (_, silence) = node.http_get(&format!("/api/v2/silence/{}", id.trim()))?;
     let silence: Value = serde_json::from_str(&silence)?;
     let hours = json!([{"times": [{"start_time": "00:00", "end_time": "24:00"}]}]);
     ensure!(silence["timeIntervals"] == hours, "{silence}");
@@ -425,17 +429,18 @@ fn self_monitoring_alerts_have_runbooks_and_use_documented_metrics() -> Result<(
     Ok(())
 }
 
-/// The number of alert groups that [`alert_burst`] creates in each round.
+/// The number of alert groups that [`build_alert_burst`] creates in each round.
 const GROUPS: usize = 20;
 
-/// Sends the requests of karma and of its proxy, and checks the fields that it reads.
+/// Sends the requests that the karma alert dashboard and its proxy send, and checks the response
+/// fields that karma reads.
 #[test]
-fn karma_works_through_a_node_without_the_lease() -> Result<()> {
+fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let alertmanager = "route: {receiver: z, group_by: [alertname]}\nreceivers: [{name: z}, {name: a}]";
     write_config_files(directory.path(), NO_RULES, alertmanager)?;
     let config = format!("--config.file={}", directory.path().join("prometheus.yml").display());
-    let (nodes, _) = three_nodes::start(directory.path(), &[&config])?;
+    let (nodes, _) = three_nodes::start_cluster(directory.path(), &[&config])?;
     let node =
         &nodes[(wait_until("a node holds the lease", || find_lease_holder(&nodes))? + 1) % nodes.len()];
 
@@ -447,13 +452,14 @@ fn karma_works_through_a_node_without_the_lease() -> Result<()> {
             ("x-forwarded-for", "192.0.2.1"),
         ];
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let (status, response) = node.client().request(method, path, &headers, body.as_bytes())?;
+        let (status, response) =
+            node.client().fetch_status_and_body(method, path, &headers, body.as_bytes())?;
         ensure!(status == 200, "{method} {path}: {status} {}", String::from_utf8_lossy(&response));
         Ok(serde_json::from_slice(&response).unwrap_or_default())
     };
 
-    // karma requires Alertmanager 0.22.0 or later.
-    ensure!(node.get("/metrics")?.1.contains("\nalertmanager_build_info{version=\"0.35.0\"} 1\n"));
+    // The karma dashboard requires Alertmanager 0.22.0 or later.
+    ensure!(node.http_get("/metrics")?.1.contains("\nalertmanager_build_info{version=\"0.35.0\"} 1\n"));
     ensure!(get("/api/v2/receivers")?[0]["name"] == "z", "receivers are in the order of the file");
 
     post_json(
@@ -491,8 +497,8 @@ fn karma_works_through_a_node_without_the_lease() -> Result<()> {
     })
 }
 
-/// Returns the alerts of one round, ten for each group.
-fn alert_burst(round: usize) -> Value {
+/// Returns the alerts that the test posts in round number `round`: ten for each alert group.
+fn build_alert_burst(round: usize) -> Value {
     let alert = |i: usize| json!({"labels": {"alertname": format!("Burst{round}x{}", i % GROUPS), "i": i.to_string(), "severity": "critical"}});
     (0..10 * GROUPS).map(alert).collect()
 }
@@ -500,7 +506,7 @@ fn alert_burst(round: usize) -> Value {
 /// Returns the index of the node that holds the alerting lease.
 fn find_lease_holder(nodes: &[Node]) -> Result<Option<usize>> {
     for (i, node) in nodes.iter().enumerate() {
-        if node.get("/metrics")?.1.lines().any(|line| line == "isobar_alerting_here 1") {
+        if node.http_get("/metrics")?.1.lines().any(|line| line == "isobar_alerting_here 1") {
             return Ok(Some(i));
         }
     }
@@ -526,17 +532,19 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
     let dir = tempfile::tempdir()?;
     write_config_files(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
     let config = format!("--config.file={}", dir.path().join("prometheus.yml").display());
-    let (mut nodes, address) = three_nodes::start(dir.path(), &[&config])?;
+    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &[&config])?;
 
     let mut names = vec!["a", "b", "c"];
     for round in 0..3 {
         let holder = wait_until("a node holds the alerting lease", || find_lease_holder(&nodes))?;
-        // Every node accepts alerts, whether or not it holds the lease.
+        // Every node accepts alerts, whether or not it holds the alerting lease.
         let other = (holder + 1) % 3;
-        post_json(&nodes[other], "/api/v2/alerts", &alert_burst(round))?;
-        // After the first notification, the others are still queued or in flight.
+        post_json(&nodes[other], "/api/v2/alerts", &build_alert_burst(round))?;
+        // Wait only for the first notification, so that the others are still queued or in flight
+        // when the node is killed.
         wait_until("the first notification of the round", || {
-            Ok(receivers.find_body("/pager", |body| alert_name(body).starts_with(&format!("Burst{round}x"))))
+            Ok(receivers
+                .find_body("/pager", |body| group_alert_name(body).starts_with(&format!("Burst{round}x"))))
         })?;
 
         let name = names.remove(holder);
@@ -544,19 +552,21 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         dead.kill()?;
         // Resend the alerts, as Prometheus does. The request blocks until another node holds the
         // lease.
-        post_json(&nodes[0], "/api/v2/alerts", &alert_burst(round))?;
-        let silences = nodes[1].get("/api/v2/silences")?;
+        post_json(&nodes[0], "/api/v2/alerts", &build_alert_burst(round))?;
+        let silences = nodes[1].http_get("/api/v2/silences")?;
         ensure!(silences.0 == 200, "{silences:?}");
 
-        let (mut restarted, _) = three_nodes::spawn(dir.path(), name, Some(&address), &[&config])?;
+        let (mut restarted, _) = three_nodes::spawn_node(dir.path(), name, Some(&address), &[&config])?;
         restarted.wait_until_ready()?;
         names.push(name);
         nodes.push(restarted);
     }
 
     let idempotency_keys = |name: &str| {
-        let requests =
-            receivers.received("/pager").into_iter().filter(|requests| alert_name(&requests.body) == name);
+        let requests = receivers
+            .notifications_at("/pager")
+            .into_iter()
+            .filter(|request| group_alert_name(&request.body) == name);
         requests.map(|got| got.headers["idempotency-key"].clone()).collect::<Vec<String>>()
     };
 
@@ -569,8 +579,8 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         ensure!(keys.len() == 1, "{name} was notified with different keys: {keys:?}");
     }
 
-    // Only notifications in flight when a node died may be repeated, and their key lets the
-    // receiver detect that.
+    // Only notifications in flight when a node died may be repeated, and their idempotency key lets
+    // the receiver detect that.
     ensure!(repeats <= 3 * GROUPS, "{repeats} repeats");
     println!("{repeats} of {} notifications came twice, with the same key", 3 * GROUPS);
     for node in nodes {
@@ -579,12 +589,12 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
     Ok(())
 }
 
-fn alert_name(body: &Value) -> String {
+fn group_alert_name(body: &Value) -> String {
     body["groupLabels"]["alertname"].as_str().unwrap_or_default().to_owned()
 }
 
 /// Returns a configuration that uses many routing features, for both Isobar and Alertmanager.
-fn complex_config(address: &str) -> String {
+fn complex_routing_config(address: &str) -> String {
     format!(
         "
 route:
@@ -629,7 +639,7 @@ time_intervals:
 fn normalized_notifications(receivers: &Receivers) -> Vec<String> {
     let mut notifications = Vec::new();
     for path in ["/rest", "/pager", "/db"] {
-        for mut body in receivers.received(path).into_iter().map(|got| got.body) {
+        for mut body in receivers.notifications_at(path).into_iter().map(|got| got.body) {
             if let Some(fields) = body.as_object_mut() {
                 for name in ["externalURL", "notification_reason", "routeLabels"] {
                     fields.remove(name);
@@ -645,20 +655,20 @@ fn normalized_notifications(receivers: &Receivers) -> Vec<String> {
 
 #[test]
 fn notifications_match_debians_alertmanager() -> Result<()> {
-    let found = peer::debian_package_binary("prometheus-alertmanager", "prometheus-alertmanager");
-    if !tests::tier("peers", found.clone().err()) {
+    let binary_lookup = peer::debian_package_binary("prometheus-alertmanager", "prometheus-alertmanager");
+    if !tests::can_run_tier("peers", binary_lookup.clone().err()) {
         return Ok(());
     }
 
-    let binary = found.map_err(anyhow::Error::msg)?;
-    let ours = Receivers::start()?;
-    let theirs = Receivers::start()?;
+    let binary = binary_lookup.map_err(anyhow::Error::msg)?;
+    let isobar_received = Receivers::start()?;
+    let alertmanager_received = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let node = start_node(dir.path(), NO_RULES, &complex_config(&ours.address))?;
+    let node = start_node(dir.path(), NO_RULES, &complex_routing_config(&isobar_received.address))?;
 
     let config = dir.path().join("theirs.yml");
-    std::fs::write(&config, complex_config(&theirs.address))?;
-    let address = tests::node::free_address()?;
+    std::fs::write(&config, complex_routing_config(&alertmanager_received.address))?;
+    let address = tests::node::free_loopback_address()?;
     // Debian's Alertmanager loads its templates from /usr/share, so mount the unpacked package's
     // directory there.
     let share = Path::new(&binary).parent().context("a directory")?.with_file_name("share");
@@ -678,14 +688,15 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
         for address in [&node.address, &address] {
             let mut client = benches::http::Client::new(address);
             let headers = [("content-type", "application/json")];
-            let (status, response) = client.request("POST", path, &headers, body.to_string().as_bytes())?;
+            let (status, response) =
+                client.fetch_status_and_body("POST", path, &headers, body.to_string().as_bytes())?;
             ensure!(status == 200, "{address}{path}: {status} {}", String::from_utf8_lossy(&response));
         }
         Ok(())
     };
 
     wait_until("Debian's Alertmanager is ready", || {
-        let ready = benches::http::Client::new(&address).request("GET", "/-/ready", &[], &[]);
+        let ready = benches::http::Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[]);
         Ok(ready.ok().filter(|(status, _)| *status == 200))
     })?;
     let silence = json!({
@@ -730,11 +741,13 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
             .collect(),
     )?;
     wait_until("the outage notification arrives", || {
-        Ok((!normalized_notifications(&ours).is_empty() && !normalized_notifications(&theirs).is_empty())
-            .then_some(()))
+        Ok((!normalized_notifications(&isobar_received).is_empty()
+            && !normalized_notifications(&alertmanager_received).is_empty())
+        .then_some(()))
     })?;
 
-    // Older alerts skip `group_wait`, and Alertmanager may then notify in the middle of the batch.
+    // The alerts must start now: older alerts skip `group_wait`, and Alertmanager may then notify
+    // in the middle of the batch.
     let starts = now();
     post_to_both(
         "/api/v2/alerts",
@@ -743,18 +756,23 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
 
     let check_same_notifications = |description: &str, count: usize| -> Result<()> {
         wait_until(description, || {
-            Ok((normalized_notifications(&ours).len() >= count
-                && normalized_notifications(&theirs).len() >= count)
+            Ok((normalized_notifications(&isobar_received).len() >= count
+                && normalized_notifications(&alertmanager_received).len() >= count)
                 .then_some(()))
         })?;
-        let ours = normalized_notifications(&ours);
-        let theirs = normalized_notifications(&theirs);
-        ensure!(ours == theirs, "{description}: ours\n{}\ntheirs\n{}", ours.join("\n"), theirs.join("\n"));
+        let isobar_received = normalized_notifications(&isobar_received);
+        let alertmanager_received = normalized_notifications(&alertmanager_received);
+        ensure!(
+            isobar_received == alertmanager_received,
+            "{description}: ours\n{}\ntheirs\n{}",
+            isobar_received.join("\n"),
+            alertmanager_received.join("\n")
+        );
         Ok(())
     };
 
-    // Expect groups A, B (cluster y) and Outage for `rest`, group A for `pager`, and one group for
-    // `db`.
+    // Expect five notifications: groups A, B (cluster y) and Outage for the receiver `rest`, group
+    // A for `pager`, and one group for `db`.
     check_same_notifications("the first notifications", 5)?;
 
     let ends = now();
@@ -765,7 +783,8 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
             .map(|labels| alert(labels, &starts, &ends))
             .collect(),
     )?;
-    // Expect three more notifications: groups A and B for `rest`, and the group for `db`.
+    // Expect three more notifications: groups A and B for the receiver `rest`, and the group for
+    // `db`.
     check_same_notifications("the resolved notifications", 8)?;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Email from a running node to a server that requires TLS and a client certificate.
+//! Tests email notifications from a running node to an SMTP server that requires TLS and a client
+//! certificate.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -83,7 +84,7 @@ fn serve_smtp_session(
 
         let response = match line.split([' ', '\r']).next().unwrap_or_default() {
             "EHLO" => "250-mail\r\n250-8BITMIME\r\n250 AUTH CRAM-MD5\r\n",
-            // "<1@x>"
+            // The CRAM-MD5 challenge is `<1@x>` in base64.
             "AUTH" => "334 PDFAeD4=\r\n",
             "DATA" => {
                 reader.get_mut().write_all(b"354 go on\r\n")?;
@@ -117,7 +118,7 @@ fn email_is_sent_over_tls_with_a_client_certificate() -> Result<()> {
         for stream in listener.incoming().map_while(Result::ok) {
             let config = Arc::clone(&config);
             let received = Arc::clone(&received);
-            // The thread ends with an error if the sender is rejected.
+            // The session's thread ends with an error if the TLS handshake rejects the sender.
             std::thread::spawn(move || serve_smtp_session(stream, config, &received));
         }
     });
@@ -158,8 +159,8 @@ receivers:
         file("client.pem"),
         file("client-key.pem")
     ))?;
-    node.signal("HUP")?;
-    let mail = node.eventually(TIMEOUT, "a mail", |_| Ok(mails.lock().first().cloned()))?;
+    node.send_signal("HUP")?;
+    let mail = node.poll_until_some(TIMEOUT, "a mail", |_| Ok(mails.lock().first().cloned()))?;
     ensure!(mail.contains("To: ops@example.org") && mail.contains("answer of deep is 42"), "{mail}");
 
     let (status, log) = node.stop()?;

@@ -1,5 +1,6 @@
-//! Alerts of rules on three nodes, from the expression to the receiver, while nodes die (I23, I24); and
-//! fallback receivers for an unreachable one.
+//! Tests alerting rules on three nodes, from the expression to the receiver, while nodes are killed
+//! (invariants I23 and I24). Also tests the fallback receivers that replace an unreachable
+//! receiver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const GROUPS: usize = 9;
 /// The `for` duration of the alerts, in seconds.
 const FOR_SECONDS: f64 = 15.0;
-/// The evaluation interval, in seconds.
+/// The evaluation interval of the rule groups, in seconds.
 const INTERVAL_SECONDS: f64 = 1.0;
 
 /// Returns a rule file with alerts `A0`, `A1`, … that are active if `value` is above 0.
@@ -50,7 +51,8 @@ receivers: [{{name: team, webhook_configs: [{{url: 'http://{address}/team'}}]}}]
 /// Returns the idempotency keys of the notifications with `status`, by alert name.
 fn notification_keys(receivers: &Receivers, status: &str) -> BTreeMap<String, Vec<String>> {
     let mut keys: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for request in receivers.received("/team").into_iter().filter(|request| request.body["status"] == status)
+    for request in
+        receivers.notifications_at("/team").into_iter().filter(|request| request.body["status"] == status)
     {
         let name = request.body["groupLabels"]["alertname"].as_str().unwrap_or_default().to_owned();
         keys.entry(name).or_default().push(request.headers["idempotency-key"].clone());
@@ -59,7 +61,7 @@ fn notification_keys(receivers: &Receivers, status: &str) -> BTreeMap<String, Ve
 }
 
 fn holds_alerting_lease(node: &Node) -> Result<bool> {
-    Ok(node.get("/metrics")?.1.lines().any(|line| line == "isobar_alerting_here 1"))
+    Ok(node.http_get("/metrics")?.1.lines().any(|line| line == "isobar_alerting_here 1"))
 }
 
 /// Returns the `activeAt` time of each alert by name, or `None` until the node lists all alerts.
@@ -83,20 +85,21 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_config_files(dir.path(), &receivers.address)?;
-    let (mut nodes, address) = three_nodes::start(dir.path(), &[&config])?;
+    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &[&config])?;
 
     // As in Prometheus, a new group lists its alerts two evaluations before it stores them. Only
     // stored state survives a node failure.
-    nodes[0].eventually(TIMEOUT, "all alerts are stored", |node| {
-        let stored = node.query("count_over_time(ALERTS_FOR_STATE[5m]) > 1", None)?;
+    nodes[0].poll_until_some(TIMEOUT, "all alerts are stored", |node| {
+        let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 1", None)?;
         Ok(stored.as_array().filter(|all| all.len() == GROUPS).map(drop))
     })?;
-    let active_at = nodes[0].eventually(TIMEOUT, "all alerts are pending", alert_active_times)?;
+    let active_at = nodes[0].poll_until_some(TIMEOUT, "all alerts are pending", alert_active_times)?;
 
-    // While the alerts are pending, kill the lease holder, which also evaluates some of the rules.
+    // While the alerts are pending, kill the node that holds the alerting lease, which also
+    // evaluates some of the rules.
     let mut names = vec!["a", "b", "c"];
     let (first, others) = nodes.split_first_mut().context("a node")?;
-    let holder = first.eventually(TIMEOUT, "a node holds the alerting lease", |first| {
+    let holder = first.poll_until_some(TIMEOUT, "a node holds the alerting lease", |first| {
         let holds_lease =
             [first].into_iter().chain(&*others).map(holds_alerting_lease).collect::<Result<Vec<_>>>()?;
         Ok(holds_lease.iter().position(|holds| *holds))
@@ -104,10 +107,10 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     let killed = names.remove(holder);
     nodes.remove(holder).kill()?;
 
-    nodes[0].eventually(TIMEOUT, "all firing notifications arrive", |_| {
+    nodes[0].poll_until_some(TIMEOUT, "all firing notifications arrive", |_| {
         Ok((notification_keys(&receivers, "firing").len() == GROUPS).then_some(()))
     })?;
-    for request in receivers.received("/team") {
+    for request in receivers.notifications_at("/team") {
         let alert = &request.body["alerts"][0];
         let name = alert["labels"]["alertname"].as_str().context("a name")?;
         let fired = parse_unix_seconds(alert["startsAt"].as_str().context("a time")?)?;
@@ -121,16 +124,16 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
         node.kill()?;
     }
     drop(address);
-    let (first, address) = three_nodes::spawn(dir.path(), killed, None, &[&config])?;
+    let (first, address) = three_nodes::spawn_node(dir.path(), killed, None, &[&config])?;
     nodes.push(first);
     for name in names {
-        nodes.push(three_nodes::spawn(dir.path(), name, Some(&address), &[&config])?.0);
+        nodes.push(three_nodes::spawn_node(dir.path(), name, Some(&address), &[&config])?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
 
-    nodes[0].eventually(TIMEOUT, "all alerts keep firing", |node| {
+    nodes[0].poll_until_some(TIMEOUT, "all alerts keep firing", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
         Ok((alerts.len() == GROUPS && alerts.iter().all(|alert| alert["state"] == "firing")).then_some(()))
@@ -138,9 +141,9 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
 
     std::fs::write(dir.path().join("rules.yml"), alert_rules(0))?;
     for node in &nodes {
-        node.signal("HUP")?;
+        node.send_signal("HUP")?;
     }
-    nodes[0].eventually(TIMEOUT, "all resolved notifications arrive", |node| {
+    nodes[0].poll_until_some(TIMEOUT, "all resolved notifications arrive", |node| {
         let resolved = notification_keys(&receivers, "resolved");
         ensure!(
             resolved.len() == GROUPS,
@@ -203,37 +206,45 @@ receivers:
         let body = json!([{"labels": {"alertname": name, "i": i}}]).to_string();
         let headers = [("content-type", "application/json")];
         let (status, response) =
-            node.client().request("POST", "/api/v2/alerts", &headers, body.as_bytes())?;
+            node.client().fetch_status_and_body("POST", "/api/v2/alerts", &headers, body.as_bytes())?;
         ensure!(status == 200, "{status} {}", String::from_utf8_lossy(&response));
         Ok(())
     };
 
-    node.eventually(TIMEOUT, "the node holds the alerting lease", |node| {
+    node.poll_until_some(TIMEOUT, "the node holds the alerting lease", |node| {
         Ok(holds_alerting_lease(node)?.then_some(()))
     })?;
     post_alert(&node, "First", "1")?;
-    node.eventually(TIMEOUT, "the fallback receiver is notified", |_| Ok(receivers.received("/mail").pop()))?;
+    node.poll_until_some(TIMEOUT, "the fallback receiver is notified", |_| {
+        Ok(receivers.notifications_at("/mail").pop())
+    })?;
     ensure!(
-        receivers.received("/pager").len() > 1 && receivers.received("/broken").len() == 1,
+        receivers.notifications_at("/pager").len() > 1 && receivers.notifications_at("/broken").len() == 1,
         "receivers are tried in order"
     );
 
     receivers.set_status("/pager", 200);
     // A notification delivered to a fallback is not repeated. The pager gets the first alert only
     // when its group changes.
-    let before = receivers.received("/pager").len();
+    let before = receivers.notifications_at("/pager").len();
     post_alert(&node, "Second", "1")?;
-    node.eventually(TIMEOUT, "the pager", |_| {
+    node.poll_until_some(TIMEOUT, "the pager", |_| {
         Ok(receivers.find_body("/pager", |body| body["groupLabels"]["alertname"] == "Second"))
     })?;
 
     post_alert(&node, "First", "2")?;
-    node.eventually(TIMEOUT, "an update of the first group", |_| {
+    node.poll_until_some(TIMEOUT, "an update of the first group", |_| {
         Ok(receivers
             .find_body("/pager", |body| body["alerts"].as_array().is_some_and(|alerts| alerts.len() == 2)))
     })?;
-    ensure!(receivers.received("/pager").len() == before + 2, "{:?}", receivers.received("/pager"));
-    ensure!(receivers.received("/mail").len() == 1 && receivers.received("/never").is_empty());
+    ensure!(
+        receivers.notifications_at("/pager").len() == before + 2,
+        "{:?}",
+        receivers.notifications_at("/pager")
+    );
+    ensure!(
+        receivers.notifications_at("/mail").len() == 1 && receivers.notifications_at("/never").is_empty()
+    );
 
     let notification_log = node.get_api_data("/api/v1/notification_log")?;
     let fallback_entry =
@@ -271,18 +282,21 @@ fn alert_names(alerts: &Value) -> BTreeSet<String> {
 }
 
 /// Returns the names of the alerts that the external Alertmanager has accepted, starting at request
-/// number `from`.
-fn externally_accepted_alerts(receivers: &Receivers, from: usize) -> BTreeSet<String> {
-    let requests =
-        receivers.received(EXTERNAL_ALERTS_PATH).into_iter().skip(from).filter(|got| got.status == 200);
+/// number `first_request`.
+fn externally_accepted_alerts(receivers: &Receivers, first_request: usize) -> BTreeSet<String> {
+    let requests = receivers
+        .notifications_at(EXTERNAL_ALERTS_PATH)
+        .into_iter()
+        .skip(first_request)
+        .filter(|got| got.status == 200);
     requests.flat_map(|got| alert_names(&got.body)).collect()
 }
 
-fn listed_alerts(node: &Node) -> Result<BTreeSet<String>> {
-    Ok(alert_names(&serde_json::from_str(&node.get("/api/v2/alerts")?.1)?))
+fn fetch_alert_names(node: &Node) -> Result<BTreeSet<String>> {
+    Ok(alert_names(&serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?))
 }
 
-fn check_quorum_loss(holder_survives: bool) -> Result<()> {
+fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
     const QUORUM_LOST: &str = "IsobarQuorumLost";
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
@@ -291,19 +305,20 @@ fn check_quorum_loss(holder_survives: bool) -> Result<()> {
         &receivers.address,
         &alert_rules(1).replace("15s", "0s"),
     )?;
-    // Alerts are valid for 4 s, far less than it takes the built-in alert to fire.
+    // With this resend delay, alerts are valid for 4 s, far less than it takes the built-in
+    // `IsobarQuorumLost` alert to fire.
     let flags = [config.as_str(), "--rules.alert.resend-delay=1s", "--cluster.shards=2"];
 
-    let (first, address) = three_nodes::spawn(dir.path(), "a", None, &flags)?;
+    let (first, address) = three_nodes::spawn_node(dir.path(), "a", None, &flags)?;
     let mut nodes = vec![("a", first, address.clone())];
     for name in ["b", "c"] {
-        let (node, address) = three_nodes::spawn(dir.path(), name, Some(&address), &flags)?;
+        let (node, address) = three_nodes::spawn_node(dir.path(), name, Some(&address), &flags)?;
         nodes.push((name, node, address));
     }
     nodes.iter_mut().try_for_each(|(_, node, _)| node.wait_until_ready())?;
 
-    nodes[0].1.eventually(TIMEOUT, "all alerts fire and are stored", |node| {
-        let stored = node.query("count_over_time(ALERTS_FOR_STATE[5m]) > 2", None)?;
+    nodes[0].1.poll_until_some(TIMEOUT, "all alerts fire and are stored", |node| {
+        let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 2", None)?;
         Ok((stored.as_array().map(Vec::len) == Some(GROUPS)
             && notification_keys(&receivers, "firing").len() == GROUPS)
             .then_some(()))
@@ -314,30 +329,31 @@ fn check_quorum_loss(holder_survives: bool) -> Result<()> {
     let (name, mut survivor, address) = nodes.remove(survivor_index.context("a survivor")?);
     let killed: Vec<&str> = nodes.iter().map(|(name, ..)| *name).collect();
     nodes.into_iter().try_for_each(|(_, node, _)| node.kill())?;
-    let before = receivers.received(EXTERNAL_ALERTS_PATH).len();
+    let before = receivers.notifications_at(EXTERNAL_ALERTS_PATH).len();
 
-    let page = survivor.eventually(TIMEOUT, "the built-in alert", |_| {
+    let notification = survivor.poll_until_some(TIMEOUT, "the built-in alert", |_| {
         Ok(receivers.find_body("/team", |body| body["groupLabels"]["alertname"] == QUORUM_LOST))
     })?;
     ensure!(
-        page["commonLabels"] == json!({"alertname": QUORUM_LOST, "region": "eu", "severity": "critical"}),
-        "{page}"
+        notification["commonLabels"]
+            == json!({"alertname": QUORUM_LOST, "region": "eu", "severity": "critical"}),
+        "{notification}"
     );
-    let summary = page["commonAnnotations"]["summary"].as_str().context("a summary")?;
+    let summary = notification["commonAnnotations"]["summary"].as_str().context("a summary")?;
     ensure!(summary.contains(&format!("node {name} cannot reach")), "{summary}");
 
-    ensure!(listed_alerts(&survivor)?.len() == GROUPS + 1, "{:?}", listed_alerts(&survivor)?);
-    survivor.eventually(TIMEOUT, "all alerts are renewed in the external Alertmanager", |_| {
+    ensure!(fetch_alert_names(&survivor)?.len() == GROUPS + 1, "{:?}", fetch_alert_names(&survivor)?);
+    survivor.poll_until_some(TIMEOUT, "all alerts are renewed in the external Alertmanager", |_| {
         Ok((externally_accepted_alerts(&receivers, before).len() == GROUPS + 1).then_some(()))
     })?;
 
-    let restart = |name: &&str| Ok(three_nodes::spawn(dir.path(), name, Some(&address), &flags)?.0);
+    let restart = |name: &&str| Ok(three_nodes::spawn_node(dir.path(), name, Some(&address), &flags)?.0);
     let _others = killed.iter().map(restart).collect::<Result<Vec<Node>>>()?;
-    survivor.eventually(TIMEOUT, "the built-in alert is resolved", |_| {
+    survivor.poll_until_some(TIMEOUT, "the built-in alert is resolved", |_| {
         Ok(notification_keys(&receivers, "resolved").remove(QUORUM_LOST))
     })?;
-    survivor.eventually(TIMEOUT, "the rules' alerts are listed", |node| {
-        Ok((listed_alerts(node)?.len() == GROUPS).then_some(()))
+    survivor.poll_until_some(TIMEOUT, "the rules' alerts are listed", |node| {
+        Ok((fetch_alert_names(node)?.len() == GROUPS).then_some(()))
     })?;
 
     let resolved = notification_keys(&receivers, "resolved");
@@ -349,13 +365,13 @@ fn check_quorum_loss(holder_survives: bool) -> Result<()> {
 }
 
 #[test]
-fn the_lease_holder_reports_a_lost_quorum_and_resolves_nothing() -> Result<()> {
-    check_quorum_loss(true)
+fn lease_holder_reports_quorum_loss_without_resolving_alerts() -> Result<()> {
+    check_alerting_after_quorum_loss(true)
 }
 
 #[test]
-fn a_node_without_the_lease_reports_a_lost_quorum_and_nothing_is_resolved() -> Result<()> {
-    check_quorum_loss(false)
+fn node_without_the_lease_reports_quorum_loss_without_resolving_alerts() -> Result<()> {
+    check_alerting_after_quorum_loss(false)
 }
 
 #[test]
@@ -363,9 +379,9 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     receivers.set_behavior(EXTERNAL_ALERTS_PATH, ReceiverBehavior::Rejects("Rejected"));
-    // Each group has an alert that is too large for any receiver, one that the external
-    // Alertmanager rejects, and a valid one. So nodes without the lease also evaluate all three
-    // kinds.
+    // Each rule group has an alert that is too large for any receiver, one that the external
+    // Alertmanager rejects, and a valid one. Nodes without the alerting lease therefore also
+    // evaluate all three kinds.
     let group = |n: usize| {
         format!(
             "- name: g{n}
@@ -380,24 +396,24 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     let rules = format!("groups:\n{}", (0..GROUPS).map(group).collect::<String>());
     let config = write_config_with_external_alertmanager(dir.path(), &receivers.address, &rules)?;
     let flags = [config.as_str(), "--web.external-url=isobar.example", "--cluster.shards=2"];
-    let (mut nodes, _) = three_nodes::start(dir.path(), &flags)?;
+    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
 
-    nodes[0].eventually(TIMEOUT, "all other alerts arrive", |_| {
+    nodes[0].poll_until_some(TIMEOUT, "all other alerts arrive", |_| {
         let accepted_externally =
             externally_accepted_alerts(&receivers, 0).iter().filter(|name| name.starts_with("Good")).count();
         Ok((accepted_externally == GROUPS && notification_keys(&receivers, "firing").len() == 2 * GROUPS)
             .then_some(()))
     })?;
     ensure!(
-        receivers.received(EXTERNAL_ALERTS_PATH).iter().any(|got| got.status == 422),
+        receivers.notifications_at(EXTERNAL_ALERTS_PATH).iter().any(|got| got.status == 422),
         "nothing was rejected"
     );
-    let link = receivers.received("/team")[0].body["alerts"][0]["generatorURL"].to_string();
+    let link = receivers.notifications_at("/team")[0].body["alerts"][0]["generatorURL"].to_string();
     ensure!(link.starts_with("\"http://isobar.example/graph"), "{link}");
 
     let mut dropped = 0;
     for node in &nodes {
-        let metrics = node.get("/metrics")?.1;
+        let metrics = node.http_get("/metrics")?.1;
         let counter = "isobar_alerting_dropped_alerts_total{reason=\"invalid\"} ";
         dropped +=
             metrics.lines().find_map(|line| line.strip_prefix(counter)).context(counter)?.parse::<usize>()?;
@@ -412,13 +428,14 @@ fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = write_config_with_external_alertmanager(dir.path(), &receivers.address, "groups: []")?;
     let flags = [config.as_str(), "--cluster.shards=1"];
-    three_nodes::start(dir.path(), &flags)?.0.into_iter().try_for_each(Node::kill)?;
+    three_nodes::start_cluster(dir.path(), &flags)?.0.into_iter().try_for_each(Node::kill)?;
 
-    let (mut node, _) = three_nodes::spawn(dir.path(), "a", None, &flags)?;
-    // The node first waits a minute for the other nodes to start.
-    let page =
-        node.eventually(2 * TIMEOUT, "the built-in alert", |_| Ok(receivers.find_body("/team", |_| true)))?;
-    let summary = page["commonAnnotations"]["summary"].to_string();
-    ensure!(summary.contains("has lost its quorum: node a cannot reach"), "{page}");
+    let (mut node, _) = three_nodes::spawn_node(dir.path(), "a", None, &flags)?;
+    // The timeout is doubled, because a restarted node waits a minute for the other nodes before it
+    // reports the lost quorum.
+    let notification = node
+        .poll_until_some(2 * TIMEOUT, "the built-in alert", |_| Ok(receivers.find_body("/team", |_| true)))?;
+    let summary = notification["commonAnnotations"]["summary"].to_string();
+    ensure!(summary.contains("has lost its quorum: node a cannot reach"), "{notification}");
     Ok(())
 }

@@ -21,7 +21,7 @@ fn config_with_job(line: &str) -> String {
     format!("scrape_configs:\n  - job_name: x\n    {line}\n")
 }
 
-fn config_cases() -> Vec<ConfigCase> {
+fn invalid_config_cases() -> Vec<ConfigCase> {
     let bomb: String = ('b'..'j')
         .zip('a'..)
         .map(|(name, previous)| format!("{name}: &{name} [{}]\n", vec![format!("*{previous}"); 9].join(", ")))
@@ -80,18 +80,18 @@ fn config_cases() -> Vec<ConfigCase> {
 }
 
 #[test]
-fn an_invalid_file_changes_nothing_and_the_error_has_its_position() -> Result<()> {
+fn failed_reload_keeps_the_config_and_reports_the_error_position() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("f.yml");
     std::fs::write(&file, VALID_CONFIG)?;
     let flag = format!("--config.file={}", file.display());
     let node = Node::start(&dir.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
-    let reload = || node.client().request("POST", "/-/reload", &[], &[]);
+    let reload = || node.client().fetch_status_and_body("POST", "/-/reload", &[], &[]);
     let reload_metric = "prometheus_config_last_reload_successful";
-    let config_before = node.get("/api/v1/status/config")?;
+    let config_before = node.http_get("/api/v1/status/config")?;
 
     let mut failures = Vec::new();
-    for ConfigCase(name, text, expected) in config_cases() {
+    for ConfigCase(name, text, expected) in invalid_config_cases() {
         std::fs::write(&file, text)?;
         node.reset_peak_memory()?;
         let resident = node.memory_kb("VmRSS")?;
@@ -106,18 +106,18 @@ fn an_invalid_file_changes_nothing_and_the_error_has_its_position() -> Result<()
             failures.push(format!("{name}: {growth_kb} kB more memory"));
         }
         ensure!(
-            node.get("/api/v1/status/config")? == config_before,
+            node.http_get("/api/v1/status/config")? == config_before,
             "{name}: the active configuration changed"
         );
         ensure!(
-            node.get("/metrics")?.1.contains(&format!("\n{reload_metric} 0")),
+            node.http_get("/metrics")?.1.contains(&format!("\n{reload_metric} 0")),
             "{name}: the failed reload is not in the metrics"
         );
     }
     ensure!(failures.is_empty(), "{} cases failed:\n{}", failures.len(), failures.join("\n"));
 
     std::fs::write(&file, VALID_CONFIG)?;
-    ensure!(reload()?.0 == 200 && node.get("/metrics")?.1.contains(&format!("\n{reload_metric} 1")));
+    ensure!(reload()?.0 == 200 && node.http_get("/metrics")?.1.contains(&format!("\n{reload_metric} 1")));
     node.stop()?;
     Ok(())
 }
@@ -203,7 +203,7 @@ const WEB_CONFIG_CASES: [FileCase; 6] = [
 ];
 
 #[test]
-fn check_reports_invalid_target_files_and_web_configurations() -> Result<()> {
+fn check_command_reports_invalid_target_files_and_web_configs() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut failures = Vec::new();
     for (FileCase(name, file, text, expected), is_target_file) in
@@ -241,7 +241,7 @@ fn auto_reload_loads_a_changed_file() -> Result<()> {
     let timeout = std::time::Duration::from_secs(30);
 
     std::fs::write(&file, "scrape_configs: [{job_name: better}]\n")?;
-    node.eventually(timeout, "the new file", |n| config_contains(n, "job_name: better"))?;
+    node.poll_until_some(timeout, "the new file", |n| config_contains(n, "job_name: better"))?;
 
     std::fs::write(&file, "scrape_configs: [{job_nam: worse}]\n")?;
     node.wait_for_log("did you mean job_name")?;
@@ -251,9 +251,12 @@ fn auto_reload_loads_a_changed_file() -> Result<()> {
 }
 
 #[test]
-fn the_documentation_lists_every_case() -> Result<()> {
+fn docs_list_every_invalid_config_case() -> Result<()> {
     let line = |ConfigCase(name, _, expected): &ConfigCase| format!("| {name} | `{expected}` |");
     let file_cases = TARGET_FILE_CASES.iter().chain(&WEB_CONFIG_CASES);
     let file_cases = file_cases.map(|FileCase(name, _, _, expected)| format!("| {name} | `{expected}` |"));
-    tests::check_documented("internals/bad-input.md", config_cases().iter().map(line).chain(file_cases))
+    tests::check_docs_page_contains(
+        "internals/bad-input.md",
+        invalid_config_cases().iter().map(line).chain(file_cases),
+    )
 }

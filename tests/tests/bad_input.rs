@@ -21,20 +21,20 @@ const V2_CONTENT_TYPE: &str = "application/x-protobuf;proto=io.prometheus.write.
 /// The maximum growth of peak memory during one invalid request.
 const MAX_GROWTH_KB: u64 = 64 << 10;
 
-/// The request of a test case.
+/// The HTTP request that a bad-input test case sends.
 enum Request {
     /// A GET request for a path.
     Get(String),
-    /// A request with one header: its name, its value, and the path. The method is GET unless the
-    /// path starts with another one.
+    /// A request with one extra header, given as header name, header value and path. The method is
+    /// GET unless the path is prefixed with one, as in `POST /api/v1/write`.
     WithHeader(&'static str, String, String),
-    /// A POST request: path and body.
+    /// A POST request, given as path and body.
     Post(&'static str, Vec<u8>),
-    /// A POST request: path, headers and body.
+    /// A POST request, given as path, headers and body.
     PostWithHeaders(&'static str, Vec<(&'static str, &'static str)>, Vec<u8>),
-    /// A POST request: path and URL-encoded form.
+    /// A POST request, given as path and URL-encoded form.
     Form(&'static str, String),
-    /// A request without a body: method and path.
+    /// A request without a body, given as method and path.
     Method(&'static str, String),
     /// Raw bytes that are not a valid request. The server must close the connection or respond with
     /// a 4xx status.
@@ -47,32 +47,32 @@ enum Request {
 /// connection is closed), and part of the expected response.
 struct Case(&'static str, Request, u16, &'static str);
 
-fn instant_query(text: &str) -> Request {
+fn instant_query_request(text: &str) -> Request {
     Request::Form("/api/v1/query", format!("query={}", percent_encode(text)))
 }
 
-fn range_query(text: &str, parameters: &str) -> Request {
+fn range_query_request(text: &str, parameters: &str) -> Request {
     Request::Form("/api/v1/query_range", format!("query={}&{parameters}", percent_encode(text)))
 }
 
-/// Returns a case whose query fails during evaluation, with status 422.
+/// Returns a test case whose query fails during evaluation, with status 422.
 fn evaluation_error_case(name: &'static str, text: &str, expected: &'static str) -> Case {
-    Case(name, instant_query(text), 422, expected)
+    Case(name, instant_query_request(text), 422, expected)
 }
 
-/// Returns a case whose query is rejected as invalid, with status 400.
+/// Returns a test case whose query is rejected as invalid, with status 400.
 fn invalid_query_case(name: &'static str, text: &str, expected: &'static str) -> Case {
-    Case(name, instant_query(text), 400, expected)
+    Case(name, instant_query_request(text), 400, expected)
 }
 
-fn get_request(path: &str) -> Request {
+fn http_get_request(path: &str) -> Request {
     Request::Get(path.to_owned())
 }
 
-fn promql_cases() -> Vec<Case> {
+fn bad_promql_cases() -> Vec<Case> {
     let now = 1_700_000_000;
     let before = 1_699_990_000;
-    let span = format!("start={before}&end={now}&step=1");
+    let range_params = format!("start={before}&end={now}&step=1");
     vec![
         invalid_query_case("PromQL: empty", "", "no expression found in input"),
         invalid_query_case(
@@ -103,17 +103,17 @@ fn promql_cases() -> Vec<Case> {
         ),
         Case(
             "PromQL: regular expression with 10,000 groups",
-            instant_query(&format!("{{a=~\"{}\"}}", "(a)".repeat(10_000))),
+            instant_query_request(&format!("{{a=~\"{}\"}}", "(a)".repeat(10_000))),
             200,
             "",
         ),
         Case(
             "PromQL: more than 11,000 points",
-            range_query("up", "start=0&end=315360000&step=0.001"),
+            range_query_request("up", "start=0&end=315360000&step=0.001"),
             400,
             "exceeded maximum resolution of 11,000 points",
         ),
-        Case("PromQL: range of 100 years", instant_query("count_over_time(up[100y])"), 200, ""),
+        Case("PromQL: range of 100 years", instant_query_request("count_over_time(up[100y])"), 200, ""),
         evaluation_error_case(
             "PromQL: a subquery of 10^11 steps",
             "max_over_time(up[100y:30ms])",
@@ -121,15 +121,18 @@ fn promql_cases() -> Vec<Case> {
         ),
         Case(
             "PromQL: a subquery in a subquery in a subquery",
-            range_query("max_over_time(max_over_time(max_over_time(good[1d:1s])[1d:1s])[1d:1s])", &span),
+            range_query_request(
+                "max_over_time(max_over_time(max_over_time(good[1d:1s])[1d:1s])[1d:1s])",
+                &range_params,
+            ),
             200,
             "",
         ),
         invalid_query_case("PromQL: offset out of range", "up offset 300000000y", "duration out of range"),
         invalid_query_case("PromQL: @ out of range", "up @ 1e300", "timestamp out of bounds"),
         invalid_query_case("PromQL: offset by an expression that overflows", "up offset (1e300)", "duration"),
-        Case("PromQL: topk of 10^18", instant_query("topk(1e18, up)"), 200, ""),
-        Case("PromQL: quantile of NaN", instant_query("quantile(NaN, up)"), 200, ""),
+        Case("PromQL: topk of 10^18", instant_query_request("topk(1e18, up)"), 200, ""),
+        Case("PromQL: quantile of NaN", instant_query_request("quantile(NaN, up)"), 200, ""),
         evaluation_error_case(
             "PromQL: label_replace with a bad regular expression",
             "label_replace(up, \"a\", \"$1\", \"b\", \"(\")",
@@ -158,11 +161,11 @@ fn promql_cases() -> Vec<Case> {
 /// A multipart form with the boundary `x`.
 const MULTIPART_FORM: &str = "--x\r\nContent-Disposition: form-data; name=\"query\"\r\n\r\ngood\r\n--x--\r\n";
 
-fn multipart_query(content_type: &'static str, body: &str) -> Request {
+fn multipart_query_request(content_type: &'static str, body: &str) -> Request {
     Request::PostWithHeaders("/api/v1/query", vec![("Content-Type", content_type)], body.as_bytes().to_vec())
 }
 
-fn http_cases() -> Vec<Case> {
+fn bad_http_cases() -> Vec<Case> {
     let many_matchers = "match[]=up&".repeat(50_000);
     let long_url = format!("/api/v1/query?query=1&x={}", "y".repeat(1 << 20));
     let tenant = |name: &str| {
@@ -172,56 +175,66 @@ fn http_cases() -> Vec<Case> {
     vec![
         Case(
             "HTTP: a parameter twice, the first counts",
-            get_request("/api/v1/query?query=1&query=("),
+            http_get_request("/api/v1/query?query=1&query=("),
             200,
             "",
         ),
-        Case("HTTP: %00 in a value", get_request("/api/v1/label/a%00b/values"), 200, ""),
-        Case("HTTP: overlong UTF-8", get_request("/api/v1/query?query=%c0%80"), 400, "not valid UTF-8"),
-        Case("HTTP: a broken escape", get_request("/api/v1/query?query=%zz"), 400, "invalid URL escape"),
+        Case("HTTP: %00 in a value", http_get_request("/api/v1/label/a%00b/values"), 200, ""),
+        Case("HTTP: overlong UTF-8", http_get_request("/api/v1/query?query=%c0%80"), 400, "not valid UTF-8"),
+        Case("HTTP: a broken escape", http_get_request("/api/v1/query?query=%zz"), 400, "invalid URL escape"),
         Case(
             "HTTP: a semicolon",
-            get_request("/api/v1/query?query=1;limit=1"),
+            http_get_request("/api/v1/query?query=1;limit=1"),
             400,
             "invalid semicolon separator in query",
         ),
-        Case("HTTP: limit=-1", get_request("/api/v1/labels?limit=-1"), 400, "limit must be non-negative"),
-        Case("HTTP: a huge limit", get_request("/api/v1/labels?limit=9223372036854775807"), 200, ""),
+        Case(
+            "HTTP: limit=-1",
+            http_get_request("/api/v1/labels?limit=-1"),
+            400,
+            "limit must be non-negative",
+        ),
+        Case("HTTP: a huge limit", http_get_request("/api/v1/labels?limit=9223372036854775807"), 200, ""),
         Case(
             "HTTP: a limit beyond 64 bits",
-            get_request("/api/v1/labels?limit=92233720368547758079"),
+            http_get_request("/api/v1/labels?limit=92233720368547758079"),
             400,
             "value out of range",
         ),
-        Case("HTTP: time=NaN", get_request("/api/v1/query?query=1&time=NaN"), 400, "to a valid timestamp"),
+        Case(
+            "HTTP: time=NaN",
+            http_get_request("/api/v1/query?query=1&time=NaN"),
+            400,
+            "to a valid timestamp",
+        ),
         Case(
             "HTTP: time=+Inf",
-            get_request("/api/v1/query?query=1&time=%2BInf"),
+            http_get_request("/api/v1/query?query=1&time=%2BInf"),
             400,
             "to a valid timestamp",
         ),
         Case(
             "HTTP: time=1e308",
-            get_request("/api/v1/query?query=1&time=1e308"),
+            http_get_request("/api/v1/query?query=1&time=1e308"),
             400,
             "to a valid timestamp",
         ),
-        Case("HTTP: a negative time", get_request("/api/v1/query?query=1&time=-1e9"), 200, ""),
+        Case("HTTP: a negative time", http_get_request("/api/v1/query?query=1&time=-1e9"), 200, ""),
         Case(
             "HTTP: step=0",
-            get_request("/api/v1/query_range?query=1&start=1&end=2&step=0"),
+            http_get_request("/api/v1/query_range?query=1&start=1&end=2&step=0"),
             400,
             "zero or negative query resolution step",
         ),
         Case(
             "HTTP: end before start",
-            get_request("/api/v1/query_range?query=1&start=2&end=1&step=1"),
+            http_get_request("/api/v1/query_range?query=1&start=2&end=1&step=1"),
             400,
             "end timestamp must not be before start time",
         ),
         Case(
             "HTTP: timeout that overflows",
-            get_request("/api/v1/query?query=1&timeout=1e30"),
+            http_get_request("/api/v1/query?query=1&timeout=1e30"),
             400,
             "overflows int64",
         ),
@@ -251,7 +264,7 @@ fn http_cases() -> Vec<Case> {
         ),
         Case(
             "HTTP: quotes, < and > raw in a URL",
-            get_request("/api/v1/query?query=good{a=\"\"}<2>0"),
+            http_get_request("/api/v1/query?query=good{a=\"\"}<2>0"),
             200,
             "\"good\"",
         ),
@@ -265,25 +278,28 @@ fn http_cases() -> Vec<Case> {
         ),
         Case(
             "HTTP: a multipart form",
-            multipart_query("multipart/form-data; boundary=x", MULTIPART_FORM),
+            multipart_query_request("multipart/form-data; boundary=x", MULTIPART_FORM),
             200,
             "\"good\"",
         ),
         Case(
             "HTTP: a multipart form without a boundary",
-            multipart_query("multipart/form-data", MULTIPART_FORM),
+            multipart_query_request("multipart/form-data", MULTIPART_FORM),
             400,
             "no multipart boundary",
         ),
         Case(
             "HTTP: a truncated multipart form",
-            multipart_query("multipart/form-data; boundary=x", &MULTIPART_FORM[..MULTIPART_FORM.len() - 8]),
+            multipart_query_request(
+                "multipart/form-data; boundary=x",
+                &MULTIPART_FORM[..MULTIPART_FORM.len() - 8],
+            ),
             400,
             "error parsing multipart form",
         ),
         Case(
             "HTTP: a multipart form over 4 MiB",
-            multipart_query("multipart/form-data; boundary=x", &"x".repeat(5 << 20)),
+            multipart_query_request("multipart/form-data; boundary=x", &"x".repeat(5 << 20)),
             413,
             "limit of 4194304 bytes",
         ),
@@ -297,9 +313,14 @@ fn http_cases() -> Vec<Case> {
             403,
             "from another site (http://evil.example)",
         ),
-        Case("HTTP: an unknown path", get_request("/api/v1/nothing"), 404, "404 page not found"),
-        Case("HTTP: a path with dots", get_request("/api/v1/../../etc/passwd"), 404, "404 page not found"),
-        Case("HTTP: //evil as path", get_request("//evil.example/graph"), 307, ""),
+        Case("HTTP: an unknown path", http_get_request("/api/v1/nothing"), 404, "404 page not found"),
+        Case(
+            "HTTP: a path with dots",
+            http_get_request("/api/v1/../../etc/passwd"),
+            404,
+            "404 page not found",
+        ),
+        Case("HTTP: //evil as path", http_get_request("//evil.example/graph"), 307, ""),
         Case(
             "HTTP: an unsupported method",
             Request::Method("BREW", "/api/v1/query?query=1".into()),
@@ -308,11 +329,16 @@ fn http_cases() -> Vec<Case> {
         ),
         Case(
             "HTTP: deleting by GET",
-            get_request("/api/v1/admin/tsdb/delete_series?match[]=good"),
+            http_get_request("/api/v1/admin/tsdb/delete_series?match[]=good"),
             405,
             "this path accepts only POST, PUT",
         ),
-        Case("HTTP: reloading by GET", get_request("/-/reload"), 405, "Only POST or PUT requests allowed"),
+        Case(
+            "HTTP: reloading by GET",
+            http_get_request("/-/reload"),
+            405,
+            "Only POST or PUT requests allowed",
+        ),
         Case(
             "HTTP: deleting without a selector",
             Request::Method("POST", "/api/v1/admin/tsdb/delete_series".into()),
@@ -342,13 +368,13 @@ fn http_cases() -> Vec<Case> {
 fn encode_write_request(pairs: &[(&[u8], &[u8])], samples: &[(i64, f64)]) -> Vec<u8> {
     let mut series = ProtoWriter::default();
     for (name, value) in pairs {
-        series.bytes(1, &ProtoWriter::default().bytes(1, name).bytes(2, value).0);
+        series.put_bytes(1, &ProtoWriter::default().put_bytes(1, name).put_bytes(2, value).0);
     }
     for (timestamp, value) in samples {
-        series.bytes(2, &ProtoWriter::default().double(1, *value).varint(2, *timestamp as u64).0);
+        series.put_bytes(2, &ProtoWriter::default().put_double(1, *value).put_varint(2, *timestamp as u64).0);
     }
     let mut out = ProtoWriter::default();
-    out.bytes(1, &series.0);
+    out.put_bytes(1, &series.0);
     out.0
 }
 
@@ -467,9 +493,9 @@ fn remote_write_and_read_cases(now: i64) -> Vec<Case> {
 fn encode_request_v2(symbols: &[&str], series: &ProtoWriter) -> Vec<u8> {
     let mut request = ProtoWriter::default();
     for symbol in symbols {
-        request.bytes(4, symbol.as_bytes());
+        request.put_bytes(4, symbol.as_bytes());
     }
-    request.bytes(5, &series.0);
+    request.put_bytes(5, &series.0);
     request.0
 }
 
@@ -478,10 +504,10 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
         let headers = vec![("Content-Type", V2_CONTENT_TYPE), ("Content-Encoding", "snappy")];
         Request::PostWithHeaders("/api/v1/write", headers, compress_snappy(body))
     };
-    let sample = ProtoWriter::default().double(1, 1.0).varint(2, now as u64).clone();
+    let sample = ProtoWriter::default().put_double(1, 1.0).put_varint(2, now as u64).clone();
     let series_with_refs = |refs: &[u64]| {
         let mut series = ProtoWriter::default();
-        series.packed_varints(1, refs.iter().copied()).bytes(2, &sample.0);
+        series.put_packed_varints(1, refs.iter().copied()).put_bytes(2, &sample.0);
         series
     };
 
@@ -489,7 +515,7 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
     let send_series = |series: &ProtoWriter| {
         // Append a symbol that is not valid UTF-8.
         let mut request = ProtoWriter(encode_request_v2(&symbols, series));
-        send(&request.bytes(4, b"\xff").0)
+        send(&request.put_bytes(4, b"\xff").0)
     };
 
     let invalid_histogram_case = |name, change: fn(&mut Histogram)| {
@@ -505,25 +531,26 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
         Case(name, send(&encode_v2(&[series])), 400, "invalid_histogram")
     };
 
-    let metadata =
-        series_with_refs(&[1, 2]).bytes(5, &ProtoWriter::default().varint(1, 1).varint(4, 9).0).clone();
+    let metadata = series_with_refs(&[1, 2])
+        .put_bytes(5, &ProtoWriter::default().put_varint(1, 1).put_varint(4, 9).0)
+        .clone();
     let mut empty_symbols = ProtoWriter::default();
     for _ in 0..1_000_000 {
-        empty_symbols.bytes(4, b"");
+        empty_symbols.put_bytes(4, b"");
     }
-    empty_symbols.bytes(5, &series_with_refs(&[1, 2]).0);
+    empty_symbols.put_bytes(5, &series_with_refs(&[1, 2]).0);
 
     let long_value = "v".repeat(60_000);
     let mut fan_out =
         ProtoWriter(encode_request_v2(&["", "__name__", &long_value], &series_with_refs(&[1, 2])));
     for _ in 0..9_000 {
-        fan_out.bytes(5, &series_with_refs(&[1, 2]).0);
+        fan_out.put_bytes(5, &series_with_refs(&[1, 2]).0);
     }
 
     let mut histogram = ProtoWriter::default();
-    histogram.varint(1, 5).varint(15, now as u64).packed_varints(12, vec![0; 20_000_000]);
+    histogram.put_varint(1, 5).put_varint(15, now as u64).put_packed_varints(12, vec![0; 20_000_000]);
     let mut buckets = series_with_refs(&[1, 2]);
-    buckets.bytes(3, &histogram.0);
+    buckets.put_bytes(3, &histogram.0);
 
     vec![
         Case(
@@ -552,7 +579,7 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
         ),
         Case(
             "write 2.0: a series without samples",
-            send_series(ProtoWriter::default().packed_varints(1, [1, 2])),
+            send_series(ProtoWriter::default().put_packed_varints(1, [1, 2])),
             400,
             "at least one sample",
         ),
@@ -605,12 +632,12 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
 }
 
 /// Returns an OTLP request in JSON with one metric.
-fn otlp_json(metric: &str) -> Vec<u8> {
+fn otlp_json_request(metric: &str) -> Vec<u8> {
     format!(r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{{"name":"bad",{metric}}}]}}]}}]}}"#)
         .into_bytes()
 }
 
-fn otlp_cases(now: i64) -> Vec<Case> {
+fn bad_otlp_cases(now: i64) -> Vec<Case> {
     const PATH: &str = "/api/v1/otlp/v1/metrics";
     let json =
         |body: Vec<u8>| Request::PostWithHeaders(PATH, vec![("Content-Type", "application/json")], body);
@@ -631,29 +658,30 @@ fn otlp_cases(now: i64) -> Vec<Case> {
 
     let mut deep = Vec::new();
     for _ in 0..5_000 {
-        // array_value { values { … } }
-        deep = ProtoWriter::default().bytes(5, &ProtoWriter::default().bytes(1, &deep).0).0.clone();
+        // Wrap the value in one more level of the OTLP message `array_value { values { … } }`.
+        deep = ProtoWriter::default().put_bytes(5, &ProtoWriter::default().put_bytes(1, &deep).0).0.clone();
     }
-    let attribute = ProtoWriter::default().bytes(1, b"a").bytes(2, &deep).clone();
-    let resource = ProtoWriter::default().bytes(1, &ProtoWriter::default().bytes(1, &attribute.0).0).clone();
-    let deep = ProtoWriter::default().bytes(1, &resource.0).clone();
+    let attribute = ProtoWriter::default().put_bytes(1, b"a").put_bytes(2, &deep).clone();
+    let resource =
+        ProtoWriter::default().put_bytes(1, &ProtoWriter::default().put_bytes(1, &attribute.0).0).clone();
+    let deep = ProtoWriter::default().put_bytes(1, &resource.0).clone();
 
     let attributes: Vec<String> =
         (0..5_000).map(|n| format!(r#"{{"key":"k{n}","value":{{"stringValue":"v"}}}}"#)).collect();
-    let many_attributes = otlp_json(&format!(
+    let many_attributes = otlp_json_request(&format!(
         r#""gauge":{{"dataPoints":[{{{time_field},"asDouble":1,"attributes":[{}]}}]}}"#,
         attributes.join(",")
     ));
 
     let bomb = {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
-        // Writing to memory does not fail.
+        // Ignore the result: the gzip encoder writes to memory, which cannot fail.
         let _ = encoder.write_all(&vec![b' '; 40 << 20]);
         encoder.finish().unwrap_or_default()
     };
     let points = vec![format!("{{{time_field}}}"); 100_001].join(",");
 
-    let mut rows = vec![
+    let mut cases = vec![
         Case(
             "OTLP: not protobuf",
             Request::PostWithHeaders(PATH, vec![("Content-Type", "application/x-protobuf")], vec![0xff; 40]),
@@ -686,7 +714,7 @@ fn otlp_cases(now: i64) -> Vec<Case> {
         Case("OTLP: 5,000 attributes", json(many_attributes), 413, "limit of 4096"),
         Case(
             "OTLP: 100,001 points without a value",
-            json(otlp_json(&format!(r#""gauge":{{"dataPoints":[{points}]}}"#))),
+            json(otlp_json_request(&format!(r#""gauge":{{"dataPoints":[{points}]}}"#))),
             200,
             "\"rejectedDataPoints\":\"100001\"",
         ),
@@ -708,19 +736,19 @@ fn otlp_cases(now: i64) -> Vec<Case> {
         ("OTLP: a point without a timestamp", r#""gauge":{"dataPoints":[{"asDouble":1}]}"#),
     ];
     for (name, metric) in rejected_points {
-        let body = otlp_json(&metric.replace("AT", &time_field));
-        rows.push(Case(name, json(body), 200, "\"rejectedDataPoints\":\"1\""));
+        let body = otlp_json_request(&metric.replace("AT", &time_field));
+        cases.push(Case(name, json(body), 200, "\"rejectedDataPoints\":\"1\""));
     }
-    rows
+    cases
 }
 
-fn all_cases(now: i64) -> Vec<Case> {
-    promql_cases()
+fn all_bad_input_cases(now: i64) -> Vec<Case> {
+    bad_promql_cases()
         .into_iter()
-        .chain(http_cases())
+        .chain(bad_http_cases())
         .chain(remote_write_and_read_cases(now))
         .chain(remote_write_v2_cases(now))
-        .chain(otlp_cases(now))
+        .chain(bad_otlp_cases(now))
         .collect()
 }
 
@@ -730,17 +758,19 @@ fn all_cases(now: i64) -> Vec<Case> {
 fn send_request(node: &Node, request: &Request) -> Result<(u16, String)> {
     let form = [("Content-Type", "application/x-www-form-urlencoded")];
     let (status, body) = match request {
-        Request::Get(path) => node.client().request("GET", path, &[], &[])?,
+        Request::Get(path) => node.client().fetch_status_and_body("GET", path, &[], &[])?,
         Request::WithHeader(name, value, path) => {
             let (method, path) = path.split_once(' ').unwrap_or(("GET", path));
-            node.client().request(method, path, &[(name, value)], &[])?
+            node.client().fetch_status_and_body(method, path, &[(name, value)], &[])?
         }
-        Request::Post(path, body) => node.client().request("POST", path, &[], body)?,
+        Request::Post(path, body) => node.client().fetch_status_and_body("POST", path, &[], body)?,
         Request::PostWithHeaders(path, headers, body) => {
-            node.client().request("POST", path, headers, body)?
+            node.client().fetch_status_and_body("POST", path, headers, body)?
         }
-        Request::Form(path, form_body) => node.client().request("POST", path, &form, form_body.as_bytes())?,
-        Request::Method(method, path) => node.client().request(method, path, &[], &[])?,
+        Request::Form(path, form_body) => {
+            node.client().fetch_status_and_body("POST", path, &form, form_body.as_bytes())?
+        }
+        Request::Method(method, path) => node.client().fetch_status_and_body(method, path, &[], &[])?,
         Request::Bytes(bytes) => {
             let mut stream = TcpStream::connect(&node.address)?;
             stream.set_read_timeout(Some(Duration::from_secs(30)))?;
@@ -773,7 +803,7 @@ fn send_request(node: &Node, request: &Request) -> Result<(u16, String)> {
 }
 
 #[test]
-fn each_case_gets_its_status_and_message_within_the_memory_limit() -> Result<()> {
+fn bad_requests_get_the_expected_error_within_the_memory_limit() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let flags = ["--tenancy.enabled", "--web.enable-admin-api", "--web.enable-lifecycle"];
     let node = Node::start(&dir.path().join("data"), &flags)?;
@@ -782,26 +812,26 @@ fn each_case_gets_its_status_and_message_within_the_memory_limit() -> Result<()>
     let good = WriteRequest::default()
         .with_series(&[("__name__", "good")], &[(now, 1.0)], None)
         .with_series(&[("__name__", "other")], &[(now, 1.0)], None)
-        .body();
-    ensure!(node.client().request("POST", "/api/v1/write", &[], &good)?.0 == 204);
+        .compressed_body();
+    ensure!(node.client().fetch_status_and_body("POST", "/api/v1/write", &[], &good)?.0 == 204);
     let count_series =
         |node: &Node| node.query_value("count({__name__=~\".+\"}) + 0 * sum(good)", Some(now as f64 / 1e3));
     ensure!(count_series(&node)? == Some(2.0));
 
     let mut failures = Vec::new();
-    for Case(name, request, code, expected) in all_cases(now) {
+    for Case(name, request, expected_status, expected) in all_bad_input_cases(now) {
         node.reset_peak_memory()?;
         let before = node.memory_kb("VmRSS")?;
         let (status, text) = send_request(&node, &request).with_context(|| name.to_owned())?;
         let growth_kb = node.memory_kb("VmHWM")?.saturating_sub(before);
 
-        // Quotes are escaped in JSON.
+        // Unescape the quotes of a JSON response, so that the expected text can match.
         let text = text.replace("\\\"", "\"");
         let excerpt: String = text.chars().take(300).collect();
-        if status != code || !text.contains(expected) {
+        if status != expected_status || !text.contains(expected) {
             failures.push(format!("{name}: {status} {excerpt}"));
         }
-        if code >= 400 && text.len() > 2_000 {
+        if expected_status >= 400 && text.len() > 2_000 {
             failures.push(format!("{name}: a response of {} bytes", text.len()));
         }
         if growth_kb > MAX_GROWTH_KB {
@@ -812,7 +842,7 @@ fn each_case_gets_its_status_and_message_within_the_memory_limit() -> Result<()>
         }
     }
 
-    let (_, metrics) = node.get("/metrics")?;
+    let (_, metrics) = node.http_get("/metrics")?;
     for panics in ["isobar_http_panics_total 0", "isobar_query_panics_total 0"] {
         ensure!(metrics.contains(panics), "no {panics} in the metrics");
     }
@@ -822,11 +852,11 @@ fn each_case_gets_its_status_and_message_within_the_memory_limit() -> Result<()>
 }
 
 #[test]
-fn the_documentation_lists_every_case() -> Result<()> {
+fn docs_list_every_bad_request_case() -> Result<()> {
     let line = |Case(name, _, code, expected): &Case| {
         let code = if *code == 0 { "closed".to_owned() } else { code.to_string() };
         let expected = if expected.is_empty() { String::new() } else { format!("`{expected}`") };
         format!("| {name} | {code} | {expected} |")
     };
-    tests::check_documented("internals/bad-input.md", all_cases(0).iter().map(line))
+    tests::check_docs_page_contains("internals/bad-input.md", all_bad_input_cases(0).iter().map(line))
 }

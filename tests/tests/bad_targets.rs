@@ -32,35 +32,38 @@ fn hostile_targets() -> Vec<Target> {
     let gzip = {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
         for _ in 0..64 {
-            // Writing to memory does not fail.
+            // Ignore the result: the gzip encoder writes to memory, which cannot fail.
             let _ = encoder.write_all(&vec![b'#'; 1 << 20]);
         }
         encoder.finish().unwrap_or_default()
     };
-    let text =
+    let text_target =
         |name, body: &[u8], error| Target { name, headers: TEXT, body: body.to_vec(), repetitions: 1, error };
 
     let mut bad_histogram = ProtoWriter::default();
-    // A span that is longer than its buckets.
-    let span = ProtoWriter::default().signed_varint(1, 0).varint(2, 9).clone();
+    // Make the histogram invalid: its span declares nine buckets, but only one bucket follows.
+    let span = ProtoWriter::default().put_signed_varint(1, 0).put_varint(2, 9).clone();
     let histogram = ProtoWriter::default()
-        .varint(1, 3)
-        .double(2, 1.0)
-        .signed_varint(5, 3)
-        .bytes(12, &span.0)
-        .signed_varint(13, 3)
+        .put_varint(1, 3)
+        .put_double(2, 1.0)
+        .put_signed_varint(5, 3)
+        .put_bytes(12, &span.0)
+        .put_signed_varint(13, 3)
         .clone();
-    bad_histogram.bytes(1, b"bad").varint(3, 4).bytes(4, &ProtoWriter::default().bytes(7, &histogram.0).0);
-    let delimited = ProtoWriter::default().bytes(0, &bad_histogram.0).0[1..].to_vec();
+    bad_histogram
+        .put_bytes(1, b"bad")
+        .put_varint(3, 4)
+        .put_bytes(4, &ProtoWriter::default().put_bytes(7, &histogram.0).0);
+    let delimited = ProtoWriter::default().put_bytes(0, &bad_histogram.0).0[1..].to_vec();
 
     vec![
         Target {
             repetitions: 0,
-            ..text("scrape: an endless body", &b"bad 1\n".repeat(10_000), "body size limit exceeded")
+            ..text_target("scrape: an endless body", &b"bad 1\n".repeat(10_000), "body size limit exceeded")
         },
         Target {
             repetitions: 0,
-            ..text("scrape: an endless line", &[b'a'; 65_536], "body size limit exceeded")
+            ..text_target("scrape: an endless line", &[b'a'; 65_536], "body size limit exceeded")
         },
         Target {
             name: "scrape: gzip that becomes 64 MiB",
@@ -69,36 +72,39 @@ fn hostile_targets() -> Vec<Target> {
             repetitions: 1,
             error: "body size limit exceeded",
         },
-        text("scrape: braces without a name", b"bad 1\n{} 1\n", "line 2"),
-        text("scrape: a label without a value", b"bad 1\nbad{a} 2\n", "line 2"),
-        text("scrape: a value that is not a number", b"bad 1\nbad x\n", "line 2"),
-        text("scrape: text that is not UTF-8", b"bad{a=\"\xff\"} 1\n", "line 1"),
-        Target { headers: OPEN_METRICS, ..text("scrape: OpenMetrics without an end", b"bad 1\n", "# EOF") },
+        text_target("scrape: braces without a name", b"bad 1\n{} 1\n", "line 2"),
+        text_target("scrape: a label without a value", b"bad 1\nbad{a} 2\n", "line 2"),
+        text_target("scrape: a value that is not a number", b"bad 1\nbad x\n", "line 2"),
+        text_target("scrape: text that is not UTF-8", b"bad{a=\"\xff\"} 1\n", "line 1"),
+        Target {
+            headers: OPEN_METRICS,
+            ..text_target("scrape: OpenMetrics without an end", b"bad 1\n", "# EOF")
+        },
         Target {
             headers: "content-type: text/html\r\n",
-            ..text("scrape: an HTML page", b"<html></html>", "unsupported Content-Type")
+            ..text_target("scrape: an HTML page", b"<html></html>", "unsupported Content-Type")
         },
-        Target { headers: PROTOBUF, ..text("scrape: invalid protobuf", &[0xff; 40], "protobuf") },
+        Target { headers: PROTOBUF, ..text_target("scrape: invalid protobuf", &[0xff; 40], "protobuf") },
         Target {
             headers: PROTOBUF,
             body: delimited,
-            ..text("scrape: a native histogram that contradicts itself", b"", "histogram")
+            ..text_target("scrape: a native histogram that contradicts itself", b"", "histogram")
         },
-        text(
+        text_target(
             "scrape: more labels than the limit",
             b"bad{a=\"1\",b=\"2\",c=\"3\",d=\"4\",e=\"5\",f=\"6\"} 1\n",
             "label_limit exceeded",
         ),
         Target {
             repetitions: 200,
-            ..text("scrape: more samples than the limit", b"bad 1\n", "sample limit exceeded")
+            ..text_target("scrape: more samples than the limit", b"bad 1\n", "sample limit exceeded")
         },
     ]
 }
 
 /// Starts a server that sends the response of `target` and then closes the connection. Returns its
 /// address.
-fn start_target(target: &Target) -> Result<String> {
+fn start_mock_target(target: &Target) -> Result<String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?.to_string();
     let head = format!("HTTP/1.1 200 OK\r\n{}connection: close\r\n\r\n", target.headers);
@@ -110,7 +116,8 @@ fn start_target(target: &Target) -> Result<String> {
         for mut stream in listener.incoming().flatten() {
             let mut request = [0; 4096];
             let _ = stream.read(&mut request);
-            // Write errors are expected, because the scraper should hang up on such a response.
+            // Write errors are expected, because the scraper should close the connection on a
+            // hostile response.
             let _ = stream.write_all(head.as_bytes());
 
             let mut sent = 0;
@@ -146,7 +153,7 @@ fn hostile_targets_fail_only_their_own_scrapes() -> Result<()> {
                       scrape_configs:\n"
         .to_owned();
     for (number, target) in std::iter::once(&good).chain(&hostile).enumerate() {
-        let address = start_target(target)?;
+        let address = start_mock_target(target)?;
         config.push_str(&format!(
             "  - job_name: j{number}\n    static_configs: [{{targets: ['{address}'], labels: {{instance: i}}}}]\n"
         ));
@@ -161,7 +168,7 @@ fn hostile_targets_fail_only_their_own_scrapes() -> Result<()> {
     let timeout = Duration::from_secs(60);
     // After five scrapes of each target, any memory growth would be visible.
     let all_scraped_query = format!("count(count_over_time(up[1m]) >= 5) == {}", hostile.len() + 1);
-    node.eventually(timeout, "five scrapes of each", |n| n.query_value(&all_scraped_query, None))?;
+    node.poll_until_some(timeout, "five scrapes of each", |n| n.query_value(&all_scraped_query, None))?;
     let growth_kb = node.memory_kb("VmHWM")?.saturating_sub(before);
     ensure!(growth_kb < MAX_GROWTH_KB, "{growth_kb} kB more memory with {} hostile targets", hostile.len());
     ensure!(
@@ -242,7 +249,7 @@ fn common_quirks_of_targets_do_not_fail_scrapes() -> Result<()> {
 
     let timeout = Duration::from_secs(60);
     let scraped = "count_over_time(up{job=\"good\"}[1m]) >= 5";
-    node.eventually(timeout, "five scrapes", |n| n.query_value(scraped, None))?;
+    node.poll_until_some(timeout, "five scrapes", |n| n.query_value(scraped, None))?;
     ensure!(
         node.query_value("min_over_time(up{job=\"good\"}[1m])", None)? == Some(1.0),
         "each scrape succeeds"
@@ -276,7 +283,7 @@ fn common_quirks_of_targets_do_not_fail_scrapes() -> Result<()> {
 }
 
 #[test]
-fn the_documentation_lists_every_case() -> Result<()> {
+fn docs_list_every_hostile_target_case() -> Result<()> {
     let line = |target: &Target| format!("| {} | `up` 0 | `{}` |", target.name, target.error);
-    tests::check_documented("internals/bad-input.md", hostile_targets().iter().map(line))
+    tests::check_docs_page_contains("internals/bad-input.md", hostile_targets().iter().map(line))
 }

@@ -1,4 +1,5 @@
-//! A cluster that bootstraps while one of its nodes is in a slow hello exchange, as with slow DNS.
+//! Tests cluster bootstrap while the hello request with which one node discovers its peers is slow,
+//! as with slow DNS.
 
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use anyhow::{Result, ensure};
 use tests::cluster;
 use tests::node::Node;
 
-/// Connects each client of `listener` to `target` after `delay`.
+/// Accepts connections on `listener` and relays each one to `target` after `delay`.
 fn relay_with_delay(listener: &TcpListener, target: &str, delay: Duration) -> Result<()> {
     for client in listener.incoming() {
         #[allow(clippy::disallowed_methods, reason = "the delay is the fault")]
@@ -25,23 +26,26 @@ fn relay_with_delay(listener: &TcpListener, target: &str, delay: Duration) -> Re
 fn a_node_that_has_agreed_to_bootstrap_does_not_also_join() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut nodes: Vec<Node> = Vec::new();
-    // Start several pairs of nodes, because the race depends on the timing of their hello
-    // exchanges.
+    // Start several pairs of nodes, because the race between bootstrapping and joining depends on
+    // the timing of their hello requests.
     for delay in [400, 500, 600, 700] {
-        // The relays' addresses sort last, so the delayed response is the decisive one.
+        // Addresses on 127.0.0.2 sort after the nodes' own, so the response that a relay delays is
+        // the one that decides between bootstrapping and joining.
         let relays = [TcpListener::bind("127.0.0.2:0")?, TcpListener::bind("127.0.0.2:0")?];
         let joins = [relays[1].local_addr()?, relays[0].local_addr()?];
-        for ((listener, join), own_delay) in relays.into_iter().zip(joins).zip([delay, 800]) {
+        for ((listener, join), relay_delay_ms) in relays.into_iter().zip(joins).zip([delay, 800]) {
             let flags = [
                 "--config.file=/dev/null",
                 "--cluster.shards=2",
                 "--cluster.bootstrap-expect=2",
                 &format!("--cluster.join={join}"),
             ];
-            let (node, address) =
-                cluster::spawn(&dir.path().join(nodes.len().to_string()), &flags.map(String::from))?;
+            let (node, address) = cluster::spawn_cluster_node(
+                &dir.path().join(nodes.len().to_string()),
+                &flags.map(String::from),
+            )?;
             std::thread::spawn(move || {
-                relay_with_delay(&listener, &address, Duration::from_millis(own_delay))
+                relay_with_delay(&listener, &address, Duration::from_millis(relay_delay_ms))
             });
             nodes.push(node);
         }
@@ -49,7 +53,11 @@ fn a_node_that_has_agreed_to_bootstrap_does_not_also_join() -> Result<()> {
 
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     for node in &mut nodes {
-        ensure!(!node.log().iter().any(|line| line.contains("a node is joining")), "{:#?}", node.log());
+        ensure!(
+            !node.read_log().iter().any(|line| line.contains("a node is joining")),
+            "{:#?}",
+            node.read_log()
+        );
     }
     Ok(())
 }

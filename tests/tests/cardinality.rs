@@ -1,4 +1,4 @@
-//! Cardinality control and the isolation of tenants, on real processes.
+//! Tests cardinality control and the isolation of tenants on real processes.
 
 #[path = "cardinality/aggregation.rs"]
 mod aggregation;

@@ -1,5 +1,6 @@
-//! Existing clients against a running node: Debian's promtool and Prometheus, Grafana's calls,
-//! client_golang's requests; the query log, and the report of active queries after a crash.
+//! Tests existing clients against a running node: Debian's promtool and Prometheus, and the
+//! requests of Grafana and client_golang. Also tests the query log and the report of active queries
+//! after a crash.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -9,9 +10,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use tests::can_run_tier;
 use tests::node::{LaunchOptions, Node};
 use tests::peer::{ChildGuard, debian_prometheus, debian_prometheus_binary};
-use tests::tier;
 use tests::wire::WriteRequest;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,13 +29,14 @@ fn start_node_with_data(dir: &Path, flags: &[&str]) -> Result<(Node, i64)> {
         .with_series(&[("__name__", "seen"), ("job", "client"), ("instance", "a")], &samples(1.0), None)
         .with_series(&[("__name__", "seen"), ("job", "client"), ("instance", "b")], &samples(-1e9), None)
         .with_metadata("seen", "What clients see.");
-    let (status, body) = node.client().request("POST", "/api/v1/write", &[], &request.body())?;
+    let (status, body) =
+        node.client().fetch_status_and_body("POST", "/api/v1/write", &[], &request.compressed_body())?;
     ensure!(status == 204, "{status} {}", String::from_utf8_lossy(&body));
     Ok((node, end / 1_000))
 }
 
-fn run_command(program: &str, dir: &Path, args: &[&str]) -> Result<String> {
-    let output = Command::new(program).args(args).current_dir(dir).output()?;
+fn run_command(binary: &str, dir: &Path, args: &[&str]) -> Result<String> {
+    let output = Command::new(binary).args(args).current_dir(dir).output()?;
     let out = String::from_utf8_lossy(&output.stdout);
     let err = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{args:?}: {}: {out}{err}", output.status);
@@ -44,7 +46,7 @@ fn run_command(program: &str, dir: &Path, args: &[&str]) -> Result<String> {
 #[test]
 fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
     let promtool = debian_prometheus_binary("promtool");
-    if !tier("peers", promtool.as_ref().err().cloned()) {
+    if !can_run_tier("peers", promtool.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(promtool) = promtool else { return Ok(()) };
@@ -92,19 +94,20 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
         ("User-Agent", "promtool/3.16.0"),
         ("X-Prometheus-Remote-Write-Version", "0.1.0"),
     ];
-    let (status, _) = node.client().request("POST", "/api/v1/write", &headers, &pushed.body())?;
+    let (status, _) =
+        node.client().fetch_status_and_body("POST", "/api/v1/write", &headers, &pushed.compressed_body())?;
     ensure!(status == 204, "{status}");
     ensure!(node.query_value("pushed_total{job=\"promtool\"}", Some(now as f64 / 1e3))? == Some(4.0));
 
     // promtool accepts the output of `/metrics` and `/federate`.
-    let (_, metrics) = node.get("/metrics")?;
-    let (_, federated) = node.get("/federate?match[]=seen")?;
+    let (_, metrics) = node.http_get("/metrics")?;
+    let (_, federated) = node.http_get("/federate?match[]=seen")?;
     for (name, text) in [("metrics", metrics), ("federate", federated)] {
         let file = dir.path().join(name);
         std::fs::write(&file, text)?;
         let output =
             Command::new(&promtool).args(["check", "metrics"]).stdin(std::fs::File::open(&file)?).output()?;
-        // Lint findings (exit code 3) are not about the format.
+        // Only exit code 1 means a format error. Lint findings (exit code 3) are tolerated.
         ensure!(output.status.code() != Some(1), "{name}: {}", String::from_utf8_lossy(&output.stderr));
     }
     Ok(())
@@ -125,12 +128,12 @@ fn grafana_requests(end: i64) -> Vec<GrafanaRequest> {
             .collect::<Vec<_>>()
             .join("&")
     };
-    let span = [("start", start.to_string()), ("end", end.to_string())];
-    let span: Vec<(&str, &str)> = span.iter().map(|(n, v)| (*n, v.as_str())).collect();
-    let form_with_range = |extra: &[(&str, &str)]| form(&[extra, &span].concat());
+    let range_params = [("start", start.to_string()), ("end", end.to_string())];
+    let range_params: Vec<(&str, &str)> = range_params.iter().map(|(n, v)| (*n, v.as_str())).collect();
+    let form_with_range = |extra: &[(&str, &str)]| form(&[extra, &range_params].concat());
 
     vec![
-        // Data source: save and test.
+        // The requests of the "Save & test" button of a Grafana data source.
         GrafanaRequest(
             "POST",
             "/api/v1/query",
@@ -138,7 +141,7 @@ fn grafana_requests(end: i64) -> Vec<GrafanaRequest> {
             "/data/result/1",
         ),
         GrafanaRequest("GET", "/api/v1/status/buildinfo", String::new(), "/data/version"),
-        // Label browser and completion.
+        // The requests of Grafana's label browser and autocompletion.
         GrafanaRequest("GET", "/api/v1/label/__name__/values", form_with_range(&[]), "/data/0"),
         GrafanaRequest("GET", "/api/v1/labels", form_with_range(&[("match[]", "seen")]), "/data/0"),
         GrafanaRequest("POST", "/api/v1/labels", form_with_range(&[]), "/data/0"),
@@ -156,7 +159,7 @@ fn grafana_requests(end: i64) -> Vec<GrafanaRequest> {
         ),
         GrafanaRequest("GET", "/api/v1/metadata", String::new(), "/data/seen/0/help"),
         GrafanaRequest("GET", "/api/v1/metadata", form(&[("limit_per_metric", "1")]), "/data/seen/0/type"),
-        // Explore and panels.
+        // The requests of Grafana's Explore view and dashboard panels.
         GrafanaRequest(
             "POST",
             "/api/v1/query_range",
@@ -183,12 +186,12 @@ fn grafana_requests(end: i64) -> Vec<GrafanaRequest> {
             "/data/grouping/0",
         ),
         GrafanaRequest("GET", "/api/v1/format_query", form(&[("query", "sum(seen)by(job)")]), "/data"),
-        // Alert list and rule hints.
+        // The requests of Grafana's alert list and rule hints.
         GrafanaRequest("GET", "/api/v1/rules", String::new(), "/data/groups"),
         GrafanaRequest("GET", "/api/v1/rules", form(&[("type", "alert")]), "/data/groups"),
         GrafanaRequest("GET", "/api/v1/alerts", String::new(), "/data/alerts"),
         GrafanaRequest("GET", "/api/v1/alertmanagers", String::new(), "/data/activeAlertmanagers"),
-        // Health of the data source and cardinality panels.
+        // The requests of Grafana's data source health and cardinality panels.
         GrafanaRequest("GET", "/api/v1/status/tsdb", form(&[("limit", "10")]), "/data/headStats/numSeries"),
         GrafanaRequest("GET", "/api/v1/status/config", String::new(), "/data/yaml"),
         GrafanaRequest("GET", "/api/v1/status/flags", String::new(), "/data"),
@@ -204,8 +207,8 @@ fn grafana_requests_and_the_client_golang_fallback_succeed() -> Result<()> {
     for GrafanaRequest(method, path, pairs, pointer) in grafana_requests(end) {
         let form = [("Content-Type", "application/x-www-form-urlencoded")];
         let (status, body) = match method {
-            "POST" => node.client().request("POST", path, &form, pairs.as_bytes())?,
-            _ => node.client().request("GET", &format!("{path}?{pairs}"), &[], &[])?,
+            "POST" => node.client().fetch_status_and_body("POST", path, &form, pairs.as_bytes())?,
+            _ => node.client().fetch_status_and_body("GET", &format!("{path}?{pairs}"), &[], &[])?,
         };
         let text = String::from_utf8_lossy(&body).into_owned();
         ensure!(status == 200, "{method} {path}?{pairs}: {status} {text}");
@@ -224,9 +227,9 @@ fn grafana_requests_and_the_client_golang_fallback_succeed() -> Result<()> {
         ("/api/v1/series", "match[]=seen"),
     ] {
         let form = [("Content-Type", "application/x-www-form-urlencoded")];
-        let (mut status, _) = node.client().request("POST", path, &form, pairs.as_bytes())?;
+        let (mut status, _) = node.client().fetch_status_and_body("POST", path, &form, pairs.as_bytes())?;
         if [403, 405, 501].contains(&status) {
-            status = node.client().request("GET", &format!("{path}?{pairs}"), &[], &[])?.0;
+            status = node.client().fetch_status_and_body("GET", &format!("{path}?{pairs}"), &[], &[])?.0;
         }
         ensure!(status == 200, "{path}: {status}");
     }
@@ -237,7 +240,7 @@ fn grafana_requests_and_the_client_golang_fallback_succeed() -> Result<()> {
 fn start_prometheus(binary: &str, dir: &Path, config: &str) -> Result<(ChildGuard, String)> {
     let file = dir.join("peer.yml");
     std::fs::write(&file, config)?;
-    let address = tests::node::free_address()?;
+    let address = tests::node::free_loopback_address()?;
     let child = Command::new(binary)
         .arg(format!("--config.file={}", file.display()))
         .arg(format!("--storage.tsdb.path={}", dir.join("peer").display()))
@@ -256,9 +259,9 @@ fn query_range(address: &str, expression: &str, start: i64, end: i64) -> Result<
 }
 
 #[test]
-fn a_prometheus_reads_back_through_remote_read_and_federates() -> Result<()> {
+fn prometheus_can_use_remote_read_and_federation() -> Result<()> {
     let binary = debian_prometheus();
-    if !tier("peers", binary.as_ref().err().cloned()) {
+    if !can_run_tier("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(binary) = binary else { return Ok(()) };
@@ -280,15 +283,19 @@ fn a_prometheus_reads_back_through_remote_read_and_federates() -> Result<()> {
     // Samples from before Prometheus started can only come from remote read.
     let start = end - 590;
     let stop = end - 120;
-    let ours = query_range(&node.address, "seen", start, stop)?;
-    let theirs = node.eventually(TIMEOUT, "remote read", |_| {
+    let isobar_result = query_range(&node.address, "seen", start, stop)?;
+    let prometheus_result = node.poll_until_some(TIMEOUT, "remote read", |_| {
         let found = query_range(&address, "seen", start, stop)?;
         Ok((found.as_array().map(Vec::len) == Some(2)).then_some(found))
     })?;
-    for series in ours.as_array().context("a matrix")? {
+    for series in isobar_result.as_array().context("a matrix")? {
         let is_same_series = |other: &&Value| other["metric"]["instance"] == series["metric"]["instance"];
-        let other =
-            theirs.as_array().context("a matrix")?.iter().find(is_same_series).context("the same series")?;
+        let other = prometheus_result
+            .as_array()
+            .context("a matrix")?
+            .iter()
+            .find(is_same_series)
+            .context("the same series")?;
         ensure!(other["values"] == series["values"], "{other}\n{series}");
     }
 
@@ -297,7 +304,7 @@ fn a_prometheus_reads_back_through_remote_read_and_federates() -> Result<()> {
 
     // Prometheus scrapes the federation endpoint successfully, and its series have the external
     // label.
-    node.eventually(TIMEOUT, "federation", |_| {
+    node.poll_until_some(TIMEOUT, "federation", |_| {
         let path = format!("/api/v1/query?query={}", percent_encode("up{job=\"federate\"} == 1"));
         let response: Value = serde_json::from_slice(&Client::new(&address).get(&path)?)?;
         Ok((response["data"]["result"].as_array().map(Vec::len) == Some(1)).then_some(()))
@@ -305,7 +312,7 @@ fn a_prometheus_reads_back_through_remote_read_and_federates() -> Result<()> {
 
     let targets: Value = serde_json::from_slice(&Client::new(&address).get("/api/v1/targets")?)?;
     ensure!(targets["data"]["activeTargets"][0]["lastError"] == "", "{targets}");
-    let (_, text) = node.get("/federate?match[]=seen")?;
+    let (_, text) = node.http_get("/federate?match[]=seen")?;
     ensure!(text.contains("instance=\"a\",job=\"client\",region=\"test\"} 19.66"), "{text}");
     Ok(())
 }
@@ -318,9 +325,9 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
     let flag = format!("--config.file={}", config.display());
     let (mut node, end) = start_node_with_data(dir.path(), &[&flag])?;
 
-    node.query("sum(seen)", Some(end as f64))?;
+    node.instant_query("sum(seen)", Some(end as f64))?;
     let file = dir.path().join("queries.log");
-    let line = node.eventually(TIMEOUT, "a line in the query log", |_| {
+    let line = node.poll_until_some(TIMEOUT, "a line in the query log", |_| {
         let text = std::fs::read_to_string(&file)?;
         Ok(text.lines().next().map(str::to_owned))
     })?;
@@ -338,10 +345,11 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
     let spawn_slow_query = |node: &Node| {
         let address = node.address.clone();
         let path = path.clone();
-        std::thread::spawn(move || Client::new(&address).request("GET", &path, &[], &[]))
+        std::thread::spawn(move || Client::new(&address).fetch_status_and_body("GET", &path, &[], &[]))
     };
-    // A query is listed on arrival, but recorded for the next start only just before its
-    // evaluation. Memory use shows that the evaluation has begun.
+    // A query is listed as active on arrival, but is recorded for the crash report of the next
+    // start only just before its evaluation. Non-zero memory use shows that the evaluation has
+    // begun.
     let running_query_id = |n: &Node| -> Result<Option<u64>> {
         let queries = n.get_api_data("/api/v1/status/active_queries")?;
         let found = queries.as_array().context("a list")?.iter().find(|q| q["query"] == slow).cloned();
@@ -349,17 +357,24 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
     };
 
     let request = spawn_slow_query(&node);
-    let id = node.eventually(TIMEOUT, "the slow query is running", running_query_id)?;
-    let (status, _) =
-        node.client().request("DELETE", &format!("/api/v1/status/active_queries/{id}"), &[], &[])?;
+    let id = node.poll_until_some(TIMEOUT, "the slow query is running", running_query_id)?;
+    let (status, _) = node.client().fetch_status_and_body(
+        "DELETE",
+        &format!("/api/v1/status/active_queries/{id}"),
+        &[],
+        &[],
+    )?;
     ensure!(status == 204);
     let Ok(response) = request.join() else { bail!("the query thread panicked") };
     let (status, body) = response?;
     ensure!(status == 499, "{status} {}", String::from_utf8_lossy(&body));
-    ensure!(node.client().request("DELETE", "/api/v1/status/active_queries/999999", &[], &[])?.0 == 404);
+    ensure!(
+        node.client().fetch_status_and_body("DELETE", "/api/v1/status/active_queries/999999", &[], &[])?.0
+            == 404
+    );
 
     let request = spawn_slow_query(&node);
-    node.eventually(TIMEOUT, "the slow query is running again", running_query_id)?;
+    node.poll_until_some(TIMEOUT, "the slow query is running again", running_query_id)?;
     node.kill()?;
     let _ = request.join();
 
@@ -402,7 +417,7 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
     let flag = format!("--config.file={}", config.display());
     let mut node =
         Node::start(&dir.path().join("data"), &[&flag, "--log.level=debug", "--web.enable-lifecycle"])?;
-    node.eventually(TIMEOUT, "every job has been scraped", |n| {
+    node.poll_until_some(TIMEOUT, "every job has been scraped", |n| {
         Ok(n.query_value("count(up == 0)", None)?.filter(|count| *count == jobs.len() as f64))
     })?;
 
@@ -422,7 +437,7 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
             }
         }
 
-        let (status, body) = node.get(&format!("{path}?{}", query.join("&")))?;
+        let (status, body) = node.http_get(&format!("{path}?{}", query.join("&")))?;
         ensure!(!body.contains(CANARY), "{path}: {status} {body}");
         successful_requests += usize::from(status == 200);
     }
@@ -431,9 +446,9 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
     let served_config = node.get_api_data("/api/v1/status/config")?;
     ensure!(served_config["yaml"].as_str().is_some_and(|yaml| yaml.contains("<secret>")), "{served_config}");
 
-    // A configuration error does not reveal secrets either.
+    // The error message of a failed configuration reload must not reveal secrets.
     std::fs::write(&config, "scrape_configs:\n- job_name: a\n  basic_auth: {passwort: canary-secret-11}\n")?;
-    let (status, body) = node.client().request("POST", "/-/reload", &[], &[])?;
+    let (status, body) = node.client().fetch_status_and_body("POST", "/-/reload", &[], &[])?;
     let body = String::from_utf8_lossy(&body).into_owned();
     ensure!(status == 500 && body.contains("passwort") && !body.contains(CANARY), "{body}");
     let notifications = node.get_api_data("/api/v1/notifications")?;
@@ -452,7 +467,7 @@ fn an_address_without_a_host_listens_on_ipv4_and_ipv6() -> Result<()> {
     let probe_args = ["-n", "sh", "-c", "ip link set lo up && ip -6 addr show dev lo | grep ::1"];
     let has_namespaces =
         Command::new("unshare").args(probe_args).output().is_ok_and(|output| output.status.success());
-    if !tier(
+    if !can_run_tier(
         "root",
         (!has_namespaces).then(|| "cannot create a network namespace (unshare -n, ip)".to_owned()),
     ) {
@@ -511,7 +526,7 @@ fn unescaped_urls_and_multipart_forms_are_accepted() -> Result<()> {
 
     let delete = format!("{server}/api/v1/admin/tsdb/delete_series?match[]={{instance=\"a\"}}");
     ensure!(curl(&["-X", "POST", "-w", "%{http_code}", &delete])? == "204");
-    ensure!(node.query("seen", Some(end as f64))?.as_array().map(Vec::len) == Some(1));
+    ensure!(node.instant_query("seen", Some(end as f64))?.as_array().map(Vec::len) == Some(1));
     node.stop()?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Three processes on loopback: bootstrap, a leader killed under load, an unreachable node, status and
-//! readiness (I1, I2, I5, I12).
+//! Tests a cluster of three processes on loopback: bootstrap, a leader killed under load, an
+//! unreachable node, status and readiness (invariants I1, I2, I5 and I12).
 
 use std::time::Duration;
 
@@ -11,31 +11,31 @@ use tests::three_nodes;
 
 const FLAGS: &[&str] = &["--cluster.shards=3", "--web.enable-admin-api"];
 
-/// Sends rounds until `count` more are acknowledged, retrying failed ones. Returns the longest time
-/// without an acknowledgement.
-fn send_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<Duration> {
-    let target = writer.acked_rounds() + count;
+/// Sends write requests until `count` more are acknowledged, retrying failed ones. Returns the
+/// longest time without an acknowledgement.
+fn write_until_acknowledged(writer: &mut Writer, address: &str, count: usize) -> Result<Duration> {
+    let target = writer.acked_write_count() + count;
     let clock = SystemClock::new();
     let mut last_ack = Duration::ZERO;
     let mut longest_gap = Duration::ZERO;
 
-    while writer.acked_rounds() < target {
-        let before = writer.acked_rounds();
-        if writer.unknown_round_count() > 0 {
-            writer.retry_unknown(address)?;
+    while writer.acked_write_count() < target {
+        let before = writer.acked_write_count();
+        if writer.unknown_outcome_write_count() > 0 {
+            writer.retry_unacknowledged_writes(address)?;
         } else {
-            // After a rejection or a broken connection, the writer records the round as unknown,
-            // and the branch above retries it.
-            let _ = writer.send(address);
+            // After a rejection or a broken connection, the writer records the outcome of the write
+            // as unknown, and the next iteration retries it.
+            let _ = writer.send_next_write(address);
         }
-        if writer.acked_rounds() > before {
+        if writer.acked_write_count() > before {
             longest_gap = longest_gap.max(clock.monotonic_time() - last_ack);
             last_ack = clock.monotonic_time();
         }
         ensure!(
             clock.monotonic_time() < CLUSTER_TIMEOUT,
             "{} of {target} rounds acknowledged",
-            writer.acked_rounds()
+            writer.acked_write_count()
         );
     }
     Ok(longest_gap)
@@ -44,10 +44,10 @@ fn send_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<Durat
 #[test]
 fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, _) = three_nodes::start(dir.path(), FLAGS)?;
+    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), FLAGS)?;
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 60)).collect();
     for (writer, node) in writers.iter_mut().zip(&nodes) {
-        send_rounds(writer, &node.address, 5)?;
+        write_until_acknowledged(writer, &node.address, 5)?;
     }
     for (writer, node) in writers.iter().zip(nodes.iter().rev()) {
         writer.check_stored_samples(node)?;
@@ -69,7 +69,7 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
             .enumerate()
             .map(|(i, writer)| {
                 let address = &addresses[i % 2];
-                scope.spawn(move || send_rounds(writer, address, 40))
+                scope.spawn(move || write_until_acknowledged(writer, address, 40))
             })
             .collect();
         killed.kill()?;
@@ -78,7 +78,7 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     println!("longest pauses of the writers after the kill: {write_gaps:?}");
 
     for writer in &writers {
-        ensure!(writer.unknown_round_count() == 0, "a round is still unknown: {writer:?}");
+        ensure!(writer.unknown_outcome_write_count() == 0, "a round is still unknown: {writer:?}");
         for node in &nodes {
             writer.check_stored_samples(node)?;
         }
@@ -89,7 +89,7 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     let name = ["a", "b", "c"][victim];
     let mut lags = Vec::new();
     for shard in cluster_status["shards"].as_array().context("shards")? {
-        let replicas = shard["replicas"].as_array().context("copies")?;
+        let replicas = shard["replicas"].as_array().context("replicas")?;
         let lag = replicas
             .iter()
             .find(|replica| replica["node"] == *ids[victim])
@@ -115,15 +115,15 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("a member's address")?
         .to_owned();
-    let (mut restarted, _) = three_nodes::spawn(dir.path(), name, Some(&peer), FLAGS)?;
+    let (mut restarted, _) = three_nodes::spawn_node(dir.path(), name, Some(&peer), FLAGS)?;
     restarted.wait_until_ready()?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
-    restarted.eventually(CLUSTER_TIMEOUT, "the restarted node sees a healthy cluster", |node| {
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+    restarted.poll_until_some(CLUSTER_TIMEOUT, "the restarted node sees a healthy cluster", |node| {
         Ok(run_cluster_command(node, &["status"])?.contains("(healthy): 3 nodes").then_some(()))
     })?;
 
-    // Transfer a leadership to the restarted node manually. Changing an immutable setting is
-    // rejected.
+    // Manually transfer the leadership of a shard to the restarted node. Then check that changing
+    // an immutable cluster setting is rejected.
     run_cluster_command(&nodes[0], &["transfer-leader", "1", name])?;
     let result = run_cluster_command(&nodes[0], &["settings", "shards=9"]);
     ensure!(
@@ -142,15 +142,15 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
 }
 
 #[test]
-fn one_node_of_three_reports_that_it_waits_for_the_others() -> Result<()> {
+fn first_node_reports_that_bootstrap_waits_for_the_other_two() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut node, _) = three_nodes::spawn(dir.path(), "a", None, FLAGS)?;
+    let (mut node, _) = three_nodes::spawn_node(dir.path(), "a", None, FLAGS)?;
     node.wait_for_http()?;
-    node.eventually(CLUSTER_TIMEOUT, "the status reports the missing nodes", |node| {
+    node.poll_until_some(CLUSTER_TIMEOUT, "the status reports the missing nodes", |node| {
         let status = fetch_status(node)?;
         Ok(status["waitsFor"].as_str().is_some_and(|text| text.contains("1 of 3 nodes")).then_some(()))
     })?;
-    let (ready, _) = node.get("/-/ready")?;
+    let (ready, _) = node.http_get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
     let (exit_status, log) = node.stop()?;
     ensure!(exit_status.success(), "{exit_status}: {}", log.join("\n"));

@@ -11,7 +11,7 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, MetricKind};
 use serde_json::Value;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 use tests::three_nodes;
 use tests::wire::encode_read_request;
 
@@ -25,56 +25,56 @@ fn start_cluster(dir: &Path) -> Result<Vec<Node>> {
         "--cluster.shards=4",
         "--enable-feature=use-start-timestamps,promql-experimental-functions",
     ];
-    Ok(three_nodes::start(dir, &flags)?.0)
+    Ok(three_nodes::start_cluster(dir, &flags)?.0)
 }
 
 fn exponential_histogram(step: u32) -> Histogram {
-    let first = f64::from(step);
+    let base_count = f64::from(step);
     Histogram {
         integer: true,
         schema: 2,
         zero_threshold: 0.001,
-        zero_count: first,
-        count: 4.0 * first + 3.0,
-        sum: 2.5 * first,
+        zero_count: base_count,
+        count: 4.0 * base_count + 3.0,
+        sum: 2.5 * base_count,
         positive_spans: vec![Span { offset: 0, length: 2 }],
-        positive_buckets: vec![first, first + 1.0],
+        positive_buckets: vec![base_count, base_count + 1.0],
         negative_spans: vec![Span { offset: 1, length: 1 }],
-        negative_buckets: vec![first + 2.0],
+        negative_buckets: vec![base_count + 2.0],
         ..Histogram::default()
     }
 }
 
 fn custom_bucket_histogram(step: u32) -> Histogram {
-    let first = f64::from(step);
+    let base_count = f64::from(step);
     Histogram {
         integer: true,
         schema: CUSTOM_BUCKETS_SCHEMA,
-        count: 3.0 * first + 3.0,
-        sum: first,
+        count: 3.0 * base_count + 3.0,
+        sum: base_count,
         positive_spans: vec![Span { offset: 0, length: 3 }],
-        positive_buckets: vec![first, first + 1.0, first + 2.0],
+        positive_buckets: vec![base_count, base_count + 1.0, base_count + 2.0],
         custom_values: Some([0.5, 2.0].into()),
         ..Histogram::default()
     }
 }
 
 fn gauge_histogram(step: u32) -> Histogram {
-    let first = f64::from(step) + 0.25;
+    let base_count = f64::from(step) + 0.25;
     Histogram {
         integer: false,
         reset_hint: ResetHint::Gauge,
-        count: first,
-        sum: -first,
+        count: base_count,
+        sum: -base_count,
         positive_spans: vec![Span { offset: 3, length: 1 }],
-        positive_buckets: vec![first],
+        positive_buckets: vec![base_count],
         ..Histogram::default()
     }
 }
 
-/// Returns series of each kind with four samples 15 s apart that end at `base`. There are several
-/// targets, so that every shard gets some.
-fn series_of_every_kind(base: i64) -> Vec<Series> {
+/// Returns series of each sample type with four samples 15 s apart that end at `base`. There are
+/// several targets, so that every shard gets some.
+fn series_of_every_sample_type(base: i64) -> Vec<Series> {
     let mut series = Vec::new();
     for target in 0..6 {
         let instance = format!("host-{target}:9100");
@@ -92,7 +92,7 @@ fn series_of_every_kind(base: i64) -> Vec<Series> {
         }
         series.push(floats);
 
-        for (name, make) in [
+        for (name, build_histogram) in [
             ("exponential_seconds", exponential_histogram as fn(u32) -> Histogram),
             ("custom_seconds", custom_bucket_histogram),
             ("gauge_seconds", gauge_histogram),
@@ -101,7 +101,7 @@ fn series_of_every_kind(base: i64) -> Vec<Series> {
             histogram_series.metadata =
                 Some((MetricKind::Histogram, format!("Of {name}."), "seconds".into()));
             for (step, timestamp) in times() {
-                histogram_series.histograms.push((timestamp, make(step + target).into(), start));
+                histogram_series.histograms.push((timestamp, build_histogram(step + target).into(), start));
             }
             series.push(histogram_series);
         }
@@ -148,37 +148,46 @@ fn sort_response(mut response: Value) -> Value {
 }
 
 #[test]
-fn every_kind_reads_the_same_from_every_node() -> Result<()> {
+fn every_sample_type_reads_back_identically_from_every_node() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let nodes = start_cluster(dir.path())?;
     let now = nodes[0].get_api_data("/api/v1/query?query=time()")?["result"][0].as_f64().context("a time")?;
     let base = (now * 1e3) as i64 / 15_000 * 15_000;
 
-    let response = send(&mut nodes[0].client(), Version::V2, None, &encode_v2(&series_of_every_kind(base)))?;
+    let response = send_write_request(
+        &mut nodes[0].client(),
+        Version::V2,
+        None,
+        &encode_v2(&series_of_every_sample_type(base)),
+    )?;
     ensure!(response.status == 204 && response.written == Some([36, 72, 24]), "{response:?}");
     let json = [("Content-Type", "application/json")];
-    let (status, text) =
-        nodes[0].client().request("POST", "/api/v1/otlp/v1/metrics", &json, otlp_request(base).as_bytes())?;
+    let (status, text) = nodes[0].client().fetch_status_and_body(
+        "POST",
+        "/api/v1/otlp/v1/metrics",
+        &json,
+        otlp_request(base).as_bytes(),
+    )?;
     ensure!((status, &*text) == (200, b"{}"), "{status} {}", String::from_utf8_lossy(&text));
 
     let from = (base - 60_000) / 1_000;
     let end = base / 1_000;
-    let span = format!("start={from}&end={end}");
+    let range_params = format!("start={from}&end={end}");
     let all_series = percent_encode("{__name__=~\".+\"}");
-    let kinds = percent_encode("{job=\"kinds\"}");
+    let job_selector = percent_encode("{job=\"kinds\"}");
 
-    // Each entry has a path, a JSON pointer into the response, and the minimum number of items
-    // there.
+    // The read requests to compare between nodes, each as a path, a JSON pointer into the response,
+    // and the minimum number of items at that pointer.
     let mut requests: Vec<(String, &str, usize)> = vec![
         (format!("/api/v1/query?query={all_series}&time={end}"), "/result", 6 * 4 + 4),
-        (format!("/api/v1/query?query={kinds}%5B50s%5D&time={end}"), "/result", 6 * 5),
-        (format!("/api/v1/query_range?query={kinds}&{span}&step=15"), "/result", 6 * 5),
-        (format!("/api/v1/query_exemplars?query={all_series}&{span}"), "", 7),
+        (format!("/api/v1/query?query={job_selector}%5B50s%5D&time={end}"), "/result", 6 * 5),
+        (format!("/api/v1/query_range?query={job_selector}&{range_params}&step=15"), "/result", 6 * 5),
+        (format!("/api/v1/query_exemplars?query={all_series}&{range_params}"), "", 7),
         ("/api/v1/metadata".to_owned(), "", 6),
-        (format!("/api/v1/series?match[]={all_series}&{span}"), "", 6 * 5 + 4),
-        (format!("/api/v1/labels?{span}"), "", 4),
-        (format!("/api/v1/label/instance/values?{span}"), "", 7),
-        (format!("/api/v1/label/__name__/values?{span}"), "", 9),
+        (format!("/api/v1/series?match[]={all_series}&{range_params}"), "", 6 * 5 + 4),
+        (format!("/api/v1/labels?{range_params}"), "", 4),
+        (format!("/api/v1/label/instance/values?{range_params}"), "", 7),
+        (format!("/api/v1/label/__name__/values?{range_params}"), "", 9),
     ];
 
     for (expression, min_items) in [
@@ -216,7 +225,7 @@ fn every_kind_reads_the_same_from_every_node() -> Result<()> {
     }
 
     let exemplars =
-        nodes[2].get_api_data(&format!("/api/v1/query_exemplars?query=latency_seconds&{span}"))?;
+        nodes[2].get_api_data(&format!("/api/v1/query_exemplars?query=latency_seconds&{range_params}"))?;
     ensure!(
         exemplars[0]["exemplars"][0]["labels"]["trace_id"] == "0af7651916cd43dd8448eb211c80319c",
         "{exemplars}"
@@ -225,14 +234,17 @@ fn every_kind_reads_the_same_from_every_node() -> Result<()> {
         nodes[1].query_value("start_timestamp(orders_total)", Some(end as f64))?
             == Some((base - 600_000) as f64 / 1e3)
     );
-    ensure!(nodes[2].query("ended", Some(end as f64))?.as_array().is_some_and(Vec::is_empty), "stale");
+    ensure!(
+        nodes[2].instant_query("ended", Some(end as f64))?.as_array().is_some_and(Vec::is_empty),
+        "stale"
+    );
 
     // Check the sample statistics per step, for 30 s windows over six series with four samples
     // each.
     let query = percent_encode("sum(rate(requests_total[30s]))");
     for node in &nodes {
-        let response =
-            node.get_api_data(&format!("/api/v1/query_range?query={query}&{span}&step=15&stats=all"))?;
+        let response = node
+            .get_api_data(&format!("/api/v1/query_range?query={query}&{range_params}&step=15&stats=all"))?;
         let samples = &response["stats"]["samples"];
         let steps = |counts: [u64; 5]| {
             let pairs =
@@ -252,7 +264,7 @@ fn every_kind_reads_the_same_from_every_node() -> Result<()> {
     let federated = nodes
         .iter()
         .map(|node| {
-            let (status, text) = node.get(&format!("/federate?match[]={kinds}"))?;
+            let (status, text) = node.http_get(&format!("/federate?match[]={job_selector}"))?;
             ensure!(status == 200, "{status} {text}");
             let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
             lines.sort();
@@ -266,7 +278,7 @@ fn every_kind_reads_the_same_from_every_node() -> Result<()> {
         let body = encode_read_request(base - 60_000, base, "job", "kinds|checkout", streamed);
         let responses = nodes
             .iter()
-            .map(|node| node.client().request("POST", "/api/v1/read", &[], &body))
+            .map(|node| node.client().fetch_status_and_body("POST", "/api/v1/read", &[], &body))
             .collect::<Result<Vec<_>>>()?;
         ensure!(
             responses[0].0 == 200 && responses[0].1.len() > 1_000,
@@ -282,7 +294,7 @@ fn every_kind_reads_the_same_from_every_node() -> Result<()> {
 
     let mut nodes = nodes;
     for node in &mut nodes {
-        node.eventually(TIMEOUT, "no shard without leader", |n| {
+        node.poll_until_some(TIMEOUT, "no shard without leader", |n| {
             Ok((n.get_api_data("/api/v1/cluster/status")?["shardsWithoutLeader"] == 0).then_some(()))
         })?;
     }

@@ -1,6 +1,6 @@
-//! A snapshot of a cluster of three processes is complete, contains everything acknowledged before the
-//! request, and can be started; also when the requested node lacks some shards, under load, and when its
-//! power is cut midway.
+//! Tests that a snapshot of a three-node cluster is complete, contains every sample acknowledged
+//! before the request, and can be started. Covers snapshots under load, a requested node that lacks
+//! some shards, and a power cut in the middle of a snapshot.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,8 +13,8 @@ use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy};
 use tests::node::Node;
 use tests::oracle::Writer;
 use tests::power::{Disk, missing_prerequisite};
-use tests::remote_write::{Series, Version, encode_v2, send};
-use tests::{three_nodes, tier};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::{can_run_tier, three_nodes};
 
 const SHARDS: &str = "--cluster.shards=4";
 const ADMIN: &str = "--web.enable-admin-api";
@@ -22,7 +22,7 @@ const SNAPSHOT_PATH: &str = "/api/v1/admin/tsdb/snapshot";
 
 /// Requests a snapshot from `node` and returns its name.
 fn take_snapshot(node: &Node) -> Result<String> {
-    let (code, body) = node.client().request("POST", SNAPSHOT_PATH, &[], &[])?;
+    let (code, body) = node.client().fetch_status_and_body("POST", SNAPSHOT_PATH, &[], &[])?;
     let text = String::from_utf8_lossy(&body).into_owned();
     ensure!(code == 200, "{code} {text}");
     let response: Value = serde_json::from_str(&text)?;
@@ -30,15 +30,15 @@ fn take_snapshot(node: &Node) -> Result<String> {
 }
 
 /// Returns all samples of a writer's series up to `last` (Unix seconds), sorted by labels.
-fn writer_samples(node: &Node, writer: u64, last: f64) -> Result<Value> {
-    let mut series = node.query(&format!("oracle{{writer=\"{writer}\"}}[3h]"), Some(last))?;
+fn query_writer_samples(node: &Node, writer: u64, last: f64) -> Result<Value> {
+    let mut series = node.instant_query(&format!("oracle{{writer=\"{writer}\"}}[3h]"), Some(last))?;
     if let Some(list) = series.as_array_mut() {
         list.sort_by_key(|entry| entry["metric"].to_string());
     }
     Ok(series)
 }
 
-fn instance_series(n: u64) -> Series {
+fn series_for_instance(n: u64) -> Series {
     Series::from_labels(&[("__name__", "later"), ("job", "copy"), ("instance", &format!("i{n}"))])
 }
 
@@ -48,17 +48,18 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let factor_flag = format!("--cluster.replication-factor={factor}");
     let flags = [SHARDS, ADMIN, &*factor_flag];
-    let (mut nodes, address) = three_nodes::start(dir.path(), &flags)?;
+    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &flags)?;
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 40)).collect();
     for (writer, node) in writers.iter_mut().zip(&nodes) {
         for _ in 0..150 {
-            writer.send(&node.address)?;
+            writer.send_next_write(&node.address)?;
         }
     }
 
-    // The snapshot must contain all samples up to these timestamps. The writers continue while it
-    // is taken.
-    let before: Vec<(u64, f64)> = writers.iter().map(|w| (w.spec().id, w.last_timestamp_seconds())).collect();
+    // Record each writer's last timestamp: the snapshot must contain all samples up to it. The
+    // writers continue while the snapshot is taken.
+    let last_timestamps: Vec<(u64, f64)> =
+        writers.iter().map(|w| (w.spec().id, w.last_timestamp_seconds())).collect();
     let is_done = AtomicBool::new(false);
     let addresses: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
     let (name, concurrent_rounds) = std::thread::scope(|scope| {
@@ -68,11 +69,11 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
             .map(|(writer, address)| {
                 let is_done = &is_done;
                 scope.spawn(move || {
-                    let acked_before = writer.acked_rounds();
+                    let acked_before = writer.acked_write_count();
                     while !is_done.load(Ordering::Relaxed) {
-                        writer.send(address)?;
+                        writer.send_next_write(address)?;
                     }
-                    Ok::<_, anyhow::Error>(writer.acked_rounds() - acked_before)
+                    Ok::<_, anyhow::Error>(writer.acked_write_count() - acked_before)
                 })
             })
             .collect();
@@ -83,13 +84,14 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
     })?;
     ensure!(concurrent_rounds > 0, "nothing was written during the snapshot");
 
-    // The snapshot starts from its directory alone, as a separate cluster.
+    // A node started on the snapshot directory alone becomes a separate cluster.
     let data = dir.path().join("b");
     let snapshot_dir = dir.path().join("copy");
     std::fs::rename(data.join("snapshots").join(&name), &snapshot_dir)?;
     ensure!(std::fs::read_dir(data.join("snapshots"))?.next().is_none(), "no incomplete snapshot is left");
     let restored_flags = ["--config.file=/dev/null", "--cluster.name=eu", "--node.name=copy", ADMIN];
-    let (mut restored, _) = tests::cluster::spawn(&snapshot_dir, &restored_flags.map(str::to_owned))?;
+    let (mut restored, _) =
+        tests::cluster::spawn_cluster_node(&snapshot_dir, &restored_flags.map(str::to_owned))?;
     restored.wait_until_ready()?;
     let original_status = fetch_status(&nodes[0])?;
     let restored_status = fetch_status(&restored)?;
@@ -106,9 +108,9 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
     );
 
     let check_same_samples = |restored: &Node, original: &Node| -> Result<()> {
-        for (writer, last) in &before {
-            let found = writer_samples(restored, *writer, *last)?;
-            let expected = writer_samples(original, *writer, *last)?;
+        for (writer, last) in &last_timestamps {
+            let found = query_writer_samples(restored, *writer, *last)?;
+            let expected = query_writer_samples(original, *writer, *last)?;
             let series = found.as_array().map_or(0, Vec::len);
             let is_complete = found.as_array().is_some_and(|is_complete| {
                 is_complete
@@ -126,30 +128,30 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
 
     // Both clusters continue independently, even after a kill, and a new node can join the restored
     // one.
-    let at = before[0].1;
-    let timestamp = (at * 1000.0) as i64;
-    let response = send(
+    let eval_time = last_timestamps[0].1;
+    let timestamp = (eval_time * 1000.0) as i64;
+    let response = send_write_request(
         &mut restored.client(),
         Version::V2,
         None,
-        &encode_v2(&[instance_series(1).with_float(timestamp, 1.0)]),
+        &encode_v2(&[series_for_instance(1).with_float(timestamp, 1.0)]),
     )?;
     ensure!(response.status == 204, "{response:?}");
     restored.kill()?;
     let (mut restored, restored_address) =
-        tests::cluster::spawn(&snapshot_dir, &restored_flags.map(str::to_owned))?;
+        tests::cluster::spawn_cluster_node(&snapshot_dir, &restored_flags.map(str::to_owned))?;
     restored.wait_until_ready()?;
     check_same_samples(&restored, &nodes[0])?;
-    ensure!(restored.query_value("sum(later)", Some(at))? == Some(1.0));
+    ensure!(restored.query_value("sum(later)", Some(eval_time))? == Some(1.0));
     ensure!(
-        nodes[0].query_value("sum(later)", Some(at))?.is_none(),
+        nodes[0].query_value("sum(later)", Some(eval_time))?.is_none(),
         "the original cluster has no samples written to the restored one"
     );
 
     let mut join_flags: Vec<String> = restored_flags.map(str::to_owned).to_vec();
     join_flags.retain(|flag| !flag.starts_with("--node.name"));
     join_flags.extend(["--node.name=d".to_owned(), format!("--cluster.join={restored_address}")]);
-    let (mut joined, _) = tests::cluster::spawn(&dir.path().join("d"), &join_flags)?;
+    let (mut joined, _) = tests::cluster::spawn_cluster_node(&dir.path().join("d"), &join_flags)?;
     joined.wait_until_ready()?;
     check_same_samples(&joined, &nodes[0])?;
     ensure!(fetch_status(&joined)?["members"].as_array().map(Vec::len) == Some(2));
@@ -159,7 +161,7 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
     joined.kill()?;
     join_flags.retain(|flag| !flag.starts_with("--cluster.join"));
     join_flags.push(format!("--cluster.join={address}"));
-    let (mut joined, _) = tests::cluster::spawn(&dir.path().join("d"), &join_flags)?;
+    let (mut joined, _) = tests::cluster::spawn_cluster_node(&dir.path().join("d"), &join_flags)?;
     joined.wait_until_ready()?;
     ensure!(fetch_status(&nodes[0])?["members"].as_array().map(Vec::len) == Some(3));
     joined.kill()?;
@@ -183,12 +185,12 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
 }
 
 #[test]
-fn a_snapshot_of_a_cluster_with_three_replicas_starts_as_a_separate_node() -> Result<()> {
+fn snapshot_with_replication_factor_three_starts_as_a_separate_cluster() -> Result<()> {
     check_snapshot_restore(3)
 }
 
 #[test]
-fn a_snapshot_of_a_cluster_with_one_replica_has_the_shards_of_all_nodes() -> Result<()> {
+fn snapshot_with_replication_factor_one_contains_the_shards_of_all_nodes() -> Result<()> {
     check_snapshot_restore(1)
 }
 
@@ -199,8 +201,8 @@ fn snapshot_names(data: &Path) -> Vec<String> {
 }
 
 #[test]
-fn power_cut_in_the_middle_of_a_snapshot_leaves_none() -> Result<()> {
-    if !tier("root", missing_prerequisite()) {
+fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
+    if !can_run_tier("root", missing_prerequisite()) {
         return Ok(());
     }
 
@@ -217,23 +219,23 @@ fn power_cut_in_the_middle_of_a_snapshot_leaves_none() -> Result<()> {
     ];
 
     let other_nodes_dir = dir.path();
-    let (first, address) = three_nodes::spawn(&disk.mount_point(), "a", None, &flags)?;
+    let (first, address) = three_nodes::spawn_node(&disk.mount_point(), "a", None, &flags)?;
     let mut nodes = vec![first];
     for name in ["b", "c"] {
-        nodes.push(three_nodes::spawn(other_nodes_dir, name, Some(&address), &flags)?.0);
+        nodes.push(three_nodes::spawn_node(other_nodes_dir, name, Some(&address), &flags)?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
 
-    // Write incompressible values, so that there is enough data to fetch.
+    // Write incompressible values, so that the snapshot has enough data to fetch from other nodes.
     let mut state = 7_u64;
     let now = SystemClock::new().now_ms();
     for part in 0..20 {
         let series: Vec<Series> = (0..100)
             .map(|n| {
-                let mut series = instance_series(n);
+                let mut series = series_for_instance(n);
                 for step in 0..50 {
                     state =
                         state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -243,7 +245,9 @@ fn power_cut_in_the_middle_of_a_snapshot_leaves_none() -> Result<()> {
                 series
             })
             .collect();
-        ensure!(send(&mut nodes[0].client(), Version::V2, None, &encode_v2(&series))?.status == 204);
+        ensure!(
+            send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_v2(&series))?.status == 204
+        );
     }
 
     let data = disk.mount_point().join("a");
@@ -251,11 +255,11 @@ fn power_cut_in_the_middle_of_a_snapshot_leaves_none() -> Result<()> {
     let request = std::thread::spawn(move || {
         let mut client = client;
         // The power is cut before the request gets a response.
-        client.request("POST", SNAPSHOT_PATH, &[], &[]).is_ok()
+        client.fetch_status_and_body("POST", SNAPSHOT_PATH, &[], &[]).is_ok()
     });
     let is_fetching =
         |name: &str| std::fs::read_dir(data.join("snapshots").join(name).join("incoming")).is_ok();
-    nodes[0].eventually(CLUSTER_TIMEOUT, "a snapshot is in progress", |_| {
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "a snapshot is in progress", |_| {
         Ok(snapshot_names(&data)
             .iter()
             .any(|name| name.ends_with(".part") && is_fetching(name))
@@ -281,7 +285,7 @@ fn power_cut_in_the_middle_of_a_snapshot_leaves_none() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("an address")?
         .to_owned();
-    let (mut restarted, _) = three_nodes::spawn(&disk.mount_point(), "a", Some(&peer), &flags)?;
+    let (mut restarted, _) = three_nodes::spawn_node(&disk.mount_point(), "a", Some(&peer), &flags)?;
     restarted.wait_until_ready()?;
     ensure!(
         snapshot_names(&data).is_empty(),
@@ -289,8 +293,9 @@ fn power_cut_in_the_middle_of_a_snapshot_leaves_none() -> Result<()> {
         snapshot_names(&data)
     );
     let count_query = percent_encode("count(count_over_time(later[1h]))");
-    restarted.eventually(CLUSTER_TIMEOUT, "all series are readable", |node| {
-        let (code, text) = node.get(&format!("/api/v1/query?query={count_query}&time={}", now / 1000))?;
+    restarted.poll_until_some(CLUSTER_TIMEOUT, "all series are readable", |node| {
+        let (code, text) =
+            node.http_get(&format!("/api/v1/query?query={count_query}&time={}", now / 1000))?;
         Ok((code == 200 && text.contains("\"100\"")).then_some(()))
     })?;
     restarted.kill()

@@ -1,5 +1,5 @@
-//! Behaviour common to all commands, and a node's startup log and the settings it takes from its
-//! configuration file.
+//! Tests the behaviour common to all commands, a node's startup log, and the settings that a node
+//! takes from its configuration file.
 
 use std::process::Command;
 
@@ -38,18 +38,19 @@ fn every_command_prints_help() -> Result<()> {
 #[test]
 fn every_command_authenticates_with_the_common_flags_and_its_legacy_flags() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let write = |name: &str, text: &str| {
+    let write_file = |name: &str, text: &str| {
         let path = dir.path().join(name);
         std::fs::write(&path, text).map(|()| path.display().to_string())
     };
-    let web = write("web.yml", &format!("basic_auth_users: {{alice: \"{}\"}}", bcrypt::hash("secret", 4)?))?;
-    let client = write("client.yml", "basic_auth: {username: alice, password: secret}")?;
-    let rules = write("rules.yml", "groups: [{name: g, rules: [{record: r, expr: up}]}]")?;
+    let web =
+        write_file("web.yml", &format!("basic_auth_users: {{alice: \"{}\"}}", bcrypt::hash("secret", 4)?))?;
+    let client = write_file("client.yml", "basic_auth: {username: alice, password: secret}")?;
+    let rules = write_file("rules.yml", "groups: [{name: g, rules: [{record: r, expr: up}]}]")?;
 
     let flags = ["--config.file=/dev/null", "--web.enable-admin-api", "--web.config.file", &web];
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
     let started =
-        node.log().iter().find(|line| line.contains("starting Isobar")).context("the startup line")?;
+        node.read_log().iter().find(|line| line.contains("starting Isobar")).context("the startup line")?;
     let url = started.split_once("url=").context("the URL")?.1.to_owned();
 
     for command in [
@@ -91,7 +92,7 @@ fn a_node_logs_its_settings_and_takes_flags_from_the_configuration_file() -> Res
         &["retention policy", "retention=15d"],
         &["the command line overrides", "--query.timeout"],
     ] {
-        let log = node.log();
+        let log = node.read_log();
         ensure!(log.iter().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?}: {log:#?}");
     }
 
@@ -101,10 +102,10 @@ fn a_node_logs_its_settings_and_takes_flags_from_the_configuration_file() -> Res
     ensure!(node.query_value("vector(1)+vector(1)+vector(1)", None).is_err(), "max_text_bytes has no effect");
 
     std::fs::write(&file, "isobar: {cluster: {shards: 4}}")?;
-    node.signal("HUP")?;
+    node.send_signal("HUP")?;
     node.wait_for_log("take effect only after a restart")?;
-    node.eventually(tests::cluster::CLUSTER_TIMEOUT, "the change is listed as not active", |node| {
-        Ok(node.get("/api/v1/status/not_active")?.1.contains("--cluster.shards").then_some(()))
+    node.poll_until_some(tests::cluster::CLUSTER_TIMEOUT, "the change is listed as not active", |node| {
+        Ok(node.http_get("/api/v1/status/not_active")?.1.contains("--cluster.shards").then_some(()))
     })?;
     Ok(())
 }

@@ -1,30 +1,30 @@
-//! A node whose control group limits its CPU, as that of a pod with `resources.limits.cpu` does.
+//! Tests a node whose cgroup limits its CPU, as in a pod with `resources.limits.cpu`.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use tests::can_run_tier;
 use tests::limits::{Cgroup, missing_prerequisite};
 use tests::node::Node;
-use tests::tier;
 
-/// The timeout excludes the time of the queries, which take up to a second each under the CPU
-/// limit.
+/// How long to wait for queries to be throttled. It excludes the time of the queries themselves,
+/// which take up to a second each under the CPU limit.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-fn throttled_seconds(node: &Node) -> Result<f64> {
-    let (_, metrics) = node.get("/metrics")?;
+fn query_throttled_seconds(node: &Node) -> Result<f64> {
+    let (_, metrics) = node.http_get("/metrics")?;
     let value = metrics.lines().find_map(|line| line.strip_prefix("isobar_query_throttled_seconds_total "));
     Ok(value.context("the metric")?.parse()?)
 }
 
 #[test]
-fn long_queries_are_throttled_once_a_cpu_limit_applies_and_keep_their_results() -> Result<()> {
-    if !tier("root", missing_prerequisite()) {
+fn cpu_limit_throttles_long_queries_without_changing_their_results() -> Result<()> {
+    if !can_run_tier("root", missing_prerequisite()) {
         return Ok(());
     }
 
     let dir = tempfile::tempdir()?;
-    // Start with a limit that no machine reaches.
+    // Start with a CPU limit so high that no machine reaches it.
     let group = Cgroup::with_cpu_limit(1_000_000)?;
     let mut node = Node::spawn_with_options(&dir.path().join("data"), &[], &group.launch_options())?;
     node.wait_until_ready()?;
@@ -35,20 +35,19 @@ fn long_queries_are_throttled_once_a_cpu_limit_applies_and_keep_their_results() 
             Some(10_000.0),
         )?;
         ensure!(sum == Some(600.0), "{sum:?}");
-        throttled_seconds(node)
+        query_throttled_seconds(node)
     };
 
     ensure!(run_long_query(&node)? == 0.0);
     group.set_cpu_limit(10)?;
-    node.eventually(
-        TIMEOUT,
-        "queries are throttled",
-        |node| Ok((run_long_query(node)? > 0.0).then_some(())),
-    )?;
+    node.poll_until_some(TIMEOUT, "queries are throttled", |node| {
+        Ok((run_long_query(node)? > 0.0).then_some(()))
+    })?;
 
-    // The wait above may have read the line already.
+    // Waiting for the throttling may have consumed the log line already, so search the collected
+    // log first.
     let text = "long queries are throttled to stay below the CPU limit";
-    let logged = node.log().iter().find(|line| line.contains(text)).cloned();
+    let logged = node.read_log().iter().find(|line| line.contains(text)).cloned();
     let line = logged.map_or_else(|| node.wait_for_log(text), Ok)?;
     ensure!(line.ends_with("cores=0.1"), "{line}");
     Ok(())

@@ -1,5 +1,5 @@
-//! I1 to I4 with the real binary: killed at random, stopped under load, its power cut, its disk full, its
-//! fsync failing. Each test checks that its fault really happened.
+//! Tests invariants I1 to I4 on the real binary under random kills, SIGTERM under load, power cuts,
+//! a full disk and a failing fsync. Each test checks that its fault really happened.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use tests::can_run_tier;
 use tests::node::{Node, binary_path};
 use tests::oracle::Writer;
 use tests::power::{self, Disk};
-use tests::tier;
 use tests::trace::{self, SyscallInjector};
 
 const NO_CONFIG: &[&str] = &["--config.file=/dev/null"];
 
-/// Sends rounds from all `writers` concurrently, until a write fails or `should_stop` returns true
-/// for the number of acknowledged rounds.
+/// Sends write requests from all `writers` concurrently, until a write fails or `should_stop`
+/// returns true for the number of acknowledged requests.
 fn run_write_load(writers: &mut [Writer], address: &str, should_stop: impl Fn(usize) -> bool + Sync) {
     let stop = AtomicBool::new(false);
     let acked = std::sync::atomic::AtomicUsize::new(0);
@@ -24,7 +24,7 @@ fn run_write_load(writers: &mut [Writer], address: &str, should_stop: impl Fn(us
         for writer in writers {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    match writer.send(address) {
+                    match writer.send_next_write(address) {
                         Ok(reply) if reply.status < 300 => {
                             if should_stop(acked.fetch_add(1, Ordering::Relaxed) + 1) {
                                 stop.store(true, Ordering::Relaxed);
@@ -42,7 +42,7 @@ fn start_node(data: &Path) -> Result<Node> {
     Node::start(data, NO_CONFIG)
 }
 
-fn check_writers(node: &Node, writers: &[Writer]) -> Result<()> {
+fn check_samples_of_all_writers(node: &Node, writers: &[Writer]) -> Result<()> {
     writers.iter().try_for_each(|writer| writer.check_stored_samples(node).map(|_| ()))
 }
 
@@ -56,31 +56,31 @@ fn kill_9_at_random_moments_loses_nothing_acknowledged() -> Result<()> {
     for round in 0..6_usize {
         let node = start_node(&data)?;
         for writer in &mut writers {
-            writer.retry_unknown(&node.address)?;
+            writer.retry_unacknowledged_writes(&node.address)?;
         }
-        check_writers(&node, &writers)?;
+        check_samples_of_all_writers(&node, &writers)?;
 
         let pid = node.pid().to_string();
-        // The load itself kills the node, after a different number of acknowledgements each round,
-        // so some request is always in flight.
+        // The writer threads kill the node themselves, after a different number of acknowledgements
+        // in each round, so that some request is always in flight.
         let kill_after = [1, 7, 40, 13, 90, 25][round];
         run_write_load(&mut writers, &node.address.clone(), |acked| {
             acked >= kill_after
                 && Command::new("kill").args(["-KILL", &pid]).status().is_ok()
                 && acked > kill_after + 50
         });
-        interrupted += writers.iter().map(Writer::unknown_round_count).sum::<usize>();
+        interrupted += writers.iter().map(Writer::unknown_outcome_write_count).sum::<usize>();
         drop(node);
     }
     assert!(interrupted > 0, "no request was in flight when the node was killed");
 
     let node = start_node(&data)?;
     for writer in &mut writers {
-        writer.retry_unknown(&node.address)?;
-        assert_eq!(writer.unknown_round_count(), 0);
-        assert!(writer.acked_rounds() > 20, "{writer:?}");
+        writer.retry_unacknowledged_writes(&node.address)?;
+        assert_eq!(writer.unknown_outcome_write_count(), 0);
+        assert!(writer.acked_write_count() > 20, "{writer:?}");
     }
-    check_writers(&node, &writers)?;
+    check_samples_of_all_writers(&node, &writers)?;
     node.kill()
 }
 
@@ -97,16 +97,16 @@ fn sigterm_under_load_finishes_accepted_writes_and_keeps_them() -> Result<()> {
     });
     let (status, log) = node.wait_for_exit()?;
     assert!(status.success(), "{status}: {}", log.join("\n"));
-    assert!(writers.iter().map(Writer::acked_rounds).sum::<usize>() >= 60, "the load ran");
+    assert!(writers.iter().map(Writer::acked_write_count).sum::<usize>() >= 60, "the load ran");
 
     let node = start_node(&data)?;
-    check_writers(&node, &writers)?;
+    check_samples_of_all_writers(&node, &writers)?;
     node.kill()
 }
 
 #[test]
 fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
-    if !tier("root", power::missing_prerequisite()) {
+    if !can_run_tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -116,32 +116,35 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
         let data = disk.mount_point().join("data");
         let node = start_node(&data)?;
         for writer in &mut writers {
-            writer.retry_unknown(&node.address)?;
+            writer.retry_unacknowledged_writes(&node.address)?;
         }
-        check_writers(&node, &writers)?;
+        check_samples_of_all_writers(&node, &writers)?;
 
         let pid = node.pid();
-        let cut = &disk;
+        let disk_ref = &disk;
         run_write_load(&mut writers, &node.address.clone(), |acked| {
-            acked == cut_after && cut.cut_power(pid).is_err()
+            acked == cut_after && disk_ref.cut_power(pid).is_err()
         });
         drop(node);
         disk.remount()?;
-        assert!(writers.iter().any(|writer| writer.unknown_round_count() > 0), "the cut came under load");
+        assert!(
+            writers.iter().any(|writer| writer.unknown_outcome_write_count() > 0),
+            "the cut came under load"
+        );
     }
 
     let node = start_node(&disk.mount_point().join("data"))?;
-    check_writers(&node, &writers)?;
+    check_samples_of_all_writers(&node, &writers)?;
     for writer in &mut writers {
-        writer.retry_unknown(&node.address)?;
+        writer.retry_unacknowledged_writes(&node.address)?;
     }
-    check_writers(&node, &writers)?;
+    check_samples_of_all_writers(&node, &writers)?;
     node.kill()
 }
 
 #[test]
 fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Result<()> {
-    if !tier("root", power::missing_prerequisite()) {
+    if !can_run_tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -150,14 +153,14 @@ fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Resul
     let mut node = start_node(&data)?;
     let mut writer = Writer::new(1, 50);
     for _ in 0..20 {
-        ensure!(writer.send(&node.address)?.status < 300, "writes succeed before the fault");
+        ensure!(writer.send_next_write(&node.address)?.status < 300, "writes succeed before the fault");
     }
 
-    assert!(disk.fill()? > 1 << 20, "the disk was not full before");
+    assert!(disk.fill_completely()? > 1 << 20, "the disk was not full before");
     let timeout = Duration::from_secs(10);
     let address = node.address.clone();
-    let rejection = node.eventually(timeout, "a write is rejected", |_| {
-        let reply = writer.send(&address)?;
+    let rejection = node.poll_until_some(timeout, "a write is rejected", |_| {
+        let reply = writer.send_next_write(&address)?;
         Ok((reply.status == 503).then_some(reply))
     })?;
     assert!(rejection.headers.contains("retry-after:"), "{rejection:?}");
@@ -169,20 +172,20 @@ fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Resul
     let mut node = start_node(&data)?;
     writer.check_stored_samples(&node)?;
     let address = node.address.clone();
-    assert_eq!(writer.send(&address)?.status, 503);
+    assert_eq!(writer.send_next_write(&address)?.status, 503);
 
-    disk.remove_filler()?;
-    node.eventually(timeout, "writes work again", |_| {
-        Ok((writer.send(&address)?.status < 300).then_some(()))
+    disk.remove_filler_file()?;
+    node.poll_until_some(timeout, "writes work again", |_| {
+        Ok((writer.send_next_write(&address)?.status < 300).then_some(()))
     })?;
-    writer.retry_unknown(&address)?;
+    writer.retry_unacknowledged_writes(&address)?;
     writer.check_stored_samples(&node)?;
     node.kill()
 }
 
 #[test]
 fn a_failed_fsync_stops_acknowledgements_until_a_restart() -> Result<()> {
-    if !tier("tools", trace::missing_prerequisite()) {
+    if !can_run_tier("tools", trace::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -191,14 +194,14 @@ fn a_failed_fsync_stops_acknowledgements_until_a_restart() -> Result<()> {
     let mut node = start_node(&data)?;
     let mut writer = Writer::new(1, 20);
     for _ in 0..5 {
-        ensure!(writer.send(&node.address)?.status < 300, "writes succeed before the fault");
+        ensure!(writer.send_next_write(&node.address)?.status < 300, "writes succeed before the fault");
     }
 
-    let injector = SyscallInjector::inject(node.pid(), "fdatasync:error=EIO")?;
+    let injector = SyscallInjector::attach_to_process(node.pid(), "fdatasync:error=EIO")?;
     let timeout = Duration::from_secs(30);
     let address = node.address.clone();
-    let rejection = node.eventually(timeout, "a write is rejected", |_| {
-        let reply = writer.send(&address)?;
+    let rejection = node.poll_until_some(timeout, "a write is rejected", |_| {
+        let reply = writer.send_next_write(&address)?;
         Ok((reply.status >= 500).then_some(reply))
     })?;
     assert!(injector.injected_calls()? > 0, "the fault happened");
@@ -208,16 +211,16 @@ fn a_failed_fsync_stops_acknowledgements_until_a_restart() -> Result<()> {
     // data the failed fsync lost.
     drop(injector);
     for _ in 0..3 {
-        let reply = writer.send(&address)?;
+        let reply = writer.send_next_write(&address)?;
         assert_eq!(reply.status, 503, "{reply:?}");
         assert!(reply.body.contains("permanently stopped"), "{reply:?}");
     }
 
     node.kill()?;
     let node = start_node(&data)?;
-    writer.retry_unknown(&node.address)?;
+    writer.retry_unacknowledged_writes(&node.address)?;
     writer.check_stored_samples(&node)?;
-    assert_eq!(writer.unknown_round_count(), 0);
+    assert_eq!(writer.unknown_outcome_write_count(), 0);
     node.kill()
 }
 

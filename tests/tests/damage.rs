@@ -1,6 +1,6 @@
-//! I17: torn and corrupt files. A torn tail is truncated; anything else causes a precise error, for one shard
-//! or at startup, and never a wrong result or a panic. The salvage command makes a corrupt WAL usable and
-//! reports the losses.
+//! Tests torn and corrupt files (invariant I17). A torn tail is truncated; anything else causes a
+//! precise error, for one shard or at startup, and never a wrong result or a panic. The salvage
+//! command makes a corrupt WAL usable and reports the losses.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use model::seam::{Clock as _, SystemClock};
 use tests::cluster::run_cluster_command;
 use tests::node::{Node, binary_path};
 use tests::oracle::Writer;
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 
 const NO_CONFIG: &[&str] = &["--config.file=/dev/null"];
 
@@ -44,7 +44,7 @@ fn flip_bit(path: &Path, choose_offset: impl Fn(&[u8]) -> usize) -> Result<usize
     Ok(offset)
 }
 
-fn used_len(bytes: &[u8]) -> usize {
+fn len_without_trailing_zeros(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|&b| b != 0).map_or(0, |at| at + 1)
 }
 
@@ -54,14 +54,14 @@ fn create_data_dir(dir: &Path, writer: &mut Writer) -> Result<PathBuf> {
     let data = dir.join("data");
     let node = Node::start(&data, NO_CONFIG)?;
     for _ in 0..60 {
-        ensure!(writer.send(&node.address)?.status < 300, "writes work");
+        ensure!(writer.send_next_write(&node.address)?.status < 300, "writes work");
     }
     let (status, log) = node.stop()?;
     ensure!(status.success(), "{}", log.join("\n"));
 
     let node = Node::start(&data, NO_CONFIG)?;
     for _ in 0..60 {
-        ensure!(writer.send(&node.address)?.status < 300, "writes work");
+        ensure!(writer.send_next_write(&node.address)?.status < 300, "writes work");
     }
     writer.check_stored_samples(&node)?;
     node.kill()?;
@@ -73,13 +73,13 @@ fn create_data_dir(dir: &Path, writer: &mut Writer) -> Result<PathBuf> {
 enum StartOutcome {
     /// All acknowledged samples are served.
     Intact,
-    /// The node failed to start, with this log.
+    /// The node failed to start. The string is its log.
     StartFailed(String),
-    /// The node runs, but reads of the corrupt data fail with this error.
+    /// The node runs, but reads of the corrupt data fail. The string is the error message.
     ReadsFail(String),
 }
 
-fn start_and_verify(data: &Path, writer: &Writer) -> Result<StartOutcome> {
+fn start_node_and_verify_samples(data: &Path, writer: &Writer) -> Result<StartOutcome> {
     let mut node = Node::spawn(data, NO_CONFIG)?;
     let served = node.wait_for_log("ready to serve");
     let Ok(served) = served else {
@@ -123,13 +123,13 @@ fn run_salvage(argument: impl AsRef<OsStr>) -> Result<(Option<i32>, String)> {
 }
 
 #[test]
-fn one_flipped_bit_in_each_kind_of_file_is_never_served() -> Result<()> {
+fn a_flipped_bit_in_any_file_type_never_causes_wrong_results() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
     let data = dir.path().join("whole");
     std::fs::rename(create_data_dir(dir.path(), &mut writer)?, &data)?;
 
-    let middle = |bytes: &[u8]| used_len(bytes) / 2;
+    let middle = |bytes: &[u8]| len_without_trailing_zeros(bytes) / 2;
     let mut outcomes = Vec::new();
     for (kind, subdir, prefix, suffix) in [
         ("identity", "", "NODE", ""),
@@ -143,7 +143,7 @@ fn one_flipped_bit_in_each_kind_of_file_is_never_served() -> Result<()> {
         let path =
             largest_file(&copied.join(subdir), |name| name.starts_with(prefix) && name.ends_with(suffix))?;
         let offset = flip_bit(&path, middle)?;
-        let outcome = start_and_verify(&copied, &writer)
+        let outcome = start_node_and_verify_samples(&copied, &writer)
             .with_context(|| format!("{} byte {offset}", path.display()))?;
         outcomes.push((kind, outcome));
         std::fs::remove_dir_all(&copied)?;
@@ -166,18 +166,18 @@ fn a_torn_last_record_is_truncated_without_an_error() -> Result<()> {
     // Simulate an unfinished write: half a record that was never acknowledged.
     let path = largest_file(&data.join("log"), |name| name.ends_with(".log"))?;
     let mut bytes = std::fs::read(&path)?;
-    let end = used_len(&bytes).next_multiple_of(8);
+    let end = len_without_trailing_zeros(&bytes).next_multiple_of(8);
     let record = bytes.windows(4).rposition(|w| w == b"iREC").context("a record")?;
     let half: Vec<u8> = bytes[record..record + 60].to_vec();
     bytes[end..end + 60].copy_from_slice(&half);
     std::fs::write(&path, bytes)?;
 
-    assert_eq!(start_and_verify(&data, &writer)?, StartOutcome::Intact);
+    assert_eq!(start_node_and_verify_samples(&data, &writer)?, StartOutcome::Intact);
     Ok(())
 }
 
 #[test]
-fn salvage_gives_up_corrupt_entries_and_reports_them() -> Result<()> {
+fn salvage_gives_up_corrupt_wal_entries_and_reports_them() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
     let data = create_data_dir(dir.path(), &mut writer)?;
@@ -185,7 +185,7 @@ fn salvage_gives_up_corrupt_entries_and_reports_them() -> Result<()> {
 
     // Corrupt a record body near the end of the WAL, so that the entry is not in the database yet.
     flip_bit(&path, |bytes| {
-        let from = used_len(bytes) * 3 / 4;
+        let from = len_without_trailing_zeros(bytes) * 3 / 4;
         let record = bytes[from..].windows(4).position(|w| w == b"iREC").unwrap_or(0) + from;
         // Find the next record with a body, and flip a bit after its 72-byte header.
         let mut at = record;
@@ -195,7 +195,7 @@ fn salvage_gives_up_corrupt_entries_and_reports_them() -> Result<()> {
         at + 90
     })?;
 
-    let before = start_and_verify(&data, &writer)?;
+    let before = start_node_and_verify_samples(&data, &writer)?;
     assert!(matches!(&before, StartOutcome::ReadsFail(text) if text.contains("salvage")), "{before:?}");
     let (code, output) = run_salvage(&data)?;
     ensure!(code == Some(0), "{output}");
@@ -208,7 +208,7 @@ fn salvage_gives_up_corrupt_entries_and_reports_them() -> Result<()> {
         .map(|_| String::new())
         .unwrap_or_else(|error| format!("{error:#}"));
     assert!(lost.contains("I1 lost") && !lost.contains("I3 phantom"), "{lost}");
-    let reply = writer.send(&node.address)?;
+    let reply = writer.send_next_write(&node.address)?;
     assert!(reply.status < 300, "{reply:?}");
     node.kill()
 }
@@ -221,7 +221,7 @@ fn salvage_leaves_intact_data_alone_and_creates_no_directory() -> Result<()> {
     let (code, output) = run_salvage(&data)?;
     ensure!(code == Some(0) && output == "no corruption found\n", "{code:?} {output}");
     ensure!(!data.join("log/quarantine").try_exists()?);
-    ensure!(start_and_verify(&data, &writer)? == StartOutcome::Intact);
+    ensure!(start_node_and_verify_samples(&data, &writer)? == StartOutcome::Intact);
 
     let missing = dir.path().join("missing");
     let (code, output) = run_salvage(&missing)?;
@@ -235,7 +235,7 @@ fn salvage_leaves_intact_data_alone_and_creates_no_directory() -> Result<()> {
 
 /// Returns a write request for 250 series with 200 samples each up to `now`. The values are
 /// incompressible, so that the database has many blocks.
-fn incompressible_request(name: &str, now: i64) -> Vec<u8> {
+fn incompressible_write_request(name: &str, now: i64) -> Vec<u8> {
     let mut state = 7u64;
     let mut batch = Vec::new();
     for instance in 0..250 {
@@ -256,29 +256,42 @@ fn a_database_that_detects_corruption_rejects_writes_and_reports_it() -> Result<
     let data = dir.path().join("data");
     let now = SystemClock::new().now_ms();
     let node = Node::start(&data, NO_CONFIG)?;
-    ensure!(send(&mut node.client(), Version::V2, None, &incompressible_request("m", now))?.status == 204);
+    ensure!(
+        send_write_request(&mut node.client(), Version::V2, None, &incompressible_write_request("m", now))?
+            .status
+            == 204
+    );
     ensure!(node.stop()?.0.success());
     flip_bit(&largest_file(&data.join("db"), |name| name.ends_with(".sst"))?, |bytes| bytes.len() / 2)?;
 
-    // Keep adding files until a compaction includes the corrupt one.
+    // Keep writing new SST files until a compaction includes the corrupt file.
     let mut node = Node::start(&data, &[NO_CONFIG, &["--web.enable-admin-api"]].concat())?;
     let mut rounds = 0;
-    let reason = node.eventually(Duration::from_secs(60), "the node is not ready", |node| {
+    let reason = node.poll_until_some(Duration::from_secs(60), "the node is not ready", |node| {
         rounds += 1;
-        let body = incompressible_request(&format!("m{rounds}"), now);
-        let write_status = send(&mut node.client(), Version::V2, None, &body)?.status;
-        node.client().request("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
-        let (status, reason) = node.get("/-/ready")?;
+        let body = incompressible_write_request(&format!("m{rounds}"), now);
+        let write_status = send_write_request(&mut node.client(), Version::V2, None, &body)?.status;
+        node.client().fetch_status_and_body("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
+        let (status, reason) = node.http_get("/-/ready")?;
         ensure!(write_status == 204 || status == 503, "{write_status} from a node that is ready");
         Ok((status == 503).then_some(reason))
     })?;
     ensure!(reason.contains("database") && reason.contains("LOG"), "{reason}");
 
-    let rejection = send(&mut node.client(), Version::V2, None, &incompressible_request("late", now))?;
+    let rejection = send_write_request(
+        &mut node.client(),
+        Version::V2,
+        None,
+        &incompressible_write_request("late", now),
+    )?;
     ensure!(rejection.status == 503, "{rejection:?}");
-    let response = node.client().request("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
+    let response =
+        node.client().fetch_status_and_body("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
     ensure!(response.0 == 503, "{}", String::from_utf8_lossy(&response.1));
-    ensure!(node.log().iter().any(|line| line.contains("the database has stopped")), "the failure is logged");
+    ensure!(
+        node.read_log().iter().any(|line| line.contains("the database has stopped")),
+        "the failure is logged"
+    );
     let status_output = run_cluster_command(&node, &["status"])?;
     ensure!(status_output.contains(":failed") && !status_output.contains(":catching up"), "{status_output}");
     node.kill()?;
@@ -303,13 +316,17 @@ fn salvage_skips_unreadable_parts_of_the_database() -> Result<()> {
     let data = dir.path().join("data");
     let node = Node::start(&data, NO_CONFIG)?;
     let now = SystemClock::new().now_ms();
-    ensure!(send(&mut node.client(), Version::V2, None, &incompressible_request("m", now))?.status == 204);
+    ensure!(
+        send_write_request(&mut node.client(), Version::V2, None, &incompressible_write_request("m", now))?
+            .status
+            == 204
+    );
     ensure!(node.stop()?.0.success());
     flip_bit(&largest_file(&data.join("db"), |name| name.ends_with(".sst"))?, |bytes| bytes.len() / 2)?;
 
-    let count = |node: &Node| node.query_value("sum(count_over_time(m[1h]))", Some(now as f64 / 1e3));
+    let count_samples = |node: &Node| node.query_value("sum(count_over_time(m[1h]))", Some(now as f64 / 1e3));
     let node = Node::start(&data, NO_CONFIG)?;
-    ensure!(count(&node).is_err(), "the query needs the corrupt block");
+    ensure!(count_samples(&node).is_err(), "the query needs the corrupt block");
     node.kill()?;
 
     let (code, output) = run_salvage(&data)?;
@@ -317,8 +334,8 @@ fn salvage_skips_unreadable_parts_of_the_database() -> Result<()> {
     ensure!(output.contains("the old database is kept in"), "{output}");
 
     let node = Node::start(&data, NO_CONFIG)?;
-    let left = count(&node)?.unwrap_or_default();
-    ensure!(left > 25_000.0 && left < 50_000.0, "{left} of 50,000 samples are left");
+    let remaining = count_samples(&node)?.unwrap_or_default();
+    ensure!(remaining > 25_000.0 && remaining < 50_000.0, "{remaining} of 50,000 samples are left");
     ensure!(run_salvage(&data)?.0 == Some(1), "the directory is in use");
     ensure!(node.stop()?.0.success());
     ensure!(run_salvage(&data)?.1 == "no corruption found\n");

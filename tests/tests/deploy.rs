@@ -1,4 +1,4 @@
-//! Packaging: the Helm chart, the container image, the Debian package.
+//! Tests the packaging: the Helm chart, the container image and the Debian package.
 
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
@@ -11,13 +11,13 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::SystemClock;
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
+use tests::can_run_tier;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status, poll_healthy, run_cluster_command};
 use tests::history::WriterSpec;
 use tests::node::{LaunchOptions, Node, binary_path};
 use tests::oracle::{Reader, Writer};
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;
-use tests::tier;
 
 /// The delay between removing a pod from its service and signalling it to stop. Real clusters use 5
 /// s.
@@ -50,9 +50,11 @@ fn chart_check_command(args: &[&str]) -> Result<Option<Command>> {
         let python = run_command(Command::new(script_path("python.sh")).arg(requirements).arg("helm"))?;
         Ok((helm, python))
     });
-    if !tier("peers", found.as_ref().err().map(|error| format!("{error:#}"))) {
+
+    if !can_run_tier("peers", found.as_ref().err().map(|error| format!("{error:#}"))) {
         return Ok(None);
     }
+
     let (helm, python) = found?;
     let mut command = Command::new(python);
     command.arg(chart_path("check/check.py")).arg(helm).args(args);
@@ -70,8 +72,8 @@ fn the_chart_is_valid_for_kubernetes() -> Result<()> {
 }
 
 #[test]
-fn the_package_is_installed_upgraded_and_removed() -> Result<()> {
-    if !tier("root", packets::missing_prerequisite()) {
+fn debian_package_can_be_installed_upgraded_and_removed() -> Result<()> {
+    if !can_run_tier("root", packets::missing_prerequisite()) {
         return Ok(());
     }
     let output = run_command(Command::new(script_path("package-check.sh")).arg(binary_path()))?;
@@ -83,7 +85,7 @@ fn the_package_is_installed_upgraded_and_removed() -> Result<()> {
 /// separate network namespace.
 struct Pods {
     dir: PathBuf,
-    packets: PacketNetwork,
+    network: PacketNetwork,
     rendered: Vec<Value>,
     /// The last byte of each pod's IP address. It changes when the pod restarts.
     host_bytes: Vec<u8>,
@@ -92,7 +94,7 @@ struct Pods {
 impl Pods {
     /// Builds the image in `dir`, starts the `rendered` pods and waits until they are ready. The
     /// network supports up to `max_pods` pods.
-    fn install(dir: &Path, rendered: Vec<Value>, max_pods: usize) -> Result<(Self, Vec<Node>)> {
+    fn install_chart(dir: &Path, rendered: Vec<Value>, max_pods: usize) -> Result<(Self, Vec<Node>)> {
         let archive = run_command(Command::new(script_path("image.sh")).arg(binary_path()).arg(dir))?;
         run_command(
             Command::new(script_path("image-run.sh")).args(["unpack", &archive]).arg(dir.join("image")),
@@ -100,7 +102,7 @@ impl Pods {
 
         let count = rendered.len();
         let host_bytes = (FIRST_HOST_BYTE..).take(count).collect();
-        let pods = Self { dir: dir.to_owned(), packets: PacketNetwork::new(max_pods)?, rendered, host_bytes };
+        let pods = Self { dir: dir.to_owned(), network: PacketNetwork::new(max_pods)?, rendered, host_bytes };
         (0..count).try_for_each(|index| pods.prepare_pod(index))?;
         pods.write_hosts_files()?;
 
@@ -120,7 +122,7 @@ impl Pods {
     }
 
     fn pod_ip(&self, index: usize) -> String {
-        let (clients, _) = self.packets.addresses(index);
+        let (clients, _) = self.network.client_and_peer_addresses(index);
         let net = clients.rsplit_once('.').map_or("", |(net, _)| net);
         format!("{net}.{}", self.host_bytes[index])
     }
@@ -154,9 +156,9 @@ impl Pods {
         Ok(std::fs::set_permissions(&volume, PermissionsExt::from_mode(0o2775))?)
     }
 
-    /// Upgrades the release to other values, which pods pick up when they restart. The secret and
-    /// certificates stay the same, as in a real upgrade.
-    fn upgrade(&mut self, mut rendered: Vec<Value>) -> Result<()> {
+    /// Upgrades the Helm release to the newly `rendered` pod specs, which pods pick up when they
+    /// restart. The secret and certificates stay the same, as in a real upgrade.
+    fn upgrade_release(&mut self, mut rendered: Vec<Value>) -> Result<()> {
         for pod in &mut rendered {
             for (path, text) in pod["files"].as_object_mut().context("files")? {
                 if path.starts_with("/etc/isobar/peers/") {
@@ -190,8 +192,8 @@ impl Pods {
     }
 
     /// Assigns a new IP address to a stopped pod.
-    fn change_ip(&mut self, index: usize) -> Result<()> {
-        let namespace = self.packets.launch_options(index).wrapper.last().context("a namespace")?.clone();
+    fn change_pod_ip(&mut self, index: usize) -> Result<()> {
+        let namespace = self.network.launch_options(index).wrapper.last().context("a namespace")?.clone();
         let change = |action: &str, ip: String| {
             run_command(Command::new("ip").args([
                 "-n",
@@ -211,7 +213,7 @@ impl Pods {
 
     fn start_pod(&self, index: usize) -> Result<Node> {
         let dir = self.pod_dir(index)?;
-        let mut launch = self.packets.launch_options(index);
+        let mut launch = self.network.launch_options(index);
         // The pod reads its arguments from its directory. The ones that `Node::spawn_with_options` appends are
         // meant for a local binary and are ignored.
         let image = self.dir.join("image");
@@ -226,7 +228,7 @@ impl Pods {
         node.address = self.http_address(index);
         for probe in ["startup", "liveness", "readiness"] {
             let path = self.rendered[index]["probes"][probe].as_str().context("a path")?;
-            let (status, body) = node.get(path)?;
+            let (status, body) = node.http_get(path)?;
             ensure!(status == 200, "{probe} of {}: {status} {body}", self.pod_name(index)?);
         }
         Ok(())
@@ -248,9 +250,9 @@ impl Service {
         ready[self.next.fetch_add(1, Ordering::Relaxed) % ready.len()].clone()
     }
 
-    fn sleep_for(&self, pause: Duration) {
+    fn sleep_for(&self, duration: Duration) {
         let mut ready = self.ready_addresses.lock();
-        self.woken.wait_for(&mut ready, pause);
+        self.woken.wait_for(&mut ready, duration);
     }
 
     /// Writes through the service until `stopped` is set, and returns the errors.
@@ -258,7 +260,7 @@ impl Service {
         let mut failed = Vec::new();
         while !self.stopped.load(Ordering::Relaxed) {
             let address = self.next_address();
-            match writer.send_or_retry(&address) {
+            match writer.retry_or_send_next_write(&address) {
                 Ok(reply) if reply.status < 300 => {}
                 Ok(reply) => failed.push(format!("{address}: {} {}", reply.status, reply.body)),
                 Err(error) => failed.push(format!("{address}: {error:#}")),
@@ -270,11 +272,11 @@ impl Service {
 
     /// Queries a writer's series through the service until `stopped` is set, and returns the
     /// errors.
-    fn read_until_stopped(&self, reader: &mut Reader, shape: WriterSpec) -> Vec<String> {
+    fn read_until_stopped(&self, reader: &mut Reader, writer_spec: WriterSpec) -> Vec<String> {
         let mut failed = Vec::new();
         while !self.stopped.load(Ordering::Relaxed) {
             let address = self.next_address();
-            if let Err(error) = reader.read_sums(shape, 0, &address) {
+            if let Err(error) = reader.read_count_and_sum(writer_spec, 0, &address) {
                 failed.push(format!("{address}: {error:#}"));
             }
             self.sleep_for(READ_INTERVAL);
@@ -295,8 +297,8 @@ fn render_pods(flags: &[&str]) -> Result<Option<Vec<Value>>> {
 }
 
 #[test]
-fn three_pods_of_the_chart_become_five_and_three_again_and_no_request_fails() -> Result<()> {
-    if !tier("root", packets::missing_prerequisite()) {
+fn scaling_the_chart_from_three_to_five_pods_and_back_fails_no_request() -> Result<()> {
+    if !can_run_tier("root", packets::missing_prerequisite()) {
         return Ok(());
     }
     let scale_out_flags = ["--set=replicas=5", "--set=extraArgs={--web.enable-admin-api}"];
@@ -306,23 +308,24 @@ fn three_pods_of_the_chart_become_five_and_three_again_and_no_request_fails() ->
     ensure!((three.len(), five.len()) == (3, 5), "{} and {} pods", three.len(), five.len());
 
     let dir = tempfile::tempdir()?;
-    let (mut pods, mut nodes) = Pods::install(dir.path(), three, five.len())?;
+    let (mut pods, mut nodes) = Pods::install_chart(dir.path(), three, five.len())?;
     let service = Service::default();
     service.ready_addresses.lock().extend((0..3).map(|index| pods.http_address(index)));
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
 
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 30)).collect();
     let mut reader = Reader::new(0, Arc::new(SystemClock::new()));
-    let shape = writers[0].spec();
+    let writer_spec = writers[0].spec();
     let failed = std::thread::scope(|scope| {
-        let mut sending: Vec<_> =
+        let mut client_threads: Vec<_> =
             writers.iter_mut().map(|writer| scope.spawn(|| service.write_until_stopped(writer))).collect();
-        sending.push(scope.spawn(|| service.read_until_stopped(&mut reader, shape)));
-        let updated = pods.upgrade(five).and_then(|()| rolling_update(&mut pods, &mut nodes, &service));
-        let updated = updated.and_then(|()| scale_in(&mut nodes, &service));
+        client_threads.push(scope.spawn(|| service.read_until_stopped(&mut reader, writer_spec)));
+        let updated =
+            pods.upgrade_release(five).and_then(|()| run_rolling_update(&mut pods, &mut nodes, &service));
+        let updated = updated.and_then(|()| scale_in_to_three_pods(&mut nodes, &service));
         service.stopped.store(true, Ordering::Relaxed);
         let failed: Vec<String> =
-            sending.into_iter().flat_map(|thread| thread.join().expect("a client panicked")).collect();
+            client_threads.into_iter().flat_map(|thread| thread.join().expect("a client panicked")).collect();
         updated.map(|()| failed)
     })?;
 
@@ -333,7 +336,7 @@ fn three_pods_of_the_chart_become_five_and_three_again_and_no_request_fails() ->
         .context("two nodes cannot hold three replicas")?;
     ensure!(error.to_string().contains("cannot be drained"), "{error}");
     for writer in &writers {
-        ensure!(writer.acked_rounds() > 100, "only {} rounds were sent", writer.acked_rounds());
+        ensure!(writer.acked_write_count() > 100, "only {} rounds were sent", writer.acked_write_count());
         for node in &nodes {
             writer.check_stored_samples(node)?;
         }
@@ -343,7 +346,7 @@ fn three_pods_of_the_chart_become_five_and_three_again_and_no_request_fails() ->
 
 /// Simulates the rolling update of a StatefulSet: starts the missing pods, then replaces the others
 /// in reverse order, each after the previous one is ready.
-fn rolling_update(pods: &mut Pods, nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
+fn run_rolling_update(pods: &mut Pods, nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
     let old_count = nodes.len();
     for index in old_count..pods.rendered.len() {
         nodes.push(pods.start_pod(index)?);
@@ -355,7 +358,7 @@ fn rolling_update(pods: &mut Pods, nodes: &mut Vec<Node>, service: &Service) -> 
 
     for index in (0..old_count).rev() {
         terminate_pod(nodes.remove(index), service)?;
-        pods.change_ip(index)?;
+        pods.change_pod_ip(index)?;
         let mut node = pods.start_pod(index)?;
         pods.wait_until_ready(index, &mut node)?;
         nodes.insert(index, node);
@@ -372,12 +375,12 @@ fn terminate_pod(node: Node, service: &Service) -> Result<()> {
     Ok(())
 }
 
-/// Decommissions two of five pods once they hold replicas. It uses commands, because there is no
-/// Kubernetes API server.
-fn scale_in(nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
+/// Decommissions two of five pods once they hold replicas. It uses `isobar cluster` commands,
+/// because there is no Kubernetes API server.
+fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
     let is_healthy_with =
         |count| move |node: &Node| Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()));
-    nodes[0].eventually(CLUSTER_TIMEOUT, "all five are one cluster", is_healthy_with(5))?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "all five are one cluster", is_healthy_with(5))?;
     run_cluster_command(&nodes[0], &["rebalance"])?;
     let members = fetch_status(&nodes[0])?["members"].take();
     ensure!(members.as_array().context("members")?.iter().all(|member| member["replicas"] != 0), "{members}");
@@ -390,12 +393,16 @@ fn scale_in(nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
     run_on_surplus_pods(&nodes[0], "drain")?;
     nodes.drain(3..).try_for_each(|node| terminate_pod(node, service))?;
     run_on_surplus_pods(&nodes[0], "remove")?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the remaining three form a healthy cluster", is_healthy_with(3))
+    nodes[0].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the remaining three form a healthy cluster",
+        is_healthy_with(3),
+    )
 }
 
 #[test]
 fn scraping_queries_and_alerting_work_in_separate_pods() -> Result<()> {
-    if !tier("root", packets::missing_prerequisite()) {
+    if !can_run_tier("root", packets::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -421,14 +428,14 @@ files:
 
     let Some(pod_specs) = render_pods(&[&format!("--values={}", values.display())])? else { return Ok(()) };
     let frontend = pod_specs.iter().position(|pod| pod["name"] == "isobar-query-0").context("a frontend")?;
-    let (_pods, mut nodes) = Pods::install(dir.path(), pod_specs, 5)?;
-    nodes[frontend].eventually(
+    let (_pods, mut nodes) = Pods::install_chart(dir.path(), pod_specs, 5)?;
+    nodes[frontend].poll_until_some(
         CLUSTER_TIMEOUT,
         "the frontend shows an alert that one pod raised on another pod's scrape",
         |node| {
             let scraper = node.get_api_data("/api/v1/targets")?["activeTargets"][0]["node"].to_string();
             let firing = node.query_value("ALERTS{alertname='Scraped', __region__='eu'}", None)?;
-            let routed = node.get("/api/v2/alerts")?.1.contains("Scraped");
+            let routed = node.http_get("/api/v2/alerts")?.1.contains("Scraped");
             Ok(firing.filter(|_| routed && scraper.contains("isobar-scrape-")))
         },
     )?;

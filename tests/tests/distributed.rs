@@ -6,7 +6,7 @@
 
 #![allow(clippy::print_stdout, reason = "a random run prints its seed")]
 
-use engine::distribute::{Pushdown, TABLE, plan};
+use engine::distribute::{Pushdown, TABLE, plan_query};
 use engine::{EvalContext, Features};
 use model::seam::QueryBudget;
 use model::seam::fake::MemorySource;
@@ -20,17 +20,17 @@ fn eval_context(end_ms: i64, is_instant: bool, features: Features) -> EvalContex
         end_ms,
         is_instant,
         features,
-        ..EvalContext::instant(TenantId::anonymous(), end_ms, QueryBudget::unlimited())
+        ..EvalContext::for_instant_query(TenantId::anonymous(), end_ms, QueryBudget::unlimited())
     }
 }
 
 /// Returns the metrics `x` and `y`, as counters and as buckets, and `target_info` for four
 /// instances.
-fn two_metrics() -> MemorySource {
+fn two_metrics_with_target_info() -> MemorySource {
     let mut source = MemorySource::new();
     for (metric_index, name) in ["x", "y", "target_info"].into_iter().enumerate() {
         for instance in 0..4 {
-            // A target has one info series.
+            // A target has only one `target_info` series, so that metric gets no buckets.
             let bounds: &[&str] = if name == "target_info" { &[""] } else { &["", "1", "+Inf"] };
             for le in bounds.iter().copied() {
                 let instance_name = format!("i{instance}");
@@ -48,21 +48,21 @@ fn two_metrics() -> MemorySource {
 
 #[test]
 fn every_pushdown_rule_pushes_the_listed_parts_and_matches_local_evaluation() {
-    let source = two_metrics();
+    let source = two_metrics_with_target_info();
     for row in TABLE {
         let expr = parse(row.example, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{}: {e}", row.example));
         for instant in [false, true] {
             let grid =
                 if instant { StepGrid::instant(60_000) } else { StepGrid::range(60_000, 840_000, 30_000) };
             let ctx = eval_context(grid.end(), instant, Features::default());
-            let plan = plan(&expr, grid, &ctx, Pushdown::Everything).unwrap();
+            let plan = plan_query(&expr, grid, &ctx, Pushdown::Everything).unwrap();
             let pushed: Vec<&str> = plan
                 .parts()
                 .iter()
                 .filter(|p| p.kind() != engine::distribute::PartKind::Series)
                 .map(engine::distribute::Part::text)
                 .collect();
-            assert_eq!(pushed, row.pushed, "{:?}", row.constructs());
+            assert_eq!(pushed, row.pushed, "{:?}", row.construct_names());
 
             let expected = evaluate_locally(&expr, grid, &source, &ctx);
             assert!(expected.is_ok(), "{}: {expected:?}", row.example);
@@ -80,7 +80,7 @@ fn every_pushdown_rule_pushes_the_listed_parts_and_matches_local_evaluation() {
 fn the_documentation_shows_the_pushdown_table() {
     let mut expected = String::from("| what | where | why |\n|---|---|---|\n");
     for row in TABLE {
-        let constructs = row.constructs().join("`, `");
+        let constructs = row.construct_names().join("`, `");
         let pushed = row.pushed.join("`, `");
         let pushed = if pushed.is_empty() { "nothing".to_owned() } else { format!("`{pushed}`") };
         expected += &format!(
@@ -98,16 +98,16 @@ fn the_documentation_shows_the_pushdown_table() {
 }
 
 #[allow(clippy::disallowed_methods, reason = "environment variables request longer runs")]
-fn env_number(name: &str, default: u64) -> u64 {
+fn env_var_as_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
 }
 
 #[test]
 fn random_distributed_queries_match_local_evaluation() {
-    let count = env_number("ISOBAR_QUERIES", 300);
-    let first_seed = env_number("ISOBAR_SEED", 1);
+    let count = env_var_as_number("ISOBAR_QUERIES", 300);
+    let first_seed = env_var_as_number("ISOBAR_SEED", 1);
     let queries_per_data_set = 100;
-    let mut failed_alike = 0;
+    let mut failed_queries = 0;
     let mut pushed = 0;
     let mut empty = 0;
     let mut mismatches = Vec::new();
@@ -126,31 +126,31 @@ fn random_distributed_queries_match_local_evaluation() {
             let expr =
                 parse(&text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("seed {seed}: {text}: {e}"));
 
-            let instant = random.once_in(4);
-            let start = random.below(TIME_RANGE_MS.1 as usize) as i64;
-            let step = [15_000, 30_000, 61_000][random.below(3)];
+            let instant = random.chance_one_in(4);
+            let start = random.next_below(TIME_RANGE_MS.1 as usize) as i64;
+            let step = [15_000, 30_000, 61_000][random.next_below(3)];
             let grid = if instant {
                 StepGrid::instant(start)
             } else {
                 StepGrid::range(start, TIME_RANGE_MS.1 + 60_000, step)
             };
             let features = Features {
-                delayed_name_removal: random.once_in(2),
-                type_and_unit_labels: random.once_in(3),
-                use_start_timestamps: random.once_in(3),
+                delayed_name_removal: random.chance_one_in(2),
+                type_and_unit_labels: random.chance_one_in(3),
+                use_start_timestamps: random.chance_one_in(3),
             };
             let ctx = eval_context(if instant { start } else { TIME_RANGE_MS.1 + 60_000 }, instant, features);
 
             let expected = evaluate_locally(&expr, grid, &source, &ctx);
             match &expected {
-                Err(_) => failed_alike += 1,
+                Err(_) => failed_queries += 1,
                 Ok(result) => {
                     empty += usize::from(match &result.value {
                         engine::Value::Vector(samples) => samples.is_empty(),
                         engine::Value::Matrix(series_list) => series_list.is_empty(),
                         _ => false,
                     });
-                    let plan = plan(&expr, grid, &ctx, Pushdown::Everything).unwrap();
+                    let plan = plan_query(&expr, grid, &ctx, Pushdown::Everything).unwrap();
                     let is_pushed =
                         |p: &engine::distribute::Part| p.kind() != engine::distribute::PartKind::Series;
                     pushed += usize::from(plan.parts().iter().any(is_pushed));
@@ -183,20 +183,21 @@ fn random_distributed_queries_match_local_evaluation() {
     }
 
     println!(
-        "seeds from {first_seed}: {count} queries, {failed_alike} failed alike, {empty} empty, {pushed} with pushed parts, \
+        "seeds from {first_seed}: {count} queries, {failed_queries} failed alike, {empty} empty, {pushed} with pushed parts, \
          {} wrong",
         mismatches.len()
     );
 
     let shown: Vec<String> = mismatches.iter().take(5).map(|w| w.chars().take(3000).collect()).collect();
     assert!(mismatches.is_empty(), "{} wrong:\n{}", mismatches.len(), shown.join("\n\n"));
-    // A grammar whose queries mostly fail or return nothing would prove little.
-    assert!(failed_alike * 2 < count, "{failed_alike} of {count} queries failed");
+    // Check the query generator: the test would prove little if most random queries failed or
+    // returned nothing.
+    assert!(failed_queries * 2 < count, "{failed_queries} of {count} queries failed");
     assert!(empty * 2 < count as usize && pushed * 2 > count as usize, "{empty} empty, {pushed} pushed");
 }
 
 #[test]
-fn pushing_an_aggregation_sends_far_fewer_bytes_than_moving_its_series() {
+fn aggregation_pushdown_transfers_far_fewer_bytes_than_raw_series() {
     let mut source = MemorySource::new();
     for instance in 0..200 {
         let name = format!("i{instance}");
@@ -223,8 +224,8 @@ fn pushing_an_aggregation_sends_far_fewer_bytes_than_moving_its_series() {
 }
 
 #[test]
-fn joins_send_their_small_side_where_that_is_exact() {
-    let source = two_metrics();
+fn joins_broadcast_their_small_side_only_if_the_result_stays_exact() {
+    let source = two_metrics_with_target_info();
     let cluster = SimulatedCluster::from_source(&source, 8, 3);
     let grid = StepGrid::range(60_000, 840_000, 30_000);
     for (text, is_sent) in [
@@ -236,8 +237,8 @@ fn joins_send_their_small_side_where_that_is_exact() {
         ),
         ("sum(x / on () group_left () sum(y)) - count(y - on (le) group_left () max by (le) (x))", true),
         ("max_over_time(sum(x * on (instance) group_left () target_info)[3m:1m])", true),
-        // The small side is not sent if matches are not unique, if different nodes produce the same
-        // labels, or if a series may have no match.
+        // The small side of a join is not broadcast to the nodes if matches are not unique, if
+        // different nodes produce the same labels, or if a series may have no match.
         ("sum(x * on (job) group_left () target_info)", false),
         ("sum(x * on (job) group_left (instance) topk(1, target_info))", false),
         ("sum(x * on (instance) group_left () fill (1) target_info)", false),
@@ -246,7 +247,8 @@ fn joins_send_their_small_side_where_that_is_exact() {
         for delayed_name_removal in [false, true] {
             let ctx =
                 eval_context(grid.end(), false, Features { delayed_name_removal, ..Features::default() });
-            let has_input = plan(&expr, grid, &ctx, Pushdown::Joins).unwrap().inputs().len() > 0;
+            let has_input =
+                plan_query(&expr, grid, &ctx, Pushdown::Joins).unwrap().broadcast_plans().len() > 0;
             let sent = has_input
                 && cluster.evaluate_with_pushdown(&expr, grid, &ctx, Pushdown::Joins).unwrap().is_some();
             assert_eq!(sent, is_sent, "{text}");
@@ -265,7 +267,7 @@ fn joins_send_their_small_side_where_that_is_exact() {
 
 #[test]
 fn a_parallel_query_fits_the_memory_budget_of_a_single_threaded_one() {
-    let source = two_metrics();
+    let source = two_metrics_with_target_info();
     let expr = parse("stddev by (le) (rate(x[5m]))", &ParseOptions::ALL).unwrap();
     let grid = StepGrid::range(60_000, 840_000, 100);
     let ctx = eval_context(grid.end(), false, Features::default());

@@ -1,4 +1,5 @@
-//! `isobar tsdb dump`: promtool turns its output into blocks with the same samples, and the rest is reported.
+//! Tests `isobar tsdb dump`: promtool turns its output into blocks with the same samples, and
+//! samples that OpenMetrics cannot represent are reported.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::{Histogram, Labels, stale_nan};
 use tests::node::{Node, binary_path};
 use tests::peer::prometheus3_binary;
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 
 const HOUR_MS: i64 = 3_600_000;
 /// Midnight on 2025-01-01, in Unix ms.
@@ -24,7 +25,7 @@ fn start_node(dir: &Path, flags: &[&str]) -> Result<Node> {
 }
 
 fn write_series(node: &Node, tenant: Option<&str>, series: &[Series]) -> Result<()> {
-    let response = send(&mut node.client(), Version::V2, tenant, &encode_v2(series))?;
+    let response = send_write_request(&mut node.client(), Version::V2, tenant, &encode_v2(series))?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
 }
@@ -69,9 +70,9 @@ fn round_trip_through_promtool(
 }
 
 #[test]
-fn promtool_creates_blocks_with_equal_samples_and_the_rest_is_counted() -> Result<()> {
+fn dump_round_trips_through_promtool_and_reports_omitted_samples() -> Result<()> {
     let promtool = prometheus3_binary("promtool");
-    if !tests::tier("peers", promtool.clone().err()) {
+    if !tests::can_run_tier("peers", promtool.clone().err()) {
         return Ok(());
     }
 
@@ -121,23 +122,23 @@ fn promtool_creates_blocks_with_equal_samples_and_the_rest_is_counted() -> Resul
 
     let (code, text, report) = run_dump(&node, &[])?;
     ensure!(code == Some(0), "{report}");
-    for wanted in [
+    for expected in [
         "wrote 9115 samples",
         "staleness markers, which OpenMetrics cannot carry: 2 (ended, native)",
         "native histogram samples, which OpenMetrics cannot carry: 2 (native)",
         "before 1970, which promtool would drop: 1 (ancient)",
         "without their payload bits: 1 (payload)",
     ] {
-        ensure!(report.contains(wanted), "{wanted}: {report}");
+        ensure!(report.contains(expected), "{expected}: {report}");
     }
 
     let found = round_trip_through_promtool(&promtool.map_err(anyhow::Error::msg)?, dir.path(), &text)?;
     ensure!(found.len() == preserved.len(), "{:?}", found.keys());
     for series in &preserved {
-        let wanted: Vec<(i64, u64)> =
+        let expected: Vec<(i64, u64)> =
             series.samples.iter().map(|(at, value, _)| (*at, value.to_bits())).collect();
         ensure!(
-            found.get(&series.labels) == Some(&wanted),
+            found.get(&series.labels) == Some(&expected),
             "{:?}: {:x?}",
             series.labels,
             found.get(&series.labels)
@@ -165,9 +166,9 @@ fn dumps_filter_by_selector_time_and_tenant_and_a_failed_dump_has_no_eof() -> Re
         let flags =
             [tenant, "--match=a", "--match={job=\"x\"}", "--start=2025-01-01T00:00:02Z", "--end=1735689603"];
         let (code, text, report) = run_dump(&node, &flags)?;
-        let wanted = "a{job=\"x\"} 2 1735689602.000\na{job=\"x\"} 3 1735689603.000\n\
+        let expected = "a{job=\"x\"} 2 1735689602.000\na{job=\"x\"} 3 1735689603.000\n\
                       b{job=\"x\"} 2 1735689602.000\nb{job=\"x\"} 3 1735689603.000\n# EOF\n";
-        ensure!(code == Some(0) && text == wanted && !report.contains("omitted"), "{text}{report}");
+        ensure!(code == Some(0) && text == expected && !report.contains("omitted"), "{text}{report}");
     }
 
     let (code, text, report) = run_dump(&node, &["--header=X-Scope-OrgID=green"])?;

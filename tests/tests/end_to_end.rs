@@ -6,9 +6,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use tests::can_run_tier;
 use tests::node::{Node, binary_path};
 use tests::peer::{ChildGuard, debian_prometheus, script_path};
-use tests::tier;
 
 /// Starts the example services on free ports. Returns the process, and the job and address of each
 /// service.
@@ -53,7 +53,9 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
 
     let timeout = Duration::from_secs(60);
     let up = "count(up == 1)";
-    node.eventually(timeout, "three targets are up", |n| Ok(n.query_value(up, None)?.filter(|v| *v == 3.0)))?;
+    node.poll_until_some(timeout, "three targets are up", |n| {
+        Ok(n.query_value(up, None)?.filter(|v| *v == 3.0))
+    })?;
     for (signal, expression) in [
         (
             "error rate",
@@ -63,7 +65,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
         ("queue", "max(rabbitmq_queue_size)"),
         ("cache hits", "min(cache_hit_ratio{job=\"teleprompter\"})"),
     ] {
-        let value = node.eventually(timeout, signal, |n| {
+        let value = node.poll_until_some(timeout, signal, |n| {
             Ok(n.query_value(expression, None)?.filter(|v| v.is_finite()))
         })?;
         assert!((0.0..1e4).contains(&value), "{signal}: {value}");
@@ -77,7 +79,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
 
     // Every metric that the node exposes is documented.
     let documented = std::fs::read_to_string(script_path("../docs/reference/metrics.md"))?;
-    let (_, served) = node.get("/metrics")?;
+    let (_, served) = node.http_get("/metrics")?;
     let names: Vec<&str> =
         served.lines().filter_map(|l| l.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     assert!(names.len() > 50, "{names:?}");
@@ -85,10 +87,11 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
         names.iter().filter(|name| !documented.contains(&format!("| `{name}` |"))).collect();
     assert!(missing.is_empty(), "not in docs/reference/metrics.md: {missing:?}");
 
-    // Reloading an invalid file changes nothing. Removing a target marks its series stale.
+    // Reloading an invalid configuration file changes nothing. Removing a target marks its series
+    // stale.
     std::fs::write(&config, "scrape_configs:\n  - job_nam: x\n")?;
     let (status, body) = {
-        let (s, b) = node.client().request("POST", "/-/reload", &[], &[])?;
+        let (s, b) = node.client().fetch_status_and_body("POST", "/-/reload", &[], &[])?;
         (s, String::from_utf8_lossy(&b).into_owned())
     };
     assert_eq!(status, 500, "{body}");
@@ -96,25 +99,25 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
     assert_eq!(node.query_value(up, None)?, Some(3.0));
 
     std::fs::write(&config, scrape_config(&targets[..2]))?;
-    node.signal("HUP")?;
-    node.eventually(timeout, "the third target is stale", |n| {
+    node.send_signal("HUP")?;
+    node.poll_until_some(timeout, "the third target is stale", |n| {
         Ok(n.query_value("count(up)", None)?.filter(|v| *v == 2.0))
     })?;
 
     // A restart keeps all samples.
     let time = node.query_value("max(timestamp(up))", None)?.context("a timestamp")?;
-    let before = node.query("sum by (job, status) (http_requests_total)", Some(time))?;
+    let before = node.instant_query("sum by (job, status) (http_requests_total)", Some(time))?;
     let (status, log) = node.stop()?;
     assert!(status.success(), "{status}: {}", log.join("\n"));
     let node = Node::start(&data, &flags)?;
-    assert_eq!(node.query("sum by (job, status) (http_requests_total)", Some(time))?, before);
+    assert_eq!(node.instant_query("sum by (job, status) (http_requests_total)", Some(time))?, before);
     Ok(())
 }
 
 #[test]
 fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart() -> Result<()> {
     let prometheus = debian_prometheus();
-    if !tier("peers", prometheus.as_ref().err().cloned()) {
+    if !can_run_tier("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(prometheus) = prometheus else { return Ok(()) };
@@ -135,7 +138,7 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
         ),
     )?;
 
-    let prometheus_address = tests::node::free_address()?;
+    let prometheus_address = tests::node::free_loopback_address()?;
     let peer = Command::new(&prometheus)
         .arg(format!("--config.file={}", config.display()))
         .arg(format!("--storage.tsdb.path={}", dir.path().join("peer").display()))
@@ -147,8 +150,10 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
 
     let timeout = Duration::from_secs(60);
     let sent = "count(up{via=\"prometheus\"} == 1)";
-    node.eventually(timeout, "samples arrive", |n| Ok(n.query_value(sent, None)?.filter(|v| *v == 3.0)))?;
-    node.eventually(timeout, "metadata arrives", |n| {
+    node.poll_until_some(timeout, "samples arrive", |n| {
+        Ok(n.query_value(sent, None)?.filter(|v| *v == 3.0))
+    })?;
+    node.poll_until_some(timeout, "metadata arrives", |n| {
         let metadata = n.get_api_data("/api/v1/metadata?metric=http_requests_total")?;
         Ok((metadata["http_requests_total"][0]["type"] == "counter").then_some(()))
     })?;
@@ -160,14 +165,15 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
     let listen = format!("--web.listen-address={node_address}");
     let mut node = Node::start(&data, &[&listen])?;
     let later = first + 15.0;
-    node.eventually(timeout, "samples from after the restart", |n| {
+    node.poll_until_some(timeout, "samples from after the restart", |n| {
         Ok(n.query_value("min(timestamp(up{via=\"prometheus\"}))", None)?.filter(|t| *t >= later))
     })?;
 
     let scraped = node
         .query_value("min(count_over_time(up{via=\"prometheus\"}[14s]))", Some(later))?
         .context("a count")?;
-    // Prometheus may miss scrapes on a busy machine, so its own count is the reference. Its ranges include their start.
+    // Prometheus may miss scrapes on a busy machine, so its own count is the reference. In this
+    // Prometheus version, a range selector includes its start, so it may count one more sample.
     let count = benches::http::percent_encode("min(count_over_time(up[14s]))");
     let body = benches::http::Client::new(&prometheus_address)
         .get(&format!("/api/v1/query?query={count}&time={later}"))?;
@@ -179,7 +185,7 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
 
 /// The allocator settings are in a symbol that no code references, so a linker might drop it.
 #[test]
-fn the_allocator_has_its_settings() -> Result<()> {
+fn jemalloc_settings_are_linked_into_the_binary() -> Result<()> {
     let output =
         Command::new(binary_path()).arg("version").env("_RJEM_MALLOC_CONF", "stats_print:true").output()?;
     let stats = String::from_utf8_lossy(&output.stderr);

@@ -1,5 +1,6 @@
-//! Measures how long writes stall after a leader fails (I12). Also checks that a real Prometheus
-//! keeps sending through failovers, and that leaders stay stable while all cores are busy.
+//! Measures how long writes stall after a leader fails (invariant I12). Also checks that a real
+//! Prometheus keeps sending through failovers, and that leaders stay stable while all cores are
+//! busy.
 //!
 //! The failover results in docs/internals/benchmarks.md come from here: `scripts/soak.sh failover`. Without
 //! `ISOBAR_FAILOVER_KILLS=N` nothing is measured, and Prometheus sees one kill instead of ten; without
@@ -15,30 +16,30 @@ use benches::http::{Client, percent_encode};
 use model::ShardId;
 use model::seam::{Clock, SystemClock};
 use serde_json::Value;
+use tests::can_run_tier;
 use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
 use tests::oracle::Writer;
 use tests::peer::{ChildGuard, debian_prometheus};
 use tests::proxy::LinkCondition;
 use tests::scenario::{all_shards, find_instance_in_shard};
-use tests::tier;
 
 /// Returns the environment variable `name` as a number.
 #[allow(clippy::disallowed_methods, reason = "environment variables request long runs")]
-fn env_number(name: &str) -> Option<u64> {
+fn env_var_as_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 /// Returns the number of leaders to kill for the measurement, or `None` if no measurement is
 /// requested.
-fn requested_kills() -> Option<usize> {
-    env_number("ISOBAR_FAILOVER_KILLS").map(|kills| kills as usize)
+fn requested_leader_kills() -> Option<usize> {
+    env_var_as_number("ISOBAR_FAILOVER_KILLS").map(|kills| kills as usize)
 }
 
-/// How a leader fails.
+/// The way in which the test makes a shard leader fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaderFault {
     Killed,
-    /// Killed after its groups have hibernated for lack of writes.
+    /// The leader is killed after its Raft groups have hibernated for lack of writes.
     KilledHibernating,
     Frozen,
     BlackHoled,
@@ -51,7 +52,7 @@ fn wait_for_stable_leaders(cluster: &Cluster) -> Result<(Vec<usize>, usize)> {
     loop {
         match cluster
             .shard_leaders(0)
-            .and_then(|leaders| Ok((leaders, cluster.most_and_least_leading_nodes()?.0)))
+            .and_then(|leaders| Ok((leaders, cluster.nodes_leading_most_and_fewest_shards()?.0)))
         {
             Ok((leaders, victim)) if leaders.contains(&victim) => return Ok((leaders, victim)),
             outcome => ensure!(clock.monotonic_time() < CLUSTER_TIMEOUT, "no leaders: {outcome:?}"),
@@ -60,12 +61,12 @@ fn wait_for_stable_leaders(cluster: &Cluster) -> Result<(Vec<usize>, usize)> {
     }
 }
 
-/// Waits until at least `count` groups of a node hibernate.
+/// Waits until at least `count` Raft groups of node `index` hibernate.
 fn wait_for_hibernation(cluster: &Cluster, index: usize, count: usize) -> Result<()> {
     let clock = SystemClock::new();
-    let node = cluster.node(index)?;
+    let node = cluster.running_node(index)?;
     loop {
-        let (_, text) = node.get("/metrics")?;
+        let (_, text) = node.http_get("/metrics")?;
         let hibernating =
             text.lines().find_map(|line| line.strip_prefix("isobar_replication_resting_groups "));
         let hibernating: f64 = hibernating.context("the gauge of hibernating groups")?.trim().parse()?;
@@ -85,7 +86,8 @@ fn wait_for_hibernation(cluster: &Cluster, index: usize, count: usize) -> Result
 fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) -> Result<Vec<Duration>> {
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     let (leaders, victim) = wait_for_stable_leaders(cluster)?;
-    let others: Vec<usize> = cluster.running_nodes().into_iter().filter(|node| *node != victim).collect();
+    let others: Vec<usize> =
+        cluster.running_node_indexes().into_iter().filter(|node| *node != victim).collect();
     let led_shards: Vec<ShardId> = all_shards()
         .into_iter()
         .zip(&leaders)
@@ -122,7 +124,8 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
                         Arc::clone(clock),
                     )
                     .with_timeout(CLUSTER_TIMEOUT);
-                    // A write would end the hibernation.
+                    // Do not write before the fault is injected, because a write would wake the
+                    // hibernating Raft group.
                     while is_hibernating && failed_at_ms.load(Ordering::SeqCst) == usize::MAX {
                         ensure!(!stop.load(Ordering::SeqCst), "the probe was stopped");
                         std::thread::yield_now();
@@ -131,7 +134,8 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
                     let mut has_reported = false;
                     while !stop.load(Ordering::SeqCst) {
                         let sent = clock.monotonic_time();
-                        let acked = writer.send_or_retry(address).is_ok_and(|reply| reply.status < 300);
+                        let acked =
+                            writer.retry_or_send_next_write(address).is_ok_and(|reply| reply.status < 300);
                         if !acked {
                             continue;
                         }
@@ -158,12 +162,12 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
 
         let injected = match fault {
             LeaderFault::Killed | LeaderFault::KilledHibernating => {
-                cluster.node(victim).and_then(|node| node.signal("KILL"))
+                cluster.running_node(victim).and_then(|node| node.send_signal("KILL"))
             }
-            LeaderFault::Frozen => cluster.node(victim).and_then(|node| node.signal("STOP")),
+            LeaderFault::Frozen => cluster.running_node(victim).and_then(|node| node.send_signal("STOP")),
             LeaderFault::BlackHoled => {
                 for (from, to) in cluster.peer_links(victim) {
-                    cluster.proxy.set_condition(from, to, LinkCondition::blocked());
+                    cluster.proxy.set_condition(from, to, LinkCondition::fully_blocked());
                 }
                 Ok(())
             }
@@ -180,11 +184,11 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
     })?;
 
     match fault {
-        LeaderFault::Killed | LeaderFault::KilledHibernating => cluster.kill(victim)?,
-        LeaderFault::Frozen => cluster.node(victim)?.signal("CONT")?,
-        LeaderFault::BlackHoled => cluster.proxy.heal(),
+        LeaderFault::Killed | LeaderFault::KilledHibernating => cluster.kill_node(victim)?,
+        LeaderFault::Frozen => cluster.running_node(victim)?.send_signal("CONT")?,
+        LeaderFault::BlackHoled => cluster.proxy.heal_links(),
     }
-    cluster.restart_stopped()?;
+    cluster.restart_stopped_nodes()?;
     Ok(measured)
 }
 
@@ -203,8 +207,8 @@ fn format_failover_stats(label: &str, trials: usize, mut durations: Vec<Duration
 
 #[test]
 fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
-    let Some(kills) = requested_kills() else {
-        tier("soak", Some("ISOBAR_FAILOVER_KILLS is not set; `make soak` runs it".to_owned()));
+    let Some(kills) = requested_leader_kills() else {
+        can_run_tier("soak", Some("ISOBAR_FAILOVER_KILLS is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
 
@@ -260,15 +264,15 @@ fn query_samples(address: &str, selector: &str) -> Result<Vec<(String, String)>>
 #[test]
 fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
     let found = debian_prometheus();
-    if !tier("peers", found.as_ref().err().cloned()) {
+    if !can_run_tier("peers", found.as_ref().err().cloned()) {
         return Ok(());
     }
 
     let binary = found.map_err(anyhow::Error::msg)?;
-    let kills = if requested_kills().is_some() { 10 } else { 1 };
+    let kills = if requested_leader_kills().is_some() { 10 } else { 1 };
     let dir = tempfile::tempdir()?;
     let mut cluster = Cluster::start(Options::new(13))?;
-    let prometheus_address = tests::node::free_address()?;
+    let prometheus_address = tests::node::free_loopback_address()?;
     let config = dir.path().join("peer.yml");
     std::fs::write(
         &config,
@@ -293,7 +297,7 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
     let wait_for_sent_samples = |min_samples: f64| -> Result<f64> {
         let clock = SystemClock::new();
         loop {
-            // Prometheus needs a moment before it responds at all.
+            // Retry errors too, because Prometheus does not respond immediately after its start.
             match query_value(&prometheus_address, sent_metric) {
                 Ok(sent) if sent >= min_samples => return Ok(sent),
                 other => ensure!(
@@ -310,13 +314,13 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
         cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
         // Kill the node that leads the most shards, even if Prometheus sends to it.
         let (_, victim) = wait_for_stable_leaders(&cluster)?;
-        cluster.kill(victim)?;
+        cluster.kill_node(victim)?;
         if victim == 0 {
-            // No other node receives the requests sent to this node's address, so restart it.
-            cluster.restart_stopped()?;
+            // Prometheus only sends to node 0, so restart that node at once.
+            cluster.restart_stopped_nodes()?;
         }
         samples_sent = wait_for_sent_samples(samples_sent + 1_000.0)?;
-        cluster.restart_stopped()?;
+        cluster.restart_stopped_nodes()?;
     }
 
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
@@ -326,26 +330,30 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
         ensure!(count == 0.0, "{counter}: {count}");
     }
 
-    // Every sample that Prometheus holds of one series arrives, and no other sample comes before them.
+    // For one series, the cluster must have every sample that Prometheus has, with no other sample
+    // before or between them.
     let range = "prometheus_tsdb_head_samples_appended_total{job=\"prometheus\",type!=\"histogram\"}[1h]";
-    let theirs = query_samples(&prometheus_address, range)?;
-    ensure!(theirs.len() > 5, "Prometheus holds {} samples", theirs.len());
+    let prometheus_samples = query_samples(&prometheus_address, range)?;
+    ensure!(prometheus_samples.len() > 5, "Prometheus holds {} samples", prometheus_samples.len());
     let clock = SystemClock::new();
-    let ours = loop {
-        let ours = query_samples(&cluster.addresses[1], range)?;
-        if ours.len() >= theirs.len() {
-            break ours;
+    let isobar_samples = loop {
+        let isobar_samples = query_samples(&cluster.addresses[1], range)?;
+        if isobar_samples.len() >= prometheus_samples.len() {
+            break isobar_samples;
         }
         ensure!(
             clock.monotonic_time() < CLUSTER_TIMEOUT,
             "{} of {} samples arrived",
-            ours.len(),
-            theirs.len()
+            isobar_samples.len(),
+            prometheus_samples.len()
         );
         std::thread::park_timeout(Duration::from_millis(50));
     };
 
-    ensure!(ours[..theirs.len()] == theirs[..], "the same samples: {ours:?} {theirs:?}");
+    ensure!(
+        isobar_samples[..prometheus_samples.len()] == prometheus_samples[..],
+        "the same samples: {isobar_samples:?} {prometheus_samples:?}"
+    );
     println!(
         "Prometheus through {kills} kills of leaders: {samples_sent} samples sent, 0 failed, 0 dropped, none missing"
     );
@@ -355,7 +363,7 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
 /// Returns for each node the metric lines with the Raft terms of the shards that it leads.
 fn leader_terms(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
     let node_terms = |index: usize| -> Result<Vec<String>> {
-        let (_, text) = cluster.node(index)?.get("/metrics")?;
+        let (_, text) = cluster.running_node(index)?.http_get("/metrics")?;
         let terms = text.lines().filter(|line| line.starts_with("isobar_replication_term{"));
         Ok(terms.map(str::to_owned).collect())
     };
@@ -377,10 +385,10 @@ fn wait_for_balanced_leaders(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
     }
 }
 
-/// The round trip exceeds the default heartbeat timeout. With `--cluster.round-trip`, idle shards
-/// accept writes through every node and keep their leaders.
+/// The network round trip exceeds the default heartbeat timeout. With `--cluster.round-trip`, idle
+/// shards accept writes through every node and keep their leaders.
 #[test]
-fn nodes_that_are_far_apart_serve_idle_shards() -> Result<()> {
+fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Result<()> {
     const ROUND_TRIP: Duration = Duration::from_millis(400);
     let flags = vec!["--cluster.round-trip=500ms".to_owned()];
     let mut cluster = Cluster::start(Options { flags, ..Options::new(14) })?;
@@ -391,31 +399,31 @@ fn nodes_that_are_far_apart_serve_idle_shards() -> Result<()> {
         writers.push(writer.with_timeout(CLUSTER_TIMEOUT));
     }
 
-    cluster.proxy.set_baseline(&LinkCondition::delayed(ROUND_TRIP / 2, Duration::ZERO));
+    cluster.proxy.set_baseline(&LinkCondition::with_delay(ROUND_TRIP / 2, Duration::ZERO));
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     for writer in &mut writers {
-        ensure!(writer.send(&cluster.addresses[0])?.status < 300, "{writer:?}");
+        ensure!(writer.send_next_write(&cluster.addresses[0])?.status < 300, "{writer:?}");
     }
 
     let before = wait_for_balanced_leaders(&cluster)?;
-    let delayed = cluster.proxy.counters().delayed;
+    let delayed = cluster.proxy.total_counters().delayed_bytes;
     for node in 0..cluster.len() {
         for node in 0..cluster.len() {
             let groups = cluster.shard_leaders(0)?.iter().filter(|leader| **leader == node).count();
             wait_for_hibernation(&cluster, node, groups)?;
         }
         for writer in &mut writers {
-            let reply = writer.send(&cluster.addresses[node])?;
+            let reply = writer.send_next_write(&cluster.addresses[node])?;
             ensure!(reply.status < 300, "through node {node}: {reply:?}");
         }
     }
 
-    for node in cluster.running_nodes() {
+    for node in cluster.running_node_indexes() {
         for writer in &writers {
-            writer.check_stored_samples(cluster.node(node)?)?;
+            writer.check_stored_samples(cluster.running_node(node)?)?;
         }
     }
-    ensure!(cluster.proxy.counters().delayed > delayed, "nothing was delayed");
+    ensure!(cluster.proxy.total_counters().delayed_bytes > delayed, "nothing was delayed");
     ensure!(
         before == leader_terms(&cluster)?,
         "leaders changed: {before:?}, then {:?}",
@@ -425,7 +433,7 @@ fn nodes_that_are_far_apart_serve_idle_shards() -> Result<()> {
 }
 
 /// Returns the idle time and the total time of this machine's cores, in ticks.
-fn cpu_ticks() -> Result<(u64, u64)> {
+fn read_cpu_ticks() -> Result<(u64, u64)> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let line = text.lines().next().context("a line of all cores")?;
     let ticks: Result<Vec<u64>, _> = line.split_whitespace().skip(1).take(8).map(str::parse).collect();
@@ -435,8 +443,8 @@ fn cpu_ticks() -> Result<(u64, u64)> {
 
 #[test]
 fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
-    let Some(minutes) = env_number("ISOBAR_BUSY_MINUTES") else {
-        tier("soak", Some("ISOBAR_BUSY_MINUTES is not set; `make soak` runs it".to_owned()));
+    let Some(minutes) = env_var_as_number("ISOBAR_BUSY_MINUTES") else {
+        can_run_tier("soak", Some("ISOBAR_BUSY_MINUTES is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
 
@@ -449,8 +457,8 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     let mut acked = 0;
     let mut slowest = Duration::ZERO;
 
-    // A writer supports a limited number of rounds, so each call uses a new one. Rounds go to the
-    // nodes in turn, and none may be rejected.
+    // A `Writer` can send only a limited number of write requests, so each call uses a new one.
+    // Requests go to the nodes in round-robin order, and none may be rejected.
     let mut write = |rounds: usize, until: Duration| -> Result<()> {
         id += 1;
         let mut writer = Writer::with_instances(id, 14, instances.clone(), Arc::clone(&clock))
@@ -460,7 +468,7 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
             if sent >= until {
                 break;
             }
-            let reply = writer.send(&cluster.addresses[round % cluster.len()])?;
+            let reply = writer.send_next_write(&cluster.addresses[round % cluster.len()])?;
             ensure!(reply.status < 300, "a write was rejected: {reply:?}");
             acked += 1;
             slowest = slowest.max(clock.monotonic_time() - sent);
@@ -474,13 +482,13 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     let _burners: Vec<ChildGuard> = (0..cores).map(|_| burner()).collect::<std::io::Result<_>>()?;
 
     let before = wait_for_balanced_leaders(&cluster)?;
-    let (idle_before, total_before) = cpu_ticks()?;
+    let (idle_before, total_before) = read_cpu_ticks()?;
     let until = clock.monotonic_time() + Duration::from_secs(minutes * 60);
     while clock.monotonic_time() < until {
         write(3_000, until)?;
     }
 
-    let (idle_after, total_after) = cpu_ticks()?;
+    let (idle_after, total_after) = read_cpu_ticks()?;
     let after = leader_terms(&cluster)?;
     let busy = 1.0 - (idle_after - idle_before) as f64 / (total_after - total_before) as f64;
     ensure!(busy > 0.98, "the cores were busy for {busy:.3} of the time only");

@@ -1,6 +1,6 @@
-//! Three processes with each series on only one of them. Queries on any node see all series, query
-//! parts run on the nodes that hold the series, and an unreachable node causes an error that names
-//! the missing shards (I5, I9, I10).
+//! Tests three processes with each series on only one of them. Queries on any node see all series,
+//! query fragments run on the nodes that hold the series, and an unreachable node causes an error
+//! that names the missing shards (invariants I5, I9 and I10).
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::percent_encode;
@@ -16,20 +16,20 @@ const ROUNDS: usize = 30;
 const FLAGS: &[&str] = &["--cluster.replication-factor=1", "--cluster.shards=6"];
 
 /// Returns the request path for an instant query at the writer's last timestamp.
-fn query_path(writer: &Writer, expression: &str) -> String {
+fn instant_query_path(writer: &Writer, expression: &str) -> String {
     format!("/api/v1/query?query={}&time={}", percent_encode(expression), writer.last_timestamp_seconds())
 }
 
 /// Runs a query at the writer's last timestamp and returns the response's `data`, including
 /// statistics.
 fn query_with_stats(node: &Node, writer: &Writer, expression: &str) -> Result<Value> {
-    node.get_api_data(&format!("{}&stats=all", query_path(writer, expression)))
+    node.get_api_data(&format!("{}&stats=all", instant_query_path(writer, expression)))
 }
 
 #[test]
-fn parts_of_a_query_run_where_the_series_are() -> Result<()> {
+fn query_fragments_run_on_the_nodes_that_hold_the_series() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, address) = three_nodes::start(dir.path(), FLAGS)?;
+    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), FLAGS)?;
     let status = nodes[0].get_api_data("/api/v1/cluster/status")?;
     for shard in status["shards"].as_array().context("shards")? {
         ensure!(
@@ -39,8 +39,8 @@ fn parts_of_a_query_run_where_the_series_are() -> Result<()> {
     }
 
     let mut writer = Writer::new(1, SERIES);
-    while writer.acked_rounds() < ROUNDS {
-        let reply = writer.send(&nodes[writer.acked_rounds() % 3].address)?;
+    while writer.acked_write_count() < ROUNDS {
+        let reply = writer.send_next_write(&nodes[writer.acked_write_count() % 3].address)?;
         ensure!(reply.status == 204, "{}", reply.body);
     }
 
@@ -83,15 +83,15 @@ fn parts_of_a_query_run_where_the_series_are() -> Result<()> {
     // With one node down, a query that needs its shards fails with an error that names them.
     let victim = nodes.remove(2);
     victim.kill()?;
-    let (code, body) = nodes[0].get(&query_path(&writer, "sum(oracle)"))?;
+    let (code, body) = nodes[0].http_get(&instant_query_path(&writer, "sum(oracle)"))?;
     ensure!(code == 503 && body.contains("shard"), "{code} {body}");
 
     // Queries succeed again after the node restarts at another address.
-    let (restarted, _) = three_nodes::spawn(dir.path(), "c", Some(&address), FLAGS)?;
+    let (restarted, _) = three_nodes::spawn_node(dir.path(), "c", Some(&address), FLAGS)?;
     nodes.push(restarted);
     nodes[2].wait_until_ready()?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "all shards respond again", |node| {
-        let (code, body) = node.get(&query_path(&writer, "count(oracle)"))?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "all shards respond again", |node| {
+        let (code, body) = node.http_get(&instant_query_path(&writer, "count(oracle)"))?;
         Ok((code == 200 && body.contains(&format!("\"{SERIES}\""))).then_some(()))
     })?;
     for node in &nodes {

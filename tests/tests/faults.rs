@@ -1,6 +1,7 @@
-//! Clusters of real processes under load through the faults of docs/internals/faults.md. Every scenario
-//! checks I1 to I6 on its clients' writes and reads, I14 by stopping and starting everything at its end, and
-//! the further invariants that its faults name.
+//! Runs clusters of real processes under load through the faults of docs/internals/faults.md. Every
+//! scenario checks invariants I1 to I6 on its clients' writes and reads, I14 by restarting all
+//! nodes at its end, and the further invariants that its faults name. In test names, `fN` is a
+//! fault of that document and `iN` an invariant.
 //!
 //! By default each scenario has one short run. `make soak` does long runs, controlled by
 //! `ISOBAR_SOAK_MINUTES` and `ISOBAR_SOAK_SEED`.
@@ -17,8 +18,8 @@ use tests::scenario;
 
 /// Runs one scenario and prints its report. `ISOBAR_FAULTS_SEED=N` selects a different seed.
 #[allow(clippy::print_stdout, reason = "the report is the purpose of a run")]
-fn run_and_report(name: &str, mut options: Options, faults: &[Fault]) -> Result<()> {
-    options.seed += env_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
+fn run_scenario_and_print_report(name: &str, mut options: Options, faults: &[Fault]) -> Result<()> {
+    options.seed += env_var_as_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
     let seed = options.seed;
     let report = scenario::run_scenario(name, options, faults)?;
     println!("{name} (seed {seed}): {report}");
@@ -26,31 +27,31 @@ fn run_and_report(name: &str, mut options: Options, faults: &[Fault]) -> Result<
 }
 
 #[test]
-fn f1_killed_leaders_followers_two_and_all_i1_to_i6_i12_i13_i14() -> Result<()> {
+fn f1_killed_leader_follower_two_or_all_nodes_keep_i1_to_i6_i12_i13_i14() -> Result<()> {
     let faults = [Fault::KillLeader, Fault::KillFollower, Fault::KillTwo, Fault::KillAll];
-    run_and_report("f1-kills", Options::new(11), &faults)
+    run_scenario_and_print_report("f1-kills", Options::new(11), &faults)
 }
 
 #[test]
-fn f3_f17_f18_leaders_frozen_starved_and_terminated_i1_to_i6_i11_i12() -> Result<()> {
+fn f3_f17_f18_frozen_starved_and_terminated_leaders_keep_i1_to_i6_i11_i12() -> Result<()> {
     let faults = [Fault::FreezeLeader, Fault::StarvedLeader, Fault::Terminate];
-    run_and_report("f3-f17-f18-freeze-starve-terminate", Options::new(31), &faults)
+    run_scenario_and_print_report("f3-f17-f18-freeze-starve-terminate", Options::new(31), &faults)
 }
 
 #[test]
-fn f4_leaders_in_full_one_way_and_flapping_partitions_i1_to_i6_i12_i13() -> Result<()> {
+fn f4_leaders_in_full_one_way_and_flapping_partitions_keep_i1_to_i6_i12_i13() -> Result<()> {
     let faults = [Fault::IsolateLeader, Fault::DeafLeader, Fault::MuteLeader, Fault::Flapping];
-    run_and_report("f4-partitions", Options::new(41), &faults)
+    run_scenario_and_print_report("f4-partitions", Options::new(41), &faults)
 }
 
 #[test]
-fn f4_one_broken_link_i1_to_i6_i12() -> Result<()> {
-    run_and_report("f4-link", Options::new(42), &[Fault::BrokenLink])
+fn f4_one_broken_network_link_keeps_i1_to_i6_i12() -> Result<()> {
+    run_scenario_and_print_report("f4-link", Options::new(42), &[Fault::BrokenLink])
 }
 
 #[test]
-fn f16_giant_scrapes_requests_and_deletions_i1_to_i6_i11_i25() -> Result<()> {
-    run_and_report(
+fn f16_huge_scrapes_writes_and_deletions_keep_i1_to_i6_i11_i25() -> Result<()> {
+    run_scenario_and_print_report(
         "f16-giants",
         Options::new(161),
         &[Fault::GiantScrape, Fault::GiantWrites, Fault::MassDelete],
@@ -58,54 +59,55 @@ fn f16_giant_scrapes_requests_and_deletions_i1_to_i6_i11_i25() -> Result<()> {
 }
 
 #[test]
-fn f12_a_stale_data_directory_i1_to_i6_i13_i14() -> Result<()> {
-    let disks = options_for_needs(121, &[Requirement::Disks]);
+fn f12_restart_from_a_stale_data_directory_keeps_i1_to_i6_i13_i14() -> Result<()> {
+    let disks = options_for_requirements(121, &[Requirement::Disks]);
     let mut faults = vec![Fault::OldFolder];
     if disks.is_some() {
-        // Cut the power soon afterwards: the copied data may be only in memory, and must be durable
-        // before anything depends on it.
+        // Cut the power soon after the node with the stale data directory has recovered: the copied
+        // data may be only in memory, and must be durable before anything depends on it.
         faults.push(Fault::PowerCutAll);
     }
-    run_and_report("f12-older-folder", disks.unwrap_or_else(|| Options::new(121)), &faults)
+    run_scenario_and_print_report("f12-older-folder", disks.unwrap_or_else(|| Options::new(121)), &faults)
 }
 
 #[test]
-fn f10_clocks_ahead_at_the_start_i1_to_i6_i18() -> Result<()> {
-    let Some(options) = options_for_needs(102, &[Requirement::Clocks]) else { return Ok(()) };
-    run_and_report("f10-start", options, &[Fault::ClockAheadAtStart])
+fn f10_clocks_ahead_at_startup_keep_i1_to_i6_i18() -> Result<()> {
+    let Some(options) = options_for_requirements(102, &[Requirement::Clocks]) else { return Ok(()) };
+    run_scenario_and_print_report("f10-start", options, &[Fault::ClockAheadAtStart])
 }
 
 #[test]
-fn f5_slow_narrow_and_breaking_connections_i1_to_i6_i11() -> Result<()> {
+fn f5_slow_throttled_and_reset_connections_keep_i1_to_i6_i11() -> Result<()> {
     let faults = [Fault::SlowNetwork, Fault::NarrowLinks, Fault::Resets, Fault::CutBodies];
-    run_and_report("f5-network", Options::new(51), &faults)
+    run_scenario_and_print_report("f5-network", Options::new(51), &faults)
 }
 
-/// Returns cluster options that provide `needs`, or `None` if this machine cannot meet them all.
-fn options_for_needs(seed: u64, needs: &[Requirement]) -> Option<Options> {
-    needs.iter().all(|need| need.is_met()).then(|| Options {
-        disk_megabytes: needs.contains(&Requirement::Disks).then_some(1_000),
-        clocks: needs.contains(&Requirement::Clocks),
-        namespaces: needs.contains(&Requirement::Namespaces),
-        alerts: needs.contains(&Requirement::Alerts),
+/// Returns cluster options that provide `requirements`, or `None` if this machine cannot meet them
+/// all.
+fn options_for_requirements(seed: u64, requirements: &[Requirement]) -> Option<Options> {
+    requirements.iter().all(|need| need.is_met()).then(|| Options {
+        disk_megabytes: requirements.contains(&Requirement::Disks).then_some(1_000),
+        clocks: requirements.contains(&Requirement::Clocks),
+        namespaces: requirements.contains(&Requirement::Namespaces),
+        alerts: requirements.contains(&Requirement::Alerts),
         ..Options::new(seed)
     })
 }
 
 #[test]
-fn f2_f6_power_cuts_and_full_disks_i1_to_i6_i14_i15() -> Result<()> {
-    let Some(options) = options_for_needs(21, &[Requirement::Disks]) else { return Ok(()) };
+fn f2_f6_power_cuts_and_full_disks_keep_i1_to_i6_i14_i15() -> Result<()> {
+    let Some(options) = options_for_requirements(21, &[Requirement::Disks]) else { return Ok(()) };
     let mut faults = vec![Fault::PowerCutLeader, Fault::PowerCutAll];
     if Requirement::Strace.is_met() {
         faults.push(Fault::PowerCutSlowDisks);
     }
     faults.extend([Fault::FullDiskLeader, Fault::FullDiskMajority, Fault::FullDiskAll]);
-    run_and_report("f2-f6-disks", options, &faults)
+    run_scenario_and_print_report("f2-f6-disks", options, &faults)
 }
 
 #[test]
-fn f7_f9_failing_and_slow_disks_i1_to_i6_i11_i16_i17() -> Result<()> {
-    let Some(plain) = options_for_needs(71, &[Requirement::Strace]) else { return Ok(()) };
+fn f7_f9_failing_and_slow_disks_keep_i1_to_i6_i11_i16_i17() -> Result<()> {
+    let Some(plain) = options_for_requirements(71, &[Requirement::Strace]) else { return Ok(()) };
     let mut faults = vec![
         Fault::SlowFsync,
         Fault::FsyncFails,
@@ -113,52 +115,52 @@ fn f7_f9_failing_and_slow_disks_i1_to_i6_i11_i16_i17() -> Result<()> {
         Fault::ReadsFail,
         Fault::RenamesFail,
     ];
-    let with_disks = options_for_needs(71, &[Requirement::Disks]);
+    let with_disks = options_for_requirements(71, &[Requirement::Disks]);
     if with_disks.is_some() {
         faults.push(Fault::ReadOnlyDisk);
     }
-    run_and_report("f7-f9-failing", with_disks.unwrap_or(plain), &faults)
+    run_scenario_and_print_report("f7-f9-failing", with_disks.unwrap_or(plain), &faults)
 }
 
 #[test]
-fn f10_wrong_clocks_i1_to_i6_i18() -> Result<()> {
-    let Some(options) = options_for_needs(101, &[Requirement::Clocks]) else { return Ok(()) };
+fn f10_wrong_clocks_keep_i1_to_i6_i18() -> Result<()> {
+    let Some(options) = options_for_requirements(101, &[Requirement::Clocks]) else { return Ok(()) };
     let faults =
         [Fault::ClockAhead, Fault::ClockBehind, Fault::ClockFrozen, Fault::ClockSteps, Fault::ClockFast];
-    run_and_report("f10-clocks", options, &faults)
+    run_scenario_and_print_report("f10-clocks", options, &faults)
 }
 
 #[test]
-fn f15_overload_i1_to_i6_i11_i25() -> Result<()> {
+fn f15_client_overload_keeps_i1_to_i6_i11_i25() -> Result<()> {
     let faults =
         [Fault::WriteStorm, Fault::QueryStorm, Fault::SlowClients, Fault::IdleClients, Fault::Reconnects];
-    run_and_report("f15-overload", Options::new(151), &faults)
+    run_scenario_and_print_report("f15-overload", Options::new(151), &faults)
 }
 
 #[test]
-fn f17_too_little_memory_and_cpu_i1_to_i6_i11_i25() -> Result<()> {
-    let Some(options) = options_for_needs(171, &[Requirement::Limits]) else { return Ok(()) };
-    run_and_report("f17-limits", options, &[Fault::CpuQuota, Fault::OutOfMemory])
+fn f17_memory_and_cpu_shortage_keep_i1_to_i6_i11_i25() -> Result<()> {
+    let Some(options) = options_for_requirements(171, &[Requirement::Limits]) else { return Ok(()) };
+    run_scenario_and_print_report("f17-limits", options, &[Fault::CpuQuota, Fault::OutOfMemory])
 }
 
 #[test]
-fn f4_f5_lost_packets_i1_to_i6_i11_i13() -> Result<()> {
-    let Some(options) = options_for_needs(45, &[Requirement::Namespaces]) else { return Ok(()) };
-    run_and_report("f4-f5-packets", options, &[Fault::PacketLoss, Fault::PacketPartition])
+fn f4_f5_packet_loss_keeps_i1_to_i6_i11_i13() -> Result<()> {
+    let Some(options) = options_for_requirements(45, &[Requirement::Namespaces]) else { return Ok(()) };
+    run_scenario_and_print_report("f4-f5-packets", options, &[Fault::PacketLoss, Fault::PacketPartition])
 }
 
 #[test]
-fn f13_nodes_die_and_freeze_at_each_step_of_a_rule_i22_i23() -> Result<()> {
-    let Some(options) = options_for_needs(131, &[Requirement::Alerts]) else { return Ok(()) };
+fn f13_nodes_die_and_freeze_at_each_step_of_a_rule_evaluation_keeping_i22_i23() -> Result<()> {
+    let Some(options) = options_for_requirements(131, &[Requirement::Alerts]) else { return Ok(()) };
     let faults =
         [Fault::KillRulerAtEvaluation, Fault::KillRulerAtStore, Fault::KillRulerAtNote, Fault::FreezeRuler];
-    run_and_report("f13-rules", options, &faults)
+    run_scenario_and_print_report("f13-rules", options, &faults)
 }
 
 #[test]
 fn f13_nodes_die_and_freeze_while_people_are_notified_i24() -> Result<()> {
-    let Some(options) = options_for_needs(132, &[Requirement::Alerts]) else { return Ok(()) };
-    run_and_report(
+    let Some(options) = options_for_requirements(132, &[Requirement::Alerts]) else { return Ok(()) };
+    run_scenario_and_print_report(
         "f13-notifier",
         options,
         &[Fault::KillNotifierBefore, Fault::KillNotifierAfter, Fault::FreezeNotifier],
@@ -166,8 +168,8 @@ fn f13_nodes_die_and_freeze_while_people_are_notified_i24() -> Result<()> {
 }
 
 #[test]
-fn f13_receivers_are_slow_busy_and_broken_i24() -> Result<()> {
-    let Some(options) = options_for_needs(133, &[Requirement::Alerts]) else { return Ok(()) };
+fn f13_slow_busy_and_broken_alert_receivers_keep_i24() -> Result<()> {
+    let Some(options) = options_for_requirements(133, &[Requirement::Alerts]) else { return Ok(()) };
     let faults = [
         Fault::SlowReceiver,
         Fault::FailingReceiver,
@@ -175,21 +177,25 @@ fn f13_receivers_are_slow_busy_and_broken_i24() -> Result<()> {
         Fault::CuttingReceiver,
         Fault::BrokenTlsReceiver,
     ];
-    run_and_report("f13-receivers", options, &faults)
+    run_scenario_and_print_report("f13-receivers", options, &faults)
 }
 
 #[test]
-fn f4_f10_partitions_and_wrong_clocks_with_alerts_i22_to_i24() -> Result<()> {
-    let Some(options) = options_for_needs(134, &[Requirement::Alerts, Requirement::Clocks]) else {
+fn f4_f10_partitions_and_wrong_clocks_while_alerts_fire_keep_i22_to_i24() -> Result<()> {
+    let Some(options) = options_for_requirements(134, &[Requirement::Alerts, Requirement::Clocks]) else {
         return Ok(());
     };
-    run_and_report("f4-f10-alerts", options, &[Fault::IsolateLeader, Fault::WrongClockNotifier])
+    run_scenario_and_print_report(
+        "f4-f10-alerts",
+        options,
+        &[Fault::IsolateLeader, Fault::WrongClockNotifier],
+    )
 }
 
 #[test]
-fn f13_the_quorum_is_lost_while_alerts_fire_i23_i24() -> Result<()> {
+fn f13_quorum_loss_while_alerts_fire_keeps_i23_i24() -> Result<()> {
     let flags = vec!["--rules.alert.resend-delay=1s".to_owned()];
-    run_and_report(
+    run_scenario_and_print_report(
         "f13-quorum",
         Options { alerts: true, flags, ..Options::new(135) },
         &[Fault::QuorumLossWithAlerts],
@@ -197,37 +203,42 @@ fn f13_the_quorum_is_lost_while_alerts_fire_i23_i24() -> Result<()> {
 }
 
 #[test]
-fn f18_a_configuration_is_rolled_out_and_back_i22_to_i24() -> Result<()> {
-    run_and_report(
+fn f18_config_rollout_and_rollback_keep_i22_to_i24() -> Result<()> {
+    run_scenario_and_print_report(
         "f18-rollout",
         Options { alerts: true, ..Options::new(182) },
         &[Fault::RollingConfiguration],
     )
 }
 
-/// The faults that have latency bounds. Other scenarios run most of them too, but share the cores and assert no duration.
+/// Runs the faults that have latency bounds, and checks those bounds. Other scenarios run most of
+/// these faults too, but share the cores and assert no duration.
 #[test]
-fn timed_rejections_shutdown_handovers_and_deletions_i11_i13_i15() -> Result<()> {
-    let disks = options_for_needs(201, &[Requirement::Disks]);
+fn timed_rejections_shutdown_handovers_and_deletions_meet_latency_bounds_i11_i13_i15() -> Result<()> {
+    let disks = options_for_requirements(201, &[Requirement::Disks]);
     let mut faults = vec![Fault::KillTwo, Fault::IsolateLeader, Fault::TerminateStuck];
     if disks.is_some() {
         faults.push(Fault::FullDiskLeader);
     }
     faults.extend([Fault::MassDelete, Fault::WriteStorm]);
-    run_and_report("timed", Options { timed: true, ..disks.unwrap_or_else(|| Options::new(201)) }, &faults)
+    run_scenario_and_print_report(
+        "timed",
+        Options { timed: true, ..disks.unwrap_or_else(|| Options::new(201)) },
+        &faults,
+    )
 }
 
 /// Returns the faults that can stay active during other faults and that this machine supports.
-fn background_faults() -> Vec<Fault> {
+fn supported_background_faults() -> Vec<Fault> {
     let possible = [Fault::SlowNetwork, Fault::SlowFsync, Fault::ClockSteps];
     possible.into_iter().filter(|fault| fault.requirements().iter().all(|need| need.is_met())).collect()
 }
 
 #[test]
-fn several_faults_at_the_same_moment_i1_to_i6() -> Result<()> {
-    let background = background_faults();
+fn several_faults_at_once_keep_i1_to_i6() -> Result<()> {
+    let background = supported_background_faults();
     let mut options = Options { clocks: background.contains(&Fault::ClockSteps), ..Options::new(191) };
-    options.seed += env_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
+    options.seed += env_var_as_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
     let seed = options.seed;
     let faults = [Fault::KillLeader, Fault::IsolateLeader, Fault::FreezeLeader];
     let report = scenario::run_with_background_faults("overlapping", options, &background, &faults)?;
@@ -237,7 +248,7 @@ fn several_faults_at_the_same_moment_i1_to_i6() -> Result<()> {
 
 /// Returns the environment variable `name` as a number.
 #[allow(clippy::disallowed_methods, reason = "environment variables request long runs")]
-fn env_number(name: &str) -> Option<u64> {
+fn env_var_as_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
@@ -246,18 +257,19 @@ fn env_number(name: &str) -> Option<u64> {
 /// faults as well.
 #[test]
 fn soak() -> Result<()> {
-    let Some(minutes) = env_number("ISOBAR_SOAK_MINUTES") else {
-        tests::tier("soak", Some("ISOBAR_SOAK_MINUTES is not set; `make soak` runs it".to_owned()));
+    let Some(minutes) = env_var_as_number("ISOBAR_SOAK_MINUTES") else {
+        tests::can_run_tier("soak", Some("ISOBAR_SOAK_MINUTES is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
 
-    let seed = env_number("ISOBAR_SOAK_SEED").unwrap_or(1);
-    let met_needs: Vec<Requirement> = Requirement::ALL.into_iter().filter(|need| need.is_met()).collect();
-    let possible: Vec<Fault> = Fault::ALL
+    let seed = env_var_as_number("ISOBAR_SOAK_SEED").unwrap_or(1);
+    let met_requirements: Vec<Requirement> =
+        Requirement::ALL.into_iter().filter(|need| need.is_met()).collect();
+    let supported_faults: Vec<Fault> = Fault::ALL
         .into_iter()
-        .filter(|fault| fault.requirements().iter().all(|need| met_needs.contains(need)))
+        .filter(|fault| fault.requirements().iter().all(|need| met_requirements.contains(need)))
         .collect();
-    let background = background_faults();
+    let background = supported_background_faults();
 
     let clock = SystemClock::new();
     let mut random = Random::new(seed);
@@ -274,12 +286,12 @@ fn soak() -> Result<()> {
             break;
         }
 
-        let namespaces = number % 5 == 4 && met_needs.contains(&Requirement::Namespaces);
+        let namespaces = number % 5 == 4 && met_requirements.contains(&Requirement::Namespaces);
         let nodes = if number % 4 == 3 { 5 } else { 3 };
         let options = Options {
             nodes,
-            disk_megabytes: met_needs.contains(&Requirement::Disks).then_some(1_000),
-            clocks: met_needs.contains(&Requirement::Clocks) && !namespaces,
+            disk_megabytes: met_requirements.contains(&Requirement::Disks).then_some(1_000),
+            clocks: met_requirements.contains(&Requirement::Clocks) && !namespaces,
             namespaces,
             // The mock receivers are unreachable from the nodes' network namespaces.
             alerts: !namespaces,
@@ -308,11 +320,11 @@ fn soak() -> Result<()> {
             while faults.len() < 3 {
                 // Use every fault that applies to this cluster once before repeating any.
                 if !remaining.iter().any(is_applicable) {
-                    remaining.extend(&possible);
+                    remaining.extend(&supported_faults);
                 }
                 let applicable: Vec<usize> =
                     (0..remaining.len()).filter(|i| is_applicable(&remaining[*i])).collect();
-                faults.push(remaining.swap_remove(applicable[random.below(applicable.len())]));
+                faults.push(remaining.swap_remove(applicable[random.next_below(applicable.len())]));
             }
 
             let active_background: Vec<Fault> = if number % 3 == 1 && !namespaces {
@@ -343,7 +355,7 @@ fn soak() -> Result<()> {
             for (fault, count) in &report.fault_effects {
                 *fault_effects.entry(*fault).or_default() += count;
             }
-            acked += report.acked;
+            acked += report.acked_rounds;
             samples += report.samples;
             reads += report.reads;
             leader_changes += report.leader_changes;
@@ -356,14 +368,15 @@ fn soak() -> Result<()> {
 
     println!(
         "soak with seed {seed}: {episodes} episodes in {:.0?}; {acked} rounds ({samples} samples) acknowledged, {reads} \
-         reads checked, leaders replaced {leader_changes} times; 0 samples lost, doubled, stale",
+         reads checked, leaders replaced {leader_changes} times; 0 samples lost, duplicated or stale",
         clock.monotonic_time()
     );
-    for fault in &possible {
+    for fault in &supported_faults {
         println!("  {fault:?}: seen {}", fault_effects.get(fault).copied().unwrap_or(0));
     }
 
-    let missed: Vec<&Fault> = possible.iter().filter(|fault| !fault_effects.contains_key(fault)).collect();
-    ensure!(episodes * 3 < 2 * possible.len() || missed.is_empty(), "not covered: {missed:?}");
+    let missed: Vec<&Fault> =
+        supported_faults.iter().filter(|fault| !fault_effects.contains_key(fault)).collect();
+    ensure!(episodes * 3 < 2 * supported_faults.len() || missed.is_empty(), "not covered: {missed:?}");
     Ok(())
 }

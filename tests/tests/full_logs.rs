@@ -1,5 +1,6 @@
-//! I15: the disks of a quorum of a shard's nodes are so full that their WALs accept no entries. Writes are
-//! rejected immediately, with the shard and the reason, and resume automatically when there is space.
+//! Tests invariant I15: the disks of a quorum of a shard's nodes are so full that their WALs accept
+//! no entries. Writes are rejected immediately, with the shard and the reason, and resume
+//! automatically when there is space.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, shard_leaders}
 use tests::node::Node;
 use tests::power::{Disk, missing_prerequisite};
 use tests::remote_write::{Series, encode_v2};
-use tests::{three_nodes, tier};
+use tests::{can_run_tier, three_nodes};
 
 /// The number of series per request. Each has `LABEL_BYTES` bytes of labels, so that the WALs grow
 /// fast.
@@ -40,22 +41,22 @@ fn new_series_request(number: u64, timestamp: i64) -> Result<Vec<u8>> {
 
 #[test]
 fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Result<()> {
-    if !tier("root", missing_prerequisite()) {
+    if !can_run_tier("root", missing_prerequisite()) {
         return Ok(());
     }
 
     let disks = [Disk::new(400)?, Disk::new(400)?, Disk::new(400)?];
     let names = ["north", "east", "west"];
     let flags = ["--cluster.shards=1", "--storage.min-free=4MiB"];
-    let (first, address) = three_nodes::spawn(&disks[0].mount_point(), names[0], None, &flags)?;
+    let (first, address) = three_nodes::spawn_node(&disks[0].mount_point(), names[0], None, &flags)?;
     let mut nodes = vec![first];
     for i in [1, 2] {
-        nodes.push(three_nodes::spawn(&disks[i].mount_point(), names[i], Some(&address), &flags)?.0);
+        nodes.push(three_nodes::spawn_node(&disks[i].mount_point(), names[i], Some(&address), &flags)?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
     let initial_bytes = benches::process::disk_usage_bytes(&disks[0].mount_point())?;
     ensure!(initial_bytes < 56 << 20, "a new data directory takes {initial_bytes} bytes of a small disk");
 
@@ -84,10 +85,11 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
         }
     }
     for i in &followers {
-        disks[*i].fill()?;
+        disks[*i].fill_completely()?;
     }
 
-    // The followers first use up the space that their WALs keep in reserve.
+    // Write until a request is rejected: the followers first use up the disk space that their WALs
+    // keep in reserve.
     let mut stored = 1;
     let (rejection, took) = loop {
         ensure!(
@@ -116,7 +118,7 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
         "I15, I11: {took:?} {rejection:?}"
     );
 
-    // Every node rejects writes, and stored samples remain readable.
+    // While the disks are full, every node rejects writes, and stored samples remain readable.
     for node in &nodes {
         let (rejection, took) = write(node)?;
         ensure!(
@@ -128,7 +130,7 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
     ensure!(count(&nodes[0])?.is_some_and(|n| n >= (stored * SERIES) as f64), "I1: reads still work");
 
     for i in &followers {
-        disks[*i].remove_filler()?;
+        disks[*i].remove_filler_file()?;
     }
     let freed_at = clock.monotonic_time();
     while write(&nodes[0])?.0.status != 204 {

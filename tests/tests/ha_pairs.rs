@@ -1,4 +1,5 @@
-//! HA pairs: real Prometheus servers under faults, and the settings, status and tenants with a scripted sender.
+//! Tests the deduplication of HA pairs: real Prometheus servers under faults, and the settings,
+//! status and tenants with a scripted sender.
 
 #![allow(clippy::disallowed_methods, reason = "it polls real processes")]
 
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 use tests::cluster::{Cluster, Options};
 use tests::node::Node;
 use tests::peer::{ChildGuard, prometheus3_binary};
-use tests::remote_write::{Series, Version, encode_v1, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v1, encode_v2, send_write_request};
 use tests::sink::start_mock_server;
 
 const INTERVAL_MS: i64 = 5000;
@@ -23,17 +24,19 @@ const INTERVAL_MS: i64 = 5000;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn get_json(node: &Node, tenant: &str, path: &str) -> Result<Value> {
-    let (status, body) = node.client().request("GET", path, &[("X-Scope-OrgID", tenant)], &[])?;
+    let (status, body) =
+        node.client().fetch_status_and_body("GET", path, &[("X-Scope-OrgID", tenant)], &[])?;
     ensure!(status == 200, "{path}: {status} {}", String::from_utf8_lossy(&body));
     Ok(serde_json::from_slice(&body)?)
 }
 
-fn query(node: &Node, tenant: &str, expression: &str) -> Result<Vec<Value>> {
+fn instant_query(node: &Node, tenant: &str, expression: &str) -> Result<Vec<Value>> {
     let response = get_json(node, tenant, &format!("/api/v1/query?query={}", percent_encode(expression)))?;
     response["data"]["result"].as_array().cloned().context("a result")
 }
 
-/// Adds `shift` to the timestamps of a remote write 1.0 message, in which samples are at `depth` 2.
+/// Adds `shift` to the sample timestamps of an encoded remote write 1.0 message. `depth` is the
+/// nesting level of `message`: 0 for the request, 1 for a series, 2 for a sample.
 fn shift_timestamps(message: &mut [u8], depth: usize, shift: i64) {
     let mut offset = 0;
     while offset < message.len() {
@@ -94,12 +97,12 @@ impl Replica {
             shift_timestamps(&mut body, 0, skew_ms);
             let node = &nodes[next_node.fetch_add(1, Ordering::Relaxed) % nodes.len()];
             let mut client = Client::new(node).with_read_timeout(Duration::from_secs(30));
-            let response = send(&mut client, Version::V1, Some(fault.tenant()), &body);
+            let response = send_write_request(&mut client, Version::V1, Some(fault.tenant_name()), &body);
             response
                 .map_or_else(|error| (502, error.to_string()), |response| (response.status, response.text))
         })?;
 
-        let dir = dir.join(format!("{}-{name}", fault.tenant()));
+        let dir = dir.join(format!("{}-{name}", fault.tenant_name()));
         std::fs::create_dir(&dir)?;
         let labels = match fault {
             Fault::Kill => json!({"prometheus": "monitoring/k8s", "prometheus_replica": name}),
@@ -118,14 +121,14 @@ impl Replica {
         Ok(Self { name, dir, process: None, is_cut_off })
     }
 
-    fn start(&mut self, binary: &str) -> Result<()> {
+    fn start_prometheus(&mut self, binary: &str) -> Result<()> {
         let mut command = Command::new(binary);
         command.current_dir(&self.dir).arg("--web.listen-address=127.0.0.1:0").stderr(Stdio::null());
         self.process = Some(ChildGuard(command.spawn()?));
         Ok(())
     }
 
-    fn signal(&self, name: &str) -> Result<()> {
+    fn send_signal(&self, name: &str) -> Result<()> {
         let pid = self.process.as_ref().context("the replica is running")?.0.id().to_string();
         ensure!(Command::new("kill").args([name, &pid]).status()?.success());
         Ok(())
@@ -144,32 +147,33 @@ impl Fault {
 
     /// Returns the tenant of the fault's HA pair. Each fault has a separate pair, so that they can
     /// run concurrently.
-    fn tenant(self) -> &'static str {
+    fn tenant_name(self) -> &'static str {
         ["killed", "paused", "delayed"][self as usize]
     }
 
-    fn set_active(self, replica: &mut Replica, is_active: bool, binary: &str) -> Result<()> {
+    fn inject_or_clear(self, replica: &mut Replica, is_active: bool, binary: &str) -> Result<()> {
         match self {
             Self::Kill if is_active => replica.process = None,
-            Self::Kill => replica.start(binary)?,
-            Self::Pause => replica.signal(if is_active { "-STOP" } else { "-CONT" })?,
+            Self::Kill => replica.start_prometheus(binary)?,
+            Self::Pause => replica.send_signal(if is_active { "-STOP" } else { "-CONT" })?,
             Self::Delay => replica.is_cut_off.store(is_active, Ordering::Relaxed),
         }
         Ok(())
     }
 }
 
-/// Waits until `condition` holds for the pair of every fault, and returns the status of each pair.
-fn wait_for_pairs(
+/// Waits until `condition` holds for the HA pair of every fault, and returns the status of each
+/// pair.
+fn wait_for_ha_pair_status(
     cluster: &Cluster,
     description: &str,
     condition: impl Fn(Fault, &Value) -> bool,
 ) -> Result<Vec<Value>> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let node = cluster.node(cluster.running_nodes()[0])?;
+        let node = cluster.running_node(cluster.running_node_indexes()[0])?;
         let status = |fault: Fault| {
-            Ok(get_json(node, fault.tenant(), "/api/v1/status/ha")?["data"]["pairs"][0].clone())
+            Ok(get_json(node, fault.tenant_name(), "/api/v1/status/ha")?["data"]["pairs"][0].clone())
         };
         let pairs = Fault::ALL.map(status).into_iter().collect::<Result<Vec<_>>>()?;
         if Fault::ALL.iter().zip(&pairs).all(|(fault, pair)| condition(*fault, pair)) {
@@ -180,19 +184,20 @@ fn wait_for_pairs(
     }
 }
 
-/// Waits until both replicas of every pair still write two intervals from now.
-fn wait_until_redundant(cluster: &Cluster) -> Result<Vec<Value>> {
+/// Waits until both replicas of every HA pair have been seen writing at least two scrape intervals
+/// from now.
+fn wait_until_both_replicas_write(cluster: &Cluster) -> Result<Vec<Value>> {
     let after = model::time::format_rfc3339(SystemClock::new().now_ms() + 2 * INTERVAL_MS);
-    wait_for_pairs(cluster, "both replicas write", |_, pair| {
+    wait_for_ha_pair_status(cluster, "both replicas write", |_, pair| {
         (0..2).all(|i| pair["replicas"][i]["lastSeen"].as_str().is_some_and(|seen| *seen > *after))
             && pair["activeReplica"].is_string()
     })
 }
 
 #[test]
-fn timed_pairs_of_prometheus_servers_lose_and_duplicate_nothing_under_faults() -> Result<()> {
+fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Result<()> {
     let binary = prometheus3_binary("prometheus");
-    if !tests::tier("peers", binary.clone().err()) {
+    if !tests::can_run_tier("peers", binary.clone().err()) {
         return Ok(());
     }
 
@@ -201,7 +206,7 @@ fn timed_pairs_of_prometheus_servers_lose_and_duplicate_nothing_under_faults() -
     let mut cluster =
         Cluster::start(Options { flags: vec!["--tenancy.enabled".into()], ..Options::new(37) })?;
     for i in 0..3 {
-        cluster.configure(i, "isobar: {ha: {enabled: true}}\n")?;
+        cluster.write_and_reload_config(i, "isobar: {ha: {enabled: true}}\n")?;
     }
 
     let started = Instant::now();
@@ -211,25 +216,27 @@ fn timed_pairs_of_prometheus_servers_lose_and_duplicate_nothing_under_faults() -
     for fault in Fault::ALL {
         let replica = |name, skew| Replica::new(dir.path(), fault, name, &target, &cluster.addresses, skew);
         let mut pair = [replica("a", 0)?, replica("b", 5000)?];
-        pair.iter_mut().try_for_each(|replica| replica.start(&binary))?;
+        pair.iter_mut().try_for_each(|replica| replica.start_prometheus(&binary))?;
         pairs.push(pair);
     }
-    wait_for_pairs(&cluster, "both replicas have written", |_, pair| pair["replicas"][1].is_object())?;
+    wait_for_ha_pair_status(&cluster, "both replicas have written", |_, pair| {
+        pair["replicas"][1].is_object()
+    })?;
 
     // The first round fails the active replica of each pair, and the second round the other one.
     for round in 0..2 {
-        let before = wait_until_redundant(&cluster)?;
+        let before = wait_until_both_replicas_write(&cluster)?;
         let active = |fault: Fault| usize::from(before[fault as usize]["activeReplica"] == "b");
         for (fault, pair) in Fault::ALL.into_iter().zip(&mut pairs) {
-            fault.set_active(&mut pair[active(fault)], true, &binary)?;
+            fault.inject_or_clear(&mut pair[active(fault)], true, &binary)?;
         }
-        let after = wait_for_pairs(&cluster, "a failover", |fault, pair| {
+        let after = wait_for_ha_pair_status(&cluster, "a failover", |fault, pair| {
             pair["activeReplica"] == pairs[fault as usize][1 - active(fault)].name
         })?;
         for (fault, pair) in Fault::ALL.into_iter().zip(&mut pairs) {
             let failover = &after[fault as usize]["lastFailover"];
             assert_eq!(failover["from"], pair[active(fault)].name, "round {round}, {fault:?}: {failover}");
-            fault.set_active(&mut pair[active(fault)], false, &binary)?;
+            fault.inject_or_clear(&mut pair[active(fault)], false, &binary)?;
         }
     }
 
@@ -237,20 +244,20 @@ fn timed_pairs_of_prometheus_servers_lose_and_duplicate_nothing_under_faults() -
     let mut unchanged_leaders: Vec<_> = cluster.shard_leaders(0)?.into_iter().map(Some).collect();
     while let Some(leader) = unchanged_leaders.iter().flatten().next().copied() {
         let leaders = cluster.shard_leaders(0)?;
-        cluster.kill(leader)?;
+        cluster.kill_node(leader)?;
         for (kept, current) in unchanged_leaders.iter_mut().zip(leaders) {
             *kept = kept.filter(|before| *before != leader && *before == current);
         }
-        wait_until_redundant(&cluster)?;
-        cluster.restart_stopped()?;
+        wait_until_both_replicas_write(&cluster)?;
+        cluster.restart_stopped_nodes()?;
         cluster.wait_until_healthy(TIMEOUT)?;
     }
 
     let end_ms = SystemClock::new().now_ms();
-    wait_until_redundant(&cluster)?;
+    wait_until_both_replicas_write(&cluster)?;
 
     for fault in Fault::ALL {
-        let series = query(cluster.node(0)?, fault.tenant(), "orders_total[1h]")?;
+        let series = instant_query(cluster.running_node(0)?, fault.tenant_name(), "orders_total[1h]")?;
         assert_eq!(series.len(), 1, "{fault:?}: {series:?}");
         assert_eq!(
             series[0]["metric"].as_object().context("labels")?.len(),
@@ -274,7 +281,8 @@ fn timed_pairs_of_prometheus_servers_lose_and_duplicate_nothing_under_faults() -
             too_close <= 2 * usize::from(matches!(fault, Fault::Pause)),
             "{fault:?}: duplicates: {intervals:?}"
         );
-        let resets = query(cluster.node(0)?, fault.tenant(), "resets(orders_total[1h])")?;
+        let resets =
+            instant_query(cluster.running_node(0)?, fault.tenant_name(), "resets(orders_total[1h])")?;
         assert_eq!(resets[0]["value"][1], "0", "{fault:?}: {samples:?}");
     }
     assert_eq!(cluster.logged_panics(), [""; 0]);
@@ -282,7 +290,7 @@ fn timed_pairs_of_prometheus_servers_lose_and_duplicate_nothing_under_faults() -
 }
 
 #[test]
-fn a_pair_is_reported_while_deduplication_is_off_and_merged_after_a_reload() -> Result<()> {
+fn ha_pair_is_reported_while_deduplication_is_off_and_deduplicated_once_it_is_on() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = dir.path().join("isobar.yml");
     std::fs::write(&config, "{}")?;
@@ -291,7 +299,7 @@ fn a_pair_is_reported_while_deduplication_is_off_and_merged_after_a_reload() -> 
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
 
     let now = SystemClock::new().now_ms();
-    // Each request also has a series that belongs to no pair.
+    // Each write request also has a series that belongs to no HA pair.
     let write = |node: &Node, name: &str, version| -> Result<()> {
         for (replica, offset) in [("a", -30_000), ("b", -23_000), ("a", -15_000), ("b", -8000)] {
             let labels = [("__name__", name), ("job", "shop"), ("cluster", "eu"), ("__replica__", replica)];
@@ -301,7 +309,7 @@ fn a_pair_is_reported_while_deduplication_is_off_and_merged_after_a_reload() -> 
                 Series::from_labels(&labels).with_float(now + offset, 1.0),
             ];
             let body = if version == Version::V1 { encode_v1(&series) } else { encode_v2(&series) };
-            let response = send(&mut node.client(), version, Some("team"), &body)?;
+            let response = send_write_request(&mut node.client(), version, Some("team"), &body)?;
             assert_eq!(response.status, 204, "{}", response.text);
             assert_eq!(response.written, (version == Version::V2).then_some([2, 0, 0]));
         }
@@ -309,7 +317,7 @@ fn a_pair_is_reported_while_deduplication_is_off_and_merged_after_a_reload() -> 
     };
 
     let counts = |node: &Node, selector: &str| -> Result<Vec<Value>> {
-        let result = query(node, "team", &format!("count_over_time({selector}[1h])"))?;
+        let result = instant_query(node, "team", &format!("count_over_time({selector}[1h])"))?;
         Ok(result.iter().map(|series| series["value"][1].clone()).collect())
     };
 
@@ -325,7 +333,7 @@ fn a_pair_is_reported_while_deduplication_is_off_and_merged_after_a_reload() -> 
 
     let reload = |text: &str| -> Result<(u16, String)> {
         std::fs::write(&config, text)?;
-        let (status, body) = node.client().request("POST", "/-/reload", &[], &[])?;
+        let (status, body) = node.client().fetch_status_and_body("POST", "/-/reload", &[], &[])?;
         Ok((status, String::from_utf8(body)?))
     };
     let (status, error) = reload("isobar: {ha: {enabled: true, replica_label: instance}}")?;
@@ -345,6 +353,6 @@ fn a_pair_is_reported_while_deduplication_is_off_and_merged_after_a_reload() -> 
         (1, &json!({"cluster": "eu"}), &json!("a"))
     );
     assert_eq!(get_json(&node, "other", "/api/v1/status/ha")?["data"]["pairs"], json!([]));
-    assert!(node.get("/metrics")?.1.contains("\nisobar_ha_deduplicated_samples_total 4\n"));
+    assert!(node.http_get("/metrics")?.1.contains("\nisobar_ha_deduplicated_samples_total 4\n"));
     Ok(())
 }

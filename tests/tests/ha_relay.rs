@@ -1,4 +1,5 @@
-//! HA pairs behind a relay, which is a real Prometheus or another Isobar.
+//! Tests the deduplication of HA pairs whose samples are forwarded by a relay, which is a real
+//! Prometheus or another Isobar.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,12 +10,12 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
 use tests::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
-use tests::remote_write::{Series, Version, encode_v1, send};
+use tests::remote_write::{Series, Version, encode_v1, send_write_request};
 
 const INTERVAL_MS: i64 = 15_000;
 const TARGETS: usize = 20;
 const ROUNDS: i64 = 12;
-/// The first round in which replica `a` no longer writes.
+/// The first scrape round in which replica `a` of the HA pair no longer writes.
 const FAILURE_ROUND: i64 = 7;
 /// A generous timeout that is only meant to detect a hang.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -29,7 +30,7 @@ fn start_node(directory: &Path, config: &serde_json::Value) -> Result<Node> {
     )
 }
 
-fn start_store(directory: &Path) -> Result<Node> {
+fn start_deduplicating_node(directory: &Path) -> Result<Node> {
     start_node(&directory.join("store"), &json!({"isobar": {"ha": {"enabled": true}}}))
 }
 
@@ -40,18 +41,20 @@ fn relay_config(store: &Node) -> serde_json::Value {
 
 /// Writes the samples of both replicas and an unpaired series to `relay`, and checks which samples
 /// reach `store`.
-fn check_relay(relay: &str, store: &mut Node) -> Result<()> {
+fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()> {
     let mut client = Client::new(relay);
     let mut write = |series: &[Series]| -> Result<()> {
-        let response = send(&mut client, Version::V1, None, &encode_v1(series))?;
+        let response = send_write_request(&mut client, Version::V1, None, &encode_v1(series))?;
         ensure!(response.status == 204, "{}", response.text);
         Ok(())
     };
 
-    // Prometheus forwards only samples that are newer than its remote write queue.
+    // Use future timestamps: Prometheus forwards only samples that are newer than the start of its
+    // remote write queue.
     let begin = SystemClock::new().now_ms() + 1000;
     for round in 0..ROUNDS {
-        // The standby's sample arrives before the one that covers it.
+        // The sample of the standby replica `b` arrives before the sample of the active replica `a`
+        // that makes it redundant.
         for (replica, offset) in
             [("b", 7000), ("a", 0)].into_iter().filter(|(name, _)| *name == "b" || round < FAILURE_ROUND)
         {
@@ -74,13 +77,13 @@ fn check_relay(relay: &str, store: &mut Node) -> Result<()> {
     }
 
     let end = (begin + ROUNDS * INTERVAL_MS) as f64 / 1000.0;
-    store.eventually(TIMEOUT, "the relay has delivered everything", |store| {
+    store.poll_until_some(TIMEOUT, "the relay has delivered everything", |store| {
         Ok(store
             .query_value("count_over_time(unrelated[1h])", Some(end))?
             .filter(|count| *count == ROUNDS as f64))
     })?;
     let last = (ROUNDS - 1) * INTERVAL_MS + 7000;
-    store.eventually(TIMEOUT, "the standby has taken over", |store| {
+    store.poll_until_some(TIMEOUT, "the standby has taken over", |store| {
         Ok(store
             .query_value(&format!("count(ms_total == {last})"), Some(end))?
             .filter(|count| *count == TARGETS as f64))
@@ -100,33 +103,33 @@ fn check_relay(relay: &str, store: &mut Node) -> Result<()> {
 }
 
 #[test]
-fn a_pair_is_deduplicated_behind_a_prometheus() -> Result<()> {
+fn ha_pair_is_deduplicated_behind_a_prometheus_relay() -> Result<()> {
     let binary = prometheus3_binary("prometheus");
-    if !tests::tier("peers", binary.clone().err()) {
+    if !tests::can_run_tier("peers", binary.clone().err()) {
         return Ok(());
     }
     let binary = binary.map_err(anyhow::Error::msg)?;
     let directory = tempfile::tempdir()?;
-    let mut store = start_store(directory.path())?;
+    let mut store = start_deduplicating_node(directory.path())?;
     let relay_dir = directory.path().join("relay");
     let (_process, relay) = start_prometheus(&binary, &relay_dir, "--web.enable-lifecycle")?;
     std::fs::write(relay_dir.join("prometheus.yml"), relay_config(&store).to_string())?;
-    ensure!(Client::new(&relay).request("POST", "/-/reload", &[], &[])?.0 == 200);
+    ensure!(Client::new(&relay).fetch_status_and_body("POST", "/-/reload", &[], &[])?.0 == 200);
 
     // The WAL watcher of Prometheus starts asynchronously and skips samples older than its start.
-    store.eventually(TIMEOUT, "Prometheus forwards samples", |store| {
+    store.poll_until_some(TIMEOUT, "Prometheus forwards samples", |store| {
         let probe =
             Series::from_labels(&[("__name__", "probe")]).with_float(SystemClock::new().now_ms(), 1.0);
-        send(&mut Client::new(&relay), Version::V1, None, &encode_v1(&[probe]))?;
+        send_write_request(&mut Client::new(&relay), Version::V1, None, &encode_v1(&[probe]))?;
         store.query_value("probe", None)
     })?;
-    check_relay(&relay, &mut store)
+    check_deduplication_behind_relay(&relay, &mut store)
 }
 
 #[test]
-fn a_pair_is_deduplicated_behind_another_isobar() -> Result<()> {
+fn ha_pair_is_deduplicated_behind_an_isobar_relay() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let mut store = start_store(directory.path())?;
+    let mut store = start_deduplicating_node(directory.path())?;
     let relay = start_node(&directory.path().join("relay"), &relay_config(&store))?;
-    check_relay(&relay.address, &mut store)
+    check_deduplication_behind_relay(&relay.address, &mut store)
 }

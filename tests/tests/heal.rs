@@ -1,4 +1,5 @@
-//! I17 in a cluster: any corrupt data of one node is automatically rebuilt from the others.
+//! Tests invariant I17 in a cluster: any corrupt data of one node is automatically rebuilt from the
+//! other nodes.
 
 use std::path::{Path, PathBuf};
 
@@ -54,7 +55,7 @@ impl Corruption {
         !matches!(self, Self::WalEntry | Self::MissingWal)
     }
 
-    fn apply_to(self, data: &Path) -> Result<()> {
+    fn corrupt_data_dir(self, data: &Path) -> Result<()> {
         let table = || files_by_size(&data.join("db"), ".sst")?.into_iter().next().context("a table");
         match self {
             Self::WalEntry => {
@@ -84,23 +85,24 @@ impl Corruption {
     }
 }
 
-fn send_rounds(writer: &mut Writer, node: &Node, count: usize) -> Result<()> {
+fn write_until_acknowledged(writer: &mut Writer, node: &Node, count: usize) -> Result<()> {
     let clock = SystemClock::new();
-    let target = writer.acked_rounds() + count;
-    while writer.acked_rounds() < target || writer.unknown_round_count() > 0 {
-        // The writer records a failed round as unknown and retries it.
-        let _ = writer.send_or_retry(&node.address);
+    let target = writer.acked_write_count() + count;
+    while writer.acked_write_count() < target || writer.unknown_outcome_write_count() > 0 {
+        // Ignore errors: the writer records the outcome of a failed write as unknown and retries
+        // it.
+        let _ = writer.retry_or_send_next_write(&node.address);
         ensure!(
             clock.monotonic_time() < CLUSTER_TIMEOUT,
             "{} of {target} rounds acknowledged",
-            writer.acked_rounds()
+            writer.acked_write_count()
         );
     }
     Ok(())
 }
 
-fn repaired_corruptions(node: &Node) -> Result<u64> {
-    let text = node.get("/metrics")?.1;
+fn repaired_corruption_count(node: &Node) -> Result<u64> {
+    let text = node.http_get("/metrics")?.1;
     let line = text.lines().find(|line| line.starts_with("isobar_replication_damage_healed_total"));
     let value = line.and_then(|line| line.split_whitespace().nth(1)).context("the metric")?;
     Ok(value.parse::<f64>()? as u64)
@@ -109,33 +111,33 @@ fn repaired_corruptions(node: &Node) -> Result<u64> {
 #[test]
 fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, join) = three_nodes::start(dir.path(), FLAGS)?;
+    let (mut nodes, join) = three_nodes::start_cluster(dir.path(), FLAGS)?;
     let mut writer = Writer::new(1, 60);
 
     for corruption in Corruption::ALL {
-        send_rounds(&mut writer, &nodes[0], 30)?;
+        write_until_acknowledged(&mut writer, &nodes[0], 30)?;
         let victim = nodes.remove(1);
         if corruption.affects_database() {
             ensure!(victim.stop()?.0.success());
         } else {
             victim.kill()?;
         }
-        corruption.apply_to(&dir.path().join("b")).with_context(|| format!("{corruption:?}"))?;
-        send_rounds(&mut writer, &nodes[0], 5)?;
+        corruption.corrupt_data_dir(&dir.path().join("b")).with_context(|| format!("{corruption:?}"))?;
+        write_until_acknowledged(&mut writer, &nodes[0], 5)?;
 
         let clock = SystemClock::new();
-        let (mut victim, _) = three_nodes::spawn(dir.path(), "b", Some(&join), FLAGS)?;
+        let (mut victim, _) = three_nodes::spawn_node(dir.path(), "b", Some(&join), FLAGS)?;
         if matches!(corruption, Corruption::Table) {
             // The first read detects the corruption. The process then restarts and listens on
             // another port.
             victim.wait_for_log("moved to `damaged/`")?;
         }
         victim.wait_until_ready()?;
-        victim.eventually(
+        victim.poll_until_some(
             CLUSTER_TIMEOUT,
             "the node's replicas are rebuilt and the cluster is healthy",
             |node| {
-                Ok((repaired_corruptions(node)? > 0 && is_healthy_status(&fetch_status(node)?, 3))
+                Ok((repaired_corruption_count(node)? > 0 && is_healthy_status(&fetch_status(node)?, 3))
                     .then_some(()))
             },
         )?;
@@ -149,7 +151,7 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
 
     // The rebuilt replicas count toward the quorum, so another node may fail.
     nodes.remove(0).kill()?;
-    send_rounds(&mut writer, &nodes[0], 5)?;
+    write_until_acknowledged(&mut writer, &nodes[0], 5)?;
     writer.check_stored_samples(&nodes[0])?;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Days of history in real processes: sealing, the format switch, retention rules, and backups.
+//! Tests real processes with several days of samples: sealing into day files, the switch of the
+//! storage format, retention rules, and backups.
 
 #[path = "history/backup.rs"]
 mod backup;
@@ -20,7 +21,7 @@ use tests::three_nodes;
 
 #[test]
 fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
-    if !tests::tier("root", power::missing_prerequisite()) {
+    if !tests::can_run_tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -28,11 +29,11 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
     let history = History::new(8);
     let data = disk.mount_point().join("data");
     let node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT])?;
-    history.write(&node)?;
+    history.write_samples(&node)?;
     history.delete_interval(&node, 3)?;
-    let before = history.query_results(&node)?;
+    let before = history.run_range_queries(&node)?;
     node.stop()?;
-    ensure!(day_files(&data).is_empty() && !has_new_format(&data)?);
+    ensure!(day_file_names(&data).is_empty() && !has_data_format_3(&data)?);
 
     for cut in 0..4 {
         let mut node = Node::spawn(&data, &[NO_CONFIG, TWO_SHARDS])?;
@@ -40,65 +41,69 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
         disk.cut_power(node.pid())?;
         drop(node);
         disk.remount()?;
-        ensure!(has_new_format(&data)? && !day_files(&data).is_empty(), "after cut {cut}");
+        ensure!(has_data_format_3(&data)? && !day_file_names(&data).is_empty(), "after cut {cut}");
     }
 
     let mut node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    history.check_results(&node, &before)?;
+    history.check_query_results(&node, &before)?;
     wait_until_sealed(&mut node, &data, 16)?;
     post_json(&node, "/api/v1/admin/tsdb/clean_tombstones", "")?;
-    history.check_results(&node, &before)?;
+    history.check_query_results(&node, &before)?;
 
     let snapshot: serde_json::Value =
         serde_json::from_str(&post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?)?;
     let snapshot_dir = data.join("snapshots").join(snapshot["data"]["name"].as_str().unwrap_or_default());
-    ensure!(has_new_format(&snapshot_dir)? && day_files(&snapshot_dir) == day_files(&data));
-    history.check_results(&Node::start(&snapshot_dir, &[NO_CONFIG])?, &before)
+    ensure!(has_data_format_3(&snapshot_dir)? && day_file_names(&snapshot_dir) == day_file_names(&data));
+    history.check_query_results(&Node::start(&snapshot_dir, &[NO_CONFIG])?, &before)
 }
 
 #[test]
-fn the_new_format_waits_for_all_nodes_and_then_replicas_have_the_same_files() -> Result<()> {
+fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
-    let (mut nodes, mut address) = three_nodes::start(dir.path(), &[TWO_SHARDS, OLD_FORMAT])?;
-    history.write(&nodes[0])?;
-    let before = history.query_results(&nodes[0])?;
+    let (mut nodes, mut address) = three_nodes::start_cluster(dir.path(), &[TWO_SHARDS, OLD_FORMAT])?;
+    history.write_samples(&nodes[0])?;
+    let before = history.run_range_queries(&nodes[0])?;
     let data = ["a", "b", "c"].map(|name| dir.path().join(name));
 
     for name in ["c", "b", "a"] {
         ensure!(cluster::run_cluster_command(&nodes[0], &["status"])?.contains("--storage.format=2"));
         for data in &data {
-            ensure!(day_files(data).is_empty() && !has_new_format(data)?, "before {name} was upgraded");
+            ensure!(
+                day_file_names(data).is_empty() && !has_data_format_3(data)?,
+                "before {name} was upgraded"
+            );
         }
         nodes.remove(2).stop()?;
-        let (mut node, peer_address) = three_nodes::spawn(dir.path(), name, Some(&address), &[TWO_SHARDS])?;
+        let (mut node, peer_address) =
+            three_nodes::spawn_node(dir.path(), name, Some(&address), &[TWO_SHARDS])?;
         node.wait_until_ready()?;
-        node.eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+        node.poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
         nodes.insert(0, node);
         address = peer_address;
     }
 
     for (node, data) in nodes.iter_mut().zip(&data) {
         wait_until_sealed(node, data, 6)?;
-        history.check_results(node, &before)?;
+        history.check_query_results(node, &before)?;
     }
-    let files = day_files(&data[0]);
-    ensure!(data.iter().all(|data| day_files(data) == files));
+    let files = day_file_names(&data[0]);
+    ensure!(data.iter().all(|data| day_file_names(data) == files));
 
-    three_nodes::spawn(dir.path(), "old", Some(&address), &[OLD_FORMAT])?
+    three_nodes::spawn_node(dir.path(), "old", Some(&address), &[OLD_FORMAT])?
         .0
         .wait_for_log("the cluster uses data format 3")?;
 
-    // A replica that has lost a file is rebuilt from the others.
+    // A replica that has lost a day file is rebuilt from the other replicas.
     nodes.remove(2).stop()?;
     std::fs::remove_file(data[2].join("db/days").join(&files[0]))?;
-    let mut node = three_nodes::spawn(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
+    let mut node = three_nodes::spawn_node(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
     node.wait_until_ready()?;
-    node.eventually(CLUSTER_TIMEOUT, "the file is back", |_| {
-        Ok((day_files(&data[2]) == files).then_some(()))
+    node.poll_until_some(CLUSTER_TIMEOUT, "the file is back", |_| {
+        Ok((day_file_names(&data[2]) == files).then_some(()))
     })?;
-    node.eventually(CLUSTER_TIMEOUT, "the results are the same", |node| {
-        history.check_results(node, &before).map(Some)
+    node.poll_until_some(CLUSTER_TIMEOUT, "the results are the same", |node| {
+        history.check_query_results(node, &before).map(Some)
     })
 }
 
@@ -138,11 +143,11 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
     ensure!(old_series(&node)? == Some(12.0));
 
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
-    node.eventually(CLUSTER_TIMEOUT, "the gauges have expired", |node| {
+    node.poll_until_some(CLUSTER_TIMEOUT, "the gauges have expired", |node| {
         Ok(old_series(node)?.filter(|count| *count == 6.0))
     })?;
     let removed = |node: &Node| {
         Ok((metric_value(node, "isobar_storage_expired_samples_total")? > 6.0 * 6.0 * 1440.0).then_some(()))
     };
-    node.eventually(CLUSTER_TIMEOUT, "the expired samples are removed from disk", removed)
+    node.poll_until_some(CLUSTER_TIMEOUT, "the expired samples are removed from disk", removed)
 }

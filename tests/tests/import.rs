@@ -1,4 +1,4 @@
-//! `isobar tsdb import`, with blocks and remote reads of a real Prometheus 3.
+//! Tests `isobar tsdb import` with the blocks and remote read responses of a real Prometheus 3.
 
 #[path = "import/block_writer.rs"]
 mod block_writer;
@@ -28,9 +28,9 @@ use tests::remote_write::Series;
 use tests::sink::Sink;
 
 use support::{
-    Bits, Contents, HOUR, MINUTE, Prometheus, count_samples, create_block_with_promtool, ensure_equal,
-    import_command, peer_binary, read_contents, recent_midnight_ms, remote_write, run_import, start_node,
-    wait_until,
+    HOUR, MINUTE, Prometheus, SampleBits, SamplesBySeries, count_samples, create_block_with_promtool,
+    ensure_same_samples, import_command, prometheus3_binary_or_skip, read_all_samples, recent_midnight_ms,
+    remote_write, run_import, start_node, wait_until,
 };
 
 fn path_str(path: &Path) -> Result<&str> {
@@ -44,19 +44,19 @@ fn minute_timestamps(start: i64, from: i64, to: i64) -> Vec<i64> {
 }
 
 /// Returns the timestamps at which the series with `labels` has `value`.
-fn timestamps_with_value(stored: &Contents, labels: &[(&str, &str)], value: f64) -> Result<Vec<i64>> {
+fn timestamps_with_value(stored: &SamplesBySeries, labels: &[(&str, &str)], value: f64) -> Result<Vec<i64>> {
     let samples = stored.get(&Labels::from_pairs(labels.iter().copied())?);
     let samples = samples.with_context(|| format!("no {labels:?} in {:?}", stored.keys()))?;
     Ok(samples
         .iter()
-        .filter(|(_, bits)| **bits == Bits::Float(value.to_bits()))
+        .filter(|(_, bits)| **bits == SampleBits::Float(value.to_bits()))
         .map(|(timestamp, _)| *timestamp)
         .collect())
 }
 
 #[test]
-fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed() -> Result<()> {
-    let Some(binary) = peer_binary("prometheus") else { return Ok(()) };
+fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Result<()> {
+    let Some(binary) = prometheus3_binary_or_skip("prometheus") else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms() - 4 * HOUR;
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
@@ -64,7 +64,7 @@ fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed(
     drop(prometheus);
 
     let mut cluster = Cluster::start(Options::new(1))?;
-    let (leader, other) = cluster.most_and_least_leading_nodes()?;
+    let (leader, other) = cluster.nodes_leading_most_and_fewest_shards()?;
     let server = cluster.addresses[leader].clone();
     let args = ["--progress-file=progress", path_str(&snapshot)?];
     let log = || std::fs::read_to_string(dir.path().join("log"));
@@ -78,8 +78,8 @@ fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed(
         std::fs::read_to_string(dir.path().join("progress")).ok()?.split_whitespace().last()?.parse().ok()
     };
 
-    // The link is throttled, and cut as soon as another window is imported, so each fault happens
-    // before the import ends.
+    // The importer's link is throttled, and blocked as soon as another time window is imported, so
+    // each fault happens before the import ends.
     let import_next_window = |cluster: &Cluster, importer: &mut ChildGuard, after: i64| -> Result<i64> {
         cluster.proxy.set_condition(
             LinkEnd::Client,
@@ -90,11 +90,12 @@ fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed(
             ensure!(importer.0.try_wait()?.is_none(), "{}", log()?);
             Ok(position() > Some(after))
         })?;
-        cluster.proxy.set_condition(LinkEnd::Client, LinkEnd::Node(leader), LinkCondition::blocked());
+        cluster.proxy.set_condition(LinkEnd::Client, LinkEnd::Node(leader), LinkCondition::fully_blocked());
         position().context("a position")
     };
-    let stored_samples =
-        |cluster: &Cluster| read_contents(&cluster.node(other)?.address, None).map(|all| count_samples(&all));
+    let stored_samples = |cluster: &Cluster| {
+        read_all_samples(&cluster.running_node(other)?.address, None).map(|all| count_samples(&all))
+    };
 
     let mut first = spawn()?;
     let reached = import_next_window(&cluster, &mut first, start)?;
@@ -107,8 +108,8 @@ fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed(
     let mut second = spawn()?;
     import_next_window(&cluster, &mut second, reached)?;
     ensure!(cluster.shard_leaders(other)?.contains(&leader), "the node to be killed leads no shard");
-    cluster.kill(leader)?;
-    cluster.proxy.heal();
+    cluster.kill_node(leader)?;
+    cluster.proxy.heal_links();
     wait_until("the importer retries", || Ok(log()?.contains("retrying")))?;
     wait_until("other nodes lead", || {
         Ok(cluster.shard_leaders(other).is_ok_and(|all| !all.contains(&leader)))
@@ -119,24 +120,24 @@ fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed(
         "{between} samples when the leader was killed"
     );
 
-    cluster.restart_stopped()?;
+    cluster.restart_stopped_nodes()?;
     wait_until("the import ends", || Ok(second.0.try_wait()?.is_some()))?;
     let output = log()?;
     ensure!(second.0.wait()?.success() && output.contains("resuming after"), "{output}");
     ensure!(output.matches("  equal").count() == 2 && position().is_none(), "{output}");
-    ensure_equal(&expected, &read_contents(&cluster.node(other)?.address, None)?)?;
+    ensure_same_samples(&expected, &read_all_samples(&cluster.running_node(other)?.address, None)?)?;
 
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     let repeated = format!("skipped {} where", count_samples(&expected));
     run_import(dir.path(), &server, &args, 0, &["imported 0 samples", &repeated, "Verified."])?;
-    ensure_equal(&expected, &read_contents(&cluster.node(leader)?.address, None)?)?;
+    ensure_same_samples(&expected, &read_all_samples(&cluster.running_node(leader)?.address, None)?)?;
     ensure!(cluster.logged_panics().is_empty());
     Ok(())
 }
 
 #[test]
 fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -> Result<()> {
-    let Some(binary) = peer_binary("prometheus") else { return Ok(()) };
+    let Some(binary) = prometheus3_binary_or_skip("prometheus") else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms() - 4 * HOUR;
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
@@ -176,7 +177,8 @@ fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -
         .map(|labels| Series { labels: labels.clone(), ..Series::default() }.with_float(live, 1.0));
     remote_write(&node.address, None, &series.collect::<Vec<_>>())?;
 
-    // Prometheus 3.16 panics on a read whose range ends within a tombstone. The snapshot keeps them.
+    // Remove the tombstones, because Prometheus 3.16 panics on a read whose range ends within one.
+    // The snapshot taken earlier still has them.
     prometheus.post_admin_request("clean_tombstones")?;
     let url = format!("http://{}/api/v1/read", prometheus.address);
     let range = [format!("--start={}", start / 1000), format!("--end={}", start / 1000 + 11 * 3600)];
@@ -190,15 +192,15 @@ fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -
         &["Verified."],
     )?;
 
-    let mut found = read_contents(&node.address, None)?;
+    let mut found = read_all_samples(&node.address, None)?;
     ensure!(found.values_mut().all(|samples| samples.remove(&live).is_some()));
-    ensure_equal(&expected, &found)?;
+    ensure_same_samples(&expected, &found)?;
     run_import(dir, &node.address, &["--verify-only", snapshot], 0, &["Verified."]).map(drop)
 }
 
 /// Starts a server without streamed remote read that responds with `bodies` in rotation. Returns
 /// its URL.
-fn serve_samples(bodies: Vec<Vec<u8>>) -> Result<String> {
+fn start_unstreamed_read_server(bodies: Vec<Vec<u8>>) -> Result<String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}/read", listener.local_addr()?);
     std::thread::spawn(move || -> Result<()> {
@@ -223,14 +225,15 @@ fn serve_samples(bodies: Vec<Vec<u8>>) -> Result<String> {
 
 #[test]
 fn imports_an_unstreamed_remote_read_with_external_labels_in_small_requests() -> Result<()> {
-    let Some(binary) = peer_binary("prometheus") else { return Ok(()) };
+    let Some(binary) = prometheus3_binary_or_skip("prometheus") else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let config = "global: {external_labels: {replica: a}}";
     let prometheus = Prometheus::start(&binary, &dir.path().join("source"), config, &[])?;
     history::send_history(&prometheus.address, start, "plain", 0..120)?;
-    let url = serve_samples(vec![support::read_response(&prometheus.address, None)?])?;
-    let expected = read_contents(&prometheus.address, None)?.into_iter();
+    let url =
+        start_unstreamed_read_server(vec![support::fetch_remote_read_response(&prometheus.address, None)?])?;
+    let expected = read_all_samples(&prometheus.address, None)?.into_iter();
     let expected = expected
         .map(|(labels, samples)| (labels.without_label("replica").with_label("cluster", "eu"), samples))
         .collect();
@@ -255,11 +258,11 @@ fn imports_an_unstreamed_remote_read_with_external_labels_in_small_requests() ->
         &url,
     ];
     run_import(dir.path(), &node.address, &args, 0, &["Verified."])?;
-    ensure_equal(&expected, &read_contents(&node.address, None)?)
+    ensure_same_samples(&expected, &read_all_samples(&node.address, None)?)
 }
 
 #[test]
-fn a_remote_read_is_checked_for_collisions_and_retention_rules() -> Result<()> {
+fn remote_read_import_checks_for_label_collisions_and_retention_rules() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let source = start_node(&dir.path().join("source"), "", &[])?;
@@ -282,12 +285,12 @@ fn a_remote_read_is_checked_for_collisions_and_retention_rules() -> Result<()> {
         &["would both become"],
     )?;
     run_import(dir.path(), &node.address, &[&from, &until, &url], 1, &["up{sender=\"b\"} before"])?;
-    ensure!(read_contents(&node.address, None)?.is_empty());
+    ensure!(read_all_samples(&node.address, None)?.is_empty());
     Ok(())
 }
 
 #[test]
-fn a_remote_read_with_a_corrupt_window_writes_nothing() -> Result<()> {
+fn remote_read_import_with_a_corrupt_response_writes_nothing() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let source = start_node(&dir.path().join("source"), "", &[])?;
@@ -296,19 +299,22 @@ fn a_remote_read_with_a_corrupt_window_writes_nothing() -> Result<()> {
         None,
         &[Series::from_labels(&[("__name__", "up")]).with_float(start, 1.0)],
     )?;
-    let url = serve_samples(vec![support::read_response(&source.address, None)?, b"corrupt".to_vec()])?;
+    let url = start_unstreamed_read_server(vec![
+        support::fetch_remote_read_response(&source.address, None)?,
+        b"corrupt".to_vec(),
+    ])?;
     let node = start_node(&dir.path().join("node"), "", &[])?;
 
     let from = format!("--start={}", start / 1000);
     let until = format!("--end={}", (start + 3 * HOUR) / 1000);
     run_import(dir.path(), &node.address, &[&from, &until, &url], 1, &["Nothing was written"])?;
-    ensure!(read_contents(&node.address, None)?.is_empty());
+    ensure!(read_all_samples(&node.address, None)?.is_empty());
     Ok(())
 }
 
 #[test]
 fn imports_thanos_and_mimir_blocks() -> Result<()> {
-    let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
+    let Some(promtool) = prometheus3_binary_or_skip("promtool") else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let (dir, bucket) = (dir.path(), dir.path().join("bucket"));
@@ -375,7 +381,7 @@ fn imports_thanos_and_mimir_blocks() -> Result<()> {
     let args = ["--header=X-Scope-OrgID=thanos", path_str(&bucket)?];
     run_import(dir, &node.address, &args, 4, &[&notes[0], &notes[1], &notes[2], "INCOMPLETE"])?;
 
-    let stored = read_contents(&node.address, Some("thanos"))?;
+    let stored = read_all_samples(&node.address, Some("thanos"))?;
     ensure!(stored.len() == 4 && count_samples(&stored) == 3 * 60 + 5, "{stored:?}");
     for labels in [
         &[("__name__", "up"), ("cluster", "eu")][..],
@@ -391,7 +397,7 @@ fn imports_thanos_and_mimir_blocks() -> Result<()> {
     run_import(dir, &node.address, &args, 0, &["Verified."])?;
     let labels = [("__name__", "up"), ("cluster", "us"), ("dc", "1")];
     ensure!(
-        timestamps_with_value(&read_contents(&node.address, Some("one"))?, &labels, 3.0)?
+        timestamps_with_value(&read_all_samples(&node.address, Some("one"))?, &labels, 3.0)?
             == minute_timestamps(start, 0, 5)
     );
 
@@ -436,7 +442,7 @@ fn imports_thanos_and_mimir_blocks() -> Result<()> {
     std::fs::create_dir(tenant.join("markers"))?;
     std::fs::write(tenant.join(format!("markers/{}-deletion-mark.json", id(&foreign))), "{}")?;
     run_import(dir, &node.address, &args, 0, &["Verified."])?;
-    let stored = read_contents(&node.address, Some("team"))?;
+    let stored = read_all_samples(&node.address, Some("team"))?;
     ensure!(
         stored.len() == 1
             && timestamps_with_value(&stored, &[("__name__", "up")], 1.0)? == minute_timestamps(start, 0, 60)
@@ -445,8 +451,8 @@ fn imports_thanos_and_mimir_blocks() -> Result<()> {
 }
 
 #[test]
-fn live_writes_of_the_other_replica_are_kept_and_reported_and_nothing_is_forwarded() -> Result<()> {
-    let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
+fn import_keeps_and_reports_overlapping_live_samples_and_is_not_forwarded() -> Result<()> {
+    let Some(promtool) = prometheus3_binary_or_skip("promtool") else { return Ok(()) };
     let (dir, start, sink) = (tempfile::tempdir()?, recent_midnight_ms(), Sink::start()?);
     let dir = dir.path();
     create_block_with_promtool(
@@ -491,7 +497,7 @@ fn live_writes_of_the_other_replica_are_kept_and_reported_and_nothing_is_forward
         &["resuming", "overlaps live writes", "Verified"],
     )?;
 
-    let stored = read_contents(&node.address, None)?;
+    let stored = read_all_samples(&node.address, None)?;
     for (name, imported, kept) in
         [("up", 200, &scraped), ("recorded", 201, &evaluated), ("ended", 300, &Vec::new())]
     {
@@ -503,18 +509,19 @@ fn live_writes_of_the_other_replica_are_kept_and_reported_and_nothing_is_forward
         ensure!(timestamps_with_value(&stored, &[("__name__", name)], 2.0)? == *kept, "{name}");
     }
 
-    // A series is forwarded in order, so its imported samples would have arrived before this one.
+    // Samples of a series are forwarded in order, so if imported samples were forwarded, they would
+    // arrive before this live sample.
     write_live("ended", &[start + 500 * MINUTE])?;
     wait_until("live samples are forwarded", || {
-        Ok(sink.samples("ended", &[]).iter().any(|sample| sample.1 == 2.0))
+        Ok(sink.accepted_samples("ended", &[]).iter().any(|sample| sample.1 == 2.0))
     })?;
-    ensure!(sink.record().accepted.values().flatten().all(|sample| sample.1 == 2.0));
+    ensure!(sink.recorded_requests().accepted.values().flatten().all(|sample| sample.1 == 2.0));
     Ok(())
 }
 
 #[test]
-fn retention_passwords_the_wal_and_rejected_series_are_reported() -> Result<()> {
-    let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
+fn import_reports_auth_errors_expired_samples_an_unread_wal_and_rejected_series() -> Result<()> {
+    let Some(promtool) = prometheus3_binary_or_skip("promtool") else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let (dir, data) = (dir.path(), dir.path().join("data"));
@@ -560,7 +567,7 @@ fn retention_passwords_the_wal_and_rejected_series_are_reported() -> Result<()> 
 
 #[test]
 fn the_error_for_a_corrupt_block_names_the_file() -> Result<()> {
-    let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
+    let Some(promtool) = prometheus3_binary_or_skip("promtool") else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let block = create_block_with_promtool(
         &promtool,
@@ -573,8 +580,8 @@ fn the_error_for_a_corrupt_block_names_the_file() -> Result<()> {
     let blocks = dir.path().join("blocks");
     let args = ["--dry-run", path_str(&blocks)?];
 
-    // The offsets in the index hit the magic number, a symbol, the series and the table of
-    // contents.
+    // The byte offsets to corrupt in each file. In the index, they hit the magic number, a symbol,
+    // the series and the table of contents.
     for (file, offsets) in [
         ("index", &[0, 16, 34, -9][..]),
         ("chunks/000001", &[0, 8, 15, -1]),

@@ -11,11 +11,11 @@ use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
-use tests::node::{Node, binary_path, free_address};
+use tests::node::{Node, binary_path, free_loopback_address};
 use tests::peer::{ChildGuard, debian_package_binary, prometheus3_binary, script_path};
 use tests::sink::start_mock_server;
 
-/// Only serves to detect a hang.
+/// A generous timeout that is only meant to detect a hang.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const HISTORY_MS: i64 = 3 * 3_600_000;
 const RULES: &str =
@@ -67,7 +67,7 @@ impl Guide {
 /// Replaces the configuration of a Prometheus or of Isobar.
 fn reload_config(address: &str, file: &Path, config: &str) -> Result<()> {
     std::fs::write(file, config)?;
-    let (status, body) = Client::new(address).request("POST", "/-/reload", &[], &[])?;
+    let (status, body) = Client::new(address).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
     ensure!(status == 200, "{config}: {}", String::from_utf8_lossy(&body));
     Ok(())
 }
@@ -87,7 +87,7 @@ fn wait_for_response(address: &str, path: &str, predicate: impl Fn(&Value) -> bo
 
 /// Waits until the query `condition` has a result at time `ms`, or at the current time if `ms` is
 /// `None`.
-fn wait_for_result(address: &str, condition: &str, ms: Option<i64>) -> Result<()> {
+fn wait_for_query_result(address: &str, condition: &str, ms: Option<i64>) -> Result<()> {
     let time = ms.map(|ms| format!("&time={}", format_rfc3339(ms))).unwrap_or_default();
     wait_for_response(address, &format!("/api/v1/query?query={}{time}", percent_encode(condition)), |data| {
         data["result"][0].is_object()
@@ -140,7 +140,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         alertmanager("amtool"),
     ];
     let binaries: Result<Vec<_>, _> = binaries.into_iter().collect();
-    if !tests::tier("peers", binaries.clone().err()) {
+    if !tests::can_run_tier("peers", binaries.clone().err()) {
         return Ok(());
     }
 
@@ -164,8 +164,8 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
          static_configs: [{{targets: ['{target}']}}]\n"
     );
 
-    let pair = [("a", free_address()?), ("b", free_address()?)];
-    let old_alertmanager = free_address()?;
+    let pair = [("a", free_loopback_address()?), ("b", free_loopback_address()?)];
+    let old_alertmanager = free_loopback_address()?;
     let mut running = Vec::new();
     for (name, address) in &pair {
         running.push(start_prometheus(&binaries, &dir.join(name), address, &target, &job)?);
@@ -194,7 +194,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     )?;
     let isobar = node.address.as_str();
     for (_, address) in &pair {
-        wait_for_result(address, "up == 1", None)?;
+        wait_for_query_result(address, "up == 1", None)?;
     }
 
     let live_ms = now_ms();
@@ -206,7 +206,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         .replace("2026-12-01T12:00:00Z", &format_rfc3339(live_ms));
     let guide = Guide { text, dir: dir.into() };
 
-    // 1. New samples
+    // Step 1 of the migration guide: forward new samples to Isobar by remote write.
     let [ha, remote_write] = guide.code_blocks_of_step(1)?;
     reload_config(isobar, &config, &ha)?;
     let reload_pair = |extra_config: &str| {
@@ -219,28 +219,29 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     reload_pair(&job)?;
     wait_for_response(isobar, "/api/v1/status/ha", |data| data["pairs"][0]["replicas"][1].is_object())?;
     let all_series_present = r#"count({job="shop", __name__=~"orders_total|db_.*"}) == 4 and sum(db_lag_seconds) == 901 and count(db_size_bytes{cluster="main"})"#;
-    wait_for_result(isobar, all_series_present, None)?;
+    wait_for_query_result(isobar, all_series_present, None)?;
 
-    // 2. Historical data, by both methods, and 3. Compare, which must first detect that the history
-    //    is missing.
+    // Steps 2 and 3 of the migration guide: make historical data available by both methods
+    // (federation and import), and compare the results. The comparison must first detect that the
+    // history is missing.
     let [import, region] = guide.code_blocks_of_step(2)?;
     let [compare] = guide.code_blocks_of_step(3)?;
     let (is_equal, output) = guide.run_commands(&compare)?;
     assert!(!is_equal && output.contains("orders_total"), "{output}");
 
     reload_config(isobar, &config, &(ha.clone() + region.trim_start_matches("isobar:\n")))?;
-    wait_for_result(isobar, all_series_present, past_ms)?;
-    wait_for_result(isobar, all_series_present, None)?;
+    wait_for_query_result(isobar, all_series_present, past_ms)?;
+    wait_for_query_result(isobar, all_series_present, None)?;
 
     reload_config(isobar, &config, &ha)?;
     for commands in [&import, &compare] {
         let (succeeded, output) = guide.run_commands(commands)?;
         assert!(succeeded, "{commands}: {output}");
     }
-    wait_for_result(isobar, all_series_present, past_ms)?;
-    wait_for_result(isobar, r#"abs(rate(orders_total{cluster="eu"}[1h]) - 10) < 0.05"#, None)?;
+    wait_for_query_result(isobar, all_series_present, past_ms)?;
+    wait_for_query_result(isobar, r#"abs(rate(orders_total{cluster="eu"}[1h]) - 10) < 0.05"#, None)?;
 
-    // 5. Rules and alerts
+    // Step 5 of the migration guide: move rules and alerts to Isobar.
     let [rules, silences, built_in] = guide.code_blocks_of_step(5)?;
     reload_config(isobar, &config, &format!("{ha}{rules}"))?;
     wait_for_response(&old_alertmanager, "/api/v2/alerts", |alerts| {
@@ -257,26 +258,27 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     assert!(succeeded, "{output}");
     wait_for_response(isobar, "/api/v2/alerts", |alerts| alerts[0]["status"]["state"] == "suppressed")?;
 
-    // 6. Targets
+    // Step 6 of the migration guide: move the scrape targets to Isobar.
     let [labels, remote_read] = guide.code_blocks_of_step(6)?;
     reload_config(isobar, &config, &format!("{built_in_config}{job}{labels}"))?;
     reload_pair("")?;
     for (_, address) in &pair {
-        wait_for_result(address, "absent_over_time(orders_total[2s])", None)?;
+        wait_for_query_result(address, "absent_over_time(orders_total[2s])", None)?;
     }
 
     let stopped_ms = now_ms();
-    wait_for_result(isobar, &format!("timestamp(orders_total) > {}", stopped_ms as f64 / 1e3), None)?;
-    wait_for_result(isobar, all_series_present, None)?;
+    wait_for_query_result(isobar, &format!("timestamp(orders_total) > {}", stopped_ms as f64 / 1e3), None)?;
+    wait_for_query_result(isobar, all_series_present, None)?;
     let moved_ms = now_ms();
 
-    // Roll back. Only Isobar has samples in this range.
+    // Roll back to Prometheus. Only Isobar has samples in this time range, so Prometheus must get
+    // them by remote read.
     let range = format!("[{}ms]", moved_ms - stopped_ms);
     let remote_read_check = format!("count(last_over_time(orders_total{range})) == 1");
     reload_pair(&format!("{job}{remote_read}"))?;
     for (_, address) in &pair {
-        wait_for_result(address, &remote_read_check, Some(moved_ms))?;
-        wait_for_result(address, "sum(db_lag_seconds) == 901", past_ms)?;
+        wait_for_query_result(address, &remote_read_check, Some(moved_ms))?;
+        wait_for_query_result(address, "sum(db_lag_seconds) == 901", past_ms)?;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Replicas move between real nodes under load: one node is drained and removed, one fails permanently (F11,
-//! I19).
+//! Tests replica moves between real nodes under load: one node is drained and removed, one fails
+//! permanently (fault F11, invariant I19).
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,8 +20,8 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
 
 /// Bootstraps a cluster of three nodes and joins a fourth node to it.
 fn start_four_nodes(dir: &Path) -> Result<Vec<Node>> {
-    let (mut nodes, join) = three_nodes::start(dir, FLAGS)?;
-    let (mut fourth, _) = three_nodes::spawn(dir, "d", Some(&join), FLAGS)?;
+    let (mut nodes, join) = three_nodes::start_cluster(dir, FLAGS)?;
+    let (mut fourth, _) = three_nodes::spawn_node(dir, "d", Some(&join), FLAGS)?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     Ok(nodes)
@@ -33,12 +33,13 @@ fn write_until_stopped(writer: &mut Writer, address: &str, stop: &AtomicBool) ->
     let mut last_ack = Duration::ZERO;
     let mut longest = Duration::ZERO;
     while !stop.load(Ordering::Relaxed)
-        || writer.unknown_round_count() > 0 && clock.monotonic_time() < CLUSTER_TIMEOUT
+        || writer.unknown_outcome_write_count() > 0 && clock.monotonic_time() < CLUSTER_TIMEOUT
     {
-        let before = writer.acked_rounds();
-        // The writer records a failed round as unknown and sends it again.
-        let _ = writer.send_or_retry(address);
-        if writer.acked_rounds() > before {
+        let before = writer.acked_write_count();
+        // Ignore errors: the writer records the outcome of a failed write as unknown and retries
+        // it.
+        let _ = writer.retry_or_send_next_write(address);
+        if writer.acked_write_count() > before {
             longest = longest.max(clock.monotonic_time() - last_ack);
             last_ack = clock.monotonic_time();
         }
@@ -46,16 +47,16 @@ fn write_until_stopped(writer: &mut Writer, address: &str, stop: &AtomicBool) ->
     longest
 }
 
-/// Writes until `count` more rounds are acknowledged.
-fn write_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
+/// Writes until `count` more write requests are acknowledged.
+fn write_until_acknowledged(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
     let clock = SystemClock::new();
-    let target = writer.acked_rounds() + count;
-    while writer.acked_rounds() < target || writer.unknown_round_count() > 0 {
-        let _ = writer.send_or_retry(address);
+    let target = writer.acked_write_count() + count;
+    while writer.acked_write_count() < target || writer.unknown_outcome_write_count() > 0 {
+        let _ = writer.retry_or_send_next_write(address);
         ensure!(
             clock.monotonic_time() < CLUSTER_TIMEOUT,
             "{} of {target} rounds acknowledged",
-            writer.acked_rounds()
+            writer.acked_write_count()
         );
     }
     Ok(())
@@ -114,13 +115,13 @@ fn timed_a_node_is_drained_under_load_and_removed() -> Result<()> {
     run_cluster_command(&nodes[0], &["remove", "b"])?;
     let mut remaining = nodes;
     remaining.remove(1).kill()?;
-    remaining[0].eventually(CLUSTER_TIMEOUT, "three healthy nodes remain", |node| {
+    remaining[0].poll_until_some(CLUSTER_TIMEOUT, "three healthy nodes remain", |node| {
         Ok(is_healthy_status(&fetch_status(node)?, 3).then_some(()))
     })?;
 
     // The cluster tolerates the loss of any remaining node.
     remaining.remove(0).kill()?;
-    write_rounds(&mut writer, &remaining[0].address, 20)?;
+    write_until_acknowledged(&mut writer, &remaining[0].address, 20)?;
     for node in &remaining {
         writer.check_stored_samples(node)?;
     }
@@ -132,14 +133,14 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut nodes = start_four_nodes(dir.path())?;
     let mut writer = Writer::new(1, 60);
-    write_rounds(&mut writer, &nodes[0].address, 20)?;
+    write_until_acknowledged(&mut writer, &nodes[0].address, 20)?;
 
     let dead = nodes.remove(1);
     let address = nodes[0].address.clone();
     let (repair_time, pause) = run_under_load(&mut writer, &address, || {
         dead.kill()?;
         let clock = SystemClock::new();
-        nodes[1].eventually(CLUSTER_TIMEOUT, "all shards have three replicas again", |node| {
+        nodes[1].poll_until_some(CLUSTER_TIMEOUT, "all shards have three replicas again", |node| {
             let status = fetch_status(node)?;
             let is_repaired = status["underReplicatedShards"] == 0 && replica_count(&status, "b") == Some(0);
             Ok(is_repaired.then_some(()))
@@ -161,11 +162,11 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
         .iter()
         .find(|member| member["answers"] == true);
     let peer = peer.and_then(|member| member["address"].as_str()).context("a member's address")?;
-    let (mut rejoined, _) = three_nodes::spawn(dir.path(), "b", Some(peer), FLAGS)?;
+    let (mut rejoined, _) = three_nodes::spawn_node(dir.path(), "b", Some(peer), FLAGS)?;
     rejoined.wait_until_ready()?;
 
     run_cluster_command(&nodes[0], &["rebalance"])?;
-    rejoined.eventually(CLUSTER_TIMEOUT, "the rejoined node has replicas", |node| {
+    rejoined.poll_until_some(CLUSTER_TIMEOUT, "the rejoined node has replicas", |node| {
         Ok(replica_count(&fetch_status(node)?, "b").filter(|count| *count > 0).map(drop))
     })?;
     writer.check_stored_samples(&rejoined)?;

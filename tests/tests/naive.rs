@@ -14,7 +14,7 @@ use tests::naive::{LabelMap, NaiveEvaluator};
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
 
 /// Whether two values are equal up to rounding. NaNs are equal to each other.
-fn is_close(a: f64, b: f64) -> bool {
+fn is_approximately_equal(a: f64, b: f64) -> bool {
     if !a.is_finite() || !b.is_finite() {
         return a == b || a.is_nan() && b.is_nan();
     }
@@ -40,20 +40,21 @@ fn first_difference(
         return Some(format!("series:\n  naive  {e:?}\n  engine {a:?}"));
     }
     expected.iter().zip(actual.values()).find_map(|((labels, e), a)| {
-        let same = e.len() == a.len() && e.iter().zip(a).all(|(e, a)| e.0 == a.0 && is_close(e.1, a.1));
+        let same = e.len() == a.len()
+            && e.iter().zip(a).all(|(e, a)| e.0 == a.0 && is_approximately_equal(e.1, a.1));
         (!same).then(|| format!("{labels:?}:\n  naive  {e:?}\n  engine {a:?}"))
     })
 }
 
 #[allow(clippy::disallowed_methods, reason = "environment variables configure longer runs")]
-fn env_number(name: &str, default: u64) -> u64 {
+fn env_var_as_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
 }
 
 #[test]
 fn the_engine_agrees_with_the_naive_evaluator() {
-    let count = env_number("ISOBAR_QUERIES", 500);
-    let first_seed = env_number("ISOBAR_SEED", 1);
+    let count = env_var_as_number("ISOBAR_QUERIES", 500);
+    let first_seed = env_var_as_number("ISOBAR_SEED", 1);
     let queries_per_dataset = 100;
     let mut failed = 0;
     let mut empty = 0;
@@ -71,12 +72,13 @@ fn the_engine_agrees_with_the_naive_evaluator() {
             let expr =
                 parse(&text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("seed {seed}: {text}: {e}"));
             let grid = StepGrid::range(
-                random.below(TIME_RANGE_MS.1 as usize) as i64,
+                random.next_below(TIME_RANGE_MS.1 as usize) as i64,
                 TIME_RANGE_MS.1 + 60_000,
                 47_000,
             );
-            let ctx = EvalContext::range(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
-            let expected = naive.evaluate(&expr, (0..grid.count).map(|step| grid.time_at(step)));
+            let ctx =
+                EvalContext::for_range_query(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+            let expected = naive.evaluate_at_times(&expr, (0..grid.count).map(|step| grid.time_at(step)));
             let actual = engine::evaluate(&expr, grid, &source, &ctx);
 
             let difference = match (&expected, &actual) {

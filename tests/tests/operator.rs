@@ -23,11 +23,11 @@ fn scrape_pool_names(node: &Node) -> Result<Vec<String>> {
 }
 
 fn has_one_rejected_object(node: &Node) -> Result<bool> {
-    Ok(node.get("/metrics")?.1.contains("isobar_operator_objects{state=\"refused\"} 1"))
+    Ok(node.http_get("/metrics")?.1.contains("isobar_operator_objects{state=\"refused\"} 1"))
 }
 
 #[test]
-fn objects_are_part_of_the_configuration() -> Result<()> {
+fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> {
     let api = MockKubernetes::start()?;
     let stubs = Stubs::start()?;
     api.add_pod("cart", &stubs.address)?;
@@ -44,21 +44,21 @@ fn objects_are_part_of_the_configuration() -> Result<()> {
     let rules = format!("{GROUP}/v1/prometheusrules");
     let probes = format!("{GROUP}/v1/probes");
     let routes = format!("{GROUP}/v1alpha1/alertmanagerconfigs");
-    api.put(&monitors, monitor("1s"));
-    api.put("v1/secrets", json!({"metadata": {"namespace": "shop", "name": "login"}, "data": {"user": "dQ==", "password": "cHc="}}));
+    api.put_object(&monitors, monitor("1s"));
+    api.put_object("v1/secrets", json!({"metadata": {"namespace": "shop", "name": "login"}, "data": {"user": "dQ==", "password": "cHc="}}));
 
     let rule = json!({"alert": "CartIsUp", "expr": "up{job='shop/cart'} == 1"});
-    api.put(
+    api.put_object(
         &rules,
         operator_object("cart", &json!({"groups": [{"name": "cart", "interval": "1s", "rules": [rule]}]})),
     );
-    api.put(&probes, operator_object("broken", &json!({"prober": {"url": "x"}})));
+    api.put_object(&probes, operator_object("broken", &json!({"prober": {"url": "x"}})));
 
     let alertmanager_config = json!({
         "route": {"receiver": "hook", "groupWait": "1s"},
         "receivers": [{"name": "hook", "webhookConfigs": [{"url": "http://127.0.0.1:9/"}]}],
     });
-    api.put(&routes, operator_object("cart", &alertmanager_config));
+    api.put_object(&routes, operator_object("cart", &alertmanager_config));
 
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("prometheus.yml");
@@ -69,7 +69,7 @@ fn objects_are_part_of_the_configuration() -> Result<()> {
     std::fs::write(&file, &config)?;
     let mut node = Node::start(&dir.path().join("data"), &[&format!("--config.file={}", file.display())])?;
 
-    node.eventually(TIMEOUT, "the pod is scraped with the secret's password", |node| {
+    node.poll_until_some(TIMEOUT, "the pod is scraped with the secret's password", |node| {
         let targets = node.get_api_data("/api/v1/targets?state=active")?;
         let target = &targets["activeTargets"][0];
         Ok((target["health"] == "up" && target["labels"]["job"] == "shop/cart").then_some(()))
@@ -80,17 +80,18 @@ fn objects_are_part_of_the_configuration() -> Result<()> {
         scrape_pool_names(&node)?
     );
 
-    node.eventually(TIMEOUT, "the alert reaches the receiver of its namespace", |node| {
-        let alerts: Value = serde_json::from_str(&node.get("/api/v2/alerts")?.1)?;
+    node.poll_until_some(TIMEOUT, "the alert reaches the receiver of its namespace", |node| {
+        let alerts: Value = serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?;
         let receivers = alerts[0]["receivers"].as_array().context("an alert")?;
         // The rule sets no `namespace` label; the alert inherits it from the target.
         Ok(receivers.iter().any(|receiver| receiver["name"] == "shop/cart/hook").then_some(()))
     })?;
 
     ensure!(has_one_rejected_object(&node)?, "the probe without targets is rejected and counted");
-    let log = node.log().join("\n");
+    let log = node.read_log().join("\n");
     ensure!(log.contains("Probe shop/broken") && log.contains("neither staticConfig nor ingress"), "{log}");
-    let event = node.eventually(TIMEOUT, "the probe has an event", |_| Ok(api.objects("v1/events").pop()))?;
+    let event = node
+        .poll_until_some(TIMEOUT, "the probe has an event", |_| Ok(api.objects_of_kind("v1/events").pop()))?;
     ensure!(
         event["involvedObject"]["name"] == "broken"
             && event["message"].to_string().contains("neither staticConfig"),
@@ -102,30 +103,30 @@ fn objects_are_part_of_the_configuration() -> Result<()> {
         ensure!(shown.contains(part) && shown.matches("scrape_configs:").count() == 1, "{part}: {shown}");
     }
 
-    // An invalid configuration file does not block updates of objects.
+    // An invalid configuration file does not block updates of Prometheus Operator objects.
     std::fs::write(&file, "typo: 1")?;
-    // Updates and deletions of objects are applied.
-    api.put(&monitors, monitor("2s"));
-    node.eventually(TIMEOUT, "the new interval is in effect", |node| {
+    // The node applies updates and deletions of Prometheus Operator objects.
+    api.put_object(&monitors, monitor("2s"));
+    node.poll_until_some(TIMEOUT, "the new interval is in effect", |node| {
         let targets = node.get_api_data("/api/v1/targets?state=active")?;
         Ok((targets["activeTargets"][0]["scrapeInterval"] == "2s").then_some(()))
     })?;
 
-    api.delete(&monitors, "shop", "cart");
-    api.delete(&rules, "shop", "cart");
-    node.eventually(TIMEOUT, "jobs and rules are removed with their objects", |node| {
+    api.delete_object(&monitors, "shop", "cart");
+    api.delete_object(&rules, "shop", "cart");
+    node.poll_until_some(TIMEOUT, "jobs and rules are removed with their objects", |node| {
         let groups = node.get_api_data("/api/v1/rules")?;
         Ok((scrape_pool_names(node)? == ["fixed"] && groups["groups"] == json!([])).then_some(()))
     })?;
 
     // Removing the `prometheus_operator` section removes everything derived from the objects.
-    api.put(&monitors, monitor("1s"));
-    node.eventually(TIMEOUT, "the job is back", |node| {
+    api.put_object(&monitors, monitor("1s"));
+    node.poll_until_some(TIMEOUT, "the job is back", |node| {
         Ok((scrape_pool_names(node)?.len() == 2).then_some(()))
     })?;
     std::fs::write(&file, "scrape_configs:\n- job_name: fixed\n")?;
-    node.signal("HUP")?;
-    node.eventually(TIMEOUT, "only the job of the file remains", |node| {
+    node.send_signal("HUP")?;
+    node.poll_until_some(TIMEOUT, "only the job of the file remains", |node| {
         Ok((scrape_pool_names(node)? == ["fixed"]).then_some(()))
     })
 }
@@ -134,21 +135,21 @@ fn objects_are_part_of_the_configuration() -> Result<()> {
 fn kubelets_are_discovered_from_nodes_instead_of_a_stale_service() -> Result<()> {
     let api = MockKubernetes::start()?;
     let status = json!({"addresses": [{"type": "InternalIP", "address": "127.0.0.3"}], "daemonEndpoints": {"kubeletEndpoint": {"Port": 9}}});
-    api.put("v1/nodes", json!({"metadata": {"name": "n1"}, "status": status}));
+    api.put_object("v1/nodes", json!({"metadata": {"name": "n1"}, "status": status}));
 
-    // The second Service shows when the endpoints have been discovered.
+    // The Service `other` is a control: its target appears once the endpoints have been discovered.
     for (name, kind, ip) in [("kubelet", "Node", "127.0.0.4"), ("other", "Machine", "127.0.0.5")] {
         let metadata = json!({"namespace": "kube-system", "name": name, "labels": {"k8s-app": "kubelet"}});
         let subset = json!({"addresses": [{"ip": ip, "targetRef": {"kind": kind, "name": "gone"}}], "ports": [{"name": "https-metrics", "port": 9}]});
-        api.put("v1/services", json!({"metadata": metadata}));
-        api.put("v1/endpoints", json!({"metadata": metadata, "subsets": [subset]}));
+        api.put_object("v1/services", json!({"metadata": metadata}));
+        api.put_object("v1/endpoints", json!({"metadata": metadata, "subsets": [subset]}));
     }
 
     let spec = json!({
         "selector": {"matchLabels": {"k8s-app": "kubelet"}}, "namespaceSelector": {"matchNames": ["kube-system"]},
         "jobLabel": "k8s-app", "endpoints": [{"port": "https-metrics"}],
     });
-    api.put(&format!("{GROUP}/v1/servicemonitors"), operator_object("kubelet", &spec));
+    api.put_object(&format!("{GROUP}/v1/servicemonitors"), operator_object("kubelet", &spec));
 
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("prometheus.yml");
@@ -160,7 +161,7 @@ fn kubelets_are_discovered_from_nodes_instead_of_a_stale_service() -> Result<()>
     let kubelet = json!({
         "endpoint": "https-metrics", "instance": "127.0.0.3:9", "job": "kubelet", "namespace": "kube-system", "node": "n1", "service": "kubelet",
     });
-    node.eventually(TIMEOUT, "the node is a target with the operator's labels", |node| {
+    node.poll_until_some(TIMEOUT, "the node is a target with the operator's labels", |node| {
         let targets = node.get_api_data("/api/v1/targets?state=active")?;
         let labels: Vec<_> = targets["activeTargets"]
             .as_array()

@@ -1,4 +1,5 @@
-//! OTLP end to end: the Python SDK over HTTP and gRPC, and deltas in a cluster.
+//! Tests OTLP ingestion end to end: the Python SDK over HTTP and gRPC, and delta temporality in a
+//! cluster.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,7 +9,7 @@ use serde_json::json;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, shard_leaders};
 use tests::node::Node;
 use tests::peer::script_path;
-use tests::{three_nodes, tier};
+use tests::{can_run_tier, three_nodes};
 
 /// Returns the path of a Python interpreter with the OpenTelemetry SDK, or the reason that none is
 /// available.
@@ -25,7 +26,7 @@ fn python_with_sdk() -> Result<PathBuf, String> {
 fn the_sdk_produces_the_same_series_with_every_protocol_and_temporality() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let python = python_with_sdk();
-    if !tier("peers", python.as_ref().err().cloned()) {
+    if !can_run_tier("peers", python.as_ref().err().cloned()) {
         return Ok(());
     }
     let python = python.map_err(anyhow::Error::msg)?;
@@ -65,11 +66,11 @@ fn the_sdk_produces_the_same_series_with_every_protocol_and_temporality() -> Res
 
     let metadata = node.get_api_data("/api/v1/metadata?metric=orders_total")?;
     assert_eq!(metadata["orders_total"], json!([{"type": "counter", "help": "Orders taken.", "unit": ""}]));
-    ensure!(node.get("/metrics")?.1.contains("isobar_otlp_rejected_points_total 0\n"));
+    ensure!(node.http_get("/metrics")?.1.contains("isobar_otlp_rejected_points_total 0\n"));
     Ok(())
 }
 
-/// Sends a delta of 5 for a counter and a histogram, and retries as an SDK does.
+/// Sends an OTLP delta of 5 for a counter and a histogram, and retries as an SDK does.
 fn send_delta(node: &mut Node, timestamp: i64) -> Result<()> {
     let start = (timestamp - 1000) * 1_000_000;
     let time = timestamp * 1_000_000;
@@ -82,8 +83,13 @@ fn send_delta(node: &mut Node, timestamp: i64) -> Result<()> {
     ]}]}]});
 
     let headers = [("Content-Type", "application/json")];
-    let response = node.eventually(CLUSTER_TIMEOUT, "the delta is stored", |node| {
-        let response = node.client().request("POST", "/v1/metrics", &headers, body.to_string().as_bytes())?;
+    let response = node.poll_until_some(CLUSTER_TIMEOUT, "the delta is stored", |node| {
+        let response = node.client().fetch_status_and_body(
+            "POST",
+            "/v1/metrics",
+            &headers,
+            body.to_string().as_bytes(),
+        )?;
         Ok(Some(response).filter(|(status, _)| *status != 503))
     })?;
     ensure!(response == (200, b"{}".to_vec()), "{} {}", response.0, String::from_utf8_lossy(&response.1));
@@ -99,17 +105,19 @@ fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
         "queue_config": {"batch_send_deadline": "100ms"}});
     std::fs::write(&config, json!({"remote_write": [remote_write]}).to_string())?;
     let flags = [&*format!("--config.file={}", config.display()), "--cluster.shards=1"];
-    let (mut nodes, _) = three_nodes::start(dir.path(), &flags)?;
+    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
     let now = nodes[0].query_value("vector(time())", None)?.context("the time")? as i64;
     let timestamp_of = |step: usize| (now - 30 + step as i64) * 1000;
 
-    // Step 4 is delayed until after the failover. Every request is also sent to a second node.
+    // The delta of step 4 is held back until after the failover. Every request is also sent to a
+    // second node, as a duplicate.
     for step in (0..10).filter(|step| *step != 4) {
         send_delta(&mut nodes[step % 3], timestamp_of(step))?;
         send_delta(&mut nodes[(step + 1) % 3], timestamp_of(step))?;
     }
 
-    let leader = nodes[0].eventually(CLUSTER_TIMEOUT, "the shard has a leader", shard_leaders)?.remove(0);
+    let leader =
+        nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the shard has a leader", shard_leaders)?.remove(0);
     let is_leader = |node: &Node| fetch_status(node).is_ok_and(|status| status["node"] == leader);
     nodes.remove(nodes.iter().position(is_leader).context("the leader's node")?).kill()?;
     for step in [9, 10, 4, 11, 4, 0] {
@@ -118,7 +126,7 @@ fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
 
     for node in nodes.iter_mut().chain([&mut endpoint]) {
         for total in ["orders_total", "histogram_count(sizes)"] {
-            node.eventually(CLUSTER_TIMEOUT, total, |node| {
+            node.poll_until_some(CLUSTER_TIMEOUT, total, |node| {
                 Ok(node.query_value(total, None)?.filter(|total| *total == 60.0))
             })?;
         }
@@ -128,12 +136,13 @@ fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
 }
 
 #[test]
-fn equal_deltas_of_twenty_workers_are_counted_from_zero() -> Result<()> {
+fn equal_deltas_from_twenty_workers_all_add_to_a_counter_that_starts_at_zero() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(dir.path(), &["--config.file=/dev/null"])?;
     let begin = (node.query_value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;
 
-    // The deltas of a round are in the same millisecond. Workers differ only in nanoseconds, or only in an attribute.
+    // The workers' deltas for one interval fall into the same millisecond. They differ only in
+    // nanoseconds, or only in a resource attribute.
     let export = |worker: i64, mut client: benches::http::Client| -> Result<()> {
         let resource = json!({"attributes": [{"key": "process.pid", "value": {"intValue": worker / 2}}]});
         for round in [0, 2, 1, 2, 3, 4, 0] {
@@ -146,7 +155,8 @@ fn equal_deltas_of_twenty_workers_are_counted_from_zero() -> Result<()> {
                 json!({"resourceMetrics": [{"resource": resource, "scopeMetrics": scopes}]}).to_string();
             let headers = [("Content-Type", "application/json")];
             let response = loop {
-                let response = client.request("POST", "/v1/metrics", &headers, body.as_bytes())?;
+                let response =
+                    client.fetch_status_and_body("POST", "/v1/metrics", &headers, body.as_bytes())?;
                 if response.0 != 503 {
                     break response;
                 }
@@ -175,7 +185,7 @@ fn equal_deltas_of_twenty_workers_are_counted_from_zero() -> Result<()> {
 }
 
 #[test]
-fn equal_deltas_of_one_request_are_all_counted_and_its_retry_is_not() -> Result<()> {
+fn equal_deltas_within_a_request_are_counted_but_a_retried_request_is_not() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(dir.path(), &["--config.file=/dev/null"])?;
     let begin = (node.query_value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;
@@ -188,7 +198,8 @@ fn equal_deltas_of_one_request_are_all_counted_and_its_retry_is_not() -> Result<
         let scopes = json!([{"metrics": [{"name": "jobs", "sum": sum}]}]);
         let body = json!({"resourceMetrics": [{"scopeMetrics": scopes}]}).to_string();
         let headers = [("Content-Type", "application/json")];
-        let response = node.client().request("POST", "/v1/metrics", &headers, body.as_bytes())?;
+        let response =
+            node.client().fetch_status_and_body("POST", "/v1/metrics", &headers, body.as_bytes())?;
         assert_eq!(response, (200, b"{}".to_vec()));
     }
 

@@ -1,5 +1,6 @@
-//! The web UI in a real browser, used as a person would: each page shows its content; completion, links,
-//! charts and filters work; no server data becomes markup; and the browser reports no errors.
+//! Tests the web UI in a real browser, used as a person would: each page shows its content;
+//! completion, links, charts and filters work; no server data becomes markup; and the browser
+//! reports no errors.
 
 #[path = "pages/alerting.rs"]
 mod alerting;
@@ -24,7 +25,7 @@ use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
 use serde_json::{Value, json};
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 use tests::three_nodes;
 
 /// A string with markup that would change the page title if it were executed, and with control
@@ -50,8 +51,8 @@ fn element_with_text(selector: &str, text: &str) -> String {
 
 /// Opens the page `path` of a node. Fails unless it shows all `expected` strings as plain text,
 /// without injected markup or browser errors.
-fn expect_page(browser: &mut Browser, node: &Node, path: &str, expected: &[&str]) -> Result<()> {
-    browser.open(&format!("http://{}/{path}", node.address))?;
+fn open_and_check_page(browser: &mut Browser, node: &Node, path: &str, expected: &[&str]) -> Result<()> {
+    browser.open_url(&format!("http://{}/{path}", node.address))?;
     for text in expected {
         browser.wait_for_text(text).with_context(|| path.to_owned())?;
     }
@@ -117,12 +118,12 @@ fn demo_series(end: i64) -> Vec<Series> {
 
 #[test]
 fn every_page_shows_its_content() -> Result<()> {
-    if !tests::tier("browser", browser::unavailable_reason()) {
+    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
 
     let dir = tempfile::tempdir()?;
-    // One target whose scrapes fail, and one that relabeling drops.
+    // Configure one target whose scrapes fail, and one that relabeling drops.
     let dropped = "relabel_configs: [{source_labels: [__address__], regex: 'gone:1', action: drop}]";
     let jobs = "static_configs: [{targets: ['127.0.0.1:1', 'gone:1'], labels: {evil: '<img src=x>'}}]";
     let flag = write_config(
@@ -133,10 +134,10 @@ fn every_page_shows_its_content() -> Result<()> {
     )?;
     std::fs::write(dir.path().join("r.yml"), "groups: []\n")?;
 
-    let (mut nodes, _) = three_nodes::start(dir.path(), &[&flag])?;
+    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&flag])?;
     // A loopback address is a separate target on each node.
-    nodes[0].eventually(Duration::from_secs(20), "each node has scraped its own target", |node| {
-        let names = node.query("count by (instance) (up == 0)", None)?;
+    nodes[0].poll_until_some(Duration::from_secs(20), "each node has scraped its own target", |node| {
+        let names = node.instant_query("count by (instance) (up == 0)", None)?;
         let mut names: Vec<String> = names
             .as_array()
             .into_iter()
@@ -147,19 +148,19 @@ fn every_page_shows_its_content() -> Result<()> {
         Ok((names == ["a:1", "b:1", "c:1"]).then_some(()))
     })?;
 
-    let text = "<img src=x>";
+    let markup = "<img src=x>";
     let node = &nodes[0];
     let mut browser = Browser::start()?;
     let mut expect_shown =
-        |node: &Node, path: &str, expected: &[&str]| expect_page(&mut browser, node, path, expected);
-    expect_shown(node, "graph?g0.expr=up&g0.tab=1", &[text, "<b>job</b>", "not active yet"])?;
+        |node: &Node, path: &str, expected: &[&str]| open_and_check_page(&mut browser, node, path, expected);
+    expect_shown(node, "graph?g0.expr=up&g0.tab=1", &[markup, "<b>job</b>", "not active yet"])?;
     expect_shown(node, "graph?g0.expr=sum(%7B", &["parse error"])?;
     expect_shown(
         node,
         "cluster",
         &["Cluster eu: 3 nodes, 8 shards", "healthy", "leader", "follower", "replication-factor"],
     )?;
-    expect_shown(node, "targets", &["0 of 3 up", "<b>job</b>", text, "down"])?;
+    expect_shown(node, "targets", &["0 of 3 up", "<b>job</b>", markup, "down"])?;
     expect_shown(
         node,
         "service-discovery",
@@ -167,7 +168,7 @@ fn every_page_shows_its_content() -> Result<()> {
     )?;
 
     expect_shown(node, "regions", &["isobar.federation"])?;
-    expect_shown(node, "tsdb-status", &["Series by metric", text])?;
+    expect_shown(node, "tsdb-status", &["Series by metric", markup])?;
     expect_shown(
         node,
         "cardinality",
@@ -176,29 +177,33 @@ fn every_page_shows_its_content() -> Result<()> {
     expect_shown(
         node,
         "cardinality?selector=up&label=evil",
-        &["Values of evil", text, "Drop these series", "saves 3 series"],
+        &["Values of evil", markup, "Drop these series", "saves 3 series"],
     )?;
 
-    node.client().request("POST", "/api/v1/write", &[("User-Agent", text)], b"not snappy")?;
-    expect_shown(&nodes[1], "rejections", &["bad_data", "127.0.0.1", text])?;
-    for replica in ["a", text] {
-        let series = Series::from_labels(&[("__name__", "m"), ("cluster", text), ("__replica__", replica)]);
+    node.client().fetch_status_and_body("POST", "/api/v1/write", &[("User-Agent", markup)], b"not snappy")?;
+    expect_shown(&nodes[1], "rejections", &["bad_data", "127.0.0.1", markup])?;
+    for replica in ["a", markup] {
+        let series = Series::from_labels(&[("__name__", "m"), ("cluster", markup), ("__replica__", replica)]);
         let body = encode_v2(&[series.with_float(SystemClock::new().now_ms(), 1.0)]);
-        send(&mut node.client(), Version::V2, None, &body)?;
+        send_write_request(&mut node.client(), Version::V2, None, &body)?;
     }
-    expect_shown(&nodes[1], "ha-pairs", &["not deduplicated", "sums double", text])?;
+    expect_shown(&nodes[1], "ha-pairs", &["not deduplicated", "sums double", markup])?;
 
     expect_shown(node, "config", &["job_name", "<b>job"])?;
     expect_shown(node, "flags", &["--cluster.bootstrap-expect", "--storage.tsdb.path"])?;
     expect_shown(node, "status", &["3.16.0", "Not active yet", "scrape_failure_log_file"])?;
 
-    // Kill one node.
+    // Kill one node, and check that the cluster page reports it as unreachable.
     nodes.pop().context("three nodes")?.kill()?;
-    nodes[0].eventually(Duration::from_secs(20), "the third node is reported as unreachable", |node| {
-        let status = node.get_api_data("/api/v1/cluster/status")?;
-        let members = status["members"].as_array().context("members")?;
-        Ok(members.iter().any(|member| member["answers"] == false).then_some(()))
-    })?;
+    nodes[0].poll_until_some(
+        Duration::from_secs(20),
+        "the third node is reported as unreachable",
+        |node| {
+            let status = node.get_api_data("/api/v1/cluster/status")?;
+            let members = status["members"].as_array().context("members")?;
+            Ok(members.iter().any(|member| member["answers"] == false).then_some(()))
+        },
+    )?;
     expect_shown(&nodes[0], "cluster", &["Node c is unreachable", "unreachable", "Under-replicated"])
 }
 
@@ -207,36 +212,37 @@ const QUERY_FIELD_TEXT: &str = "document.querySelector('textarea').value";
 /// A JavaScript expression for the selected entry in the list of suggestions.
 const SELECTED_SUGGESTION: &str = "document.querySelector('[role=option][aria-selected=true]')";
 
-fn check_completion(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open(&format!("{base_url}/graph"))?;
+fn check_query_autocompletion(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open_url(&format!("{base_url}/graph"))?;
     // The query field has the focus, so only the keyboard is used from here on.
     browser.type_text("sum by (")?;
-    browser.wait_until(&element_with_text("[role=option]", "instance"))?;
+    browser.wait_for_js(&element_with_text("[role=option]", "instance"))?;
     browser.type_text("met")?;
-    browser.wait_until(&format!(
+    browser.wait_for_js(&format!(
         "{SELECTED_SUGGESTION}?.textContent.startsWith('method') && {SELECTED_SUGGESTION}"
     ))?;
     browser.press_key("Enter", 0)?;
     browser.type_text(") (rat")?;
-    browser.wait_until(&format!(
+    browser.wait_for_js(&format!(
         "{SELECTED_SUGGESTION}?.textContent.startsWith('rate') && {SELECTED_SUGGESTION}"
     ))?;
     browser.press_key("Enter", 0)?;
 
     browser.type_text("demo_req")?;
-    browser.wait_until(&format!(
+    browser.wait_for_js(&format!(
         "{SELECTED_SUGGESTION}?.textContent.startsWith('demo_requests_totalcounter') && {SELECTED_SUGGESTION}"
     ))?;
     browser.wait_for_text("Requests that were served.")?;
     browser.press_key("Enter", 0)?;
     browser.type_text("{ins")?;
-    browser.wait_until(&format!(
+    browser.wait_for_js(&format!(
         "{SELECTED_SUGGESTION}?.textContent.startsWith('instance') && {SELECTED_SUGGESTION}"
     ))?;
     browser.press_key("Enter", 0)?;
 
-    // Label values are suggested immediately, and only those of this metric.
-    browser.wait_until(&element_with_text("[role=option]", "b:2"))?;
+    // Label values are suggested immediately after the label name, and only those of the selected
+    // metric.
+    browser.wait_for_js(&element_with_text("[role=option]", "b:2"))?;
     ensure!(browser.eval_js("document.querySelectorAll('[role=option]').length")? == 2);
     browser.press_key("ArrowDown", 0)?;
     browser.press_key("Enter", 0)?;
@@ -245,22 +251,22 @@ fn check_completion(browser: &mut Browser, base_url: &str) -> Result<()> {
     let query = browser.eval_js(QUERY_FIELD_TEXT)?;
     ensure!(query == r#"sum by (method) (rate(demo_requests_total{instance="b:2"}[5m]))"#, "{query}");
     browser.press_key("Enter", 0)?;
-    browser.wait_until("location.search.includes('g0.expr=sum')")?;
+    browser.wait_for_js("location.search.includes('g0.expr=sum')")?;
 
-    // A complete name has no suggestions, so Enter runs the query.
-    browser.open(&format!("{base_url}/graph"))?;
+    // A complete metric name has no suggestions, so Enter runs the query.
+    browser.open_url(&format!("{base_url}/graph"))?;
     browser.type_text("demo_latency_seconds")?;
     browser.press_key("Enter", 0)?;
     browser.wait_for_text("count 47")?;
 
     // Suggested values are inserted as escaped text.
-    browser.open(&format!("{base_url}/graph?g0.expr=demo_hostile"))?;
+    browser.open_url(&format!("{base_url}/graph?g0.expr=demo_hostile"))?;
     browser.type_text("{le=\"")?;
-    browser.wait_until(&element_with_text("[role=option]", "<img"))?;
+    browser.wait_for_js(&element_with_text("[role=option]", "<img"))?;
     browser.press_key("Enter", 0)?;
     browser.type_text("}")?;
     browser.press_key("Enter", 0)?;
-    browser.wait_until("location.search.includes('le%3D')")?;
+    browser.wait_for_js("location.search.includes('le%3D')")?;
     browser.wait_for_text("4.5")?;
 
     let query = browser.eval_js(QUERY_FIELD_TEXT)?;
@@ -297,8 +303,8 @@ const CARET_CASES: [(&str, &str, &str); 24] = [
     ("label_replace(up, \"a|\"", "nothing", ""),
 ];
 
-fn check_caret_context(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open(&format!("{base_url}/flags"))?;
+fn check_completion_context_at_caret(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open_url(&format!("{base_url}/flags"))?;
     for (text, kind, word) in CARET_CASES {
         let (before, after) = text.split_once('|').context("a caret")?;
         let call = format!("placeOf({}, {})", json!(format!("{before}{after}")), before.len());
@@ -332,7 +338,7 @@ fn check_prometheus_links(browser: &mut Browser, base_url: &str) -> Result<()> {
         )
     };
 
-    browser.open(&format!("{base_url}/flags"))?;
+    browser.open_url(&format!("{base_url}/flags"))?;
     let found = browser.eval_js(&parse_link(prometheus2_link))?;
     let end = 1_767_323_045_000_i64;
     let expected = json!({"expr": "demo_requests_total", "tab": "graph", "end": end, "range": 1_800_000, "density": "medium",
@@ -351,25 +357,26 @@ fn check_prometheus_links(browser: &mut Browser, base_url: &str) -> Result<()> {
         "step": 3_600_000, "mode": "lines", "yMin": 0, "exemplars": true, "tree": false, "live": false, "instant": false});
     ensure!(found[0] == json!([expected]), "{found}");
 
-    // Both panels appear, also in a time zone other than UTC. Adding a third panel updates the URL.
-    browser.open(&format!("{base_url}/graph?{prometheus2_link}"))?;
-    browser.wait_until("document.querySelectorAll('.panel').length === 2")?;
-    browser.wait_until("document.querySelector('input.long').value === '2026-01-02 03:04:05'")?;
-    browser.click(&element_with_text("button", "Add query"), 0)?;
+    // Both query panels of the link appear, also in a time zone other than UTC. Adding a third
+    // panel updates the URL.
+    browser.open_url(&format!("{base_url}/graph?{prometheus2_link}"))?;
+    browser.wait_for_js("document.querySelectorAll('.panel').length === 2")?;
+    browser.wait_for_js("document.querySelector('input.long').value === '2026-01-02 03:04:05'")?;
+    browser.click_element(&element_with_text("button", "Add query"), 0)?;
     browser.type_text("demo_hostile")?;
     browser.press_key("Enter", 0)?;
-    browser.wait_until("location.search.includes('g2.expr=demo_hostile')")?;
-    browser.click(&element_with_text("button", "Remove"), 0)?;
+    browser.wait_for_js("location.search.includes('g2.expr=demo_hostile')")?;
+    browser.click_element(&element_with_text("button", "Remove"), 0)?;
     browser
-        .wait_until("location.search.includes('g1.expr=demo_hostile') && !location.search.includes('g2')")?;
+        .wait_for_js("location.search.includes('g1.expr=demo_hostile') && !location.search.includes('g2')")?;
     browser.ensure_no_errors()
 }
 
 /// Checks that a page reloads itself if one of its scripts failed to load.
 fn check_reload_after_missing_script(browser: &mut Browser, base_url: &str) -> Result<()> {
     browser.block_urls(Some("*/ui/why.js"))?;
-    browser.open(&format!("{base_url}/graph?g0.expr=up"))?;
-    browser.wait_until("sessionStorage.getItem('isobar.tries') > 0")?;
+    browser.open_url(&format!("{base_url}/graph?g0.expr=up"))?;
+    browser.wait_for_js("sessionStorage.getItem('isobar.tries') > 0")?;
     browser.block_urls(None)?;
     browser.wait_for_text("broken")?;
     browser.ensure_no_errors()
@@ -377,12 +384,12 @@ fn check_reload_after_missing_script(browser: &mut Browser, base_url: &str) -> R
 
 /// Checks that an empty result shows which selector, and which of its matchers, matches no series.
 fn check_empty_result_explanation(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open(&format!("{base_url}/graph"))?;
+    browser.open_url(&format!("{base_url}/graph"))?;
     browser.type_text("sum(demo_requests_total{job=\"api\", method=\"PATCH\"}) > on () up")?;
     browser.press_key("Escape", 0)?;
     browser.press_key("Enter", 0)?;
 
-    let lines = browser.wait_until("document.querySelector('.why')?.innerText.split('\\n')")?;
+    let lines = browser.wait_for_js("document.querySelector('.why')?.innerText.split('\\n')")?;
     let expected = [
         "demo_requests_total{job=\"api\", method=\"PATCH\"}: no series",
         "without method=\"PATCH\": 3 series",
@@ -390,13 +397,13 @@ fn check_empty_result_explanation(browser: &mut Browser, base_url: &str) -> Resu
     ];
     ensure!(lines == json!(expected), "{lines}");
 
-    browser.click(&element_with_text(".why a", "3 series"), 0)?;
-    browser.wait_until("document.querySelectorAll('.output tbody tr').length === 3")?;
+    browser.click_element(&element_with_text(".why a", "3 series"), 0)?;
+    browser.wait_for_js("document.querySelectorAll('.output tbody tr').length === 3")?;
     browser.ensure_no_errors()
 }
 
 fn check_series_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open(&format!("{base_url}/graph?g0.expr=demo_requests_total&g0.tab=0&g0.range_input=15m"))?;
+    browser.open_url(&format!("{base_url}/graph?g0.expr=demo_requests_total&g0.tab=0&g0.range_input=15m"))?;
     // Labels common to all series are shown once; each legend row shows only the labels that
     // differ.
     browser.wait_for_text("All: demo_requests_total{job=\"api\"}")?;
@@ -408,18 +415,20 @@ fn check_series_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
         distinct_labels.map(|(instance, method)| format!("{{instance=\"{instance}\", method=\"{method}\"}}"));
     ensure!(rows == json!(distinct_labels), "{rows}");
 
-    // Each series has larger values than the previous one.
-    browser.click(&element_with_text(".heads button", "Max"), 0)?;
+    // Sort the legend by maximum. Each series has larger values than the previous one, so the order
+    // is reversed.
+    browser.click_element(&element_with_text(".heads button", "Max"), 0)?;
     let rows = browser.eval_js(&names)?;
     ensure!(rows == json!([&distinct_labels[2], &distinct_labels[1], &distinct_labels[0]]), "{rows}");
-    browser.click(&element_with_text(".heads button", "Series"), 0)?;
+    browser.click_element(&element_with_text(".heads button", "Series"), 0)?;
 
-    browser.hover(&first_element(".chart"), (0.7, 0.4))?;
-    let tooltip = browser.wait_until("document.querySelector('.tip:not([hidden])')?.innerText")?;
+    browser.hover_over_element(&first_element(".chart"), (0.7, 0.4))?;
+    let tooltip = browser.wait_for_js("document.querySelector('.tip:not([hidden])')?.innerText")?;
     let tooltip = tooltip.as_str().context("a tooltip")?;
     ensure!(tooltip.contains("UTC") && tooltip.contains("method=") && !tooltip.contains("job="), "{tooltip}");
 
-    // A click shows only that series, and a second click shows all. Ctrl-click hides a series.
+    // A click on a legend row shows only that series, and a second click shows all series.
+    // Ctrl-click hides a series.
     let shown = format!("{legend}.map((row) => row.getAttribute('aria-pressed') === 'true').join()");
     for (row, modifiers, expected) in [
         (1, 0, "false,true,false"),
@@ -428,19 +437,19 @@ fn check_series_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
         (0, CTRL, "true,true,true"),
         (1, 0, "false,true,false"),
     ] {
-        browser.click(&format!("{legend}[{row}]"), modifiers)?;
-        browser.wait_until(&format!("{shown} === '{expected}'"))?;
+        browser.click_element(&format!("{legend}[{row}]"), modifiers)?;
+        browser.wait_for_js(&format!("{shown} === '{expected}'"))?;
     }
 
     // Dragging over a quarter of the width selects about a quarter of the 15-minute range.
     browser.drag_across(&first_element(".chart"), 0.4, 0.65)?;
-    browser.wait_until("location.search.includes('end_input')")?;
+    browser.wait_for_js("location.search.includes('end_input')")?;
     let range = browser
         .eval_js("import('/ui/link.js').then(({fromLink}) => fromLink(location.search).panels[0].range)")?;
     ensure!(range.as_i64().is_some_and(|range| (200_000..260_000).contains(&range)), "{range}");
 
-    // The series selection survives the zoom.
-    browser.wait_until(&format!("!document.querySelector('.old') && {shown} === 'false,true,false'"))?;
+    // The series selected in the legend stays selected after zooming.
+    browser.wait_for_js(&format!("!document.querySelector('.old') && {shown} === 'false,true,false'"))?;
     browser.ensure_no_errors()
 }
 
@@ -451,14 +460,15 @@ const COLORED_PIXEL_FRACTION: &str = "(() => { const c = document.createElement(
     let n = 0; for (let at = 0; at < data.length; at += 4) if (data[at + 3] > 0 && data[at] > data[at + 2] + 40) n++; return n / data.length * 4; })()";
 
 fn check_histogram_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open(&format!("{base_url}/graph?g0.expr=demo_latency_seconds&g0.tab=0&g0.range_input=15m"))?;
-    browser.wait_until(&format!("{COLORED_PIXEL_FRACTION} > 0.2 && {COLORED_PIXEL_FRACTION} < 0.95"))?;
-    browser.hover(&first_element("figure .chart"), (0.6, 0.5))?;
-    browser.wait_until("document.querySelector('figure .tip')?.innerText.includes('in total')")?;
+    browser
+        .open_url(&format!("{base_url}/graph?g0.expr=demo_latency_seconds&g0.tab=0&g0.range_input=15m"))?;
+    browser.wait_for_js(&format!("{COLORED_PIXEL_FRACTION} > 0.2 && {COLORED_PIXEL_FRACTION} < 0.95"))?;
+    browser.hover_over_element(&first_element("figure .chart"), (0.6, 0.5))?;
+    browser.wait_for_js("document.querySelector('figure .tip')?.innerText.includes('in total')")?;
 
     // The table shows buckets as bars, with the longest bar for the highest count.
-    browser.click(&element_with_text("[role=tab]", "Table"), 0)?;
-    browser.wait_until("document.querySelectorAll('.bars i').length === 3")?;
+    browser.click_element(&element_with_text("[role=tab]", "Table"), 0)?;
+    browser.wait_for_js("document.querySelectorAll('.bars i').length === 3")?;
     let widths = browser.eval_js(
         "[...document.querySelectorAll('.bars i')].map((bar) => Math.round(parseFloat(bar.style.width)))",
     )?;
@@ -467,10 +477,10 @@ fn check_histogram_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
 }
 
 fn check_invalid_time_errors(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open(&format!("{base_url}/graph?g0.expr=up&g0.end_input=tomorrow"))?;
+    browser.open_url(&format!("{base_url}/graph?g0.expr=up&g0.end_input=tomorrow"))?;
     browser.wait_for_text("g0.end_input=tomorrow, which is not a time")?;
 
-    browser.click(&first_element("input.long"), 0)?;
+    browser.click_element(&first_element("input.long"), 0)?;
     browser.type_text("2026-02-31 10:00")?;
     browser.press_key("Enter", 0)?;
     browser.wait_for_text(
@@ -489,7 +499,7 @@ fn check_invalid_time_errors(browser: &mut Browser, base_url: &str) -> Result<()
 }
 
 fn check_targets_page(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open(&format!("{base_url}/targets"))?;
+    browser.open_url(&format!("{base_url}/targets"))?;
     for text in [
         "self 1 of 1 up",
         "broken 0 of 1 up",
@@ -502,27 +512,27 @@ fn check_targets_page(browser: &mut Browser, base_url: &str) -> Result<()> {
         browser.wait_for_text(text)?;
     }
 
-    // Badges stay on one line.
+    // The badges on the targets page must not wrap onto a second line.
     ensure!(
         browser.eval_js(
             "Math.max(...[...document.querySelectorAll('.badge, .pill')].map((one) => one.offsetHeight)) < 26"
         )? == true
     );
 
-    browser.click(&first_element("input[type=checkbox]"), 0)?;
-    browser.wait_until(
+    browser.click_element(&first_element("input[type=checkbox]"), 0)?;
+    browser.wait_for_js(
         "!document.body.innerText.includes('1 of 1 up') && document.body.innerText.includes('0 of 1 up')",
     )?;
-    browser.wait_until("location.search === '?health=unknown&health=down'")?;
+    browser.wait_for_js("location.search === '?health=unknown&health=down'")?;
 
     // Typing "/" focuses the search field.
     browser.type_text("/refused brok")?;
-    browser.wait_until("document.querySelectorAll('section.card').length === 1")?;
-    browser.open(&format!("{base_url}/targets?search=nowhere"))?;
+    browser.wait_for_js("document.querySelectorAll('section.card').length === 1")?;
+    browser.open_url(&format!("{base_url}/targets?search=nowhere"))?;
     browser.wait_for_text("No targets match.")?;
 
-    browser.open(&format!("{base_url}/service-discovery?pool=picky"))?;
-    browser.click(&element_with_text("button", "Steps"), 0)?;
+    browser.open_url(&format!("{base_url}/service-discovery?pool=picky"))?;
+    browser.click_element(&element_with_text("button", "Steps"), 0)?;
     for text in ["regex: \"gone.*\"", "host=\"gone\"", "drops the target"] {
         browser.wait_for_text(text)?;
     }
@@ -530,31 +540,31 @@ fn check_targets_page(browser: &mut Browser, base_url: &str) -> Result<()> {
 }
 
 fn check_configuration_page(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open(&format!("{base_url}/config"))?;
+    browser.open_url(&format!("{base_url}/config"))?;
     browser.wait_for_text("job_name: cloud")?;
     ensure!(browser.eval_js("(() => { const text = document.querySelector('pre.text'); return text.scrollHeight <= text.clientHeight; })()")? == true);
 
     browser.eval_js("document.addEventListener('copy', () => { window.copied = document.activeElement.value ?? String(getSelection()); })")?;
     browser.eval_js("Object.defineProperty(window, 'isSecureContext', {value: false}), 1")?;
-    browser.click(&element_with_text("button", "Copy"), 0)?;
+    browser.click_element(&element_with_text("button", "Copy"), 0)?;
     browser.wait_for_text("Copied")?;
-    browser.wait_until("window.copied?.includes('job_name: cloud')")?;
+    browser.wait_for_js("window.copied?.includes('job_name: cloud')")?;
     browser.ensure_no_errors()
 }
 
 /// Checks that every page in the navigation loads, fits a small window, and is marked as current in
 /// the navigation.
-fn check_small_window(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open(&format!("{base_url}/graph?g0.expr=demo_hostile&g0.tab=0"))?;
+fn check_pages_in_small_window(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open_url(&format!("{base_url}/graph?g0.expr=demo_hostile&g0.tab=0"))?;
     let links =
-        browser.wait_until("[...document.querySelectorAll('nav .menu a')].map((link) => link.href)")?;
+        browser.wait_for_js("[...document.querySelectorAll('nav .menu a')].map((link) => link.href)")?;
     let links = links.as_array().context("links")?;
     ensure!(links.len() >= 10);
 
     browser.set_viewport(400, 800)?;
     for link in links.iter().filter_map(Value::as_str) {
-        browser.open(link)?;
-        browser.wait_until("document.querySelector('main').innerText.length > 10")?;
+        browser.open_url(link)?;
+        browser.wait_for_js("document.querySelector('main').innerText.length > 10")?;
         ensure!(
             browser.eval_js("document.documentElement.scrollWidth <= innerWidth")? == true,
             "{link} is wider than the window"
@@ -570,8 +580,8 @@ fn check_small_window(browser: &mut Browser, base_url: &str) -> Result<()> {
 }
 
 #[test]
-fn interactive_features_work() -> Result<()> {
-    if !tests::tier("browser", browser::unavailable_reason()) {
+fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
+    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
 
@@ -593,10 +603,11 @@ fn interactive_features_work() -> Result<()> {
     let mut node = Node::start(&dir.path().join("data"), &[&flag])?;
     std::fs::write(&file, json!([{"targets": [node.address]}]).to_string())?;
 
-    // Charts end at the last step of their grid.
+    // End the samples 30 s ago, because a chart ends at the last step of its range query, which may
+    // be before now.
     let series = demo_series(SystemClock::new().now_ms() - 30_000);
-    ensure!(send(&mut node.client(), Version::V2, None, &encode_v2(&series))?.status == 204);
-    node.eventually(Duration::from_secs(30), "both targets were scraped", |node| {
+    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&series))?.status == 204);
+    node.poll_until_some(Duration::from_secs(30), "both targets were scraped", |node| {
         Ok((node.query_value("count(up)", None)? == Some(2.0)
             && node.query_value("sum(up)", None)? == Some(1.0))
         .then_some(()))
@@ -604,13 +615,18 @@ fn interactive_features_work() -> Result<()> {
 
     let base_url = format!("http://{}", node.address);
     let mut browser = Browser::start()?;
-    expect_page(&mut browser, &node, "graph?g0.expr=demo_hostile", &[HOSTILE_ESCAPED, "<img src=x", "4.5"])?;
-    expect_page(&mut browser, &node, "graph?g0.expr=demo_hostile&g0.tab=0", &[HOSTILE_ESCAPED])?;
+    open_and_check_page(
+        &mut browser,
+        &node,
+        "graph?g0.expr=demo_hostile",
+        &[HOSTILE_ESCAPED, "<img src=x", "4.5"],
+    )?;
+    open_and_check_page(&mut browser, &node, "graph?g0.expr=demo_hostile&g0.tab=0", &[HOSTILE_ESCAPED])?;
 
-    type Part = fn(&mut Browser, &str) -> Result<()>;
-    let checks: [(&str, Part); 11] = [
-        ("expressions", check_caret_context),
-        ("completion", check_completion),
+    type PageCheck = fn(&mut Browser, &str) -> Result<()>;
+    let checks: [(&str, PageCheck); 11] = [
+        ("expressions", check_completion_context_at_caret),
+        ("completion", check_query_autocompletion),
         ("links", check_prometheus_links),
         ("empty results", check_empty_result_explanation),
         ("series", check_series_chart),
@@ -618,7 +634,7 @@ fn interactive_features_work() -> Result<()> {
         ("times", check_invalid_time_errors),
         ("targets", check_targets_page),
         ("configuration", check_configuration_page),
-        ("small windows", check_small_window),
+        ("small windows", check_pages_in_small_window),
         ("missing scripts", check_reload_after_missing_script),
     ];
     for (name, check) in checks {

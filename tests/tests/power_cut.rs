@@ -1,4 +1,5 @@
-//! I1 with a real file system: entries that the WAL acknowledged before a power cut survive it.
+//! Tests on a real file system that entries that the WAL acknowledged before a power cut survive it
+//! (invariant I1 of `docs/internals/faults.md`).
 //!
 //! A child process writes and prints each acknowledgement, the power is cut while it writes, and
 //! the WAL is reopened on the disk as the cut left it. The same run without the fsync must lose
@@ -14,8 +15,8 @@ use anyhow::{Context as _, Result, bail};
 use model::seam::SystemClock;
 use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogConfig, LogEntry, LogError, LogId, SeededBug, Vote, Wal};
+use tests::can_run_tier;
 use tests::power::{self, Disk};
-use tests::tier;
 
 /// The environment variable with the directory that the child process writes to. Unset in a normal
 /// test run.
@@ -29,12 +30,13 @@ fn open_wal(dir: &Path, bug: Option<SeededBug>) -> Result<Arc<Wal>> {
     Ok(Wal::open(files, config, Arc::new(SystemClock::new()), &mut Registry::default())?)
 }
 
-fn test_entry(group: u64, index: u64) -> LogEntry {
+fn deterministic_log_entry(group: u64, index: u64) -> LogEntry {
     let bytes: Vec<u8> = (0..900_u64).map(|i| ((i * 13 + index * 7 + group) % 251) as u8 + 1).collect();
     LogEntry { id: LogId { term: 1, index }, tag: 1, bytes: bytes.into() }
 }
 
-/// The child process: writes until the disk fails. Does nothing in a normal test run.
+/// Runs as the child process of the power cut tests: writes to the WAL until the disk fails. Does
+/// nothing in a normal test run.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "the parent configures its child through the environment")]
 fn writer_process() -> Result<()> {
@@ -45,7 +47,7 @@ fn writer_process() -> Result<()> {
         _ => None,
     };
 
-    let log = open_wal(Path::new(&dir), bug)?;
+    let wal = open_wal(Path::new(&dir), bug)?;
     // A synced write also persists earlier unsynced writes, so with a seeded bug only the affected
     // kind of record is written.
     let votes_only = bug == Some(SeededBug::UnsyncedVote);
@@ -53,12 +55,12 @@ fn writer_process() -> Result<()> {
 
     std::thread::scope(|scope| {
         for group in 1..4 {
-            let log = &log;
+            let log = &wal;
             scope.spawn(move || {
                 for index in 0.. {
                     if votes_only || !entries_only && index % 10 == 0 {
                         let vote = Vote { term: index + 1, voted_for: group, committed: true };
-                        if log.save_vote_wait(GroupId(group), vote).is_err() {
+                        if log.save_vote_blocking(GroupId(group), vote).is_err() {
                             return;
                         }
                         println!("\nvoted {group} {}", index + 1);
@@ -66,7 +68,7 @@ fn writer_process() -> Result<()> {
                     if votes_only {
                         continue;
                     }
-                    match log.append_wait(GroupId(group), vec![test_entry(group, index)]) {
+                    match log.append_blocking(GroupId(group), vec![deterministic_log_entry(group, index)]) {
                         Ok(()) => println!("\nacked {group} {index}"),
                         Err(LogError::Failed { .. }) => return,
                         Err(error) => panic!("{error}"),
@@ -79,9 +81,9 @@ fn writer_process() -> Result<()> {
 }
 
 /// A child process that is killed on drop.
-struct Writer(Child);
+struct WriterProcess(Child);
 
-impl Drop for Writer {
+impl Drop for WriterProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -95,8 +97,8 @@ struct Acked {
     votes: BTreeMap<u64, u64>,
 }
 
-/// Writes with `bug`, cuts the power after `cut_after` acknowledgements, and describes the
-/// acknowledged writes that were lost.
+/// Writes to a WAL with the seeded bug `bug`, cuts the power after `cut_after` acknowledgements,
+/// and describes the acknowledged writes that were lost.
 fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> {
     let mut disk = Disk::new(96)?;
     let mut child = Command::new(std::env::current_exe()?)
@@ -107,7 +109,7 @@ fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> 
         .stderr(Stdio::null())
         .spawn()?;
     let output = child.stdout.take().context("standard output is piped")?;
-    let writer = Writer(child);
+    let writer = WriterProcess(child);
 
     let mut acked = Acked::default();
     let mut ack_count = 0;
@@ -133,20 +135,19 @@ fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> 
 
     drop(writer);
     disk.remount()?;
-    let log = open_wal(&disk.mount_point(), None)?;
+    let wal = open_wal(&disk.mount_point(), None)?;
 
     let mut lost = Vec::new();
     for (&group, &last) in &acked.entries {
-        let first_bad = match log.read(GroupId(group), 0, last + 1, usize::MAX) {
-            Ok(found) => {
-                (0..=last).find(|&index| found.get(index as usize) != Some(&test_entry(group, index)))
-            }
+        let first_bad = match wal.read_entries(GroupId(group), 0, last + 1, usize::MAX) {
+            Ok(found) => (0..=last)
+                .find(|&index| found.get(index as usize) != Some(&deterministic_log_entry(group, index))),
             Err(error) => bail!("group {group}: {error}"),
         };
         lost.extend(first_bad.map(|index| format!("group {group}: entry {index} of {last} acknowledged")));
     }
     for (&group, &term) in &acked.votes {
-        let vote = log.group_state(GroupId(group))?.vote.map_or(0, |vote| vote.term);
+        let vote = wal.group_state(GroupId(group))?.vote.map_or(0, |vote| vote.term);
         if vote < term {
             lost.push(format!("group {group}: voted in term {term}, after the cut in {vote}"));
         }
@@ -161,7 +162,7 @@ fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> 
 
 #[test]
 fn acknowledged_entries_and_votes_survive_a_power_cut() -> Result<()> {
-    if !tier("root", power::missing_prerequisite()) {
+    if !can_run_tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
     for cut_after in [1, 7, 50, 130, 400] {
@@ -171,18 +172,18 @@ fn acknowledged_entries_and_votes_survive_a_power_cut() -> Result<()> {
 }
 
 #[test]
-fn a_log_without_its_fsync_is_caught() -> Result<()> {
-    if !tier("root", power::missing_prerequisite()) {
+fn a_wal_without_fsync_loses_writes_in_a_power_cut() -> Result<()> {
+    if !can_run_tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
     // Unsynced data may reach the disk by chance, so the power is cut at several points. At least
     // one cut must show the loss.
-    for (bug, word) in [("append", "acknowledged"), ("vote", "voted")] {
+    for (bug, expected_text) in [("append", "acknowledged"), ("vote", "voted")] {
         let mut lost = Vec::new();
         for cut_after in [40, 77, 100, 163, 250, 300, 333, 401] {
             lost.extend(writes_lost_in_power_cut(bug, cut_after)?);
         }
-        assert!(lost.iter().any(|l| l.contains(word)), "an unsynced {bug} must lose data: {lost:?}");
+        assert!(lost.iter().any(|l| l.contains(expected_text)), "an unsynced {bug} must lose data: {lost:?}");
         println!("unsynced {bug}: {lost:?}");
     }
     Ok(())
@@ -190,24 +191,24 @@ fn a_log_without_its_fsync_is_caught() -> Result<()> {
 
 #[test]
 fn a_disk_is_restored_while_mounted_in_another_namespace() -> Result<()> {
-    if !tier("root", power::missing_prerequisite()) {
+    if !can_run_tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
 
     let mut disk = Disk::new(8)?;
-    // This process exits when its stdin is closed.
-    let mut other = Command::new("unshare")
+    // The child process keeps a second mount namespace alive, and exits when its stdin is closed.
+    let mut namespace_holder = Command::new("unshare")
         .args(["--mount", "sh", "-c", "echo && exec cat"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    let bytes_read =
-        BufReader::new(other.stdout.take().context("the child's stdout")?).read_line(&mut String::new())?;
+    let bytes_read = BufReader::new(namespace_holder.stdout.take().context("the child's stdout")?)
+        .read_line(&mut String::new())?;
     assert_eq!(bytes_read, 1, "the namespace was created");
 
     disk.force_read_only()?;
     disk.remount()?;
     std::fs::write(disk.mount_point().join("after"), "x")?;
-    other.wait()?;
+    namespace_holder.wait()?;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The production scenario of docs/internals/faults.md: each action once, or repeatedly for `ISOBAR_SOAK_MINUTES`.
+//! Runs the production scenario of `docs/internals/faults.md`: each fault and operator action once,
+//! or repeatedly for `ISOBAR_SOAK_MINUTES`.
 
 use std::time::Duration;
 
@@ -16,10 +17,13 @@ fn env_number(name: &str) -> Result<Option<u64>> {
     env_var(name).map(|value| value.parse().with_context(|| format!("invalid {name}"))).transpose()
 }
 
-fn find_action(name: &str) -> Result<Action> {
+fn find_action_by_name(name: &str) -> Result<Action> {
     ACTIONS.iter().find(|action| action.name == name).copied().with_context(|| {
-        let known: Vec<&str> = ACTIONS.iter().map(|action| action.name).collect();
-        format!("unknown action {name:?} in ISOBAR_PRODUCTION_ACTIONS; expected one of {}", known.join(", "))
+        let action_names: Vec<&str> = ACTIONS.iter().map(|action| action.name).collect();
+        format!(
+            "unknown action {name:?} in ISOBAR_PRODUCTION_ACTIONS; expected one of {}",
+            action_names.join(", ")
+        )
     })
 }
 
@@ -32,7 +36,7 @@ fn timed_production_cluster_survives_faults_and_operator_actions() -> Result<()>
     let seed = env_number(if is_soak { "ISOBAR_SOAK_SEED" } else { "ISOBAR_FAULTS_SEED" })?.unwrap_or(0);
 
     let mut actions: Vec<Action> = match env_var("ISOBAR_PRODUCTION_ACTIONS") {
-        Some(names) => names.split(',').map(find_action).collect::<Result<_>>()?,
+        Some(names) => names.split(',').map(find_action_by_name).collect::<Result<_>>()?,
         None => ACTIONS.iter().filter(|action| is_soak || !action.soak_only).copied().collect(),
     };
     actions.retain(|action| !action.needs_disks || Requirement::Disks.is_met());
@@ -43,7 +47,7 @@ fn timed_production_cluster_survives_faults_and_operator_actions() -> Result<()>
         .map_err(anyhow::Error::msg)
         .context("a long run needs Prometheus 3")?;
 
-    production::run(&Plan {
+    production::run_scenario(&Plan {
         seed,
         actions,
         duration: Duration::from_secs(60 * minutes.unwrap_or(0)),

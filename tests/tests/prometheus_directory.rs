@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use tests::node::{Node, free_address};
+use tests::node::{Node, free_loopback_address};
 
 /// Returns the mode, size and ctime of `path` and everything below it.
 fn snapshot_tree(path: &Path) -> Result<BTreeMap<PathBuf, (u32, u64, i64, i64)>> {
@@ -21,9 +21,9 @@ fn snapshot_tree(path: &Path) -> Result<BTreeMap<PathBuf, (u32, u64, i64, i64)>>
 }
 
 #[test]
-fn a_node_prints_the_import_command_and_changes_nothing() -> Result<()> {
+fn a_node_on_a_prometheus_directory_prints_the_import_command_and_changes_nothing() -> Result<()> {
     let temp = tempfile::tempdir()?;
-    let join = format!("--cluster.join={}", free_address()?);
+    let join = format!("--cluster.join={}", free_loopback_address()?);
     let root = temp.path().display();
 
     for (name, content, argument) in [

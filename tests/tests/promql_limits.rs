@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use serde_json::Value;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 
 const FLAGS: &[&str] = &[
     "--storage.tsdb.retention.time=0s",
@@ -20,7 +20,7 @@ const FLAGS: &[&str] = &[
 
 fn post_form(client: &mut Client, path: &str, form: &str) -> Result<(u16, Value)> {
     let headers = [("Content-Type", "application/x-www-form-urlencoded")];
-    let (status, body) = client.request("POST", path, &headers, form.as_bytes())?;
+    let (status, body) = client.fetch_status_and_body("POST", path, &headers, form.as_bytes())?;
     let response = serde_json::from_slice(&body).context("JSON")?;
     Ok((status, response))
 }
@@ -52,12 +52,12 @@ fn expect_rejection(
 }
 
 fn get_json(client: &mut Client, path: &str) -> Result<(u16, Value)> {
-    let (status, body) = client.request("GET", path, &[], &[])?;
+    let (status, body) = client.fetch_status_and_body("GET", path, &[], &[])?;
     Ok((status, serde_json::from_slice(&body).context("JSON")?))
 }
 
 #[test]
-fn each_limit_is_named_with_its_value_and_its_flag() -> Result<()> {
+fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(&dir.path().join("data"), FLAGS)?;
     let client = &mut node.client();
@@ -69,12 +69,12 @@ fn each_limit_is_named_with_its_value_and_its_flag() -> Result<()> {
             })
         })
         .collect();
-    let response = send(client, Version::V2, None, &encode_v2(&series))?;
+    let response = send_write_request(client, Version::V2, None, &encode_v2(&series))?;
     ensure!(response.status == 204, "{}: {}", response.status, response.text);
 
     let query = |text: &str| format!("query={}&time=600", percent_encode(text));
-    let instant = "/api/v1/query";
-    for (text, parts) in [
+    let instant_path = "/api/v1/query";
+    for (text, expected_texts) in [
         ("x".repeat(1025), ["1025 bytes", "the limit is 1024", "--query.max-length"]),
         (
             format!("{}1{}", "(".repeat(11), ")".repeat(11)),
@@ -82,14 +82,14 @@ fn each_limit_is_named_with_its_value_and_its_flag() -> Result<()> {
         ),
         (format!("1{}", "+1".repeat(21)), ["more operators", "limit of 20", "--query.max-operators"]),
     ] {
-        expect_rejection(client, instant, &query(&text), 400, "bad_data", &parts)?;
+        expect_rejection(client, instant_path, &query(&text), 400, "bad_data", &expected_texts)?;
         // The other endpoints that accept a query have the same limits.
         let form = format!("query={}", percent_encode(&text));
         for path in ["/api/v1/parse_query", "/api/v1/format_query"] {
-            expect_rejection(client, path, &form, 400, "bad_data", &parts)?;
+            expect_rejection(client, path, &form, 400, "bad_data", &expected_texts)?;
         }
         let form = format!("{form}&start=0&end=600&step=60");
-        expect_rejection(client, "/api/v1/query_range", &form, 400, "bad_data", &parts)?;
+        expect_rejection(client, "/api/v1/query_range", &form, 400, "bad_data", &expected_texts)?;
     }
 
     let selector = format!("match[]={}", percent_encode(&format!("{{a=\"{}\"}}", "x".repeat(1025))));
@@ -105,31 +105,52 @@ fn each_limit_is_named_with_its_value_and_its_flag() -> Result<()> {
     let range = |text: &str, end: i64, step: &str| {
         format!("query={}&start=0&end={end}&step={step}", percent_encode(text))
     };
-    let points = ["exceeded maximum resolution of 11,000 points per timeseries"];
-    expect_rejection(client, "/api/v1/query_range", &range("m", 11_001, "1"), 400, "bad_data", &points)?;
-    let year = 365 * 86_400 * 10;
-    expect_rejection(client, "/api/v1/query_range", &range("m", year, "0.001"), 400, "bad_data", &points)?;
+    let resolution_error = ["exceeded maximum resolution of 11,000 points per timeseries"];
+    expect_rejection(
+        client,
+        "/api/v1/query_range",
+        &range("m", 11_001, "1"),
+        400,
+        "bad_data",
+        &resolution_error,
+    )?;
+    let ten_years = 365 * 86_400 * 10;
+    expect_rejection(
+        client,
+        "/api/v1/query_range",
+        &range("m", ten_years, "0.001"),
+        400,
+        "bad_data",
+        &resolution_error,
+    )?;
 
-    let memory = ["too much data into memory", "limit 262144 bytes (--query.max-memory)"];
-    expect_rejection(client, "/api/v1/query_range", &range("m", 600, "1"), 422, "execution", &memory)?;
+    let memory_error = ["too much data into memory", "limit 262144 bytes (--query.max-memory)"];
+    expect_rejection(client, "/api/v1/query_range", &range("m", 600, "1"), 422, "execution", &memory_error)?;
     expect_rejection(
         client,
         "/api/v1/query_range",
         &range("count_values(\"v\", m * time())", 600, "1"),
         422,
         "execution",
-        &memory,
+        &memory_error,
     )?;
-    expect_rejection(client, instant, &query("m[1h]"), 422, "execution", &memory)?;
-    // A nested subquery whose steps alone exceed the memory limit.
+    expect_rejection(client, instant_path, &query("m[1h]"), 422, "execution", &memory_error)?;
+    // The steps of this nested subquery alone exceed the memory limit.
     let text = "max_over_time(sum_over_time(vector(1)[1h:1ms])[1h:1ms])";
-    expect_rejection(client, instant, &query(text), 422, "execution", &memory)?;
+    expect_rejection(client, instant_path, &query(text), 422, "execution", &memory_error)?;
     let text = "sum_over_time(vector(1)[290y:1ms])";
-    expect_rejection(client, instant, &query(text), 422, "execution", &["steps, the limit is 20000000"])?;
+    expect_rejection(
+        client,
+        instant_path,
+        &query(text),
+        422,
+        "execution",
+        &["steps, the limit is 20000000"],
+    )?;
 
     let with_timeout = |limit: &str| format!("{}&timeout={limit}", query("sum(m)"));
-    let parts = ["query timed out", "limit 0s (the request's timeout)"];
-    expect_rejection(client, instant, &with_timeout("0"), 503, "timeout", &parts)?;
+    let timeout_error = ["query timed out", "limit 0s (the request's timeout)"];
+    expect_rejection(client, instant_path, &with_timeout("0"), 503, "timeout", &timeout_error)?;
     Ok(())
 }
 

@@ -16,11 +16,11 @@ use serde_json::Value;
 use tests::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
-use tests::remote_write::{Series, Version, encode_v2, send, series_from_source};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request, series_from_source};
 
 const FEATURES: &str = "--enable-feature=promql-experimental-functions,promql-binop-fill-modifiers";
 
-const FORM: (&str, &str) = ("Content-Type", "application/x-www-form-urlencoded");
+const FORM_HEADER: (&str, &str) = ("Content-Type", "application/x-www-form-urlencoded");
 
 /// The number of queries run against each data set.
 const QUERIES_PER_DATASET: u64 = 100;
@@ -37,9 +37,10 @@ fn env_var(name: &str) -> Option<String> {
 /// series before its histograms and would then reject the older ones, so each request has one run
 /// of points of a single kind per series.
 fn split_into_ordered_requests(all_series: Vec<Series>) -> Result<Vec<Vec<Series>>> {
-    let mut parts: Vec<Vec<Series>> = Vec::new();
+    let mut requests: Vec<Vec<Series>> = Vec::new();
     for mut series in all_series {
-        // The meaning of `__type__` for matching has changed since Prometheus 3.14.
+        // Drop the `__type__` label, because its meaning for matching has changed since Prometheus
+        // 3.14.
         series.labels = Labels::from_pairs(series.labels.iter().filter(|(name, _)| *name != "__type__"))?;
 
         let mut floats = series.samples.into_iter().peekable();
@@ -47,8 +48,8 @@ fn split_into_ordered_requests(all_series: Vec<Series>) -> Result<Vec<Vec<Series
         for index in 0.. {
             let mut part = Series { labels: series.labels.clone(), ..Series::default() };
             let until = histograms.peek().map_or(i64::MAX, |point| point.0);
-            // A stale marker also ends a run: at the end of the request, Prometheus gives it the
-            // kind of the preceding sample.
+            // A stale marker also ends a run of floats: at the end of the request, Prometheus gives
+            // the marker the type (float or histogram) of the preceding sample.
             while let Some(point) = floats.next_if(|point| point.0 < until) {
                 part.samples.push(point);
                 if model::is_stale(point.1) {
@@ -64,25 +65,25 @@ fn split_into_ordered_requests(all_series: Vec<Series>) -> Result<Vec<Vec<Series
             if part.samples.is_empty() && part.histograms.is_empty() {
                 break;
             }
-            if parts.len() == index {
-                parts.push(Vec::new());
+            if requests.len() == index {
+                requests.push(Vec::new());
             }
-            parts[index].push(part);
+            requests[index].push(part);
         }
     }
-    Ok(parts)
+    Ok(requests)
 }
 
 /// The parts of a query response that are compared.
 struct QueryResponse {
     /// Values by label set, then by timestamp and component: a float, or one part of a histogram.
     points: BTreeMap<String, BTreeMap<(i64, String), f64>>,
-    /// The error type and message.
+    /// The error type and message, if the query failed.
     error: Option<(String, String)>,
     annotations: BTreeSet<String>,
 }
 
-fn parse_number(value: &Value) -> Result<f64> {
+fn parse_quoted_number(value: &Value) -> Result<f64> {
     Ok(value.as_str().with_context(|| format!("a number in quotes, not {value}"))?.parse()?)
 }
 
@@ -90,25 +91,25 @@ fn parse_number(value: &Value) -> Result<f64> {
 fn insert_point(points: &mut BTreeMap<(i64, String), f64>, pair: &Value) -> Result<()> {
     let timestamp = (pair[0].as_f64().context("a timestamp")? * 1000.0).round() as i64;
     let Value::Object(histogram) = &pair[1] else {
-        points.insert((timestamp, "value".into()), parse_number(&pair[1])?);
+        points.insert((timestamp, "value".into()), parse_quoted_number(&pair[1])?);
         return Ok(());
     };
 
     for (name, value) in histogram {
         let Some(buckets) = value.as_array() else {
-            points.insert((timestamp, name.clone()), parse_number(value)?);
+            points.insert((timestamp, name.clone()), parse_quoted_number(value)?);
             continue;
         };
         for bucket in buckets {
             let name = format!("{} {} {}", bucket[0], bucket[1], bucket[2]);
-            points.insert((timestamp, name), parse_number(&bucket[3])?);
+            points.insert((timestamp, name), parse_quoted_number(&bucket[3])?);
         }
     }
     Ok(())
 }
 
 fn run_query(client: &mut Client, path: &str, form: &str) -> Result<QueryResponse> {
-    let (_, body) = client.request("POST", path, &[FORM], form.as_bytes())?;
+    let (_, body) = client.fetch_status_and_body("POST", path, &[FORM_HEADER], form.as_bytes())?;
     let response: Value = serde_json::from_slice(&body)
         .with_context(|| format!("{form}: {}", String::from_utf8_lossy(&body)))?;
 
@@ -150,7 +151,7 @@ fn run_query(client: &mut Client, path: &str, form: &str) -> Result<QueryRespons
 }
 
 /// Whether two values are equal, up to the rounding error of a different summation order.
-fn is_close(a: f64, b: f64) -> bool {
+fn is_approximately_equal(a: f64, b: f64) -> bool {
     if !a.is_finite() || !b.is_finite() {
         return a == b || a.is_nan() && b.is_nan();
     }
@@ -161,7 +162,7 @@ fn is_close(a: f64, b: f64) -> bool {
 /// `query` in the way described by `difference`. All reasons are explained in
 /// `docs/reference/promql.md`.
 fn known_difference_reason(query: &str, difference: &str) -> Option<&'static str> {
-    let has = |names: &[&str]| names.iter().any(|name| query.contains(name));
+    let query_contains_any = |names: &[&str]| names.iter().any(|name| query.contains(name));
     if difference.starts_with("notes") {
         return match () {
             () if difference.contains("sort is ineffective") => Some("whether sorting is ineffective"),
@@ -175,19 +176,23 @@ fn known_difference_reason(query: &str, difference: &str) -> Option<&'static str
             () if difference.contains("incompatible sample types") => {
                 Some("all kinds of a step, or the last")
             }
-            () if has(&["histogram_quantiles"]) => Some("annotations of histogram_quantiles"),
+            () if query_contains_any(&["histogram_quantiles"]) => Some("annotations of histogram_quantiles"),
             () => None,
         };
     }
 
     match () {
         () if difference.ends_with("(more than its count)") => Some("a bucket that is counted twice"),
-        () if has(&["topk", "bottomk", "limitk"]) => Some("which of equal values is taken"),
-        () if has(&["info("]) => Some("info() of series without identifying labels"),
-        () if has(&["histogram_fraction"]) => Some("fractions of custom buckets"),
-        () if has(&["quantile", "mad_over_time"]) => Some("quantiles beside infinities and NaN"),
-        () if has(&["clamp"]) => Some("clamp with NaN"),
-        () if has(&["count_values"]) && has(&["^", "avg", "stddev"]) => Some("the last digit of a label"),
+        () if query_contains_any(&["topk", "bottomk", "limitk"]) => Some("which of equal values is taken"),
+        () if query_contains_any(&["info("]) => Some("info() of series without identifying labels"),
+        () if query_contains_any(&["histogram_fraction"]) => Some("fractions of custom buckets"),
+        () if query_contains_any(&["quantile", "mad_over_time"]) => {
+            Some("quantiles beside infinities and NaN")
+        }
+        () if query_contains_any(&["clamp"]) => Some("clamp with NaN"),
+        () if query_contains_any(&["count_values"]) && query_contains_any(&["^", "avg", "stddev"]) => {
+            Some("the last digit of a label")
+        }
         () => None,
     }
 }
@@ -204,12 +209,12 @@ fn buckets_exceed_count(points: &BTreeMap<(i64, String), f64>, timestamp: i64) -
 
 /// Describes the first difference between two responses, if any.
 fn first_difference(ours: &QueryResponse, theirs: &QueryResponse) -> Option<String> {
-    let kind = |a: &QueryResponse| a.error.as_ref().map(|(kind, _)| kind.clone());
-    // A "runtime error" is a bug in Prometheus, so there is nothing to compare.
+    let error_type = |a: &QueryResponse| a.error.as_ref().map(|(error_type, _)| error_type.clone());
+    // A "runtime error" from Prometheus is a bug on its side, so there is no result to compare.
     if theirs.error.as_ref().is_some_and(|(_, text)| text.contains("runtime error")) {
         return None;
     }
-    if kind(ours) != kind(theirs) {
+    if error_type(ours) != error_type(theirs) {
         return Some(format!("error: ours {:?}, theirs {:?}", ours.error, theirs.error));
     }
 
@@ -219,7 +224,7 @@ fn first_difference(ours: &QueryResponse, theirs: &QueryResponse) -> Option<Stri
         let b = theirs.points.get(labels).unwrap_or(&no_points);
         for point in a.keys().chain(b.keys()) {
             match (a.get(point), b.get(point)) {
-                (Some(a), Some(b)) if is_close(*a, *b) => {}
+                (Some(a), Some(b)) if is_approximately_equal(*a, *b) => {}
                 (x, y) => {
                     let suffix = if buckets_exceed_count(b, point.0) { " (more than its count)" } else { "" };
                     return Some(format!("value: {labels} {point:?}: ours {x:?}, theirs {y:?}{suffix}"));
@@ -228,18 +233,23 @@ fn first_difference(ours: &QueryResponse, theirs: &QueryResponse) -> Option<Stri
         }
     }
 
-    let only = |a: &QueryResponse, b: &QueryResponse| -> Vec<String> {
+    let annotations_only_in = |a: &QueryResponse, b: &QueryResponse| -> Vec<String> {
         a.annotations.difference(&b.annotations).cloned().collect()
     };
-    (ours.annotations != theirs.annotations)
-        .then(|| format!("notes: only ours {:?}, only theirs {:?}", only(ours, theirs), only(theirs, ours)))
+    (ours.annotations != theirs.annotations).then(|| {
+        format!(
+            "notes: only ours {:?}, only theirs {:?}",
+            annotations_only_in(ours, theirs),
+            annotations_only_in(theirs, ours)
+        )
+    })
 }
 
 #[test]
 #[allow(clippy::print_stdout, reason = "a conformance run prints its counts")]
 fn random_queries_agree_with_prometheus_3() -> Result<()> {
     let found = env_var("ISOBAR_PROMETHEUS").map_or_else(|| prometheus3_binary("prometheus"), Ok);
-    if !tests::tier("peers", found.as_ref().err().cloned()) {
+    if !tests::can_run_tier("peers", found.as_ref().err().cloned()) {
         return Ok(());
     }
     let binary = found.map_err(anyhow::Error::msg)?;
@@ -254,20 +264,23 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
     let mut different = Vec::new();
     let mut explained: BTreeMap<&str, usize> = BTreeMap::new();
 
-    for block in 0..count.div_ceil(QUERIES_PER_DATASET) {
-        let seed = first_seed + block;
+    for dataset_index in 0..count.div_ceil(QUERIES_PER_DATASET) {
+        let seed = first_seed + dataset_index;
         let node = Node::start(&dir.path().join(format!("ours-{seed}")), &flags)?;
-        let theirs = dir.path().join(format!("theirs-{seed}"));
-        let (_peer, address) =
-            start_prometheus(&binary, &theirs, &format!("{FEATURES},promql-extended-range-selectors"))?;
+        let prometheus_dir = dir.path().join(format!("theirs-{seed}"));
+        let (_peer, address) = start_prometheus(
+            &binary,
+            &prometheus_dir,
+            &format!("{FEATURES},promql-extended-range-selectors"),
+        )?;
 
         let mut random = Random::new(seed);
-        let parts = split_into_ordered_requests(series_from_source(&random_series(&mut random))?)?;
+        let requests = split_into_ordered_requests(series_from_source(&random_series(&mut random))?)?;
         let mut ours = node.client();
         let mut theirs = Client::new(&address);
         for client in [&mut ours, &mut theirs] {
-            for part in &parts {
-                let response = send(client, Version::V2, None, &encode_v2(part))?;
+            for part in &requests {
+                let response = send_write_request(client, Version::V2, None, &encode_v2(part))?;
                 ensure!(response.status == 204, "writing: {} {}", response.status, response.text);
             }
         }
@@ -275,20 +288,21 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
         if let Some(form) = env_var("ISOBAR_DIFF_FORM") {
             let path = if form.contains("step=") { "/api/v1/query_range" } else { "/api/v1/query" };
             for client in [&mut ours, &mut theirs] {
-                let (_, body) = client.request("POST", path, &[FORM], form.as_bytes())?;
+                let (_, body) =
+                    client.fetch_status_and_body("POST", path, &[FORM_HEADER], form.as_bytes())?;
                 println!("{}", String::from_utf8_lossy(&body));
             }
             return Ok(());
         }
 
         let mut queries = QueryGenerator::new(seed, true);
-        for _ in 0..QUERIES_PER_DATASET.min(count - block * QUERIES_PER_DATASET) {
+        for _ in 0..QUERIES_PER_DATASET.min(count - dataset_index * QUERIES_PER_DATASET) {
             let text = queries.next_query();
-            let start = random.below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
-            let (path, times) = if random.once_in(4) {
+            let start = random.next_below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
+            let (path, times) = if random.chance_one_in(4) {
                 ("/api/v1/query", format!("time={start}"))
             } else {
-                let step = [15, 30, 61][random.below(3)];
+                let step = [15, 30, 61][random.next_below(3)];
                 (
                     "/api/v1/query_range",
                     format!("start={start}&end={}&step={step}", TIME_RANGE_MS.1 / 1000 + 60),
@@ -296,11 +310,11 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             };
 
             let form = format!("query={}&{times}", percent_encode(&text));
-            let a = run_query(&mut ours, path, &form)?;
-            let b = run_query(&mut theirs, path, &form)?;
-            failed += usize::from(a.error.is_some());
-            empty += usize::from(a.error.is_none() && a.points.is_empty());
-            if let Some(difference) = first_difference(&a, &b) {
+            let our_response = run_query(&mut ours, path, &form)?;
+            let their_response = run_query(&mut theirs, path, &form)?;
+            failed += usize::from(our_response.error.is_some());
+            empty += usize::from(our_response.error.is_none() && our_response.points.is_empty());
+            if let Some(difference) = first_difference(&our_response, &their_response) {
                 match known_difference_reason(&text, &difference) {
                     Some(reason) => *explained.entry(reason).or_default() += 1,
                     None => different.push(format!("{text}   (seed {seed}, {times})\n    {difference}")),

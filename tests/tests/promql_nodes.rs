@@ -1,5 +1,6 @@
-//! Random queries of the whole language on three processes with 8 shards return the same bytes as on one
-//! process: values, order, annotations, errors. Results must not depend on where series are stored.
+//! Tests that random queries covering all of PromQL return the same bytes (values, order,
+//! annotations and errors) from three nodes with 8 shards as from a single node. Results must not
+//! depend on where series are stored.
 //!
 //! `ISOBAR_NODES_QUERIES` and `ISOBAR_NODES_SEED` set the number of queries and the seed.
 //! `ISOBAR_NODES_COPIES=3` replicates all series to every node.
@@ -10,7 +11,7 @@ use model::seam::fake::MemorySource;
 use serde_json::Value;
 use tests::node::Node;
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
-use tests::remote_write::{Version, encode_v2, send, series_from_source};
+use tests::remote_write::{Version, encode_v2, send_write_request, series_from_source};
 
 const FLAGS: &[&str] = &[
     "--tenancy.enabled",
@@ -30,7 +31,7 @@ fn env_number(name: &str, default: u64) -> u64 {
 fn write_round_robin(clients: &mut [Client], tenant: &str, source: &MemorySource) -> Result<()> {
     for (index, chunk) in series_from_source(source)?.chunks(20).enumerate() {
         let node = index % clients.len();
-        let response = send(&mut clients[node], Version::V2, Some(tenant), &encode_v2(chunk))?;
+        let response = send_write_request(&mut clients[node], Version::V2, Some(tenant), &encode_v2(chunk))?;
         ensure!(response.status == 204, "{}: {}", response.status, response.text);
     }
     Ok(())
@@ -49,7 +50,7 @@ fn run_query(
         ("X-Scope-OrgID", tenant),
         ("X-Prometheus-Use-Start-Timestamps", if use_start_timestamps { "true" } else { "false" }),
     ];
-    client.request("POST", path, &headers, form.as_bytes())
+    client.fetch_status_and_body("POST", path, &headers, form.as_bytes())
 }
 
 #[test]
@@ -62,7 +63,7 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
     let single_node = Node::start(&dir.path().join("one"), FLAGS)?;
     let factor_flag = format!("--cluster.replication-factor={replication_factor}");
     let flags = [&[&*factor_flag, "--cluster.shards=8"], FLAGS].concat();
-    let (nodes, _) = tests::three_nodes::start(dir.path(), &flags)?;
+    let (nodes, _) = tests::three_nodes::start_cluster(dir.path(), &flags)?;
     let mut single_client = [single_node.client()];
     let mut clients: Vec<Client> = nodes.iter().map(Node::client).collect();
 
@@ -70,8 +71,8 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
     let mut empty = 0;
     let mut fragments = 0;
     let mut mismatches = Vec::new();
-    for block in 0..count.div_ceil(QUERIES_PER_DATASET) {
-        let seed = first_seed + block;
+    for dataset_index in 0..count.div_ceil(QUERIES_PER_DATASET) {
+        let seed = first_seed + dataset_index;
         let tenant = format!("seed-{seed}");
         let mut random = Random::new(seed);
         let source = random_series(&mut random);
@@ -79,19 +80,19 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
         write_round_robin(&mut clients, &tenant, &source)?;
 
         let mut queries = QueryGenerator::new(seed, true);
-        for index in 0..QUERIES_PER_DATASET.min(count - block * QUERIES_PER_DATASET) {
+        for index in 0..QUERIES_PER_DATASET.min(count - dataset_index * QUERIES_PER_DATASET) {
             let text = queries.next_query();
-            let start = random.below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
-            let (path, times) = if random.once_in(4) {
+            let start = random.next_below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
+            let (path, times) = if random.chance_one_in(4) {
                 ("/api/v1/query", format!("time={start}"))
             } else {
-                let step = [15, 30, 61][random.below(3)];
+                let step = [15, 30, 61][random.next_below(3)];
                 (
                     "/api/v1/query_range",
                     format!("start={start}&end={}&step={step}", TIME_RANGE_MS.1 / 1000 + 60),
                 )
             };
-            let use_start_timestamps = random.once_in(3);
+            let use_start_timestamps = random.chance_one_in(3);
             let form = format!("query={}&{times}", percent_encode(&text));
 
             let node = index as usize % clients.len();
@@ -126,8 +127,8 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
     }
 
     println!(
-        "seeds from {first_seed}, {replication_factor} replicas: {count} queries, {failed} failed alike, {empty} empty, {} wrong; \
-         {fragments} fragments for every tenth",
+        "seeds from {first_seed}, {replication_factor} replicas: {count} queries, {failed} failed on the single node, {empty} empty, {} wrong; \
+         {fragments} fragments in every tenth query",
         mismatches.len()
     );
     if !mismatches.is_empty() {
@@ -135,7 +136,8 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
     }
 
     let count = usize::try_from(count)?;
-    // A node with a replica of every shard evaluates queries locally.
+    // With replication, each node has a replica of every shard and evaluates queries locally, so it
+    // pushes down no fragments.
     ensure!(fragments > 0 || replication_factor > 1, "no query fragment was pushed down");
     ensure!(failed * 2 < count && empty * 2 < count, "most queries must return a result");
     Ok(())

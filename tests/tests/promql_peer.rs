@@ -12,10 +12,10 @@ use anyhow::{Context as _, Result, bail};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use tests::can_run_tier;
 use tests::node::Node;
 use tests::oracle::{SeriesToSend, encode_write_request};
 use tests::peer::start_prometheus;
-use tests::tier;
 
 /// A seeded xorshift random number generator.
 struct Rng(u64);
@@ -28,12 +28,12 @@ impl Rng {
         self.0
     }
 
-    fn below(&mut self, n: usize) -> usize {
+    fn next_below(&mut self, n: usize) -> usize {
         (self.next() % n as u64) as usize
     }
 
-    fn choose<'a>(&mut self, options: &[&'a str]) -> &'a str {
-        options[self.below(options.len())]
+    fn choose_from<'a>(&mut self, options: &[&'a str]) -> &'a str {
+        options[self.next_below(options.len())]
     }
 }
 
@@ -51,19 +51,19 @@ fn generate_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Vec<SeriesToSe
                 let les: &[&str] = if name == "h_bucket" { &["0.1", "0.5", "2", "+Inf"] } else { &[""] };
                 let mut columns: Vec<Vec<(i64, f64)>> = vec![Vec::new(); les.len()];
                 let mut totals = vec![COUNTER_START; les.len()];
-                let offset = rng.below(900) as i64 + 37;
+                let offset = rng.next_below(900) as i64 + 37;
 
                 for step in 0..steps {
                     let timestamp = first_ms + step as i64 * 15_000 + offset;
-                    let event = rng.below(60);
+                    let event = rng.next_below(60);
                     let mut increment = 0.0;
                     for (index, column) in columns.iter_mut().enumerate() {
-                        increment += rng.below(8) as f64;
+                        increment += rng.next_below(8) as f64;
                         totals[index] = if event == 0 { COUNTER_START } else { totals[index] + increment };
                         match (event, name) {
                             (1..=4, _) => {}
                             (5, _) => column.push((timestamp, model::stale_nan())),
-                            (_, "g") => column.push((timestamp, rng.below(400) as f64 / 4.0 - 50.0)),
+                            (_, "g") => column.push((timestamp, rng.next_below(400) as f64 / 4.0 - 50.0)),
                             _ => column.push((timestamp, totals[index])),
                         }
                     }
@@ -88,11 +88,11 @@ fn generate_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Vec<SeriesToSe
 
 /// Returns a random instant vector expression, nested at most `depth` operators deep.
 fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
-    if depth == 0 || rng.below(6) == 0 {
-        return match rng.below(3) {
+    if depth == 0 || rng.next_below(6) == 0 {
+        return match rng.next_below(3) {
             0 => random_selector(rng),
             1 => {
-                let function = rng.choose(&[
+                let function = rng.choose_from(&[
                     "rate",
                     "increase",
                     "irate",
@@ -116,37 +116,39 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
             }
             _ => format!(
                 "quantile_over_time({}, {})",
-                rng.choose(&["0", "0.3", "0.9", "1"]),
+                rng.choose_from(&["0", "0.3", "0.9", "1"]),
                 random_range_selector(rng, false)
             ),
         };
     }
 
     let inner = random_vector_expr(rng, depth - 1);
-    match rng.below(10) {
+    match rng.next_below(10) {
         0..=2 => {
             let grouping =
-                rng.choose(&["", " by (job)", " by (instance, job)", " without (job)", " by (nothing)"]);
-            match rng.below(6) {
+                rng.choose_from(&["", " by (job)", " by (instance, job)", " without (job)", " by (nothing)"]);
+            match rng.next_below(6) {
                 // Which of several equal values `topk` selects is unspecified, but their sum is
                 // deterministic.
-                0 => format!("sum(topk{grouping}({}, {inner}))", rng.below(4)),
-                // Only finite inputs: the handling of infinities and NaN in these aggregations has
-                // changed since 2.42.
+                0 => format!("sum(topk{grouping}({}, {inner}))", rng.next_below(4)),
+                // Give `quantile`, `stddev` and `stdvar` only finite inputs: their handling of
+                // infinities and NaN has changed since Prometheus 2.42.
                 1 => format!(
                     "quantile{grouping}({}, {})",
-                    rng.choose(&["0.5", "0.9", "0"]),
+                    rng.choose_from(&["0.5", "0.9", "0"]),
                     random_selector(rng)
                 ),
-                2 => format!("{}{grouping}({})", rng.choose(&["stddev", "stdvar"]), random_selector(rng)),
+                2 => {
+                    format!("{}{grouping}({})", rng.choose_from(&["stddev", "stdvar"]), random_selector(rng))
+                }
                 _ => {
-                    let aggregation = rng.choose(&["sum", "count", "min", "max", "avg", "group"]);
+                    let aggregation = rng.choose_from(&["sum", "count", "min", "max", "avg", "group"]);
                     format!("{aggregation}{grouping}({inner})")
                 }
             }
         }
         3 | 4 => {
-            let function = rng.choose(&[
+            let function = rng.choose_from(&[
                 "abs",
                 "ceil",
                 "floor",
@@ -177,15 +179,15 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
                 _ => format!("{function}({inner})"),
             }
         }
-        5 => format!("clamp({inner}, -3, {})", rng.below(30)),
+        5 => format!("clamp({inner}, -3, {})", rng.next_below(30)),
         6 => {
             let operator =
-                rng.choose(&["+", "-", "*", "/", "%", "^", ">", "<", "==", "!=", ">= bool", "<= bool"]);
-            // A modulo would amplify the rounding error that Prometheus has in the deviation of
-            // large values.
+                rng.choose_from(&["+", "-", "*", "/", "%", "^", ">", "<", "==", "!=", ">= bool", "<= bool"]);
+            // Avoid a modulo of a standard deviation or variance: it would amplify the rounding
+            // error that Prometheus has for large values.
             let operator = if operator == "%" && inner.contains("std") { "*" } else { operator };
-            let number = rng.choose(&["2", "0.5", "-1", "0", "NaN"]);
-            if rng.below(2) == 0 {
+            let number = rng.choose_from(&["2", "0.5", "-1", "0", "NaN"]);
+            if rng.next_below(2) == 0 {
                 format!("({inner}) {operator} {number}")
             } else {
                 format!("{number} {operator} ({inner})")
@@ -193,11 +195,11 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
         }
         7 => {
             let other = random_vector_expr(rng, depth - 1);
-            // No filtering comparisons: since 2.42, the matches that they drop have come to count
-            // in vector matching.
-            let operator = rng.choose(&["+", "-", "*", "/", "> bool", "== bool", "and", "or", "unless"]);
+            // Generate no filtering comparisons between vectors: unlike in Prometheus 2.42, pairs
+            // that a comparison drops now count as matches in vector matching.
+            let operator = rng.choose_from(&["+", "-", "*", "/", "> bool", "== bool", "and", "or", "unless"]);
             let is_set_operator = matches!(operator, "and" | "or" | "unless");
-            let matching = match rng.below(4) {
+            let matching = match rng.next_below(4) {
                 0 => " on (instance, job)",
                 1 => " ignoring (le)",
                 2 if !is_set_operator => " on (job) group_left",
@@ -208,58 +210,64 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
         8 => format!(r#"label_replace({inner}, "new", "n-$1", "instance", "i(.)")"#),
         _ => {
             if inner.contains(":1m]") || inner.contains(":2m]") {
-                // No nested subqueries: the ranges of the inner one would end on its own steps.
+                // Generate no nested subqueries: the range boundaries of the inner subquery would
+                // fall on its own steps.
                 return inner;
             }
-            let window = rng.choose(&["5m:1m", "10m:2m", "4m:1m"]);
-            let function =
-                rng.choose(&["max_over_time", "avg_over_time", "count_over_time", "delta", "sum_over_time"]);
+            let window = rng.choose_from(&["5m:1m", "10m:2m", "4m:1m"]);
+            let function = rng.choose_from(&[
+                "max_over_time",
+                "avg_over_time",
+                "count_over_time",
+                "delta",
+                "sum_over_time",
+            ]);
             format!("{function}(({inner})[{window}])")
         }
     }
 }
 
 fn random_selector(rng: &mut Rng) -> String {
-    let name = rng.choose(&["a_total", "b_total", "g", "h_bucket"]);
-    let matchers = rng.choose(&[
+    let name = rng.choose_from(&["a_total", "b_total", "g", "h_bucket"]);
+    let matchers = rng.choose_from(&[
         "",
         r#"{job="x"}"#,
         r#"{instance=~"i[12]"}"#,
         r#"{job!="x"}"#,
         r#"{instance!~"i0|i1"}"#,
     ]);
-    let modifier = rng.choose(&["", "", "", " offset 2m", " offset -1m"]);
+    let modifier = rng.choose_from(&["", "", "", " offset 2m", " offset -1m"]);
     format!("{name}{matchers}{modifier}")
 }
 
 fn random_range_selector(rng: &mut Rng, needs_counter: bool) -> String {
-    let name = rng.choose(if needs_counter {
+    let name = rng.choose_from(if needs_counter {
         &["a_total", "b_total", "h_bucket"]
     } else {
         &["a_total", "g", "h_bucket"]
     });
-    let matchers = rng.choose(&["", r#"{job="y"}"#, r#"{instance=~"i[03]"}"#]);
-    let modifier = rng.choose(&["", "", " offset 3m"]);
-    format!("{name}{matchers}[{}]{modifier}", rng.choose(&["1m", "2m", "5m", "10m"]))
+    let matchers = rng.choose_from(&["", r#"{job="y"}"#, r#"{instance=~"i[03]"}"#]);
+    let modifier = rng.choose_from(&["", "", " offset 3m"]);
+    format!("{name}{matchers}[{}]{modifier}", rng.choose_from(&["1m", "2m", "5m", "10m"]))
 }
 
 fn random_query(rng: &mut Rng) -> String {
-    if rng.below(8) == 0 {
-        let q = rng.choose(&["0.5", "0.99", "0", "1.5"]);
+    if rng.next_below(8) == 0 {
+        let q = rng.choose_from(&["0.5", "0.99", "0", "1.5"]);
         return format!(
             "histogram_quantile({q}, sum by (job, le) (rate(h_bucket[{}])))",
-            rng.choose(&["2m", "5m"])
+            rng.choose_from(&["2m", "5m"])
         );
     }
-    let depth = 1 + rng.below(3);
+    let depth = 1 + rng.next_below(3);
     random_vector_expr(rng, depth)
 }
 
 type QueryResult = BTreeMap<String, Vec<(i64, f64)>>;
 
 /// Runs a range query. Returns its series by labels, or its error type.
-fn run_query(client: &mut Client, path: &str) -> Result<Result<QueryResult, String>> {
-    let (_, body) = client.request("GET", path, &[], &[])?;
+fn run_range_query(client: &mut Client, path: &str) -> Result<Result<QueryResult, String>> {
+    let (_, body) = client.fetch_status_and_body("GET", path, &[], &[])?;
     let response: Value = serde_json::from_slice(&body).with_context(|| path.to_owned())?;
     if response["status"] != "success" {
         return Ok(Err(response["errorType"].as_str().context("a kind of error")?.to_owned()));
@@ -278,7 +286,7 @@ fn run_query(client: &mut Client, path: &str) -> Result<Result<QueryResult, Stri
 }
 
 /// Whether two values are equal, up to the rounding error of a different summation order.
-fn is_close(a: f64, b: f64) -> bool {
+fn is_approximately_equal(a: f64, b: f64) -> bool {
     if !a.is_finite() || !b.is_finite() {
         return a == b || a.is_nan() && b.is_nan();
     }
@@ -304,7 +312,7 @@ fn first_difference(
     for labels in a.keys().chain(b.keys()) {
         let a = a.get(labels).unwrap_or(&no_points);
         let b = b.get(labels).unwrap_or(&no_points);
-        let unequal = a.iter().zip(b).find(|(a, b)| a.0 != b.0 || !is_close(a.1, b.1));
+        let unequal = a.iter().zip(b).find(|(a, b)| a.0 != b.0 || !is_approximately_equal(a.1, b.1));
         if let Some((a, b)) = unequal {
             return Some(format!("{labels}: ours {a:?}, theirs {b:?}"));
         }
@@ -327,7 +335,7 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let binary = match tests::peer::debian_prometheus() {
         Ok(binary) => binary,
         Err(reason) => {
-            tier("peers", Some(reason));
+            can_run_tier("peers", Some(reason));
             return Ok(());
         }
     };
@@ -339,7 +347,7 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let seed = env_number("ISOBAR_DIFF_SEED", 42);
     let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
 
-    // An hour of data that starts on a full minute and ends a few minutes ago.
+    // Generate an hour of data that starts on a full minute and ends a few minutes ago.
     let first_ms = (SystemClock::new().now_ms() - 4_000_000) / 60_000 * 60_000;
     let series = generate_series(&mut rng, first_ms, 240);
     let body = encode_write_request(series);
@@ -351,7 +359,7 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let mut ours = node.client();
     let mut theirs = Client::new(&address);
     for client in [&mut ours, &mut theirs] {
-        let (status, text) = client.request("POST", "/api/v1/write", &headers, &body)?;
+        let (status, text) = client.fetch_status_and_body("POST", "/api/v1/write", &headers, &body)?;
         if status >= 300 {
             bail!("writing: {status} {}", String::from_utf8_lossy(&text));
         }
@@ -363,22 +371,22 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let mut different = Vec::new();
     for _ in 0..queries {
         let text = random_query(&mut rng);
-        let step = [60, 120][rng.below(2)];
+        let step = [60, 120][rng.next_below(2)];
         // Avoid full minutes, so that no subquery step falls on a range boundary.
-        let start = first_ms / 1000 + 60 * (2 + rng.below(10) as i64) + 17;
+        let start = first_ms / 1000 + 60 * (2 + rng.next_below(10) as i64) + 17;
         let path = format!(
             "/api/v1/query_range?query={}&start={start}&end={}&step={step}",
             percent_encode(&text),
             start + 2400
         );
 
-        let a = run_query(&mut ours, &path)?;
-        let b = run_query(&mut theirs, &path)?;
-        match first_difference(&a, &b) {
+        let our_result = run_range_query(&mut ours, &path)?;
+        let their_result = run_range_query(&mut theirs, &path)?;
+        match first_difference(&our_result, &their_result) {
             None => {
                 equal += 1;
-                empty += usize::from(a.as_ref().is_ok_and(BTreeMap::is_empty));
-                errors += usize::from(a.is_err());
+                empty += usize::from(our_result.as_ref().is_ok_and(BTreeMap::is_empty));
+                errors += usize::from(our_result.is_err());
             }
             Some(difference) => {
                 different.push(format!("{text}   (start {start}, step {step})\n    {difference}"))

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use tests::node::Node;
 use tests::promqltest::{self, Mode, Outcome, RemoteRunner};
 
-/// Local evaluation over all series, and distributed evaluation over shards.
-const MODES: [Mode; 2] = [Mode::Local, Mode::Spread { shards: 8, nodes: 3 }];
+/// The modes in which each script runs: local evaluation over all series, and distributed
+/// evaluation over shards.
+const MODES: [Mode; 2] = [Mode::Local, Mode::Distributed { shards: 8, nodes: 3 }];
 
 /// The combined results of the scripts in a directory.
 #[derive(Default)]
@@ -53,7 +54,7 @@ fn run_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>)
     }
 
     for reason in reasons.keys() {
-        tests::tier("evals", Some(reason.clone()));
+        tests::can_run_tier("evals", Some(reason.clone()));
     }
     let failed = total.failures.len();
     let skipped = total.skipped;
@@ -74,7 +75,7 @@ fn assert_scripts_pass(dir: &Path, run: impl FnMut(&str) -> Result<Outcome, Stri
     assert!(total.passed > 0, "no script in {}", dir.display());
 }
 
-fn own_scripts_dir() -> PathBuf {
+fn isobar_scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts")
 }
 
@@ -86,7 +87,7 @@ fn upstream_scripts_dir() -> Option<PathBuf> {
     let dir = std::env::var_os("ISOBAR_PROMQLTEST_DIR");
     if dir.is_none() {
         let reason = "ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value";
-        tests::tier("upstream", Some(reason.to_owned()));
+        tests::can_run_tier("upstream", Some(reason.to_owned()));
     }
     dir.map(PathBuf::from)
 }
@@ -96,61 +97,61 @@ fn replication_factor_from_env() -> u32 {
     std::env::var("ISOBAR_PROMQLTEST_COPIES").map_or(1, |text| text.parse().expect("a number"))
 }
 
-fn check_over_http(dir: &Path) {
+fn assert_scripts_pass_over_http(dir: &Path) {
     let data = tempfile::tempdir().expect("a temporary directory");
     let node = Node::start(&data.path().join("data"), promqltest::FLAGS).expect("the node starts");
     let mut remote = RemoteRunner::new([node.address.as_str()]);
-    assert_scripts_pass(dir, |text| remote.run(text));
+    assert_scripts_pass(dir, |text| remote.run_script(text));
 }
 
 /// Runs the scripts against three nodes with 8 shards of `replication_factor` replicas each,
 /// rotating the queries over the nodes.
-fn check_on_three_nodes(dir: &Path, replication_factor: u32) {
+fn assert_scripts_pass_on_three_nodes(dir: &Path, replication_factor: u32) {
     let data = tempfile::tempdir().expect("a temporary directory");
     let factor_flag = format!("--cluster.replication-factor={replication_factor}");
     let flags = [&[&*factor_flag, "--cluster.shards=8"], promqltest::FLAGS].concat();
-    let (nodes, _) = tests::three_nodes::start(data.path(), &flags).expect("the cluster bootstraps");
+    let (nodes, _) = tests::three_nodes::start_cluster(data.path(), &flags).expect("the cluster bootstraps");
     let mut remote = RemoteRunner::new(nodes.iter().map(|node| node.address.as_str()));
-    assert_scripts_pass(dir, |text| remote.run(text));
+    assert_scripts_pass(dir, |text| remote.run_script(text));
 }
 
 #[test]
-fn own_scripts() {
+fn isobar_promql_scripts_pass_in_memory() {
     for mode in MODES {
-        assert_scripts_pass(&own_scripts_dir(), |text| promqltest::run(text, mode));
+        assert_scripts_pass(&isobar_scripts_dir(), |text| promqltest::run_script_in_memory(text, mode));
     }
 }
 
 #[test]
-fn own_scripts_over_http() {
-    check_over_http(&own_scripts_dir());
+fn isobar_promql_scripts_pass_over_http() {
+    assert_scripts_pass_over_http(&isobar_scripts_dir());
 }
 
 #[test]
-fn upstream_scripts() {
+fn upstream_promql_scripts_pass_in_memory() {
     if let Some(dir) = upstream_scripts_dir() {
         for mode in MODES {
-            assert_scripts_pass(&dir, |text| promqltest::run(text, mode));
+            assert_scripts_pass(&dir, |text| promqltest::run_script_in_memory(text, mode));
         }
     }
 }
 
 #[test]
-fn upstream_scripts_over_http() {
+fn upstream_promql_scripts_pass_over_http() {
     if let Some(dir) = upstream_scripts_dir() {
-        check_over_http(&dir);
+        assert_scripts_pass_over_http(&dir);
     }
 }
 
 #[test]
-fn own_scripts_on_three_nodes() {
-    check_on_three_nodes(&own_scripts_dir(), 1);
+fn isobar_promql_scripts_pass_on_three_nodes() {
+    assert_scripts_pass_on_three_nodes(&isobar_scripts_dir(), 1);
 }
 
 /// `ISOBAR_PROMQLTEST_COPIES=3` replicates all series to every node.
 #[test]
-fn upstream_scripts_on_three_nodes() {
+fn upstream_promql_scripts_pass_on_three_nodes() {
     if let Some(dir) = upstream_scripts_dir() {
-        check_on_three_nodes(&dir, replication_factor_from_env());
+        assert_scripts_pass_on_three_nodes(&dir, replication_factor_from_env());
     }
 }

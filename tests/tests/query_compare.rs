@@ -13,7 +13,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::node::{Node, binary_path};
 use tests::peer::{prometheus3_binary, start_prometheus};
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 
 const MINUTE: i64 = 60_000;
 
@@ -39,11 +39,11 @@ groups:
   - {alert: Recent, expr: "recent"}
 "#;
 
-/// Returns the samples that a replica scraped every 15 s up to `end`. With a `cluster`, returns
-/// them as Isobar stores them, with some deliberate differences.
+/// Returns the series that one replica of an HA pair scraped every 15 s up to `end`. With a
+/// `cluster`, returns them as Isobar stores them, with some deliberate differences.
 fn scraped_series(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
     let times = |minutes: i64| (0..minutes * 4).rev().map(move |k| end - offset - k * 15_000);
-    let empty = |name, instance| {
+    let empty_series = |name, instance| {
         let mut labels = vec![("__name__", name), ("job", "api"), ("instance", instance)];
         labels.extend(cluster.map(|cluster| ("cluster", cluster)));
         Series::from_labels(&labels)
@@ -51,10 +51,11 @@ fn scraped_series(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
     let seconds = |at: i64| (at - end + 170 * MINUTE) as f64 / 1000.0;
 
     let gauge = |name, instance, minutes, value| {
-        times(minutes).fold(empty(name, instance), |series, at| series.with_float(at, value))
+        times(minutes).fold(empty_series(name, instance), |series, at| series.with_float(at, value))
     };
     let counter = |instance| {
-        times(170).fold(empty("requests_total", instance), |series, at| series.with_float(at, seconds(at)))
+        times(170)
+            .fold(empty_series("requests_total", instance), |series, at| series.with_float(at, seconds(at)))
     };
     let histogram = |count: f64| Histogram {
         count,
@@ -65,7 +66,7 @@ fn scraped_series(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
     };
 
     let latency = times(170)
-        .fold(empty("latency", "a"), |series, at| series.with_histogram(at, histogram(seconds(at))));
+        .fold(empty_series("latency", "a"), |series, at| series.with_histogram(at, histogram(seconds(at))));
     let mut all_series = vec![counter("a"), counter("b"), latency, gauge("partial", "a", 170, 1.0)];
     all_series.extend(match cluster {
         None => vec![
@@ -80,13 +81,13 @@ fn scraped_series(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
 }
 
 /// Runs `isobar query compare`. Returns the exit code, and stdout followed by stderr.
-fn run_compare(dir: &Path, args: &[&str]) -> Result<(Option<i32>, String)> {
+fn run_query_compare_command(dir: &Path, args: &[&str]) -> Result<(Option<i32>, String)> {
     let output =
         Command::new(binary_path()).args(["query", "compare"]).args(args).current_dir(dir).output()?;
     Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
 
-fn test_dashboard() -> Value {
+fn dashboard_fixture() -> Value {
     let panel = |title, expr| json!({"title": title, "targets": [{"refId": "A", "expr": expr}]});
     json!({"dashboard": {
         "templating": {"list": [
@@ -106,9 +107,9 @@ fn test_dashboard() -> Value {
 }
 
 #[test]
-fn a_replica_equals_the_cluster_and_real_differences_are_found() -> Result<()> {
+fn query_compare_treats_ha_replicas_as_equal_and_reports_real_differences() -> Result<()> {
     let prometheus = prometheus3_binary("prometheus");
-    if !tests::tier("peers", prometheus.clone().err()) {
+    if !tests::can_run_tier("peers", prometheus.clone().err()) {
         return Ok(());
     }
 
@@ -118,7 +119,7 @@ fn a_replica_equals_the_cluster_and_real_differences_are_found() -> Result<()> {
         ("equal.yml", EQUAL_RULES),
         ("different.yml", DIFFERENT_RULES),
         ("empty.yml", "groups: [{name: g, rules: [{alert: A, expr: nothing}]}]"),
-        ("dashboard.json", &test_dashboard().to_string()),
+        ("dashboard.json", &dashboard_fixture().to_string()),
         ("broken.json", "{"),
         ("other.json", "{}"),
         ("tenant.yml", "http_headers: {X-Scope-OrgID: {values: [pair]}}"),
@@ -127,7 +128,7 @@ fn a_replica_equals_the_cluster_and_real_differences_are_found() -> Result<()> {
     }
 
     let features = "--web.remote-write-receiver.accepted-protobuf-messages=io.prometheus.write.v2.Request";
-    let (_prometheus, old) =
+    let (_prometheus, prometheus_address) =
         start_prometheus(&prometheus.map_err(anyhow::Error::msg)?, &dir.join("old"), features)?;
     let node = Node::start(&dir.join("new"), &["--config.file=/dev/null", "--tenancy.enabled"])?;
 
@@ -135,42 +136,44 @@ fn a_replica_equals_the_cluster_and_real_differences_are_found() -> Result<()> {
     // test takes.
     let end = SystemClock::new().now_ms() / MINUTE * MINUTE + 5 * MINUTE;
     for (mut client, series) in [
-        (Client::new(&old), scraped_series(end, 0, None)),
+        (Client::new(&prometheus_address), scraped_series(end, 0, None)),
         (node.client(), scraped_series(end, 7_000, Some("eu"))),
         (node.client(), scraped_series(end, 3_000, Some("us"))),
     ] {
-        let response = send(&mut client, Version::V2, Some("pair"), &encode_v2(&series))?;
+        let response = send_write_request(&mut client, Version::V2, Some("pair"), &encode_v2(&series))?;
         ensure!(response.status == 204, "{response:?}");
     }
 
     let expect_compare = |args: &[&str], code, expected: &[&str]| -> Result<String> {
-        let all_args = [&[&old, &node.address, "--new.http.config.file=tenant.yml"], args].concat();
-        let (found, text) = run_compare(dir, &all_args)?;
+        let all_args =
+            [&[&prometheus_address, &node.address, "--new.http.config.file=tenant.yml"], args].concat();
+        let (found, text) = run_query_compare_command(dir, &all_args)?;
         ensure!(
             found == Some(code) && expected.iter().all(|part| text.contains(part)),
             "{args:?}: {found:?}\n{text}"
         );
         Ok(text)
     };
-    let eu = "--new.match={cluster=\"eu\"}";
+    let match_eu_flag = "--new.match={cluster=\"eu\"}";
     let end_flag = format!("--end={}", (end - 10 * MINUTE) / 1000);
 
-    let equal = "expressions: 5 equal, 0 different, 0 failed, 1 empty, 0 skipped";
+    let all_equal_summary = "expressions: 5 equal, 0 different, 0 failed, 1 empty, 0 skipped";
     expect_compare(
-        &["equal.yml", eu],
+        &["equal.yml", match_eu_flag],
         0,
-        &[equal, "empty expression: equal.yml: group \"g\", rule \"Quiet\""],
+        &[all_equal_summary, "empty expression: equal.yml: group \"g\", rule \"Quiet\""],
     )?;
     expect_compare(
         &["equal.yml", &end_flag, "--new.match={cluster=~\"e.\"}", "--ignore-label=cluster"],
         0,
-        &[equal],
+        &[all_equal_summary],
     )?;
-    // Each tolerance alone covers the 7 s between the scrapes of the counter.
-    expect_compare(&["equal.yml", &end_flag, eu, "--tolerance=0"], 0, &[equal])?;
-    expect_compare(&["equal.yml", &end_flag, eu, "--time-tolerance=0s"], 0, &[equal])?;
+    // The two replicas scrape the counter 7 s apart. The value tolerance and the time tolerance
+    // each cover that offset without the other.
+    expect_compare(&["equal.yml", &end_flag, match_eu_flag, "--tolerance=0"], 0, &[all_equal_summary])?;
+    expect_compare(&["equal.yml", &end_flag, match_eu_flag, "--time-tolerance=0s"], 0, &[all_equal_summary])?;
     expect_compare(
-        &["equal.yml", &end_flag, eu, "--tolerance=0", "--time-tolerance=0s"],
+        &["equal.yml", &end_flag, match_eu_flag, "--tolerance=0", "--time-tolerance=0s"],
         1,
         &["61 of 61 points differ"],
     )?;
@@ -193,14 +196,15 @@ fn a_replica_equals_the_cluster_and_real_differences_are_found() -> Result<()> {
         "lost{}: missing on the new server",
         "recent{}: 1 of 3 points are missing on the new server",
     ];
-    expect_compare(&["different.yml", &end_flag, eu], 1, &expected)?;
-    let lines = expect_compare(&["different.yml", &end_flag, eu, "-o", "json", "--history=0s"], 1, &[])?;
+    expect_compare(&["different.yml", &end_flag, match_eu_flag], 1, &expected)?;
+    let lines =
+        expect_compare(&["different.yml", &end_flag, match_eu_flag, "-o", "json", "--history=0s"], 1, &[])?;
     let outcomes = lines
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok())
         .map(|line| line["outcome"].clone());
     ensure!(outcomes.eq(["different", "different", "empty", "equal"]), "{lines}");
-    expect_compare(&["empty.yml", &end_flag, eu], 1, &["nothing was compared"])?;
+    expect_compare(&["empty.yml", &end_flag, match_eu_flag], 1, &["nothing was compared"])?;
 
     let expected = [
         "1 equal, 0 different, 0 failed, 0 empty, 3 skipped",
@@ -208,9 +212,9 @@ fn a_replica_equals_the_cluster_and_real_differences_are_found() -> Result<()> {
         "of type loki",
         "library panel",
     ];
-    expect_compare(&["dashboard.json", &end_flag, eu], 0, &expected)?;
+    expect_compare(&["dashboard.json", &end_flag, match_eu_flag], 0, &expected)?;
     expect_compare(
-        &["dashboard.json", &end_flag, eu, "--var=by=job"],
+        &["dashboard.json", &end_flag, match_eu_flag, "--var=by=job"],
         0,
         &["2 equal, 0 different, 0 failed, 0 empty, 2 skipped"],
     )?;
@@ -219,12 +223,22 @@ fn a_replica_equals_the_cluster_and_real_differences_are_found() -> Result<()> {
     expect_compare(&["other.json"], 1, &["other.json: found neither"])?;
     expect_compare(&["equal.yml", "--old.http.config.file=missing.yml"], 1, &["old server:", "missing.yml"])?;
 
-    let (code, text) = run_compare(
+    let (code, text) = run_query_compare_command(
         dir,
-        &[&old, &node.address, "equal.yml", &end_flag, eu, "--new.header=X-Scope-OrgID=pair"],
+        &[
+            &prometheus_address,
+            &node.address,
+            "equal.yml",
+            &end_flag,
+            match_eu_flag,
+            "--new.header=X-Scope-OrgID=pair",
+        ],
     )?;
-    ensure!(code == Some(0) && text.contains(equal), "{text}");
-    let (code, text) = run_compare(dir, &[&old, &format!("{}/wrong", node.address), "equal.yml"])?;
+    ensure!(code == Some(0) && text.contains(all_equal_summary), "{text}");
+    let (code, text) = run_query_compare_command(
+        dir,
+        &[&prometheus_address, &format!("{}/wrong", node.address), "equal.yml"],
+    )?;
     ensure!(code == Some(1) && text.contains("new server:") && text.contains("404"), "{text}");
     Ok(())
 }
@@ -239,7 +253,7 @@ fn no_query_of_the_shipped_dashboards_and_rules_is_skipped() -> Result<()> {
     let mut args = vec![&*node.address, &node.address, "rules/isobar.yml"];
     args.extend(dashboards.iter().map(String::as_str));
 
-    let (_, text) = run_compare(&deploy, &args)?;
+    let (_, text) = run_query_compare_command(&deploy, &args)?;
     let totals: Vec<&str> = text.lines().filter(|line| line.contains(" equal, ")).collect();
     ensure!(totals.len() == 2, "{text}");
     ensure!(

@@ -7,19 +7,23 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
+use tests::can_run_tier;
 use tests::limits::{Cgroup, missing_prerequisite};
 use tests::node::Node;
 use tests::remote_write::{Series, encode_v1};
-use tests::tier;
 
-/// Only serves to detect a hang. Queries run at a low priority and take ten times as long on a busy
-/// machine.
+/// The timeout of every wait, which only serves to detect a hang. Queries run at a low priority and
+/// take ten times as long on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(600);
 const MIB: f64 = (1 << 20) as f64;
 
 fn request_as_tenant(node: &Node, tenant: &str, method: &str, path: &str, body: &[u8]) -> Result<String> {
-    let (status, body) =
-        node.client().with_read_timeout(TIMEOUT).request(method, path, &[("X-Scope-OrgID", tenant)], body)?;
+    let (status, body) = node.client().with_read_timeout(TIMEOUT).fetch_status_and_body(
+        method,
+        path,
+        &[("X-Scope-OrgID", tenant)],
+        body,
+    )?;
     let text = String::from_utf8_lossy(&body).into_owned();
     ensure!(status < 300, "{path}: {status} {text}");
     Ok(text)
@@ -32,23 +36,23 @@ fn write_series(node: &Node, tenant: &str, series: &[Series]) -> Result<()> {
 }
 
 /// Returns the sum of the series on the node's `/metrics` that begin with `prefix`.
-fn sum_metrics(node: &Node, prefix: &str) -> Result<f64> {
-    let (_, exposition) = node.get("/metrics")?;
+fn sum_metrics_with_prefix(node: &Node, prefix: &str) -> Result<f64> {
+    let (_, exposition) = node.http_get("/metrics")?;
     let value = |line: &str| Ok(line.rsplit(' ').next().context("a value")?.parse::<f64>()?);
     exposition.lines().filter(|line| line.starts_with(prefix)).map(value).sum()
 }
 
 #[test]
 fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> {
-    if !tier("root", missing_prerequisite()) {
+    if !can_run_tier("root", missing_prerequisite()) {
         return Ok(());
     }
 
     let dir = tempfile::tempdir()?;
-    let group = Cgroup::with_memory_limit(1 << 30)?;
+    let cgroup = Cgroup::with_memory_limit(1 << 30)?;
     // Unread query results would exceed the ingest memory limit if they counted towards it.
     let flags = ["--tenancy.enabled", "--ingest.memory-limit=300MiB", "--query.timeout=10m"];
-    let mut node = Node::spawn_with_options(&dir.path().join("data"), &flags, &group.launch_options())?;
+    let mut node = Node::spawn_with_options(&dir.path().join("data"), &flags, &cgroup.launch_options())?;
     node.wait_until_ready()?;
 
     let clock = SystemClock::new();
@@ -60,12 +64,13 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
     write_series(&node, "reports", &(0..1000).map(history).collect::<Vec<_>>())?;
     write_series(&node, "shop", &(0..400).map(history).collect::<Vec<_>>())?;
 
-    // This rule needs 35 MB, which it may reclaim from the large queries.
+    // Evaluating this rule needs 35 MB of query memory, which it may reclaim from the large
+    // queries.
     let rule = json!({"record": "r", "expr": "count(last_over_time(sort(m)[3h:1s]))"});
     let rules = json!({"name": "g", "interval": "3s", "rules": [rule]}).to_string();
     request_as_tenant(&node, "shop", "POST", "/config/v1/rules/n", rules.as_bytes())?;
 
-    // Each result takes 173 MB, and its client does not read it.
+    // Each query result takes 173 MB, and the client never reads the body.
     let path = format!("/api/v1/query_range?query=m&step=1&start={}&end={end}", end - 10_800);
     let start_query = |_| {
         let mut client = TcpStream::connect(&node.address)?;
@@ -75,19 +80,19 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
     };
     let mut clients: Vec<TcpStream> = (0..20).map(start_query).collect::<Result<_>>()?;
 
-    // A client disconnects once another one has a response too, so the queries take turns while the
-    // budget stays full.
+    // A client disconnects only once another client has a response too, so the queries take turns
+    // while the query memory budget stays full.
     let mut responding = None;
     let mut written = 0;
     let mut peak_query_bytes = 0.0f64;
     let started_at = clock.monotonic_time();
-    while clients.len() > 14 || sum_metrics(&node, "prometheus_rule_evaluations_total")? < 3.0 {
+    while clients.len() > 14 || sum_metrics_with_prefix(&node, "prometheus_rule_evaluations_total")? < 3.0 {
         ensure!(clock.monotonic_time() - started_at < TIMEOUT, "{} queries have no response", clients.len());
         written += 1;
         let new_series = Series::from_labels(&[("__name__", "orders"), ("id", &written.to_string())]);
         write_series(&node, "shop", &[new_series.with_float(clock.now_ms(), 1.0)])?;
 
-        peak_query_bytes = peak_query_bytes.max(sum_metrics(&node, "isobar_query_memory_bytes")?);
+        peak_query_bytes = peak_query_bytes.max(sum_metrics_with_prefix(&node, "isobar_query_memory_bytes")?);
         if let Some(index) =
             clients.iter().position(|client| client.peek(&mut [0; 12]).is_ok_and(|n| n == 12))
         {
@@ -99,7 +104,7 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
         }
     }
 
-    // The other tenant's own queries work too.
+    // Queries of the tenant `shop` still succeed while the large queries use up the memory.
     let shop_query =
         format!("/api/v1/query_range?query=count(sort(m))&step=1&start={}&end={end}", end - 10_800);
     assert!(request_as_tenant(&node, "shop", "GET", &shop_query, &[])?.contains(r#""400""#));
@@ -108,17 +113,20 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
     for failures in
         ["prometheus_rule_evaluation_failures_total", "prometheus_rule_group_iterations_missed_total"]
     {
-        assert_eq!(sum_metrics(&node, failures)?, 0.0, "{failures}");
+        assert_eq!(sum_metrics_with_prefix(&node, failures)?, 0.0, "{failures}");
     }
-    assert_eq!((group.oom_kills()?, sum_metrics(&node, "isobar_tenant_limit_rejections_total")?), (0, 0.0));
+    assert_eq!(
+        (cgroup.oom_kills()?, sum_metrics_with_prefix(&node, "isobar_tenant_limit_rejections_total")?),
+        (0, 0.0)
+    );
 
-    let yields = sum_metrics(&node, r#"isobar_query_memory_yields_total{tenant="reports""#)?;
+    let yields = sum_metrics_with_prefix(&node, r#"isobar_query_memory_yields_total{tenant="reports""#)?;
     assert!(
         yields >= 10.0 && peak_query_bytes > 250.0 * MIB,
         "no pressure: {yields} yields, {peak_query_bytes} bytes"
     );
     drop((clients, responding));
-    node.eventually(TIMEOUT, "the memory is released", |node| {
-        Ok((sum_metrics(node, "isobar_query_memory_bytes")? == 0.0).then_some(()))
+    node.poll_until_some(TIMEOUT, "the memory is released", |node| {
+        Ok((sum_metrics_with_prefix(node, "isobar_query_memory_bytes")? == 0.0).then_some(()))
     })
 }

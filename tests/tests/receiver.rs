@@ -8,7 +8,7 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
 use tests::node::Node;
-use tests::remote_write::{ProtoWriter, Series, Version, encode_v1, encode_v2, send};
+use tests::remote_write::{ProtoWriter, Series, Version, encode_v1, encode_v2, send_write_request};
 
 /// A test case: its name, the series sent, and the numbers of samples, histograms and exemplars
 /// stored. Unless everything is stored, the status is 400.
@@ -313,7 +313,7 @@ fn add_timestamp_cases(timestamp: i64, out: &mut Vec<Case>) {
 }
 
 /// Returns the numbers of samples, histograms and exemplars in `series`.
-fn sent_counts(series: &[Series]) -> [u64; 3] {
+fn count_sent_items(series: &[Series]) -> [u64; 3] {
     let sum = |count: fn(&Series) -> usize| series.iter().map(count).sum::<usize>() as u64;
     [sum(|s| s.samples.len()), sum(|s| s.histograms.len()), sum(|s| s.exemplars.len())]
 }
@@ -334,18 +334,18 @@ fn each_request_gets_the_right_status_and_written_counts() -> Result<()> {
     let mut mismatches = Vec::new();
     let mut client = node.client();
     for (name, series, stored) in &cases {
-        let is_fully_stored = sent_counts(series) == *stored
+        let is_fully_stored = count_sent_items(series) == *stored
             && series
                 .iter()
                 .all(|s| !(s.samples.is_empty() && s.histograms.is_empty() && s.exemplars.is_empty()));
-        let code = if is_fully_stored { 204 } else { 400 };
-        // Repeating a request gives the same response.
+        let expected_status = if is_fully_stored { 204 } else { 400 };
+        // Send each request twice: a repeated request must get the same response.
         for _ in 0..2 {
-            let response = send(&mut client, Version::V2, None, &encode_v2(series))?;
-            if response.status != code || response.written != Some(*stored) {
-                mismatches.push(format!("{name}: {code} {stored:?} expected: {response:?}"));
+            let response = send_write_request(&mut client, Version::V2, None, &encode_v2(series))?;
+            if response.status != expected_status || response.written != Some(*stored) {
+                mismatches.push(format!("{name}: {expected_status} {stored:?} expected: {response:?}"));
             }
-            if code == 400 && (response.text.is_empty() || response.text.len() > 1_500) {
+            if expected_status == 400 && (response.text.is_empty() || response.text.len() > 1_500) {
                 mismatches.push(format!("{name}: a text of {} bytes", response.text.len()));
             }
         }
@@ -377,9 +377,9 @@ fn headers_select_the_protocol_version() -> Result<()> {
     let v2_type = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
     let compress = |body: &[u8]| snap::raw::Encoder::new().compress_vec(body);
     let series = vec![Series::from_labels(JOB).with_float(timestamp, 1.0)];
-    let body_1 = compress(&encode_v1(&series))?;
-    let body_2 = compress(&encode_v2(&series))?;
-    let mut corrupt = body_2.clone();
+    let v1_body = compress(&encode_v1(&series))?;
+    let v2_body = compress(&encode_v2(&series))?;
+    let mut corrupt = v2_body.clone();
     corrupt[0] = b'0';
     let post = |headers: &[(&str, &str)], body: &[u8]| {
         Client::new(&node.address).send_request("POST", "/api/v1/write", headers, body)
@@ -395,41 +395,41 @@ fn headers_select_the_protocol_version() -> Result<()> {
         (
             "another message",
             &[("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v9.Request"), snappy],
-            &body_2,
+            &v2_body,
             415,
         ),
         ("corrupt", &[("Content-Type", v2_type), snappy, version], &corrupt, 400),
-        ("1.0 corrupt", &[("Content-Type", v1_type), snappy], &[&[0xff], &body_1[1..]].concat(), 400),
-        ("1.0 as 2.0", &[("Content-Type", v2_type), snappy], &body_1, 400),
-        ("2.0 as 1.0", &[("Content-Type", v1_type), snappy], &body_2, 400),
-        ("2.0", &[("Content-Type", v2_type), snappy, version], &body_2, 204),
+        ("1.0 corrupt", &[("Content-Type", v1_type), snappy], &[&[0xff], &v1_body[1..]].concat(), 400),
+        ("1.0 as 2.0", &[("Content-Type", v2_type), snappy], &v1_body, 400),
+        ("2.0 as 1.0", &[("Content-Type", v1_type), snappy], &v2_body, 400),
+        ("2.0", &[("Content-Type", v2_type), snappy, version], &v2_body, 204),
         (
             "2.0 with a blank",
             &[("Content-Type", "application/x-protobuf; proto=io.prometheus.write.v2.Request"), snappy],
-            &body_2,
+            &v2_body,
             204,
         ),
         (
             "2.0 in quotes",
             &[("Content-Type", "application/x-protobuf;proto=\"io.prometheus.write.v2.Request\""), snappy],
-            &body_2,
+            &v2_body,
             204,
         ),
-        ("2.0 without an encoding", &[("Content-Type", v2_type)], &body_2, 204),
+        ("2.0 without an encoding", &[("Content-Type", v2_type)], &v2_body, 204),
         (
             "2.0 with the version of 1.0",
             &[("Content-Type", v2_type), snappy, ("X-Prometheus-Remote-Write-Version", "0.1.0")],
-            &body_2,
+            &v2_body,
             204,
         ),
-        ("1.0", &[("Content-Type", v1_type), snappy], &body_1, 204),
+        ("1.0", &[("Content-Type", v1_type), snappy], &v1_body, 204),
         (
             "1.0 with its message",
             &[("Content-Type", "application/x-protobuf;proto=prometheus.WriteRequest"), snappy],
-            &body_1,
+            &v1_body,
             204,
         ),
-        ("1.0 without a type", &[snappy], &body_1, 204),
+        ("1.0 without a type", &[snappy], &v1_body, 204),
         ("an empty 2.0", &[("Content-Type", v2_type), snappy], &[0], 204),
         ("an empty 1.0", &[("Content-Type", v1_type), snappy], &[0], 204),
     ];
@@ -449,14 +449,14 @@ fn headers_select_the_protocol_version() -> Result<()> {
         ensure!(counts == expected, "{name}: {counts:?} instead of {expected:?}");
     }
 
-    // Version 1.0 reports rejected samples with the same status, but without counts. It does not
-    // report invalid exemplars.
+    // Remote write 1.0 reports rejected samples with status 400 like 2.0, but without the written
+    // counts. It does not report invalid exemplars.
     let mut client = node.client();
     let bad = vec![
         Series::from_labels(&[("job", "x")]).with_float(timestamp, 1.0),
         Series::from_labels(&[("__name__", "good")]).with_float(timestamp, 1.0),
     ];
-    let response = send(&mut client, Version::V1, None, &encode_v1(&bad))?;
+    let response = send_write_request(&mut client, Version::V1, None, &encode_v1(&bad))?;
     ensure!(
         (response.status, response.written) == (400, None) && response.text.contains("1 were"),
         "{response:?}"
@@ -469,7 +469,7 @@ fn headers_select_the_protocol_version() -> Result<()> {
             1.0,
             &[("trace_id", &long)],
         )];
-    let response = send(&mut client, Version::V1, None, &encode_v1(&exemplar))?;
+    let response = send_write_request(&mut client, Version::V1, None, &encode_v1(&exemplar))?;
     ensure!((response.status, response.written) == (204, None), "{response:?}");
     ensure!(
         node.query_value("count({__name__=~\"good|long\"})", Some((timestamp + 1) as f64 / 1e3))?
@@ -478,30 +478,30 @@ fn headers_select_the_protocol_version() -> Result<()> {
     Ok(())
 }
 
-/// An out-of-range symbol reference rejects only its own series or exemplar.
+/// An out-of-range symbol reference rejects only its own series or exemplar, not the whole request.
 #[test]
 fn invalid_symbol_references_reject_only_their_series() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(&dir.path().join("data"), &["--config.file=/dev/null"])?;
     let timestamp = SystemClock::new().now_ms() - 10_000;
 
-    let sample = ProtoWriter::default().double(1, 1.0).varint(2, timestamp as u64).clone();
+    let sample = ProtoWriter::default().put_double(1, 1.0).put_varint(2, timestamp as u64).clone();
     let series = |refs: &[u64], extra_fields: &[(u64, Vec<u8>)]| {
         let mut out = ProtoWriter::default();
-        out.packed_varints(1, refs.iter().copied()).bytes(2, &sample.0);
+        out.put_packed_varints(1, refs.iter().copied()).put_bytes(2, &sample.0);
         extra_fields.iter().for_each(|(number, bytes)| {
-            out.bytes(*number, bytes);
+            out.put_bytes(*number, bytes);
         });
         out
     };
     let symbols = ["", "__name__", "first", "second", "third", "id", "a"];
     let exemplar = |refs: &[u64]| {
         let mut out = ProtoWriter::default();
-        out.packed_varints(1, refs.iter().copied()).double(2, 1.0).varint(3, timestamp as u64);
+        out.put_packed_varints(1, refs.iter().copied()).put_double(2, 1.0).put_varint(3, timestamp as u64);
         out.0
     };
 
-    let unit = ProtoWriter::default().varint(1, 1).varint(4, 99).0.clone();
+    let unit = ProtoWriter::default().put_varint(1, 1).put_varint(4, 99).0.clone();
     let all_series = [
         series(&[1, 2], &[(4, exemplar(&[5, 6])), (4, exemplar(&[5, 99]))]),
         series(&[1, 99], &[]),
@@ -512,13 +512,13 @@ fn invalid_symbol_references_reject_only_their_series() -> Result<()> {
 
     let mut request = ProtoWriter::default();
     for symbol in symbols {
-        request.bytes(4, symbol.as_bytes());
+        request.put_bytes(4, symbol.as_bytes());
     }
     for encoded_series in &all_series {
-        request.bytes(5, &encoded_series.0);
+        request.put_bytes(5, &encoded_series.0);
     }
 
-    let response = send(&mut node.client(), Version::V2, None, &request.0)?;
+    let response = send_write_request(&mut node.client(), Version::V2, None, &request.0)?;
     ensure!((response.status, response.written) == (400, Some([2, 0, 1])), "{response:?}");
     for expected_text in [
         "3 invalid_labels",

@@ -1,5 +1,6 @@
-//! Three regions behind one frontend: its results are bit for bit those of a single store with all data, and
-//! an unreachable region is named (I9 to I11).
+//! Tests three regions behind one frontend. Query results must be bit for bit those of a single
+//! store with all data, and the response must name any unreachable region (invariants I9 to I11 of
+//! `docs/internals/faults.md`).
 
 #[path = "regions/foreign.rs"]
 mod foreign;
@@ -26,10 +27,10 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::node::{Node, free_address};
+use tests::can_run_tier;
+use tests::node::{Node, free_loopback_address};
 use tests::peer::{ChildGuard, debian_package_binary, debian_prometheus, start_prometheus};
 use tests::three_nodes;
-use tests::tier;
 use tests::wire::WriteRequest;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -87,7 +88,7 @@ fn region_write_body(
             request = request.with_series(&labels, &samples, exemplar);
         }
     }
-    request.body()
+    request.compressed_body()
 }
 
 fn write_to_node(node: &Node, body: &[u8]) -> Result<()> {
@@ -100,7 +101,8 @@ fn write_to_address(address: &str, body: &[u8]) -> Result<()> {
         ("Content-Encoding", "snappy"),
         ("X-Prometheus-Remote-Write-Version", "0.1.0"),
     ];
-    let (status, response) = Client::new(address).request("POST", "/api/v1/write", &headers, body)?;
+    let (status, response) =
+        Client::new(address).fetch_status_and_body("POST", "/api/v1/write", &headers, body)?;
     ensure!(status == 204, "{status}: {}", String::from_utf8_lossy(&response));
     Ok(())
 }
@@ -110,7 +112,8 @@ fn normalized_series(data: &Value) -> Result<Vec<String>> {
     let result = data["result"].as_array().context("result")?;
     let mut normalized: Vec<String> =
         result.iter().map(|series| series.to_string().replace("\"__region__\"", "\"region\"")).collect();
-    // Re-serialize to sort the labels, because the two names sort differently among the others.
+    // Re-serialize to sort the labels, because `__region__` and `region` sort to different
+    // positions.
     for series in &mut normalized {
         *series = serde_json::from_str::<Value>(series)?.to_string();
     }
@@ -131,7 +134,7 @@ fn start_single_node(dir: &Path, name: &str) -> Result<Node> {
 }
 
 /// Returns the configuration entry of a region, with `extra_keys` appended.
-fn region_entry(name: &str, address: &str, extra_keys: &str) -> String {
+fn region_config_entry(name: &str, address: &str, extra_keys: &str) -> String {
     format!("{{name: {name}, endpoints: ['http://{address}'], {extra_keys}}}")
 }
 
@@ -153,7 +156,7 @@ fn start_standalone_frontend(dir: &Path, regions: &[String], flags: &[&str]) -> 
 fn request_json(node: &Node, tenant: &str, method: &str, path: &str, body: &Value) -> Result<(u16, Value)> {
     let headers = [("Content-Type", "application/json"), ("X-Scope-OrgID", tenant)];
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    let (status, response) = node.client().request(
+    let (status, response) = node.client().fetch_status_and_body(
         method,
         path,
         &headers[..2 - usize::from(tenant.is_empty())],
@@ -172,7 +175,7 @@ fn silence_matching(pairs: &[(&str, &str)]) -> Value {
 
 /// Returns the value of a series on the node's `/metrics`.
 fn metric_value(node: &Node, series: &str) -> Result<f64> {
-    let text = node.get("/metrics")?.1;
+    let text = node.http_get("/metrics")?.1;
     Ok(text
         .lines()
         .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))
@@ -181,7 +184,7 @@ fn metric_value(node: &Node, series: &str) -> Result<f64> {
 }
 
 /// Returns the path of an instant query that also requests statistics.
-fn query_path(expression: &str) -> String {
+fn instant_query_path(expression: &str) -> String {
     format!("/api/v1/query?stats=true&query={}", percent_encode(expression))
 }
 
@@ -212,9 +215,9 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
     let eu = start_node("eu")?;
     let us = start_node("us")?;
     let reference = start_node("whole")?;
-    // A region of three nodes, each with a part of the series.
+    // The region `ap` is a cluster of three nodes, each of which stores a part of the series.
     let flags = ["--cluster.replication-factor=1", "--cluster.shards=6"];
-    let (ap, _) = three_nodes::start(dir.path(), &flags)?;
+    let (ap, _) = three_nodes::start_cluster(dir.path(), &flags)?;
     for (node, region) in [&ap[1], &eu, &us].into_iter().zip(REGIONS) {
         write_to_node(node, &region_write_body(region, false, now, 0.1))?;
         write_to_node(&reference, &region_write_body(region, true, now, 0.1))?;
@@ -238,11 +241,11 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
         )
     };
     ensure_same_results(&reference, &frontend, now)?;
-    // Regions send aggregated groups, not raw series.
+    // The aggregation is pushed down: regions send aggregated groups, not raw series.
     let data = frontend.get_api_data(&path("sum by (job) (rate(req_total[1m]))", ""))?;
-    let cost = &data["stats"]["isobar"];
-    ensure!(cost["nodes"] == 3 && cost["movedSeries"] == 0, "{cost}");
-    ensure!(cost["partialBytes"].as_u64().is_some_and(|bytes| bytes < 1_000), "{cost}");
+    let stats = &data["stats"]["isobar"];
+    ensure!(stats["nodes"] == 3 && stats["movedSeries"] == 0, "{stats}");
+    ensure!(stats["partialBytes"].as_u64().is_some_and(|bytes| bytes < 1_000), "{stats}");
 
     let regions = frontend.get_api_data("/api/v1/label/__region__/values")?;
     ensure!(regions == serde_json::json!(["ap", "eu", "us"]), "{regions}");
@@ -250,9 +253,9 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
         frontend.get_api_data(&format!("/api/v1/series?match[]={}", percent_encode("mem{instance='i3'}")))?;
     ensure!(series.as_array().is_some_and(|all| all.len() == 3), "{series}");
 
-    // Reads of raw data also have the region label.
+    // Raw data from `/federate` and the exemplar API also has the region label.
     let (_, exposed) =
-        frontend.get(&format!("/federate?match[]={}", percent_encode("mem{instance='i3'}")))?;
+        frontend.http_get(&format!("/federate?match[]={}", percent_encode("mem{instance='i3'}")))?;
     for (region, _) in REGIONS {
         ensure!(exposed.contains(&format!("__region__=\"{region}\"")), "{region}: {exposed}");
     }
@@ -265,7 +268,7 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
     // An unavailable optional region causes a warning. An unavailable required region immediately
     // causes an error that names it.
     eu.kill()?;
-    let (status, body) = frontend.get(&path("count(mem)", ""))?;
+    let (status, body) = frontend.http_get(&path("count(mem)", ""))?;
     let response: Value = serde_json::from_str(&body)?;
     ensure!(status == 200 && response["data"]["result"][0]["value"][1] == "40", "{status} {body}");
     ensure!(
@@ -274,9 +277,9 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
     );
 
     us.kill()?;
-    let (status, body) = frontend.get(&path("count(mem)", ""))?;
+    let (status, body) = frontend.http_get(&path("count(mem)", ""))?;
     ensure!(status == 503 && body.contains("region us is not available"), "{status} {body}");
-    let (status, body) = frontend.get(&path("count(mem)", "&partial_response=true"))?;
+    let (status, body) = frontend.http_get(&path("count(mem)", "&partial_response=true"))?;
     let response: Value = serde_json::from_str(&body)?;
     ensure!(status == 200 && response["data"]["result"][0]["value"][1] == "20", "{status} {body}");
     ensure!(response["warnings"].as_array().is_some_and(|all| all.len() == 2), "{body}");
@@ -284,17 +287,17 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
     // A query that selects no unavailable region succeeds.
     let data = frontend.get_api_data(&path("count(mem{__region__='ap'})", ""))?;
     ensure!(data["result"][0]["value"][1] == "20", "{data}");
-    let (status, body) = frontend.get("/api/v1/label/__region__/values?partial_response=true")?;
+    let (status, body) = frontend.http_get("/api/v1/label/__region__/values?partial_response=true")?;
     ensure!(status == 200 && body.contains("\"data\":[\"ap\"]"), "{status} {body}");
     Ok(())
 }
 
 #[test]
-fn other_stores_can_be_regions() -> Result<()> {
+fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
     let binaries = debian_prometheus().and_then(|prometheus_binary| {
         Ok((prometheus_binary, debian_package_binary("victoria-metrics", "victoria-metrics")?))
     });
-    if !tier("peers", binaries.as_ref().err().cloned()) {
+    if !can_run_tier("peers", binaries.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok((prometheus, victoria_binary)) = binaries else { return Ok(()) };
@@ -302,7 +305,7 @@ fn other_stores_can_be_regions() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (_prometheus, prometheus_address) =
         start_prometheus(&prometheus, &dir.path().join("p"), "--log.level=info")?;
-    let victoria_address = free_address()?;
+    let victoria_address = free_loopback_address()?;
     let victoria = ChildGuard(
         Command::new(victoria_binary)
             .arg(format!("-storageDataPath={}", dir.path().join("v").display()))
@@ -315,13 +318,14 @@ fn other_stores_can_be_regions() -> Result<()> {
     let start_node = |name: &str| start_single_node(dir.path(), name);
     let isobar = start_node("own")?;
     let mut reference = start_node("whole")?;
-    // VictoriaMetrics keeps only fifteen significant digits, so these values have fewer.
+    // VictoriaMetrics keeps only fifteen significant digits, so the test writes values with fewer.
     let now = SystemClock::new().now_ms() - 120_000;
     for (store, region) in [&isobar.address, &prometheus_address, &victoria_address].into_iter().zip(REGIONS)
     {
         let body = region_write_body(region, false, now, 1.0);
-        reference
-            .eventually(TIMEOUT, "the store accepts samples", |_| write_to_address(store, &body).map(Some))?;
+        reference.poll_until_some(TIMEOUT, "the store accepts samples", |_| {
+            write_to_address(store, &body).map(Some)
+        })?;
         write_to_node(&reference, &region_write_body(region, true, now, 1.0))?;
     }
 
@@ -336,9 +340,9 @@ fn other_stores_can_be_regions() -> Result<()> {
         ],
     )?;
     let mut frontend = Node::start(&dir.path().join("frontend"), &[&config])?;
-    let count = format!("/api/v1/query?query=count(mem)&time={}", now / 1_000);
-    frontend.eventually(TIMEOUT, "the samples are visible in VictoriaMetrics", |frontend| {
-        Ok((frontend.get_api_data(&count)?["result"][0]["value"][1] == "60").then_some(()))
+    let count_path = format!("/api/v1/query?query=count(mem)&time={}", now / 1_000);
+    frontend.poll_until_some(TIMEOUT, "the samples are visible in VictoriaMetrics", |frontend| {
+        Ok((frontend.get_api_data(&count_path)?["result"][0]["value"][1] == "60").then_some(()))
     })?;
     ensure_same_results(&reference, &frontend, now)?;
 
@@ -356,7 +360,7 @@ fn other_stores_can_be_regions() -> Result<()> {
 
     // An endpoint that a store does not implement causes no warning or error.
     for path in ["rules", "alerts", "targets", "scrape_pools", "federation/status"] {
-        let (status, body) = frontend.get(&format!("/api/v1/{path}"))?;
+        let (status, body) = frontend.http_get(&format!("/api/v1/{path}"))?;
         ensure!(
             status == 200 && !body.contains(r#""warnings":[""#) && !body.contains("error"),
             "{path}: {body}"
@@ -372,13 +376,13 @@ fn other_stores_can_be_regions() -> Result<()> {
         format!("/federate?match[]={selector}"),
     ] {
         let headers = [("X-Scope-OrgID", "other")];
-        let (status, body) = shared.client().request("GET", &path, &headers, &[])?;
+        let (status, body) = shared.client().fetch_status_and_body("GET", &path, &headers, &[])?;
         let body = String::from_utf8_lossy(&body);
         ensure!(status == 503 && body.contains("has no tenants"), "{path}: {status} {body}");
     }
 
     drop(victoria);
-    let (status, body) = frontend.get(&count)?;
+    let (status, body) = frontend.http_get(&count_path)?;
     let response: Value = serde_json::from_str(&body)?;
     ensure!(status == 200 && response["data"]["result"][0]["value"][1] == "40", "{status} {body}");
     let warning = response["warnings"][0].as_str().unwrap_or_default();

@@ -13,11 +13,13 @@ use benches::http::Client;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, MetricKind};
 use serde_json::json;
+use tests::can_run_tier;
 use tests::cluster::{Cluster, Options};
 use tests::node::Node;
 use tests::peer::{ChildGuard, debian_prometheus};
-use tests::remote_write::{ProtoWriter, Series, Version, WriteResponse, encode_v1, encode_v2, send};
-use tests::tier;
+use tests::remote_write::{
+    ProtoWriter, Series, Version, WriteResponse, encode_v1, encode_v2, send_write_request,
+};
 
 /// The maximum growth of resident memory that the bad requests may leave behind.
 const MAX_GROWTH_KIB: u64 = 64 << 10;
@@ -75,7 +77,7 @@ fn gauge_histogram() -> Histogram {
     }
 }
 
-/// Returns `h` with five more observations.
+/// Returns a copy of the histogram `h` with five more observations.
 fn incremented_histogram(h: &Histogram) -> Histogram {
     let mut next = h.clone();
     next.positive_buckets[1] += 5.0;
@@ -116,7 +118,7 @@ fn series_of_every_kind(base: i64) -> Vec<Series> {
 }
 
 /// Checks with queries that all data of [`series_of_every_kind`] is stored.
-fn check_every_kind(node: &Node, base: i64) -> Result<()> {
+fn check_every_sample_kind_is_stored(node: &Node, base: i64) -> Result<()> {
     let eval_time = Some(base as f64 / 1000.0);
     for (expression, expected) in [
         ("requests_total", Some(3.0)),
@@ -138,7 +140,7 @@ fn check_every_kind(node: &Node, base: i64) -> Result<()> {
         ensure!(found.zip(expected).is_none_or(is_close), "{expression}: {found:?} instead of {expected:?}");
     }
 
-    let result = node.query("exponential", eval_time)?;
+    let result = node.instant_query("exponential", eval_time)?;
     let buckets = result[0]["histogram"][1]["buckets"].as_array().context("buckets")?;
     let counts: Vec<&str> = buckets.iter().filter_map(|b| b[3].as_str()).collect();
     ensure!(counts == ["4", "2", "1", "7", "3"], "{buckets:?}");
@@ -154,17 +156,18 @@ fn every_kind_of_sample_survives_a_kill() -> Result<()> {
         let body = if version == Version::V2 { encode_v2(&series) } else { encode_v1(&series) };
 
         for _ in 0..2 {
-            // The second request only has duplicates, which also succeeds.
-            let response = send(&mut node.client(), version, None, &body)?;
+            // Send the request twice. The second time it has only duplicate samples, and must
+            // succeed too.
+            let response = send_write_request(&mut node.client(), version, None, &body)?;
             ensure!(response.status == 204, "{response:?}");
             let written = (version == Version::V2).then_some([2, 7, 2]);
             ensure!(response.written == written, "{response:?}");
-            check_every_kind(&node, base)?;
+            check_every_sample_kind_is_stored(&node, base)?;
         }
 
         node.kill()?;
         let node = Node::start(&dir.path().join("data"), &[])?;
-        check_every_kind(&node, base)?;
+        check_every_sample_kind_is_stored(&node, base)?;
         if version == Version::V2 {
             let metadata = node.get_api_data("/api/v1/metadata?metric=requests_total")?;
             ensure!(metadata["requests_total"][0]["help"] == "Requests.", "{metadata}");
@@ -180,13 +183,13 @@ fn every_kind_of_sample_survives_a_kill() -> Result<()> {
             0,
         ));
         let body = if version == Version::V2 { encode_v2(&[conflicting]) } else { encode_v1(&[conflicting]) };
-        let response = send(&mut node.client(), version, None, &body)?;
+        let response = send_write_request(&mut node.client(), version, None, &body)?;
         ensure!(response.status == 400 && response.text.contains("1 duplicate_timestamp"), "{response:?}");
         ensure!(response.written.is_none_or(|written| written == [0, 2, 0]), "{response:?}");
         ensure!(
             node.query_value("histogram_count(exponential)", Some(base as f64 / 1e3 + 1.0))? == Some(22.0)
         );
-        check_every_kind(&node, base)?;
+        check_every_sample_kind_is_stored(&node, base)?;
 
         let (status, log) = node.stop()?;
         ensure!(status.success(), "{}", log.join("\n"));
@@ -201,15 +204,15 @@ struct Case {
     body: Vec<u8>,
     status: u16,
     /// A substring that the response body must contain.
-    text: &'static str,
+    expected_text: &'static str,
     /// The written counts expected in the headers of a 2.0 response.
     written: [u64; 3],
-    /// The series with this case's `case` label that are stored afterwards, with their sample
-    /// counts.
+    /// The metric names and sample counts of the series with this case's `case` label that must be
+    /// stored after the request.
     stored: &'static [(&'static str, f64)],
 }
 
-fn case_series(case: &str, name: &str) -> Series {
+fn series_with_case_label(case: &str, name: &str) -> Series {
     Series::from_labels(&[("__name__", name), ("case", case)])
 }
 
@@ -219,36 +222,37 @@ fn modified_histogram(change: impl FnOnce(&mut Histogram)) -> Histogram {
     h
 }
 
-/// A 2.0 request with `symbols` and one series of `refs` with one sample at `timestamp`.
-fn raw_v2(symbols: &[&str], refs: &[u64], timestamp: i64) -> Vec<u8> {
+/// Encodes a remote write 2.0 request with the symbol table `symbols` and one series, which has the
+/// label references `refs` and one sample at `timestamp`.
+fn encode_unvalidated_v2_request(symbols: &[&str], refs: &[u64], timestamp: i64) -> Vec<u8> {
     let mut request = ProtoWriter::default();
     for symbol in symbols {
-        request.bytes(4, symbol.as_bytes());
+        request.put_bytes(4, symbol.as_bytes());
     }
 
     let mut series = ProtoWriter::default();
     let mut sample = ProtoWriter::default();
-    sample.double(1, 1.0).varint(2, timestamp as u64);
-    series.packed_varints(1, refs.iter().copied()).bytes(2, &sample.0);
-    request.bytes(5, &series.0);
+    sample.put_double(1, 1.0).put_varint(2, timestamp as u64);
+    series.put_packed_varints(1, refs.iter().copied()).put_bytes(2, &sample.0);
+    request.put_bytes(5, &series.0);
     request.0
 }
 
-/// Encodes a 1.0 request with one sample in a series with exactly these labels, without validating
-/// them.
-fn raw_v1(pairs: &[(&[u8], &[u8])], timestamp: i64) -> Vec<u8> {
+/// Encodes a remote write 1.0 request with one sample in a series with exactly the labels `pairs`,
+/// without validating them.
+fn encode_unvalidated_v1_request(pairs: &[(&[u8], &[u8])], timestamp: i64) -> Vec<u8> {
     let mut series = ProtoWriter::default();
     for (name, value) in pairs {
         let mut label = ProtoWriter::default();
-        label.bytes(1, name).bytes(2, value);
-        series.bytes(1, &label.0);
+        label.put_bytes(1, name).put_bytes(2, value);
+        series.put_bytes(1, &label.0);
     }
 
     let mut sample = ProtoWriter::default();
-    sample.double(1, 1.0).varint(2, timestamp as u64);
-    series.bytes(2, &sample.0);
+    sample.put_double(1, 1.0).put_varint(2, timestamp as u64);
+    series.put_bytes(2, &sample.0);
     let mut request = ProtoWriter::default();
-    request.bytes(1, &series.0);
+    request.put_bytes(1, &series.0);
     request.0
 }
 
@@ -259,7 +263,7 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
         version,
         body,
         status,
-        text,
+        expected_text: text,
         written: [0; 3],
         stored: &[],
     };
@@ -268,8 +272,8 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
     let name: &[u8] = b"__name__";
     let histograms = |label: &'static str, bad: Histogram| {
         let series = [
-            case_series(label, "good").with_float(now, 1.0),
-            case_series(label, "bad").with_histogram(now, bad),
+            series_with_case_label(label, "good").with_float(now, 1.0),
+            series_with_case_label(label, "bad").with_histogram(now, bad),
         ];
         (encode_v2(&series), encode_v1(&series))
     };
@@ -313,15 +317,17 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
     }
 
     let mut fields = ProtoWriter::default();
-    fields.varint(1, 5).varint(15, now as u64);
+    fields.put_varint(1, 5).put_varint(15, now as u64);
     for _ in 0..70_000 {
-        fields.bytes(11, &ProtoWriter::default().signed_varint(1, 1).varint(2, 1).0);
+        fields.put_bytes(11, &ProtoWriter::default().put_signed_varint(1, 1).put_varint(2, 1).0);
     }
     let spans = {
         let mut request = ProtoWriter::default();
         let mut time_series = ProtoWriter::default();
-        time_series.bytes(1, &ProtoWriter::default().bytes(1, name).bytes(2, b"x").0).bytes(4, &fields.0);
-        request.bytes(1, &time_series.0);
+        time_series
+            .put_bytes(1, &ProtoWriter::default().put_bytes(1, name).put_bytes(2, b"x").0)
+            .put_bytes(4, &fields.0);
+        request.put_bytes(1, &time_series.0);
         request.0
     };
     cases.push(case("70,000 spans", v1, spans, 413, "spans of a histogram"));
@@ -331,59 +337,119 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
         case("no protobuf", v2, b"\xff\xff\xff\xff".to_vec(), 400, "protobuf"),
         case("a field cut short", v1, vec![0x0a, 0x7f, 1], 400, "protobuf"),
         case("1-byte fields", v1, [0x0a, 0].repeat(15 << 20), 204, ""),
-        case("no name", v1, raw_v1(&[(b"case", b"no name")], now), 400, "has no metric name"),
+        case(
+            "no name",
+            v1,
+            encode_unvalidated_v1_request(&[(b"case", b"no name")], now),
+            400,
+            "has no metric name",
+        ),
         case(
             "repeated label",
             v1,
-            raw_v1(&[(name, b"x"), (b"a", b"1"), (b"a", b"2")], now),
+            encode_unvalidated_v1_request(&[(name, b"x"), (b"a", b"1"), (b"a", b"2")], now),
             400,
             "appears twice",
         ),
-        case("not UTF-8", v1, raw_v1(&[(name, b"x"), (b"a", b"\xff")], now), 400, "UTF-8"),
-        case("long value", v1, raw_v1(&[(name, b"x"), (b"a", &[b'v'; 1 << 20])], now), 400, "the limit is"),
-        case("timestamp i64::MIN", v1, raw_v1(&[(name, b"x"), (b"case", b"t")], i64::MIN), 400, "too_old"),
-        case("timestamp i64::MAX", v1, raw_v1(&[(name, b"x"), (b"case", b"t")], i64::MAX), 400, "too_far"),
-        case("ref beyond", v2, raw_v2(&["", "__name__", "x"], &[1, 7], now), 400, "beyond the symbols"),
         case(
-            "ref beyond u32",
+            "not UTF-8",
+            v1,
+            encode_unvalidated_v1_request(&[(name, b"x"), (b"a", b"\xff")], now),
+            400,
+            "UTF-8",
+        ),
+        case(
+            "long value",
+            v1,
+            encode_unvalidated_v1_request(&[(name, b"x"), (b"a", &[b'v'; 1 << 20])], now),
+            400,
+            "the limit is",
+        ),
+        case(
+            "timestamp i64::MIN",
+            v1,
+            encode_unvalidated_v1_request(&[(name, b"x"), (b"case", b"t")], i64::MIN),
+            400,
+            "too_old",
+        ),
+        case(
+            "timestamp i64::MAX",
+            v1,
+            encode_unvalidated_v1_request(&[(name, b"x"), (b"case", b"t")], i64::MAX),
+            400,
+            "too_far",
+        ),
+        case(
+            "ref beyond",
             v2,
-            raw_v2(&["", "__name__", "x"], &[1, 1 << 40], now),
+            encode_unvalidated_v2_request(&["", "__name__", "x"], &[1, 7], now),
             400,
             "beyond the symbols",
         ),
-        case("odd refs", v2, raw_v2(&["", "__name__", "x"], &[1, 2, 1], now), 400, "odd number"),
-        case("first symbol", v2, raw_v2(&["x", "__name__"], &[1, 0], now), 400, "first symbol"),
-        case("no name", v2, raw_v2(&["", "case", "no name"], &[1, 2], now), 400, "has no metric name"),
-        case("repeated label", v2, raw_v2(&["", "__name__", "x"], &[1, 2, 1, 2], now), 400, "appears twice"),
+        case(
+            "ref beyond u32",
+            v2,
+            encode_unvalidated_v2_request(&["", "__name__", "x"], &[1, 1 << 40], now),
+            400,
+            "beyond the symbols",
+        ),
+        case(
+            "odd refs",
+            v2,
+            encode_unvalidated_v2_request(&["", "__name__", "x"], &[1, 2, 1], now),
+            400,
+            "odd number",
+        ),
+        case(
+            "first symbol",
+            v2,
+            encode_unvalidated_v2_request(&["x", "__name__"], &[1, 0], now),
+            400,
+            "first symbol",
+        ),
+        case(
+            "no name",
+            v2,
+            encode_unvalidated_v2_request(&["", "case", "no name"], &[1, 2], now),
+            400,
+            "has no metric name",
+        ),
+        case(
+            "repeated label",
+            v2,
+            encode_unvalidated_v2_request(&["", "__name__", "x"], &[1, 2, 1, 2], now),
+            400,
+            "appears twice",
+        ),
     ]);
 
     let many: Vec<(Vec<u8>, Vec<u8>)> =
         (0..100_000).map(|i| (format!("l{i}").into_bytes(), b"v".to_vec())).collect();
     let mut pairs: Vec<(&[u8], &[u8])> = many.iter().map(|(n, v)| (&n[..], &v[..])).collect();
     pairs.push((name, b"x"));
-    cases.push(case("100,000 labels", v1, raw_v1(&pairs, now), 400, "label_limit"));
+    cases.push(case("100,000 labels", v1, encode_unvalidated_v1_request(&pairs, now), 400, "label_limit"));
 
-    // A few kilobytes that would expand to half a gigabyte of labels.
+    // This request is small, but its symbol references would expand to half a gigabyte of labels.
     let long = "v".repeat(60_000);
     let mut bomb = ProtoWriter::default();
     for symbol in ["", "__name__", long.as_str()] {
-        bomb.bytes(4, symbol.as_bytes());
+        bomb.put_bytes(4, symbol.as_bytes());
     }
     let mut time_series = ProtoWriter::default();
     time_series
-        .packed_varints(1, [1, 2])
-        .bytes(2, &ProtoWriter::default().double(1, 1.0).varint(2, now as u64).0);
+        .put_packed_varints(1, [1, 2])
+        .put_bytes(2, &ProtoWriter::default().put_double(1, 1.0).put_varint(2, now as u64).0);
     for _ in 0..9_000 {
-        bomb.bytes(5, &time_series.0);
+        bomb.put_bytes(5, &time_series.0);
     }
     cases.push(case("fan-out of symbols", v2, bomb.0, 413, "after expansion"));
 
     let mut symbols = ProtoWriter::default();
-    symbols.bytes(4, b"");
+    symbols.put_bytes(4, b"");
     for i in 0..1_000_000 {
-        symbols.bytes(4, format!("s{i}").as_bytes());
+        symbols.put_bytes(4, format!("s{i}").as_bytes());
     }
-    symbols.0.extend(raw_v2(&[], &[1, 2], now));
+    symbols.0.extend(encode_unvalidated_v2_request(&[], &[1, 2], now));
     cases.push(case("10^6 symbols with two used", v2, symbols.0, 400, "has no metric name"));
 
     let empty = Series::from_labels(&[("__name__", "empty"), ("case", "empty series")]);
@@ -393,21 +459,23 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
         ..case(
             "empty series",
             v2,
-            encode_v2(&[case_series("empty series", "good").with_float(now, 1.0), empty]),
+            encode_v2(&[series_with_case_label("empty series", "good").with_float(now, 1.0), empty]),
             400,
             "must contain at least one sample or histogram",
         )
     });
 
-    let twice =
-        case_series("twice", "same").with_float(now, 1.0).with_float(now, 2.0).with_float(now + 1, 3.0);
+    let twice = series_with_case_label("twice", "same")
+        .with_float(now, 1.0)
+        .with_float(now, 2.0)
+        .with_float(now + 1, 3.0);
     cases.push(Case {
         written: [2, 0, 0],
         stored: &[("same", 2.0)],
         ..case("twice", v2, encode_v2(&[twice]), 400, "1 duplicate_timestamp")
     });
 
-    let mixed = case_series("exemplars", "e")
+    let mixed = series_with_case_label("exemplars", "e")
         .with_float(now, 1.0)
         .with_exemplar(now, 1.0, &[("trace_id", "b")])
         .with_exemplar(now - 5, 1.0, &[("trace_id", "a")])
@@ -427,22 +495,27 @@ fn unusual_valid_series(now: i64) -> Vec<Series> {
         [f64::NAN, f64::from_bits(0x7ff8_0000_0000_1234), f64::INFINITY, f64::NEG_INFINITY, -0.0, 5e-324];
     let mut all_series: Vec<Series> = values
         .iter()
-        .map(|v| case_series(&format!("odd {:x}", v.to_bits()), "odd").with_float(now, *v))
+        .map(|v| series_with_case_label(&format!("odd {:x}", v.to_bits()), "odd").with_float(now, *v))
         .collect();
-    all_series.push(case_series("<script>alert(\"\\n\")</script>\0\n\u{1F600}", "odd").with_float(now, 1.0));
     all_series.push(
-        case_series("late", "late")
+        series_with_case_label("<script>alert(\"\\n\")</script>\0\n\u{1F600}", "odd").with_float(now, 1.0),
+    );
+    all_series.push(
+        series_with_case_label("late", "late")
             .with_float(now, 1.0)
             .with_float(now - 60_000, 2.0)
             .with_float(now - 30_000, 3.0),
     );
-    all_series.push(case_series("fine", "fine").with_histogram(now, modified_histogram(|h| h.schema = 10)));
+    all_series.push(
+        series_with_case_label("fine", "fine").with_histogram(now, modified_histogram(|h| h.schema = 10)),
+    );
     all_series
 }
 
 fn send_valid_request(client: &mut Client, number: usize, now: i64) -> Result<WriteResponse> {
-    let body = encode_v2(&[case_series("good", "good").with_float(now + number as i64, number as f64)]);
-    send(client, Version::V2, None, &body)
+    let body =
+        encode_v2(&[series_with_case_label("good", "good").with_float(now + number as i64, number as f64)]);
+    send_write_request(client, Version::V2, None, &body)
 }
 
 #[test]
@@ -455,15 +528,16 @@ fn bad_requests_do_not_affect_other_requests() -> Result<()> {
 
     for (number, case) in (1..).zip(bad_request_cases(now)) {
         let description = format!("{} ({:?})", case.name, case.version);
-        let response = send(&mut client, case.version, None, &case.body).context(description.clone())?;
+        let response =
+            send_write_request(&mut client, case.version, None, &case.body).context(description.clone())?;
         ensure!(response.status == case.status, "{description}: {response:?}");
-        ensure!(response.text.contains(case.text), "{description}: {}", response.text);
+        ensure!(response.text.contains(case.expected_text), "{description}: {}", response.text);
         ensure!(response.text.len() < 1_500, "{description}: a response of {} bytes", response.text.len());
         let written = (case.version == Version::V2).then_some(case.written);
         ensure!(response.written == written, "{description}: {response:?}");
 
         let selector = format!("sort(count_over_time({{case={:?}}}[1h]))", case.name);
-        let found = node.query(&selector, Some(now as f64 / 1e3 + 1.0))?;
+        let found = node.instant_query(&selector, Some(now as f64 / 1e3 + 1.0))?;
         let found: BTreeMap<String, f64> = found
             .as_array()
             .context("a vector")?
@@ -473,7 +547,8 @@ fn bad_requests_do_not_affect_other_requests() -> Result<()> {
                 Ok((s["metric"].to_string(), count))
             })
             .collect::<Result<_>>()?;
-        // The same case in the other protocol version writes the same series.
+        // The expected counts hold for both protocol versions of a case, because both write the
+        // same series.
         let counts: Vec<f64> = found.values().copied().collect();
         let expected: Vec<f64> = case.stored.iter().map(|(_, samples)| *samples).collect();
         ensure!(counts == expected, "{description}: {found:?} instead of {:?}", case.stored);
@@ -488,7 +563,7 @@ fn bad_requests_do_not_affect_other_requests() -> Result<()> {
     for version in [Version::V1, Version::V2] {
         let series = unusual_valid_series(now);
         let body = if version == Version::V2 { encode_v2(&series) } else { encode_v1(&series) };
-        let response = send(&mut client, version, None, &body)?;
+        let response = send_write_request(&mut client, version, None, &body)?;
         ensure!(response.status == 204, "{response:?}");
     }
 
@@ -501,7 +576,7 @@ fn bad_requests_do_not_affect_other_requests() -> Result<()> {
         node.query_value("sum_over_time(late[2m])", eval_time)? == Some(6.0),
         "out-of-order samples are kept"
     );
-    let result = node.query("fine", eval_time)?;
+    let result = node.instant_query("fine", eval_time)?;
     ensure!(result[0]["histogram"][1]["count"] == "12", "{result}");
     Ok(())
 }
@@ -529,23 +604,28 @@ fn serve_scrape(mut stream: TcpStream, number: u64) -> std::io::Result<()> {
     }
 
     let mut span = ProtoWriter::default();
-    span.signed_varint(1, 2).varint(2, 2);
+    span.put_signed_varint(1, 2).put_varint(2, 2);
     let mut histogram = ProtoWriter::default();
     histogram
-        .varint(1, 3 * number)
-        .double(2, 4.5 * number as f64)
-        .signed_varint(5, 3)
-        .double(6, 1e-128)
-        .varint(7, number);
-    histogram.bytes(12, &span.0).signed_varint(13, number as i64).signed_varint(13, 0);
+        .put_varint(1, 3 * number)
+        .put_double(2, 4.5 * number as f64)
+        .put_signed_varint(5, 3)
+        .put_double(6, 1e-128)
+        .put_varint(7, number);
+    histogram.put_bytes(12, &span.0).put_signed_varint(13, number as i64).put_signed_varint(13, 0);
 
     let mut metric = ProtoWriter::default();
-    metric.bytes(7, &histogram.0);
+    metric.put_bytes(7, &histogram.0);
     let mut family = ProtoWriter::default();
-    family.bytes(1, b"native_seconds").bytes(2, b"A native one.").varint(3, 4).bytes(4, &metric.0);
+    family
+        .put_bytes(1, b"native_seconds")
+        .put_bytes(2, b"A native one.")
+        .put_varint(3, 4)
+        .put_bytes(4, &metric.0);
     let mut body = ProtoWriter::default();
-    body.bytes(0, &family.0);
-    // The delimited format needs the length without the tag that `bytes` wrote.
+    body.put_bytes(0, &family.0);
+    // The delimited protobuf format starts with the message length, so drop the field tag that
+    // `bytes` wrote before it.
     let body = &body.0[1..];
 
     let head = format!(
@@ -559,9 +639,9 @@ fn serve_scrape(mut stream: TcpStream, number: u64) -> std::io::Result<()> {
 }
 
 #[test]
-fn a_prometheus_sends_native_histograms() -> Result<()> {
+fn native_histograms_sent_by_prometheus_are_stored() -> Result<()> {
     let prometheus = debian_prometheus();
-    if !tier("peers", prometheus.as_ref().err().cloned()) {
+    if !can_run_tier("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(prometheus) = prometheus else { return Ok(()) };
@@ -590,7 +670,7 @@ fn a_prometheus_sends_native_histograms() -> Result<()> {
     let _peer = ChildGuard(peer);
 
     let timeout = Duration::from_secs(60);
-    node.eventually(timeout, "histograms arrive and grow", |n| {
+    node.poll_until_some(timeout, "histograms arrive and grow", |n| {
         n.query_value("histogram_count(native_seconds) > 15", None)
     })?;
     let ratio = "histogram_sum(native_seconds) / histogram_count(native_seconds)";
@@ -607,7 +687,7 @@ fn unsupported_content_types_and_encodings_are_rejected() -> Result<()> {
     let (_dir, mut node) = start_node()?;
     let now = node_time_ms(&node)?;
     let mut client = node.client();
-    let body = encode_v2(&[case_series("headers", "x").with_float(now, 1.0)]);
+    let body = encode_v2(&[series_with_case_label("headers", "x").with_float(now, 1.0)]);
     let compressed = snap::raw::Encoder::new().compress_vec(&body)?;
     let v2 = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
 
@@ -622,11 +702,11 @@ fn unsupported_content_types_and_encodings_are_rejected() -> Result<()> {
         (v2, "", &compressed, 204),
     ] {
         let headers = [("Content-Type", content_type), ("Content-Encoding", encoding)];
-        let (found, text) = client.request("POST", "/api/v1/write", &headers, body)?;
+        let (found, text) = client.fetch_status_and_body("POST", "/api/v1/write", &headers, body)?;
         ensure!(found == status, "{content_type} {encoding}: {found} {}", String::from_utf8_lossy(&text));
     }
 
-    node.eventually(Duration::from_secs(10), "the valid sample is stored", |n| {
+    node.poll_until_some(Duration::from_secs(10), "the valid sample is stored", |n| {
         Ok(n.query_value("x", Some(now as f64 / 1e3))?.filter(|v| *v == 1.0))
     })?;
     Ok(())
@@ -636,7 +716,7 @@ fn unsupported_content_types_and_encodings_are_rejected() -> Result<()> {
 fn send_with_retries(node: &Node, version: Version, series: &[Series]) -> Result<WriteResponse> {
     let body = if version == Version::V2 { encode_v2(series) } else { encode_v1(series) };
     for _ in 0..20 {
-        let response = send(&mut node.client(), version, None, &body)?;
+        let response = send_write_request(&mut node.client(), version, None, &body)?;
         if response.status != 503 {
             return Ok(response);
         }
@@ -645,7 +725,7 @@ fn send_with_retries(node: &Node, version: Version, series: &[Series]) -> Result
 }
 
 #[test]
-fn a_backfill_of_more_out_of_order_samples_than_a_shard_buffers_is_fully_stored() -> Result<()> {
+fn a_backfill_larger_than_the_out_of_order_buffer_is_fully_stored() -> Result<()> {
     let (_dir, node) = start_node()?;
     let now = node_time_ms(&node)?;
     let pod =
@@ -658,7 +738,10 @@ fn a_backfill_of_more_out_of_order_samples_than_a_shard_buffers_is_fully_stored(
     let response = send_with_retries(&node, Version::V1, &(0..130).map(past).collect::<Vec<_>>())?;
     ensure!(response.status == 204, "{response:?}");
     ensure!(node.query_value("sum(count_over_time(past[1d]))", Some(now as f64 / 1e3))? == Some(1_300_130.0));
-    ensure!(!node.get("/metrics")?.1.contains("isobar_replication_flushes_total 0\n"), "a flush made room");
+    ensure!(
+        !node.http_get("/metrics")?.1.contains("isobar_replication_flushes_total 0\n"),
+        "a flush made room"
+    );
     Ok(())
 }
 
@@ -667,13 +750,16 @@ fn a_backfill_of_more_out_of_order_samples_than_a_shard_buffers_is_fully_stored(
 fn large_requests_out_of_order_window_and_status_apis_work_across_nodes() -> Result<()> {
     let flags = vec!["--cluster.replication-factor=1".to_owned()];
     let mut cluster = Cluster::start(Options { flags, ..Options::new(1) })?;
-    let now = node_time_ms(cluster.node(0)?)?;
+    let now = node_time_ms(cluster.running_node(0)?)?;
     let configure = |cluster: &Cluster, tsdb: &str| {
-        (0..3).try_for_each(|index| cluster.configure(index, &format!("storage: {{tsdb: {{{tsdb}}}}}\n")))
+        (0..3).try_for_each(|index| {
+            cluster.write_and_reload_config(index, &format!("storage: {{tsdb: {{{tsdb}}}}}\n"))
+        })
     };
     configure(&cluster, "out_of_order_time_window: 0s")?;
 
-    // One entry for each sample, as Prometheus sends them; the second request repeats the first.
+    // The request has one series entry per sample, as Prometheus sends them. It is sent twice, once
+    // in each protocol version.
     let series = |name: i64, host: i64| {
         Series::from_labels(&[
             ("__name__", &format!("m{name}")),
@@ -685,12 +771,12 @@ fn large_requests_out_of_order_window_and_status_apis_work_across_nodes() -> Res
         |k: i64| (0..6_400).map(move |n| series(n % 100, n / 100).with_float(now - (49 - k) * 15_000, 1.0));
     let large: Vec<Series> = (0..50).flat_map(scrape).collect();
     for (index, version) in [(0, Version::V1), (1, Version::V2)] {
-        let response = send_with_retries(cluster.node(index)?, version, &large)?;
+        let response = send_with_retries(cluster.running_node(index)?, version, &large)?;
         ensure!(response.status == 204 && response.written.is_none_or(|n| n[0] == 320_000), "{response:?}");
     }
 
     for index in 0..3 {
-        let status = cluster.node(index)?.get_api_data("/api/v1/status/tsdb")?;
+        let status = cluster.running_node(index)?.get_api_data("/api/v1/status/tsdb")?;
         let values =
             [("__name__", 100), ("instance", 64), ("job", 1)].map(|(n, v)| json!({"name": n, "value": v}));
         ensure!(status["labelValueCountByLabelName"] == json!(values), "{status}");
@@ -704,11 +790,11 @@ fn large_requests_out_of_order_window_and_status_apis_work_across_nodes() -> Res
         [("out_of_order_time_window: 0s", 400), ("out_of_order_time_window: 10s", 400), ("", 204)]
     {
         configure(&cluster, tsdb)?;
-        let response = send_with_retries(cluster.node(1)?, Version::V1, &out_of_order)?;
+        let response = send_with_retries(cluster.running_node(1)?, Version::V1, &out_of_order)?;
         ensure!(response.status == status, "{tsdb}: {response:?}");
     }
 
-    let list = cluster.node(2)?.get_api_data("/api/v1/status/rejections")?;
+    let list = cluster.running_node(2)?.get_api_data("/api/v1/status/rejections")?;
     let entry = |reason: &str| list.as_array()?.iter().find(|entry| entry["reason"] == reason);
     let rejected = entry("out_of_order").context(list.to_string())?;
     ensure!(
@@ -717,15 +803,16 @@ fn large_requests_out_of_order_window_and_status_apis_work_across_nodes() -> Res
     );
     ensure!(entry("interleaved").is_some_and(|entry| entry["example"].to_string().contains("m0{")), "{list}");
 
-    // The logs are complete once the processes have exited.
-    cluster.kill_together(&[1, 2])?;
+    // Kill the nodes before checking their logs, which are complete only once the processes have
+    // exited.
+    cluster.kill_nodes_simultaneously(&[1, 2])?;
     for (path, expected_text) in
         [("tsdb", "is missing from these statistics"), ("rejections", "node b are missing")]
     {
-        let (status, text) = cluster.node(0)?.get(&format!("/api/v1/status/{path}"))?;
+        let (status, text) = cluster.running_node(0)?.http_get(&format!("/api/v1/status/{path}"))?;
         ensure!(status == 200 && text.contains(expected_text), "{text}");
     }
-    cluster.kill(0)?;
+    cluster.kill_node(0)?;
     let mut count_log_lines = |text| (0..3).map(|index| cluster.count_log_lines(index, text)).sum::<u64>();
     ensure!(
         count_log_lines("rejected samples of a write request") >= 1

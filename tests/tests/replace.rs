@@ -1,5 +1,5 @@
-//! Nodes whose identity or state changed: an outdated data directory, a lost node, a removed one. The
-//! submodule covers peer authentication.
+//! Tests of nodes whose identity or state changed: a stale data directory, a lost node and a
+//! removed node. The `security` submodule covers peer authentication.
 
 #[path = "replace/security.rs"]
 mod security;
@@ -9,22 +9,23 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command};
 use tests::faults::stale_directory::copy_dir;
-use tests::node::{LaunchOptions, Node, free_address};
+use tests::node::{LaunchOptions, Node, free_loopback_address};
 use tests::oracle::Writer;
 
 /// The location of a node: a data directory and a peer address that successive processes reuse.
-struct Site {
+struct NodeSite {
     name: &'static str,
     data: PathBuf,
     peer_address: String,
     join: String,
 }
 
-/// Creates one site for each name. Every site joins the peer addresses of all sites.
-fn create_sites(dir: &Path, names: &[&'static str]) -> Result<Vec<Site>> {
-    let addresses = names.iter().map(|_| free_address()).collect::<Result<Vec<_>>>()?;
+/// Creates a data directory path and a peer address for each node name. Every node joins the peer
+/// addresses of all nodes.
+fn create_node_sites(dir: &Path, names: &[&'static str]) -> Result<Vec<NodeSite>> {
+    let addresses = names.iter().map(|_| free_loopback_address()).collect::<Result<Vec<_>>>()?;
     let join = addresses.join(",");
-    let site = |(name, peer_address): (&&'static str, &String)| Site {
+    let site = |(name, peer_address): (&&'static str, &String)| NodeSite {
         name,
         data: dir.join(name),
         peer_address: peer_address.clone(),
@@ -33,8 +34,8 @@ fn create_sites(dir: &Path, names: &[&'static str]) -> Result<Vec<Site>> {
     Ok(names.iter().zip(&addresses).map(site).collect())
 }
 
-impl Site {
-    fn spawn(&self, extra_flags: &[&str]) -> Result<Node> {
+impl NodeSite {
+    fn spawn_node(&self, extra_flags: &[&str]) -> Result<Node> {
         let name = format!("--node.name={}", self.name);
         let join = format!("--cluster.join={}", self.join);
         let mut flags = vec![
@@ -59,36 +60,37 @@ impl Site {
     }
 }
 
-fn start_cluster(sites: &[Site], extra_flags: &[&str]) -> Result<Vec<Node>> {
-    let mut nodes = sites.iter().map(|site| site.spawn(extra_flags)).collect::<Result<Vec<_>>>()?;
+fn start_cluster(sites: &[NodeSite], extra_flags: &[&str]) -> Result<Vec<Node>> {
+    let mut nodes = sites.iter().map(|site| site.spawn_node(extra_flags)).collect::<Result<Vec<_>>>()?;
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
     Ok(nodes)
 }
 
-/// Writes until `count` more rounds are acknowledged, retrying failed rounds.
-fn write_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
-    let target = writer.acked_rounds() + count;
+/// Writes until `count` more rounds of samples are acknowledged, retrying failed rounds.
+fn write_sample_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
+    let target = writer.acked_write_count() + count;
     for _ in 0..1000 {
-        if writer.unknown_round_count() > 0 {
-            writer.retry_unknown(address)?;
-        } else if writer.acked_rounds() >= target {
+        if writer.unknown_outcome_write_count() > 0 {
+            writer.retry_unacknowledged_writes(address)?;
+        } else if writer.acked_write_count() >= target {
             return Ok(());
         } else {
-            // The writer records a rejected round as unknown, and the first branch retries it.
-            let _ = writer.send(address);
+            // Ignore the error: the writer records the outcome of a rejected round as unknown, and
+            // the next iteration retries it.
+            let _ = writer.send_next_write(address);
         }
     }
-    anyhow::bail!("{} of {target} rounds acknowledged", writer.acked_rounds())
+    anyhow::bail!("{} of {target} rounds acknowledged", writer.acked_write_count())
 }
 
 fn wait_for_blocking_reason(node: &mut Node, text: &str) -> Result<()> {
-    node.eventually(CLUSTER_TIMEOUT, &format!("the status contains {text:?}"), |node| {
+    node.poll_until_some(CLUSTER_TIMEOUT, &format!("the status contains {text:?}"), |node| {
         let status = fetch_status(node)?;
         Ok(status["waitsFor"].as_str().is_some_and(|reason| reason.contains(text)).then_some(()))
     })?;
-    node.eventually(CLUSTER_TIMEOUT, &format!("the readiness response contains {text:?}"), |node| {
-        let (ready, reason) = node.get("/-/ready")?;
+    node.poll_until_some(CLUSTER_TIMEOUT, &format!("the readiness response contains {text:?}"), |node| {
+        let (ready, reason) = node.http_get("/-/ready")?;
         Ok((ready == 503 && reason.contains(text)).then_some(()))
     })
 }
@@ -96,47 +98,48 @@ fn wait_for_blocking_reason(node: &mut Node, text: &str) -> Result<()> {
 #[test]
 fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_sites(dir.path(), &["a", "b", "c"])?;
+    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
     let mut nodes = start_cluster(&sites, &[])?;
     let mut writer = Writer::new(1, 60);
-    write_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
 
     let backup = dir.path().join("backup");
     nodes.remove(1).stop()?;
     copy_dir(&sites[1].data, &backup)?;
-    let mut b = sites[1].spawn(&[])?;
+    let mut b = sites[1].spawn_node(&[])?;
     b.wait_until_ready()?;
 
-    // Nodes a and b acknowledge writes while c is down. Then b reverts to its backup, a stops, and
-    // c restarts.
+    // Nodes `a` and `b` acknowledge writes while `c` is down. Then `b` reverts to its backup, `a`
+    // stops, and `c` restarts.
     nodes.remove(1).kill()?;
-    write_rounds(&mut writer, &b.address, 30)?;
+    write_sample_rounds(&mut writer, &b.address, 30)?;
     b.kill()?;
     nodes.remove(0).kill()?;
     std::fs::remove_dir_all(&sites[1].data)?;
     std::fs::rename(&backup, &sites[1].data)?;
 
-    let mut b = sites[1].spawn(&[])?;
-    let mut c = sites[2].spawn(&[])?;
+    let mut b = sites[1].spawn_node(&[])?;
+    let mut c = sites[2].spawn_node(&[])?;
     wait_for_blocking_reason(&mut b, "was copied")?;
-    let (ready, _) = b.get("/-/ready")?;
+    let (ready, _) = b.http_get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
-    ensure!(!c.is_running()? || c.get("/-/ready")?.0 == 503, "one node of three must not be ready");
+    ensure!(!c.is_running()? || c.http_get("/-/ready")?.0 == 503, "one node of three must not be ready");
 
-    let mut a = sites[0].spawn(&[])?;
+    let mut a = sites[0].spawn_node(&[])?;
     b.wait_for_log("is a stale state of this node")?;
     for node in [&mut a, &mut b, &mut c] {
         node.wait_until_ready()?;
     }
-    a.eventually(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+    a.poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
     for node in [&a, &b, &c] {
         writer.check_stored_samples(node)?;
     }
-    write_rounds(&mut writer, &b.address, 5)?;
+    write_sample_rounds(&mut writer, &b.address, 5)?;
 
-    // Node b is a full member again: with a down, its replicas count towards the quorum.
+    // Node `b` is a full member again: while node `a` is down, the replicas of `b` count towards
+    // the quorum.
     a.kill()?;
-    write_rounds(&mut writer, &b.address, 5)?;
+    write_sample_rounds(&mut writer, &b.address, 5)?;
     writer.check_stored_samples(&c)?;
     Ok(())
 }
@@ -144,47 +147,48 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
 #[test]
 fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_sites(dir.path(), &["a", "b", "c"])?;
+    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
     let mut nodes = start_cluster(&sites, &[])?;
     let mut writer = Writer::new(1, 60);
-    write_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
 
     let error = run_cluster_command(&nodes[0], &["replace", "b"]).expect_err("b is running");
     ensure!(error.to_string().contains("still responds at"), "{error}");
     nodes.remove(1).kill()?;
     let old_data = dir.path().join("before");
     std::fs::rename(&sites[1].data, &old_data)?;
-    write_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
 
-    // With an empty data directory, this is a different node with the same name, until an operator
-    // declares the first one lost.
-    let mut b = sites[1].spawn(&[])?;
+    // A node that starts with an empty data directory counts as a different node with the same
+    // name, until an operator declares the original node lost.
+    let mut b = sites[1].spawn_node(&[])?;
     wait_for_blocking_reason(&mut b, "a node named \"b\" already exists")?;
     run_cluster_command(&nodes[0], &["replace", "b"])?;
     b.wait_until_ready()?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
     writer.check_stored_samples(&b)?;
     b.kill()?;
 
-    // `--cluster.replace` has the same effect as the command. The old data directory cannot rejoin.
+    // `--cluster.replace` has the same effect as `isobar cluster replace`. A node with the old data
+    // directory cannot rejoin.
     std::fs::remove_dir_all(&sites[1].data)?;
-    let mut b = sites[1].spawn(&["--cluster.replace"])?;
+    let mut b = sites[1].spawn_node(&["--cluster.replace"])?;
     b.wait_until_ready()?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
 
-    let old_node = Site {
+    let old_node = NodeSite {
         name: "b",
         data: old_data,
         peer_address: "127.0.0.1:0".to_owned(),
         join: sites[0].peer_address.clone(),
     };
-    let mut old_node = old_node.spawn(&[])?;
+    let mut old_node = old_node.spawn_node(&[])?;
     wait_for_blocking_reason(&mut old_node, "permanently")?;
-    ensure!(old_node.get("/-/ready")?.0 == 503, "the replaced node is not ready");
+    ensure!(old_node.http_get("/-/ready")?.0 == 503, "the replaced node is not ready");
     old_node.kill()?;
 
     nodes.remove(0).kill()?;
-    write_rounds(&mut writer, &b.address, 5)?;
+    write_sample_rounds(&mut writer, &b.address, 5)?;
     writer.check_stored_samples(&b)?;
 
     // One surviving node can be recovered as a single-node cluster.
@@ -209,40 +213,40 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
         "{text}"
     );
 
-    let mut b = sites[1].spawn(&[])?;
+    let mut b = sites[1].spawn_node(&[])?;
     b.wait_until_ready()?;
     writer.check_stored_samples(&b)?;
-    write_rounds(&mut writer, &b.address, 5)?;
+    write_sample_rounds(&mut writer, &b.address, 5)?;
     writer.check_stored_samples(&b)?;
     Ok(())
 }
 
 #[test]
-fn a_removed_node_is_excluded_and_reports_it() -> Result<()> {
+fn a_removed_node_rejects_requests_and_reports_its_removal() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_sites(dir.path(), &["a", "b", "c", "d"])?;
+    let sites = create_node_sites(dir.path(), &["a", "b", "c", "d"])?;
     let nodes = start_cluster(&sites[..3], &[])?;
     let mut writer = Writer::new(1, 60);
-    write_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
 
-    let mut d = sites[3].spawn(&[])?;
+    let mut d = sites[3].spawn_node(&[])?;
     d.wait_until_ready()?;
-    write_rounds(&mut writer, &d.address, 5)?;
+    write_sample_rounds(&mut writer, &d.address, 5)?;
     writer.check_stored_samples(&d)?;
 
     run_cluster_command(&nodes[0], &["remove", "d"])?;
     d.wait_for_log("no longer participates in its cluster")?;
     wait_for_blocking_reason(&mut d, "permanently")?;
-    ensure!(d.get("/-/ready")?.0 == 503, "the removed node is not ready");
-    ensure!(d.get("/api/v1/query?query=up")?.0 == 503, "the removed node rejects queries");
+    ensure!(d.http_get("/-/ready")?.0 == 503, "the removed node is not ready");
+    ensure!(d.http_get("/api/v1/query?query=up")?.0 == 503, "the removed node rejects queries");
     ensure!(
-        writer.send(&d.address).is_err() || writer.unknown_round_count() > 0,
+        writer.send_next_write(&d.address).is_err() || writer.unknown_outcome_write_count() > 0,
         "the removed node rejects writes"
     );
     let status_output = run_cluster_command(&d, &["status"])?;
     ensure!(status_output.contains("was permanently removed"), "{status_output}");
 
-    write_rounds(&mut writer, &nodes[0].address, 1)?;
+    write_sample_rounds(&mut writer, &nodes[0].address, 1)?;
     writer.check_stored_samples(&nodes[1])?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Which data retention deletes on a single node and when, and which it always keeps. A wrong
-//! clock, a default value or a size limit must not cause unintended data loss.
+//! Tests of which data retention deletes and when, and which data it always keeps. A wrong clock, a
+//! default value or a size limit must not cause unintended data loss.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use tests::clock::{self, Clocks};
 use tests::cluster::{fetch_status, run_cluster_command};
 use tests::node::{LaunchOptions, Node};
-use tests::remote_write::{Series, Version, WriteResponse, encode_v2, send};
+use tests::remote_write::{Series, Version, WriteResponse, encode_v2, send_write_request};
 use tests::three_nodes;
 
 const DAY: i64 = 86_400_000;
@@ -36,12 +36,13 @@ fn write_samples(node: &Node, instances: u64, times: &[i64]) -> Result<WriteResp
         }
         all_series.push(series);
     }
-    send(&mut node.client(), Version::V2, None, &encode_v2(&all_series))
+    send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&all_series))
 }
 
 /// Flushes all written samples to disk, because retention finds days by their files.
 fn flush_to_disk(node: &Node) -> Result<()> {
-    let (status, _) = node.client().request("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
+    let (status, _) =
+        node.client().fetch_status_and_body("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
     ensure!(status == 204, "{status}");
     Ok(())
 }
@@ -59,7 +60,7 @@ fn start_ready_node(data: &Path, flags: &[&str], options: &LaunchOptions) -> Res
 
 #[test]
 fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
-    if !tests::tier("tools", clock::missing_prerequisite()) {
+    if !tests::can_run_tier("tools", clock::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -73,7 +74,7 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     ensure!(node.stop()?.0.success());
 
     // The node starts with its clock 40 days ahead, and stores a sample with that time.
-    clocks.set(0, "+3456000")?;
+    clocks.set_clock(0, "+3456000")?;
     let mut node = start_ready_node(&data, &FLAGS, &options)?;
     ensure!(write_samples(&node, 1, &[base + 40 * DAY])?.status == 204);
     flush_to_disk(&node)?;
@@ -82,7 +83,7 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     ensure!(write_samples(&node, 1, &[base + 1])?.status == 204, "rejected while the clock is ahead");
     ensure!(count_samples(&node, 20)? == Some(15.0));
 
-    clocks.set(0, "+0")?;
+    clocks.set_clock(0, "+0")?;
     ensure!(write_samples(&node, 1, &[base + 2])?.status == 204, "rejected after the clock was corrected");
     node.wait_for_log("no deletion is pending any more")?;
     ensure!(count_samples(&node, 20)? == Some(16.0));
@@ -97,7 +98,7 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
 }
 
 #[test]
-fn a_default_keeps_the_retention_and_a_shorter_one_is_delayed() -> Result<()> {
+fn restarting_without_the_flag_keeps_the_retention_and_shortening_it_is_delayed() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
     let base = now_ms();
@@ -126,9 +127,9 @@ fn a_default_keeps_the_retention_and_a_shorter_one_is_delayed() -> Result<()> {
     node.wait_for_log("no deletion is pending any more")?;
     ensure!(count_samples(&node, 400)? == Some(30.0));
 
-    // This time the shorter retention is intended.
+    // Shorten the retention again, now with a delay of one second so that the deletion takes place.
     run_cluster_command(&node, &["settings", "retention=35d", "retention-delay=1s"])?;
-    node.eventually(TIMEOUT, "data older than 35 days is deleted", |node| {
+    node.poll_until_some(TIMEOUT, "data older than 35 days is deleted", |node| {
         Ok((count_samples(node, 400)? == Some(4.0)).then_some(()))
     })?;
     ensure!(node.get_api_data("/api/v1/status/runtimeinfo")?["storageRetention"] == "5w");
@@ -144,7 +145,7 @@ fn the_oldest_days_are_deleted_when_retention_size_is_exceeded() -> Result<()> {
     )?;
 
     let base = now_ms();
-    // About 1 MB a day.
+    // Write about 1 MB of samples for each of six days.
     for day in (0..6).rev() {
         let times = Vec::from_iter((0..500).map(|step| base - day * DAY - step * 1_000));
         let response = write_samples(&node, 200, &times)?;
@@ -152,7 +153,7 @@ fn the_oldest_days_are_deleted_when_retention_size_is_exceeded() -> Result<()> {
     }
     flush_to_disk(&node)?;
 
-    node.eventually(TIMEOUT, "the oldest days are deleted", |node| {
+    node.poll_until_some(TIMEOUT, "the oldest days are deleted", |node| {
         Ok(count_samples(node, 10)?.is_some_and(|left| left < 4.0 * 100_000.0).then_some(()))
     })?;
     ensure!(count_samples(&node, 1)? >= Some(100_000.0), "today is kept");
@@ -161,7 +162,8 @@ fn the_oldest_days_are_deleted_when_retention_size_is_exceeded() -> Result<()> {
     Ok(())
 }
 
-/// Returns the lag of each replica in `state`, with the highest applied index of its shard.
+/// Returns the lag of each replica whose state is `state`, with the highest applied index of its
+/// shard.
 fn replica_lags(status: &Value, state: &str) -> Vec<(u64, u64)> {
     let mut found = Vec::new();
     for shard in status["shards"].as_array().into_iter().flatten() {
@@ -174,7 +176,7 @@ fn replica_lags(status: &Value, state: &str) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn a_dead_member_blocks_no_change_and_its_lag_is_shown() -> Result<()> {
+fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = dir.path().join("prometheus.yml");
     let write_retention = |time: &str| {
@@ -183,7 +185,7 @@ fn a_dead_member_blocks_no_change_and_its_lag_is_shown() -> Result<()> {
     write_retention("1y")?;
     let flag = format!("--config.file={}", config.display());
     let (mut nodes, _) =
-        three_nodes::start(dir.path(), &[&flag, "--web.enable-admin-api", "--cluster.shards=3"])?;
+        three_nodes::start_cluster(dir.path(), &[&flag, "--web.enable-admin-api", "--cluster.shards=3"])?;
 
     let base = now_ms();
     ensure!(
@@ -193,13 +195,14 @@ fn a_dead_member_blocks_no_change_and_its_lag_is_shown() -> Result<()> {
     for _ in 0..30 {
         ensure!(write_samples(&nodes[0], 6, &[now_ms()])?.status == 204);
     }
-    // The other nodes learn a replica's position only when they query it.
-    nodes[0].eventually(TIMEOUT, "no follower lags", |node| {
+    // Poll the status, because the other nodes learn a replica's log position only when they query
+    // it.
+    nodes[0].poll_until_some(TIMEOUT, "no follower lags", |node| {
         Ok(replica_lags(&fetch_status(node)?, "follower").iter().all(|(lag, _)| *lag == 0).then_some(()))
     })?;
 
     nodes.pop().map_or(Ok(()), Node::kill)?;
-    nodes[0].eventually(
+    nodes[0].poll_until_some(
         TIMEOUT,
         "the dead member's lag counts missing entries, not the whole log",
         |node| {
@@ -216,11 +219,11 @@ fn a_dead_member_blocks_no_change_and_its_lag_is_shown() -> Result<()> {
     nodes.iter().try_for_each(flush_to_disk)?;
     // The two surviving nodes, which are a quorum, load a different retention from the file.
     write_retention("35d")?;
-    nodes.iter().try_for_each(|node| node.signal("HUP"))?;
+    nodes.iter().try_for_each(|node| node.send_signal("HUP"))?;
     let log_line = nodes[0].wait_for_log("retention=5w instead of 1y deletes")?;
     ensure!(log_line.contains("days of samples"), "{log_line}");
     run_cluster_command(&nodes[1], &["settings", "retention-delay=1s"])?;
-    nodes[0].eventually(TIMEOUT, "data older than 35 days is deleted", |node| {
+    nodes[0].poll_until_some(TIMEOUT, "data older than 35 days is deleted", |node| {
         Ok(node
             .query_value(
                 &format!("count_over_time(m{{instance=\"0\"}}[{}d] @ {})", 400, base as f64 / 1e3),
@@ -229,8 +232,8 @@ fn a_dead_member_blocks_no_change_and_its_lag_is_shown() -> Result<()> {
             .filter(|left| *left == 4.0))
     })?;
 
-    // The other surviving node learns of the change one heartbeat later.
-    nodes[1].eventually(TIMEOUT, "the other node shows the new retention", |node| {
+    // The other surviving node learns of the new retention one heartbeat later.
+    nodes[1].poll_until_some(TIMEOUT, "the other node shows the new retention", |node| {
         let retention = &node.get_api_data("/api/v1/status/runtimeinfo")?["storageRetention"];
         ensure!(*retention == "5w or 10GiB", "{retention}");
         Ok(Some(()))

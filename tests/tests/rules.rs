@@ -1,4 +1,4 @@
-//! Rules of a running node, and the commands that check and test them.
+//! Tests of the commands `isobar check rules` and `isobar test rules`.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use tests::node::binary_path;
 use tests::receivers::threshold_rules;
 
 #[test]
-fn the_commands_check_and_test_rules() -> Result<()> {
+fn check_rules_and_test_rules_commands_report_their_results() -> Result<()> {
     let dir = tempfile::tempdir()?;
     std::fs::write(dir.path().join("rules.yml"), threshold_rules(41))?;
     let tests = "

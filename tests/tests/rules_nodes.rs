@@ -1,4 +1,5 @@
-//! Rules over several nodes, and the alerts that they send to external Alertmanagers (I22, I23).
+//! Tests of rule evaluation across several nodes, and of the alerts sent to external Alertmanagers
+//! (invariants I22 and I23 of `docs/internals/faults.md`).
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use tests::three_nodes;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Groups are assigned by a hash of the nodes' random IDs. With 30 groups, a node gets none in
-/// about one run in 60,000.
+/// The number of rule groups. They are assigned by a hash of the nodes' random IDs, so with 30
+/// groups a node gets none in about one run in 60,000.
 const GROUPS: usize = 30;
 
 /// Returns a rule file with `GROUPS` groups. `for` is long enough that a node can be killed before
@@ -31,7 +32,7 @@ fn rule_file() -> String {
     format!("groups:\n{}", groups.collect::<String>())
 }
 
-fn write_config(dir: &Path, alertmanager: &str, unwanted: &str) -> Result<String> {
+fn write_config(dir: &Path, alertmanager: &str, dropped_alertmanager: &str) -> Result<String> {
     std::fs::write(dir.join("rules.yml"), rule_file())?;
     let config = format!(
         "global: {{evaluation_interval: 1s, external_labels: {{region: eu}}}}
@@ -40,17 +41,17 @@ alerting:
   alert_relabel_configs: [{{regex: region, action: labeldrop}}]
   alertmanagers:
   - path_prefix: /outside
-    static_configs: [{{targets: ['{alertmanager}', '{unwanted}']}}]
-    relabel_configs: [{{source_labels: [__address__], regex: '{unwanted}', action: drop}}]
+    static_configs: [{{targets: ['{alertmanager}', '{dropped_alertmanager}']}}]
+    relabel_configs: [{{source_labels: [__address__], regex: '{dropped_alertmanager}', action: drop}}]
 "
     );
     std::fs::write(dir.join("prometheus.yml"), config)?;
     Ok(format!("--config.file={}", dir.join("prometheus.yml").display()))
 }
 
-/// Returns the names of the groups that `node` evaluates.
-fn evaluated_groups(node: &Node) -> Result<Vec<String>> {
-    let (_, metrics) = node.get("/metrics")?;
+/// Returns the names of the rule groups that `node` evaluates.
+fn evaluated_rule_groups(node: &Node) -> Result<Vec<String>> {
+    let (_, metrics) = node.http_get("/metrics")?;
     let lines =
         metrics.lines().filter_map(|line| line.strip_prefix("prometheus_rule_group_rules{rule_group=\""));
     Ok(lines.filter_map(|line| Some(line.split_once("\"}")?.0.rsplit(';').next()?.to_owned())).collect())
@@ -58,7 +59,7 @@ fn evaluated_groups(node: &Node) -> Result<Vec<String>> {
 
 /// Returns the timestamps, in seconds, of the samples of `series` in the last `seconds`.
 fn sample_timestamps(node: &Node, series: &str, seconds: u32) -> Result<Vec<f64>> {
-    let result = node.query(&format!("{series}[{seconds}s]"), None)?;
+    let result = node.instant_query(&format!("{series}[{seconds}s]"), None)?;
     let values = result[0]["values"].as_array().context("samples")?;
     values.iter().map(|pair| pair[0].as_f64().context("a time")).collect()
 }
@@ -77,39 +78,40 @@ fn normalized_rule_groups(node: &Node) -> Result<Vec<Value>> {
     Ok(groups)
 }
 
-/// Timed, because a group that falls three intervals behind skips evaluations, and the interval is
-/// one second.
+/// This test is timing-sensitive: a rule group that falls three intervals behind skips evaluations,
+/// and the interval is one second.
 #[test]
-fn timed_three_nodes_share_groups_and_continue_without_a_gap_when_one_is_killed() -> Result<()> {
+fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed() -> Result<()> {
     let external = Receivers::start()?;
-    let unwanted = Receivers::start()?;
+    let dropped = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let config = write_config(dir.path(), &external.address, &unwanted.address)?;
-    let (mut nodes, _) = three_nodes::start(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
+    let config = write_config(dir.path(), &external.address, &dropped.address)?;
+    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
 
     let (first, others) = nodes.split_at_mut(1);
-    // Groups move while nodes are joining, and a moving group is briefly not evaluated.
+    // Wait for a stable assignment: rule groups move while nodes are joining, and a moving group is
+    // briefly not evaluated.
     let clock = SystemClock::new();
-    let mut settled = (Duration::ZERO, Vec::new());
-    let shares = first[0].eventually(TIMEOUT, "the assignment of groups is stable", |node| {
+    let mut last_change = (Duration::ZERO, Vec::new());
+    let groups_by_node = first[0].poll_until_some(TIMEOUT, "the assignment of groups is stable", |node| {
         let shares: Vec<Vec<String>> =
-            std::iter::once(node).chain(&*others).map(evaluated_groups).collect::<Result<_>>()?;
-        if shares != settled.1 {
-            settled = (clock.monotonic_time(), shares.clone());
+            std::iter::once(node).chain(&*others).map(evaluated_rule_groups).collect::<Result<_>>()?;
+        if shares != last_change.1 {
+            last_change = (clock.monotonic_time(), shares.clone());
         }
         let count: usize = shares.iter().map(Vec::len).sum();
         let is_complete = count == GROUPS && shares.iter().all(|share| !share.is_empty());
-        Ok((is_complete && clock.monotonic_time() - settled.0 > Duration::from_secs(2)).then_some(shares))
+        Ok((is_complete && clock.monotonic_time() - last_change.0 > Duration::from_secs(2)).then_some(shares))
     })?;
 
     // Every node returns the same alerts and rules, regardless of which node evaluates them.
-    nodes[0].eventually(TIMEOUT, "alerts are pending", |node| {
+    nodes[0].poll_until_some(TIMEOUT, "alerts are pending", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         Ok((alerts["alerts"].as_array().context("alerts")?.len() == GROUPS).then_some(()))
     })?;
-    // A new owner resumes from the series that the rules wrote. On the very first start, writing
-    // begins with the third evaluation.
-    nodes[0].eventually(TIMEOUT, "the activation times of the alerts are stored", |node| {
+    // The node that takes over a rule group restores its state from the series that the rules
+    // wrote. On the very first start, writing begins with the third evaluation.
+    nodes[0].poll_until_some(TIMEOUT, "the activation times of the alerts are stored", |node| {
         Ok(node.query_value("count(ALERTS_FOR_STATE)", None)?.filter(|count| *count == GROUPS as f64))
     })?;
 
@@ -130,32 +132,38 @@ fn timed_three_nodes_share_groups_and_continue_without_a_gap_when_one_is_killed(
     };
     let active_before = activation_times(&nodes[0])?;
 
-    // Kill one node before its alerts fire.
+    // Kill one node while the alerts of its rule groups are still pending.
     let killed_at = clock.now_ms() as f64 / 1e3;
     nodes.remove(2).kill()?;
-    nodes[0].eventually(TIMEOUT, "all alerts fire", |node| {
+    nodes[0].poll_until_some(TIMEOUT, "all alerts fire", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
         Ok((alerts.len() == GROUPS && alerts.iter().all(|alert| alert["state"] == "firing")).then_some(()))
     })?;
     let active_after = activation_times(&nodes[0])?;
-    let lost: Vec<_> =
+    let restarted: Vec<_> =
         std::iter::zip(&active_before, &active_after).filter(|(before, after)| before != after).collect();
-    ensure!(lost.is_empty(), "alerts restarted their pending period: {lost:?}; killed: {:?}", shares[2]);
+    ensure!(
+        restarted.is_empty(),
+        "alerts restarted their pending period: {restarted:?}; killed: {:?}",
+        groups_by_node[2]
+    );
 
-    for group in &shares[2] {
+    for group in &groups_by_node[2] {
         let series = format!("r{}", &group[1..]);
-        nodes[1].eventually(TIMEOUT, "evaluation catches up with the clock", |node| {
+        nodes[1].poll_until_some(TIMEOUT, "evaluation catches up with the clock", |node| {
             let recent = sample_timestamps(node, &series, 20)?;
             ensure!(recent.len() >= 15, "{series}: {recent:?}");
             Ok(Some(()))
         })?;
 
-        // No evaluation is missing around the kill, however long ago the kill was.
-        let mut timestamps = nodes[1].eventually(TIMEOUT, "ten evaluations follow the kill", |node| {
-            Ok(Some(sample_timestamps(node, &series, 600)?)
-                .filter(|timestamps| timestamps.last() > Some(&(killed_at + 10.0))))
-        })?;
+        // No rule evaluation is missing around the time of the kill, regardless of how long ago
+        // that was.
+        let mut timestamps =
+            nodes[1].poll_until_some(TIMEOUT, "ten evaluations follow the kill", |node| {
+                Ok(Some(sample_timestamps(node, &series, 600)?)
+                    .filter(|timestamps| timestamps.last() > Some(&(killed_at + 10.0))))
+            })?;
         let last_before = timestamps
             .iter()
             .rposition(|timestamp| *timestamp <= killed_at)
@@ -166,8 +174,8 @@ fn timed_three_nodes_share_groups_and_continue_without_a_gap_when_one_is_killed(
     }
 
     // Every alert is sent to the external Alertmanager, in the same form as Prometheus sends it.
-    let sent_alerts = nodes[0].eventually(TIMEOUT, "the Alertmanager receives all alerts", |_| {
-        let bodies = external.received("/outside/api/v2/alerts");
+    let sent_alerts = nodes[0].poll_until_some(TIMEOUT, "the Alertmanager receives all alerts", |_| {
+        let bodies = external.notifications_at("/outside/api/v2/alerts");
         let alerts: Vec<Value> =
             bodies.iter().flat_map(|request| request.body.as_array().cloned().unwrap_or_default()).collect();
         let has_alert = |n: usize| alerts.iter().any(|alert| alert["labels"]["alertname"] == format!("A{n}"));
@@ -180,18 +188,18 @@ fn timed_three_nodes_share_groups_and_continue_without_a_gap_when_one_is_killed(
     let alertmanagers = nodes[0].get_api_data("/api/v1/alertmanagers")?;
     let url = |host: &str| json!([{"url": format!("http://{host}/outside/api/v2/alerts")}]);
     ensure!(alertmanagers["activeAlertmanagers"] == url(&external.address), "{alertmanagers}");
-    ensure!(alertmanagers["droppedAlertmanagers"] == url(&unwanted.address), "{alertmanagers}");
-    ensure!(unwanted.received("/outside/api/v2/alerts").is_empty());
+    ensure!(alertmanagers["droppedAlertmanagers"] == url(&dropped.address), "{alertmanagers}");
+    ensure!(dropped.notifications_at("/outside/api/v2/alerts").is_empty());
     Ok(())
 }
 
 #[test]
-fn rule_groups_are_stored_over_http_for_all_nodes() -> Result<()> {
+fn rule_groups_stored_through_the_config_api_reach_all_nodes() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, _) = three_nodes::start(dir.path(), &[])?;
+    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[])?;
     let group = "name: api\ninterval: 1s\nrules:\n- {record: 'stored', expr: 'vector(5)'}\n";
     let request = |node: &Node, method: &str, path: &str, body: &str| -> Result<(u16, String)> {
-        let (status, body) = node.client().request(method, path, &[], body.as_bytes())?;
+        let (status, body) = node.client().fetch_status_and_body(method, path, &[], body.as_bytes())?;
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     };
 
@@ -203,17 +211,18 @@ fn rule_groups_are_stored_over_http_for_all_nodes() -> Result<()> {
 
     let listed = "team/a:\n  - name: api\n    interval: 1s\n    rules:\n      - record: stored\n        expr: \"vector(5)\"\n";
     for node in &mut nodes {
-        node.eventually(TIMEOUT, "the group is listed", |node| {
+        node.poll_until_some(TIMEOUT, "the group is listed", |node| {
             let (_, body) = request(node, "GET", "/config/v1/rules", "")?;
             ensure!(body == listed || body == "{}\n", "{body}");
             Ok((body == listed).then_some(()))
         })?;
     }
-    nodes[2].eventually(TIMEOUT, "the group is evaluated", |node| {
+    nodes[2].poll_until_some(TIMEOUT, "the group is evaluated", |node| {
         Ok(node.query_value("stored", None)?.filter(|value| *value == 5.0))
     })?;
 
-    // The API is also served under the prefix that Mimir's clients use.
+    // The rule configuration API is also served under the prefix `/prometheus`, which Mimir's
+    // clients use.
     let (status, body) = request(&nodes[2], "GET", "/prometheus/config/v1/rules/team%2Fa/api", "")?;
     ensure!(status == 200 && body.starts_with("name: api\ninterval: 1s\n"), "{status} {body}");
     ensure!(request(&nodes[2], "GET", "/config/v1/rules/team%2Fa/other", "")?.0 == 404);
@@ -221,7 +230,7 @@ fn rule_groups_are_stored_over_http_for_all_nodes() -> Result<()> {
     let (status, body) = request(&nodes[0], "DELETE", "/config/v1/rules/team%2Fa", "")?;
     ensure!(status == 202, "{status} {body}");
     ensure!(request(&nodes[0], "DELETE", "/config/v1/rules/team%2Fa", "")?.0 == 404);
-    nodes[2].eventually(TIMEOUT, "the series of the group end", |node| {
+    nodes[2].poll_until_some(TIMEOUT, "the series of the group end", |node| {
         Ok(node.query_value("stored", None)?.is_none().then_some(()))
     })?;
     Ok(())

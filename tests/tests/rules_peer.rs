@@ -10,14 +10,14 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use tests::can_run_tier;
 use tests::node::Node;
 use tests::oracle::{SeriesToSend, encode_write_request};
 use tests::peer::start_prometheus;
 use tests::receivers::Receivers;
-use tests::tier;
 
-/// Prometheus sends no alerts until it has discovered its Alertmanagers, and then resends only
-/// after a minute.
+/// The timeout for the outputs to match. Prometheus sends no alerts until it has discovered its
+/// Alertmanagers, and then resends only after a minute.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 const RULES: &str = r#"
@@ -75,14 +75,14 @@ fn input_series(now: i64) -> Vec<SeriesToSend> {
 }
 
 fn get_api_data(address: &str, path: &str) -> Result<Value> {
-    let (status, body) = Client::new(address).request("GET", path, &[], &[])?;
+    let (status, body) = Client::new(address).fetch_status_and_body("GET", path, &[], &[])?;
     ensure!(status == 200, "{path}: {status} {}", String::from_utf8_lossy(&body));
     Ok(serde_json::from_slice::<Value>(&body)?["data"].clone())
 }
 
 /// Returns the values that the rules have written, by labels. The values of `ALERTS_FOR_STATE` are
 /// times, so a placeholder replaces them.
-fn rule_outputs(address: &str) -> Result<BTreeMap<String, String>> {
+fn fetch_rule_outputs(address: &str) -> Result<BTreeMap<String, String>> {
     let selector = r#"{__name__=~"job:.*|one|twice|both|ALERTS.*"}"#;
     let found = get_api_data(address, &format!("/api/v1/query?query={}", percent_encode(selector)))?;
     let to_entry = |sample: &Value| {
@@ -104,7 +104,7 @@ fn remove_volatile_fields(value: &mut Value) {
             for key in ["evaluationTime", "lastEvaluation", "activeAt", "file"] {
                 map.remove(key);
             }
-            // Errors list series in an unspecified order.
+            // Cut the series list off the error message, because its order is unspecified.
             if let Some(Value::String(error)) = map.get_mut("lastError") {
                 error.truncate(error.find('[').unwrap_or(error.len()));
             }
@@ -119,9 +119,9 @@ fn remove_volatile_fields(value: &mut Value) {
     }
 }
 
-/// Appends the differences between `ours` and `theirs` to `found`. Fields that only Isobar has are
-/// ignored, because they are newer than Debian's version.
-fn collect_differences(path: &str, theirs: &Value, ours: &Value, found: &mut Vec<String>) {
+/// Appends the differences between `ours` and `theirs` to `differences`. Fields that only Isobar
+/// returns are ignored, because they are newer than Debian's Prometheus.
+fn collect_differences(path: &str, theirs: &Value, ours: &Value, differences: &mut Vec<String>) {
     match (theirs, ours) {
         (Value::Object(a), Value::Object(b)) => {
             for (key, value) in a {
@@ -129,24 +129,24 @@ fn collect_differences(path: &str, theirs: &Value, ours: &Value, found: &mut Vec
                     &format!("{path}.{key}"),
                     value,
                     b.get(key).unwrap_or(&Value::Null),
-                    found,
+                    differences,
                 );
             }
         }
         (Value::Array(a), Value::Array(b)) if a.len() == b.len() => {
             for (n, (a, b)) in a.iter().zip(b).enumerate() {
-                collect_differences(&format!("{path}[{n}]"), a, b, found);
+                collect_differences(&format!("{path}[{n}]"), a, b, differences);
             }
         }
         _ if theirs == ours => {}
-        _ => found.push(format!("{path}: Prometheus {theirs}, here {ours}")),
+        _ => differences.push(format!("{path}: Prometheus {theirs}, here {ours}")),
     }
 }
 
 /// Returns the alerts that a mock Alertmanager received, without times, and with only the path and
 /// query of their links.
 fn received_alerts(receivers: &Receivers) -> BTreeSet<String> {
-    let bodies = receivers.received("/api/v2/alerts").into_iter().map(|request| request.body);
+    let bodies = receivers.notifications_at("/api/v2/alerts").into_iter().map(|request| request.body);
     let alerts = bodies.flat_map(|body| body.as_array().cloned().unwrap_or_default());
     let descriptions = alerts.map(|alert| {
         let link =
@@ -162,7 +162,7 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
     let binary = match tests::peer::debian_prometheus() {
         Ok(binary) => binary,
         Err(reason) => {
-            tier("peers", Some(reason));
+            can_run_tier("peers", Some(reason));
             return Ok(());
         }
     };
@@ -171,20 +171,22 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
     let their_alerts = Receivers::start()?;
     let our_alerts = Receivers::start()?;
     let theirs = dir.path().join("theirs");
-    let (process, peer) = start_prometheus(&binary, &theirs, "--enable-feature=remote-write-receiver")?;
+    let (process, prometheus_address) =
+        start_prometheus(&binary, &theirs, "--enable-feature=remote-write-receiver")?;
     write_config(&theirs, &their_alerts.address)?;
     write_config(dir.path(), &our_alerts.address)?;
     let file = format!("--config.file={}", dir.path().join("prometheus.yml").display());
     let mut node = Node::start(&dir.path().join("data"), &[&file])?;
 
     let body = encode_write_request(input_series(SystemClock::new().now_ms()));
-    for address in [&peer, &node.address] {
+    for address in [&prometheus_address, &node.address] {
         let headers = [
             ("Content-Type", "application/x-protobuf"),
             ("Content-Encoding", "snappy"),
             ("X-Prometheus-Remote-Write-Version", "0.1.0"),
         ];
-        let (status, response) = Client::new(address).request("POST", "/api/v1/write", &headers, &body)?;
+        let (status, response) =
+            Client::new(address).fetch_status_and_body("POST", "/api/v1/write", &headers, &body)?;
         ensure!(status / 100 == 2, "{address}: {status} {}", String::from_utf8_lossy(&response));
     }
 
@@ -192,11 +194,11 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
     // evaluating.
     ensure!(Command::new("kill").args(["-HUP", &process.0.id().to_string()]).status()?.success());
     let compare_outputs = |node: &Node| -> Result<Option<()>> {
-        let theirs = rule_outputs(&peer)?;
-        let ours = rule_outputs(&node.address)?;
+        let theirs = fetch_rule_outputs(&prometheus_address)?;
+        let ours = fetch_rule_outputs(&node.address)?;
         ensure!(theirs.len() >= 7 && theirs == ours, "Prometheus: {theirs:#?}\nhere: {ours:#?}");
 
-        let mut theirs = get_api_data(&peer, "/api/v1/rules")?;
+        let mut theirs = get_api_data(&prometheus_address, "/api/v1/rules")?;
         let mut ours = get_api_data(&node.address, "/api/v1/rules")?;
         remove_volatile_fields(&mut theirs);
         remove_volatile_fields(&mut ours);
@@ -209,5 +211,5 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
         ensure!(theirs.len() == 2 && theirs == ours, "Prometheus sent {theirs:#?}\nhere {ours:#?}");
         Ok(Some(()))
     };
-    node.eventually(TIMEOUT, "the output equals that of Prometheus", compare_outputs)
+    node.poll_until_some(TIMEOUT, "the output equals that of Prometheus", compare_outputs)
 }

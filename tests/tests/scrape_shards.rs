@@ -1,5 +1,6 @@
-//! Nodes with the same configuration share its targets (I21, F3, F12). The targets record which
-//! process scraped them, and the tests compare these records with the stored samples.
+//! Tests that nodes with the same configuration divide its scrape targets among themselves (I21, F3
+//! and F12 of `docs/internals/faults.md`). The targets record which process scraped them, and the
+//! tests compare these records with the stored samples.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -23,23 +24,23 @@ const STATIC_TARGETS: usize = 50;
 /// The number of pods that the mock API server lists.
 const PODS: usize = 30;
 /// The maximum time, in milliseconds, until another node takes over service discovery from a dead
-/// one.
+/// node.
 const MAX_TAKEOVER_MS: i64 = 10_000;
-/// The number of file-discovered targets. They are all removed while a node that scrapes some of
-/// them dies.
+/// The number of file-discovered targets. The test removes them all at the moment when it kills a
+/// node that scrapes some of them.
 const FILE_TARGETS: usize = 10;
 
-fn target_group(stubs: &Stubs, name: &str) -> String {
+fn target_group_yaml(stubs: &Stubs, name: &str) -> String {
     format!("{{targets: ['{}'], labels: {{instance: {name}, __metrics_path__: /{name}}}}}", stubs.address)
 }
 
 /// Writes the configuration that all nodes share, and returns the flag for it.
 fn write_config(dir: &Path, stubs: &Stubs) -> Result<String> {
-    let mut fixed = String::new();
+    let mut static_groups = String::new();
     for n in 0..STATIC_TARGETS {
-        writeln!(fixed, "  - {}", target_group(stubs, &format!("t{n}")))?;
+        writeln!(static_groups, "  - {}", target_group_yaml(stubs, &format!("t{n}")))?;
     }
-    let listed: Vec<String> = (0..FILE_TARGETS).map(|n| target_group(stubs, &format!("v{n}"))).collect();
+    let listed: Vec<String> = (0..FILE_TARGETS).map(|n| target_group_yaml(stubs, &format!("v{n}"))).collect();
     std::fs::write(dir.join("targets.yml"), format!("[{}]", listed.join(", ")))?;
 
     let config = format!(
@@ -48,7 +49,7 @@ scrape_configs:
 - job_name: fixed
   {PID_HEADER_CONFIG}
   static_configs:
-{fixed}- job_name: file
+{static_groups}- job_name: file
   {PID_HEADER_CONFIG}
   file_sd_configs: [{{files: [targets.yml]}}]
 "
@@ -69,13 +70,14 @@ fn targets_per_node(node: &Node, count: usize) -> Result<Option<BTreeMap<String,
     Ok((targets.len() == count && shares.values().sum::<usize>() == count).then_some(shares))
 }
 
-/// Waits until `nodes` share `count` targets, none with more than 1.15 times the mean.
+/// Waits until `count` targets are divided among `nodes`, and no node has more than 1.15 times the
+/// mean.
 fn wait_for_balanced_targets(
     node: &mut Node,
     nodes: &[&str],
     count: usize,
 ) -> Result<BTreeMap<String, usize>> {
-    node.eventually(TIMEOUT, &format!("{nodes:?} share {count} targets"), |node| {
+    node.poll_until_some(TIMEOUT, &format!("{nodes:?} share {count} targets"), |node| {
         let Some(shares) = targets_per_node(node, count)? else { return Ok(None) };
         let max_share = count * 115 / 100 / nodes.len() + 1;
         ensure!(shares.keys().eq(nodes) && shares.values().all(|share| *share <= max_share), "{shares:?}");
@@ -86,7 +88,7 @@ fn wait_for_balanced_targets(
 /// Returns the stored samples of each target, as the timestamp in milliseconds and the number of
 /// the scrape.
 fn stored_samples(node: &Node) -> Result<BTreeMap<String, Vec<(i64, usize)>>> {
-    let result = node.query(&format!("{METRIC}[20m]"), None)?;
+    let result = node.instant_query(&format!("{METRIC}[20m]"), None)?;
     let mut by_target = BTreeMap::new();
     for series in result.as_array().context("series")? {
         let name = series["metric"]["instance"].as_str().context("an instance")?.to_owned();
@@ -100,9 +102,9 @@ fn stored_samples(node: &Node) -> Result<BTreeMap<String, Vec<(i64, usize)>>> {
     Ok(by_target)
 }
 
-/// Estimates a target's scrape offset within the interval, in milliseconds, as the most common one.
-/// On a busy machine any scrape may be late, even the first.
-fn scrape_offset(samples: &[(i64, usize)]) -> i64 {
+/// Estimates a target's scrape offset within the interval, in milliseconds, as the most common
+/// offset of its samples. On a busy machine any scrape may be late, even the first.
+fn estimate_scrape_offset(samples: &[(i64, usize)]) -> i64 {
     let timestamps = || samples.iter().map(|(timestamp, _)| *timestamp);
     let count_near = |at: i64| {
         timestamps().filter(|timestamp| (timestamp - at).rem_euclid(INTERVAL_MS) < INTERVAL_MS / 16).count()
@@ -112,11 +114,11 @@ fn scrape_offset(samples: &[(i64, usize)]) -> i64 {
 
 /// Compares the stored samples with the scrapes that the targets recorded, and describes each
 /// unmatched sample, duplicate and gap.
-fn find_violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) -> Vec<String> {
-    let scrapes = stubs.scrapes();
-    let mut found = Vec::new();
+fn find_scrape_violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) -> Vec<String> {
+    let scrapes = stubs.recorded_scrapes();
+    let mut violations = Vec::new();
     for (name, samples) in stored {
-        let offset = scrape_offset(samples);
+        let offset = estimate_scrape_offset(samples);
         // The index of the target's interval that a timestamp belongs to. Scrapes may be late, and
         // clocks slightly early.
         let interval_of = |timestamp: i64| (timestamp - offset + INTERVAL_MS / 8).div_euclid(INTERVAL_MS);
@@ -124,7 +126,7 @@ fn find_violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) 
 
         for (timestamp, number) in samples {
             if scrapes.get(*number).is_none_or(|scrape| scrape.path != format!("/{name}")) {
-                found.push(format!(
+                violations.push(format!(
                     "{name}: the sample {number} at {timestamp} matches no scrape of this target"
                 ));
             }
@@ -135,43 +137,48 @@ fn find_violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) 
             let elapsed_intervals = interval_of(after) - interval_of(before);
             let owners = (scraper_pid(old), scraper_pid(new));
             if elapsed_intervals == 0 {
-                found.push(format!(
+                violations.push(format!(
                     "I21 doubled: {name} has samples of {owners:?} at {before} and {after}, in one interval"
                 ));
             } else if elapsed_intervals > 3 {
-                found.push(format!(
+                violations.push(format!(
                     "I21 gap: {name} misses {} intervals after {before}, of {owners:?}",
                     elapsed_intervals - 1
                 ));
             }
         }
     }
-    found
+    violations
 }
 
 /// Returns the value of a metric without labels on the node's `/metrics`.
 fn metric_value(node: &Node, name: &str) -> Result<f64> {
-    let (_, text) = node.get("/metrics")?;
+    let (_, text) = node.http_get("/metrics")?;
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     Ok(line.with_context(|| format!("no {name}"))?.parse()?)
 }
 
 /// Waits until every target was scraped by one of `nodes` after `since`.
-fn wait_scraped_by(nodes: &mut [Node], stubs: &Stubs, targets: usize, since: i64) -> Result<()> {
+fn wait_until_all_targets_scraped(
+    nodes: &mut [Node],
+    stubs: &Stubs,
+    target_count: usize,
+    since: i64,
+) -> Result<()> {
     let processes: Vec<u32> = nodes.iter().map(Node::pid).collect();
-    nodes[0].eventually(TIMEOUT, "the others scrape everything", |_| {
-        let scrapes = stubs.scrapes().into_iter();
+    nodes[0].poll_until_some(TIMEOUT, "the nodes scrape all targets", |_| {
+        let scrapes = stubs.recorded_scrapes().into_iter();
         let recent_scrapes = scrapes.filter(|scrape| scrape.at_ms > since && processes.contains(&scrape.pid));
         let seen: std::collections::BTreeSet<String> = recent_scrapes.map(|scrape| scrape.path).collect();
-        Ok((seen.len() >= targets).then_some(()))
+        Ok((seen.len() >= target_count).then_some(()))
     })
 }
 
-/// Waits until `targets` targets have stored samples, because a scrape is stored with a short
+/// Waits until `target_count` targets have stored samples, because a scrape is stored with a short
 /// delay.
-fn wait_for_stored_targets(node: &mut Node, targets: usize) -> Result<()> {
-    node.eventually(TIMEOUT, "the scraped samples are stored", |node| {
-        Ok((stored_samples(node)?.len() >= targets).then_some(()))
+fn wait_for_stored_targets(node: &mut Node, target_count: usize) -> Result<()> {
+    node.poll_until_some(TIMEOUT, "the scraped samples are stored", |node| {
+        Ok((stored_samples(node)?.len() >= target_count).then_some(()))
     })
 }
 
@@ -181,16 +188,17 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let clock = SystemClock::new();
     let dir = tempfile::tempdir()?;
     let config = write_config(dir.path(), &stubs)?;
-    let (mut nodes, peer) = three_nodes::start(dir.path(), &[&config])?;
+    let (mut nodes, peer) = three_nodes::start_cluster(dir.path(), &[&config])?;
     let total_targets = STATIC_TARGETS + FILE_TARGETS;
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
     wait_for_stored_targets(&mut nodes[0], total_targets)?;
 
-    // The final range query starts at the next whole second.
+    // Add a second, so that the range query at the end of the test starts at the next whole second.
     let began_ms = clock.now_ms() + 1000;
     for node in &mut nodes {
-        // A scrape may fail on a busy machine, and its target is down until the next one.
-        node.eventually(TIMEOUT, "every node shows all targets", |node| {
+        // Poll, because a scrape may fail on a busy machine, and its target is then down until the
+        // next scrape.
+        node.poll_until_some(TIMEOUT, "every node shows all targets", |node| {
             let text = run_cluster_command(node, &["targets"])?;
             ensure!(text.contains("60 targets, 60 up; by node: a ") && !text.contains("NOTE"), "{text}");
             targets_per_node(node, total_targets)
@@ -199,55 +207,69 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
 
     // Freeze one node until the others have taken over its targets, then resume it.
     let frozen_at = clock.now_ms();
-    nodes[1].signal("STOP")?;
+    nodes[1].send_signal("STOP")?;
     let frozen_node = nodes.remove(1);
-    wait_scraped_by(&mut nodes, &stubs, total_targets, frozen_at)?;
-    let (_, text) = nodes[0].get("/api/v1/targets?state=active")?;
+    wait_until_all_targets_scraped(&mut nodes, &stubs, total_targets, frozen_at)?;
+    let (_, text) = nodes[0].http_get("/api/v1/targets?state=active")?;
     ensure!(text.contains("node b is unreachable"), "the unreachable node is named: {text}");
 
     let resumed_at = clock.now_ms();
-    frozen_node.signal("CONT")?;
+    frozen_node.send_signal("CONT")?;
     let pid = frozen_node.pid();
     nodes.insert(1, frozen_node);
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
     let fenced = metric_value(&nodes[1], "isobar_scrape_fenced_total")?;
-    let scrapes_after_resume =
-        stubs.scrapes().iter().filter(|scrape| scrape.pid == pid && scrape.at_ms >= resumed_at).count();
+    let scrapes_after_resume = stubs
+        .recorded_scrapes()
+        .iter()
+        .filter(|scrape| scrape.pid == pid && scrape.at_ms >= resumed_at)
+        .count();
 
-    // Kill one node, and at the same time remove targets of which it scraped some.
+    // Kill one node, and at the same time remove the file-discovered targets, some of which that
+    // node scraped.
     let dying = nodes.pop().context("three nodes")?;
-    let dying_node_scrapes =
-        stubs.scrapes().iter().rev().take(total_targets).filter(|scrape| scrape.pid == dying.pid()).count();
+    let dying_node_scrapes = stubs
+        .recorded_scrapes()
+        .iter()
+        .rev()
+        .take(total_targets)
+        .filter(|scrape| scrape.pid == dying.pid())
+        .count();
     let killed_at = clock.now_ms();
     dying.kill()?;
     std::fs::write(dir.path().join("targets.yml"), "[]")?;
-    wait_scraped_by(&mut nodes, &stubs, STATIC_TARGETS, killed_at)?;
-    nodes[0].eventually(Duration::from_secs(60), "the series of the removed targets are stale", |node| {
-        Ok(node
-            .query(&format!("{METRIC}{{job='file'}}"), None)?
-            .as_array()
-            .context("a vector")?
-            .is_empty()
-            .then_some(()))
-    })?;
+    wait_until_all_targets_scraped(&mut nodes, &stubs, STATIC_TARGETS, killed_at)?;
+    nodes[0].poll_until_some(
+        Duration::from_secs(60),
+        "the series of the removed targets are stale",
+        |node| {
+            Ok(node
+                .instant_query(&format!("{METRIC}{{job='file'}}"), None)?
+                .as_array()
+                .context("a vector")?
+                .is_empty()
+                .then_some(()))
+        },
+    )?;
 
     // A fourth node joins.
-    let (mut fourth, _) = three_nodes::spawn(dir.path(), "d", Some(&peer), &[&config])?;
+    let (mut fourth, _) = three_nodes::spawn_node(dir.path(), "d", Some(&peer), &[&config])?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     let shares = wait_for_balanced_targets(&mut nodes[0], &["a", "b", "d"], STATIC_TARGETS)?;
 
-    // The fourth node stops gracefully: it scrapes until the others take over.
+    // The fourth node stops gracefully: it keeps scraping until the other nodes take over its
+    // targets.
     let stopped_at = clock.now_ms();
     let (status, log) = nodes.pop().context("three nodes")?.stop()?;
     ensure!(status.success(), "{status}: {}", log.join("\n"));
-    wait_scraped_by(&mut nodes, &stubs, STATIC_TARGETS, clock.now_ms())?;
+    wait_until_all_targets_scraped(&mut nodes, &stubs, STATIC_TARGETS, clock.now_ms())?;
     let end = clock.now_ms();
 
     wait_for_stored_targets(&mut nodes[0], total_targets)?;
     let stored = stored_samples(&nodes[0])?;
-    let found = find_violations(&stubs, &stored);
-    ensure!(found.is_empty(), "{} violations:\n{}", found.len(), found.join("\n"));
+    let violations = find_scrape_violations(&stubs, &stored);
+    ensure!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
     ensure!(stored.len() == total_targets, "{} targets are stored", stored.len());
 
     let is_gap =
@@ -270,7 +292,8 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let expected_count = STATIC_TARGETS.to_string();
     ensure!(counts.iter().all(|pair| pair[1] == expected_count.as_str()), "{counts:?}");
 
-    // The injected faults had an effect.
+    // Check that the injected faults had an effect: the resumed node was fenced, and the killed
+    // node had targets.
     ensure!(
         scrapes_after_resume > 0 && fenced > 0.0,
         "the resumed node scraped {scrapes_after_resume} times, and {fenced} were fenced"
@@ -284,9 +307,10 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     let stubs = Stubs::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_config(dir.path(), &stubs)?;
-    let (mut stores, peer) = three_nodes::start(dir.path(), &["--role=store,rule,alert", &config])?;
+    let (mut stores, peer) = three_nodes::start_cluster(dir.path(), &["--role=store,rule,alert", &config])?;
     let start_scraper = |name: &str| -> Result<Node> {
-        let (mut node, _) = three_nodes::spawn(dir.path(), name, Some(&peer), &["--role=scrape", &config])?;
+        let (mut node, _) =
+            three_nodes::spawn_node(dir.path(), name, Some(&peer), &["--role=scrape", &config])?;
         node.wait_until_ready()?;
         Ok(node)
     };
@@ -304,12 +328,13 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     let shards = fetch_status(&stores[0])?["shards"].to_string();
     ensure!(shards.matches("\"replica\"").count() == 8 * 3, "three replicas of eight shards: {shards}");
 
-    // A killed scraper rejoins under its name, without being declared lost.
+    // A killed scrape node rejoins under its name, without an operator declaring it lost.
     first.kill()?;
     let mut first = start_scraper("s1")?;
     wait_for_balanced_targets(&mut stores[0], &["s1", "s2"], total_targets)?;
 
-    // A stopped scraper leaves the cluster, and the other one takes over its targets.
+    // A scrape node that stops gracefully leaves the cluster, and the remaining one takes over its
+    // targets.
     let (status, log) = second.stop()?;
     ensure!(status.success(), "{status}: {}", log.join("\n"));
     wait_for_balanced_targets(&mut stores[0], &["s1"], total_targets)?;
@@ -321,11 +346,11 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     );
 
     // A scraper serves queries over the data of the storage nodes.
-    first.eventually(TIMEOUT, "a query on a scraper sees all targets", |node| {
+    first.poll_until_some(TIMEOUT, "a query on a scraper sees all targets", |node| {
         Ok((node.query_value(&format!("count({METRIC})"), None)? == Some(total_targets as f64)).then_some(()))
     })?;
-    let found = find_violations(&stubs, &stored_samples(&first)?);
-    ensure!(found.is_empty(), "{} violations:\n{}", found.len(), found.join("\n"));
+    let violations = find_scrape_violations(&stubs, &stored_samples(&first)?);
+    ensure!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
     Ok(())
 }
 
@@ -361,16 +386,20 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
 
     let dir = tempfile::tempdir()?;
     let config = write_pods_config(dir.path(), &api)?;
-    let (mut nodes, _) = three_nodes::start(dir.path(), &[&config])?;
+    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&config])?;
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], PODS)?;
 
     let discovering_pids = |since: i64| -> std::collections::BTreeSet<u32> {
-        api.requests().iter().filter(|request| request.at_ms > since).map(|request| request.process).collect()
+        api.recorded_requests()
+            .iter()
+            .filter(|request| request.at_ms > since)
+            .map(|request| request.process)
+            .collect()
     };
     let first_pids = discovering_pids(0);
     ensure!(first_pids.len() == 1, "{first_pids:?} have queried the API server");
     for node in &mut nodes {
-        node.eventually(TIMEOUT, "every node shows all targets", |node| targets_per_node(node, PODS))?;
+        node.poll_until_some(TIMEOUT, "every node shows all targets", |node| targets_per_node(node, PODS))?;
         let targets = node.get_api_data("/api/v1/targets")?;
         ensure!(targets["droppedTargetCounts"]["pods"] == 1, "{}", targets["droppedTargetCounts"]);
         ensure!(targets["droppedTargets"][0]["discoveredLabels"]["__meta_kubernetes_pod_name"] == "x");
@@ -380,11 +409,12 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
     let dying = nodes.remove(index);
     let killed_at = clock.now_ms();
     dying.kill()?;
-    wait_scraped_by(&mut nodes, &stubs, PODS, killed_at)?;
-    nodes[0].eventually(TIMEOUT, "another node queries the API server", |_| {
+    wait_until_all_targets_scraped(&mut nodes, &stubs, PODS, killed_at)?;
+    nodes[0].poll_until_some(TIMEOUT, "another node queries the API server", |_| {
         Ok((!discovering_pids(killed_at).is_empty()).then_some(()))
     })?;
-    let next = api.requests().into_iter().find(|request| request.at_ms > killed_at).context("a request")?;
+    let next =
+        api.recorded_requests().into_iter().find(|request| request.at_ms > killed_at).context("a request")?;
     println!(
         "another node queries the API server {} ms after the first one was killed",
         next.at_ms - killed_at
@@ -395,12 +425,12 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
         next.at_ms - killed_at
     );
 
-    // The new discovering node finds new pods for both remaining nodes.
+    // The node that took over service discovery finds new pods on behalf of both remaining nodes.
     let added_at = clock.now_ms();
     for n in PODS..2 * PODS {
         api.add_pod(&format!("p{n}"), &stubs.address)?;
     }
-    wait_scraped_by(&mut nodes, &stubs, 2 * PODS, added_at)?;
+    wait_until_all_targets_scraped(&mut nodes, &stubs, 2 * PODS, added_at)?;
     ensure!(
         discovering_pids(killed_at).len() == 1,
         "{:?} have queried the API server since the kill",
@@ -409,8 +439,8 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
 
     wait_for_stored_targets(&mut nodes[0], 2 * PODS)?;
     let stored = stored_samples(&nodes[0])?;
-    let found = find_violations(&stubs, &stored);
-    ensure!(found.is_empty(), "{} violations:\n{}", found.len(), found.join("\n"));
+    let violations = find_scrape_violations(&stubs, &stored);
+    ensure!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
     ensure!(stored.len() == 2 * PODS, "{} targets are stored", stored.len());
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! SLOs on real nodes: backfill, the error budget, burn-rate alerts, regions, and Kubernetes objects.
+//! Tests of SLOs on real nodes: backfill, the error budget, burn-rate alerts, regions, and
+//! Kubernetes objects.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,11 +11,11 @@ use serde_json::{Value, json};
 use tests::node::{Node, binary_path};
 use tests::pods::MockKubernetes;
 use tests::receivers::Receivers;
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
-/// One hour, as a number of 30-second scrapes.
-const HOUR: i64 = 120;
+/// The number of 30-second scrapes in one hour.
+const SCRAPES_PER_HOUR: i64 = 120;
 const BUDGET_REMAINING: &str = "slo:period_error_budget_remaining:ratio";
 
 fn slo_spec(jobs: &[&str]) -> Value {
@@ -27,20 +28,26 @@ fn slo_spec(jobs: &[&str]) -> Value {
     json!({"version": "prometheus/v1", "service": "shop", "slos": jobs.iter().map(slo).collect::<Value>()})
 }
 
-/// Stores `hours` of scrapes. `events(n)` returns the successes and errors of the scrape `n`
-/// intervals ago. Returns their totals.
-fn store_events(node: &Node, job: &str, hours: i64, events: impl Fn(i64) -> [f64; 2]) -> Result<[f64; 2]> {
+/// Writes `hours` hours of request counter samples. `events(n)` returns the successes and errors of
+/// the scrape `n` intervals ago. Returns the total successes and errors.
+fn write_request_counters(
+    node: &Node,
+    job: &str,
+    hours: i64,
+    events: impl Fn(i64) -> [f64; 2],
+) -> Result<[f64; 2]> {
     let now = SystemClock::new().now_ms();
     let mut sums = [0.0; 2];
     for (index, code) in ["200", "500"].into_iter().enumerate() {
         let mut series = Series::from_labels(&[("__name__", "requests"), ("code", code), ("job", job)]);
-        for ago in (0..=hours * HOUR).rev() {
-            sums[index] += if ago < hours * HOUR { events(ago)[index] } else { 0.0 };
+        for ago in (0..=hours * SCRAPES_PER_HOUR).rev() {
+            sums[index] += if ago < hours * SCRAPES_PER_HOUR { events(ago)[index] } else { 0.0 };
             series = series.with_float(now - ago * 30_000, sums[index]);
         }
         ensure!(
             sums[index] == 0.0
-                || send(&mut node.client(), Version::V2, None, &encode_v2(&[series]))?.status == 204
+                || send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&[series]))?.status
+                    == 204
         );
     }
     Ok(sums)
@@ -57,12 +64,12 @@ fn reload_with_slos(node: &Node, dir: &Path, isobar_section: &str, slos: &Value)
         dir.join("prometheus.yml"),
         format!("global: {{evaluation_interval: 2s}}\nisobar: {{{isobar_section}}}"),
     )?;
-    node.signal("HUP")
+    node.send_signal("HUP")
 }
 
-fn wait_for_budget(node: &mut Node, matchers: &str, [good, errors]: [f64; 2]) -> Result<()> {
+fn wait_for_error_budget(node: &mut Node, matchers: &str, [good, errors]: [f64; 2]) -> Result<()> {
     let expected = 1.0 - errors / (good + errors) / 0.001;
-    node.eventually(TIMEOUT, &format!("the budget of {matchers} is {expected}"), |node| {
+    node.poll_until_some(TIMEOUT, &format!("the budget of {matchers} is {expected}"), |node| {
         let found = node.query_value(&format!("{BUDGET_REMAINING}{{{matchers}}}"), None)?;
         ensure!(found.is_some_and(|found| (found - expected).abs() < 1e-6), "the budget is {found:?}");
         Ok(Some(()))
@@ -73,20 +80,21 @@ fn wait_for_budget(node: &mut Node, matchers: &str, [good, errors]: [f64; 2]) ->
 fn the_backfilled_budget_matches_the_events_of_busy_days_and_idle_nights() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = start_region(dir.path(), "eu")?;
-    // An idle night, a quiet evening with a high error ratio, and a busy day whose errors fall into single scrapes.
-    let sums = store_events(&node, "uneven", 72, |ago| match ago / HOUR % 24 {
+    // Each day has an idle night, a quiet evening with a high error ratio, and busy hours whose
+    // errors are concentrated in single scrapes.
+    let sums = write_request_counters(&node, "uneven", 72, |ago| match ago / SCRAPES_PER_HOUR % 24 {
         0..8 => [0.0, 0.0],
         8..12 => [9.0, 1.0],
         _ => [5_000.0, if ago % 1_000 == 0 { 1_500.0 } else { 0.0 }],
     })?;
-    let flawless = store_events(&node, "flawless", 2, |_| [10.0, 0.0])?;
+    let flawless = write_request_counters(&node, "flawless", 2, |_| [10.0, 0.0])?;
 
     let mut slos = slo_spec(&["uneven", "flawless"]);
     reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
-    wait_for_budget(&mut node, "sloth_slo='uneven'", sums)?;
-    wait_for_budget(&mut node, "sloth_slo='flawless'", flawless)?;
+    wait_for_error_budget(&mut node, "sloth_slo='uneven'", sums)?;
+    wait_for_error_budget(&mut node, "sloth_slo='flawless'", flawless)?;
 
-    node.eventually(TIMEOUT, "the last rule is backfilled", |node| {
+    node.poll_until_some(TIMEOUT, "the last rule is backfilled", |node| {
         node.query_value("sloth_slo_info offset 2d", None)
     })?;
     for name in [BUDGET_REMAINING, "slo:current_burn_rate:ratio"] {
@@ -102,11 +110,11 @@ fn the_backfilled_budget_matches_the_events_of_busy_days_and_idle_nights() -> Re
 
     slos["labels"] = json!({"team": "new"});
     reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
-    wait_for_budget(&mut node, "sloth_slo='uneven', team='new'", sums)
+    wait_for_error_budget(&mut node, "sloth_slo='uneven', team='new'", sums)
 }
 
 #[test]
-fn the_default_period_applies_to_the_slos_that_set_none() -> Result<()> {
+fn the_default_period_applies_to_slos_without_their_own() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = start_region(dir.path(), "eu")?;
     let mut slos = slo_spec(&["default", "own"]);
@@ -114,7 +122,7 @@ fn the_default_period_applies_to_the_slos_that_set_none() -> Result<()> {
     reload_with_slos(&node, dir.path(), "slo_files: [slos.yml], slo_period: 28d", &slos)?;
     for (name, days) in [("default", 28), ("own", 7)] {
         let expr = format!("slo:time_period:days{{sloth_slo='{name}'}} == {days}");
-        node.eventually(TIMEOUT, &expr, |node| node.query_value(&expr, None))?;
+        node.poll_until_some(TIMEOUT, &expr, |node| node.query_value(&expr, None))?;
     }
 
     std::fs::write(dir.path().join("other.yml"), "isobar: {slo_period: 14d}")?;
@@ -128,37 +136,43 @@ fn the_default_period_applies_to_the_slos_that_set_none() -> Result<()> {
 }
 
 #[test]
-fn a_corrected_query_recomputes_a_history_that_outlives_the_retention() -> Result<()> {
+fn correcting_an_slo_query_recomputes_its_history_and_slo_series_outlive_retention() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = start_region(dir.path(), "eu")?;
-    let [good, errors] = store_events(&node, "a", 3, |ago| if ago > HOUR { [999.5, 0.5] } else { [0.0; 2] })?;
+    let [good, errors] =
+        write_request_counters(
+            &node,
+            "a",
+            3,
+            |ago| if ago > SCRAPES_PER_HOUR { [999.5, 0.5] } else { [0.0; 2] },
+        )?;
     let mut slos = slo_spec(&["a"]);
     slos["slos"][0]["period"] = "7d".into();
     let mistaken = serde_json::from_str(&slos.to_string().replace("code='500'", "code='200'"))?;
     reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &mistaken)?;
-    wait_for_budget(&mut node, "", [errors, good])?;
+    wait_for_error_budget(&mut node, "", [errors, good])?;
     let earlier = format!("{BUDGET_REMAINING} offset 2h");
-    node.eventually(TIMEOUT, "the past is recorded", |node| node.query_value(&earlier, None))?;
+    node.poll_until_some(TIMEOUT, "the past is recorded", |node| node.query_value(&earlier, None))?;
 
     reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
-    wait_for_budget(&mut node, "", [good, errors])?;
-    node.eventually(TIMEOUT, "the past is corrected", |node| {
+    wait_for_error_budget(&mut node, "", [good, errors])?;
+    node.poll_until_some(TIMEOUT, "the past is corrected", |node| {
         node.query_value(&format!("{earlier} > 0.49 < 0.51"), None)
     })?;
 
     let write_old = |node: &Node, labels: &[(&str, &str)]| {
         let series =
             Series::from_labels(labels).with_float(SystemClock::new().now_ms() - 29 * 86_400_000, 1.0);
-        anyhow::Ok(send(&mut node.client(), Version::V2, None, &encode_v2(&[series]))?.status)
+        anyhow::Ok(send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&[series]))?.status)
     };
-    node.eventually(TIMEOUT, "only the series of SLOs are kept for a month", |node| {
+    node.poll_until_some(TIMEOUT, "only the series of SLOs are kept for a month", |node| {
         let slo_status = write_old(node, &[("__name__", "old"), ("sloth_id", "b")])?;
         Ok((slo_status == 204 && write_old(node, &[("__name__", "old")])? == 400).then_some(()))
     })
 }
 
-/// Returns the YAML block of a manual page that begins with the comment `# NAME`.
-fn manual_example(page: &str, name: &str) -> Result<String> {
+/// Returns the YAML block that begins with the comment `# NAME` from the documentation page `page`.
+fn read_docs_example(page: &str, name: &str) -> Result<String> {
     let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page))?;
     let mut blocks = text.split("```").filter_map(|block| block.strip_prefix("yaml\n"));
     let block = blocks.find(|block| block.starts_with(&format!("# {name}\n")));
@@ -166,19 +180,20 @@ fn manual_example(page: &str, name: &str) -> Result<String> {
 }
 
 #[test]
-fn the_examples_of_the_manual_reach_the_pager_with_the_burn_rate_and_a_link() -> Result<()> {
+fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text);
     std::fs::create_dir(dir.path().join("slos"))?;
-    write("slos/shop.yml", &manual_example("operate/slos.md", "slos/shop.yml")?)?;
+    write("slos/shop.yml", &read_docs_example("operate/slos.md", "slos/shop.yml")?)?;
     write("pagerduty-key", "key")?;
     write("slack-url", &format!("http://{}/slack", receivers.address))?;
 
-    // Only the address of PagerDuty and shorter intervals are added to the examples.
-    let config = manual_example("operate/slos.md", "prometheus.yml")?;
+    // Use the documented examples as they are, adding only the address of the mock PagerDuty and
+    // shorter intervals.
+    let config = read_docs_example("operate/slos.md", "prometheus.yml")?;
     write("prometheus.yml", &format!("{config}global: {{evaluation_interval: 2s}}\n"))?;
-    let routes = manual_example("reference/alerting.md", "alertmanager.yml")?
+    let routes = read_docs_example("reference/alerting.md", "alertmanager.yml")?
         .replace("global:\n", &format!("global:\n  pagerduty_url: http://{}/pager\n", receivers.address))
         .replace("route:\n", "route:\n  group_wait: 1s\n");
     ensure!(routes.contains("pagerduty_url"), "the page must not leave this machine");
@@ -191,14 +206,15 @@ fn the_examples_of_the_manual_reach_the_pager_with_the_burn_rate_and_a_link() ->
     let series = [("200", 6), ("500", 4)].map(|(code, per_scrape)| {
         let series =
             Series::from_labels(&[("__name__", "http_requests_total"), ("code", code), ("job", "shop")]);
-        (0..=HOUR).fold(series, |series, step| {
-            series.with_float(now - (HOUR - step) * 30_000, (1_000 + step * per_scrape) as f64)
+        (0..=SCRAPES_PER_HOUR).fold(series, |series, step| {
+            series.with_float(now - (SCRAPES_PER_HOUR - step) * 30_000, (1_000 + step * per_scrape) as f64)
         })
     });
-    ensure!(send(&mut node.client(), Version::V2, None, &encode_v2(&series))?.status == 204);
+    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&series))?.status == 204);
 
     for (path, severity, other) in [("/pager", "page", "ticket"), ("/slack", "ticket", "page")] {
-        let body = node.eventually(TIMEOUT, path, |_| Ok(receivers.find_body(path, |_| true)))?.to_string();
+        let body =
+            node.poll_until_some(TIMEOUT, path, |_| Ok(receivers.find_body(path, |_| true)))?.to_string();
         for text in
             [severity, "burn rate 400.0", "http://isobar.example/slos?slo=sloth_id%3Dshop-availability"]
         {
@@ -213,14 +229,16 @@ fn the_examples_of_the_manual_reach_the_pager_with_the_burn_rate_and_a_link() ->
 fn a_fast_burn_pages_a_slow_one_opens_a_ticket_and_a_blip_does_neither() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = start_region(dir.path(), "eu")?;
-    for (job, errors, scrapes) in [("fast", 20.0, HOUR), ("slow", 4.0, 24 * HOUR), ("blip", 100.0, 6)] {
-        store_events(&node, job, 72, |ago| {
+    for (job, errors, scrapes) in
+        [("fast", 20.0, SCRAPES_PER_HOUR), ("slow", 4.0, 24 * SCRAPES_PER_HOUR), ("blip", 100.0, 6)]
+    {
+        write_request_counters(&node, job, 72, |ago| {
             if ago < scrapes { [1_000.0 - errors, errors] } else { [1_000.0, 0.0] }
         })?;
     }
     reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slo_spec(&["fast", "slow", "blip"]))?;
 
-    node.eventually(TIMEOUT, "all rules are evaluated", |node| {
+    node.poll_until_some(TIMEOUT, "all rules are evaluated", |node| {
         let healthy =
             node.get_api_data("/api/v1/rules?type=alert")?.to_string().matches(r#""health":"ok""#).count();
         Ok((healthy == 12).then_some(()))
@@ -245,13 +263,13 @@ fn a_fast_burn_pages_a_slow_one_opens_a_ticket_and_a_blip_does_neither() -> Resu
 }
 
 #[test]
-fn a_global_slo_counts_the_events_of_all_regions_beside_a_local_one() -> Result<()> {
+fn a_global_slo_counts_all_regions_and_a_local_slo_only_its_own() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut eu = start_region(dir.path(), "eu")?;
     let us = start_region(dir.path(), "us")?;
-    let earlier = |events| move |ago| if ago > HOUR { events } else { [0.0; 2] };
-    let eu_totals = store_events(&eu, "a", 3, earlier([9_000.0, 1.0]))?;
-    let us_totals = store_events(&us, "a", 3, earlier([1_000.0, 4.0]))?;
+    let earlier = |events| move |ago| if ago > SCRAPES_PER_HOUR { events } else { [0.0; 2] };
+    let eu_totals = write_request_counters(&eu, "a", 3, earlier([9_000.0, 1.0]))?;
+    let us_totals = write_request_counters(&us, "a", 3, earlier([1_000.0, 4.0]))?;
 
     std::fs::write(dir.path().join("local.yml"), slo_spec(&["a"]).to_string().replace("shop", "local"))?;
     let regions = [("eu", &eu), ("us", &us)]
@@ -260,26 +278,26 @@ fn a_global_slo_counts_the_events_of_all_regions_beside_a_local_one() -> Result<
         format!("slo_files: [local.yml], federation: {{regions: {}, slo_files: [slos.yml]}}", json!(regions));
     reload_with_slos(&eu, dir.path(), &isobar_section, &slo_spec(&["a"]))?;
 
-    wait_for_budget(
+    wait_for_error_budget(
         &mut eu,
         "sloth_service='shop'",
         [eu_totals[0] + us_totals[0], eu_totals[1] + us_totals[1]],
     )?;
-    wait_for_budget(&mut eu, "sloth_service='local'", eu_totals)
+    wait_for_error_budget(&mut eu, "sloth_service='local'", eu_totals)
 }
 
 #[test]
-fn objects_are_expanded_unless_their_rules_exist_and_config_maps_hold_dashboards() -> Result<()> {
+fn kubernetes_slos_become_rules_without_duplicates_and_config_maps_provide_dashboards() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let api = MockKubernetes::start()?;
     let metadata = |name| json!({"namespace": "shop", "name": name, "labels": {"grafana_dashboard": "1"}});
     for (name, job) in [("first", "a"), ("second", "a"), ("generated", "b")] {
-        api.put(
+        api.put_object(
             "sloth.slok.dev/v1/prometheusservicelevels",
             json!({"metadata": metadata(name), "spec": slo_spec(&[job])}),
         );
     }
-    api.put("v1/configmaps", json!({"metadata": metadata("boards"), "data": {"a.json": r#"{"title": "A", "panels": []}"#, "b.json": "{"}}));
+    api.put_object("v1/configmaps", json!({"metadata": metadata("boards"), "data": {"a.json": r#"{"title": "A", "panels": []}"#, "b.json": "{"}}));
 
     std::fs::write(dir.path().join("b.yml"), slo_spec(&["b"]).to_string())?;
     let printed = Command::new(binary_path())
@@ -293,17 +311,17 @@ fn objects_are_expanded_unless_their_rules_exist_and_config_maps_hold_dashboards
     std::fs::write(dir.path().join("prometheus.yml"), config.to_string())?;
     let mut node = Node::start(&dir.path().join("data"), &["--config.file=prometheus.yml"])?;
 
-    node.eventually(TIMEOUT, "each SLO has one group", |node| {
+    node.poll_until_some(TIMEOUT, "each SLO has one group", |node| {
         let rules = node.get_api_data("/api/v1/rules")?;
         let files: Value =
             rules["groups"].as_array().into_iter().flatten().map(|group| group["file"].clone()).collect();
         ensure!(files == json!(["PrometheusServiceLevel shop/first", "rules.yml"]), "{files}");
         Ok(Some(()))
     })?;
-    ensure!(node.get("/metrics")?.1.contains("isobar_operator_objects{state=\"refused\"} 1"));
+    ensure!(node.http_get("/metrics")?.1.contains("isobar_operator_objects{state=\"refused\"} 1"));
     ensure!(node.get_api_data("/api/v1/dashboards?uid=a.json")?["title"] == "A");
     ensure!(
-        node.get("/api/v1/dashboards")?
+        node.http_get("/api/v1/dashboards")?
             .1
             .contains("ConfigMap shop/boards/b.json: EOF while parsing an object at line 1")
     );

@@ -1,4 +1,5 @@
-//! Grafana's dashboards and the Compose file: every panel query and every command is run.
+//! Tests of the shipped Grafana dashboards and the Compose file, which run every panel query and
+//! every command.
 
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
@@ -7,19 +8,19 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use benches::http::percent_encode;
 use serde_json::Value;
+use tests::can_run_tier;
 use tests::cluster::CLUSTER_TIMEOUT;
 use tests::node::{LaunchOptions, Node, binary_path};
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;
 use tests::receivers::Receivers;
-use tests::remote_write::{Series, Version, encode_v1, send};
-use tests::tier;
+use tests::remote_write::{Series, Version, encode_v1, send_write_request};
 
 /// Metrics that only a cluster of several nodes exposes.
 const MULTI_NODE_METRICS: [&str; 2] = ["isobar_peer_sent_bytes_total", "isobar_ingest_retries_total"];
 
 /// The data directory in the container image.
-const VOLUME: &str = "/var/lib/isobar";
+const CONTAINER_DATA_DIR: &str = "/var/lib/isobar";
 
 fn run_command(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("running {command:?}"))?;
@@ -94,20 +95,20 @@ fn collect_metric_names(tree: &Value, found: &mut Vec<String>) {
     }
 }
 
-/// Causes the errors that panels count: a rejected sample and rejected queries.
-fn cause_errors(node: &Node) -> Result<()> {
+/// Causes the errors that dashboard panels count: a rejected sample and rejected queries.
+fn cause_write_and_query_errors(node: &Node) -> Result<()> {
     let now = node.query_value("vector(time()) * 1000", None)?.context("the time")?;
     #[allow(clippy::cast_possible_truncation, reason = "the current time in milliseconds fits")]
     let timestamp = now as i64;
     let mut client = node.client();
     for (value, status) in [(1.0, 204), (2.0, 400)] {
         let body = encode_v1(&[Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, value)]);
-        let response = send(&mut client, Version::V1, None, &body)?;
+        let response = send_write_request(&mut client, Version::V1, None, &body)?;
         ensure!(response.status == status, "{}: {}", response.status, response.text);
     }
 
     for query in ["sum(", "isobar_replication_term%20*%20on()%20isobar_replication_term"] {
-        let (status, body) = node.get(&format!("/api/v1/query?query={query}"))?;
+        let (status, body) = node.http_get(&format!("/api/v1/query?query={query}"))?;
         ensure!((400..500).contains(&status), "{query}: {status} {body}");
     }
     Ok(())
@@ -147,11 +148,11 @@ fn every_panel_query_returns_data() -> Result<()> {
     std::fs::write(&config, configuration(""))?;
     let mut node = Node::start(&dir.path().join("data"), &[&format!("--config.file={}", config.display())])?;
     std::fs::write(&config, configuration(&format!("'{}'", node.address)))?;
-    node.signal("HUP")?;
-    node.eventually(CLUSTER_TIMEOUT, "the node scrapes itself", |node| {
+    node.send_signal("HUP")?;
+    node.poll_until_some(CLUSTER_TIMEOUT, "the node scrapes itself", |node| {
         node.query_value("isobar_replication_term{shard=\"1\"}", None)
     })?;
-    cause_errors(&node)?;
+    cause_write_and_query_errors(&node)?;
 
     let metrics_reference = std::fs::read_to_string(repository_path("docs/reference/metrics.md"))?;
     let mut query_count = 0;
@@ -170,20 +171,24 @@ fn every_panel_query_returns_data() -> Result<()> {
                 let is_synthetic = ["up", "ALERTS"].contains(&metric.as_str());
                 ensure!(
                     is_synthetic || is_documented(metric) || family.is_some_and(is_documented),
-                    "{context}: what is {metric}?"
+                    "{context}: undocumented metric {metric}?"
                 );
                 if MULTI_NODE_METRICS.contains(&metric.as_str()) {
                     needs_cluster = true;
                     continue;
                 }
-                node.eventually(CLUSTER_TIMEOUT, &format!("{context}: {metric} exists"), |node| {
+                node.poll_until_some(CLUSTER_TIMEOUT, &format!("{context}: {metric} exists"), |node| {
                     node.query_value(&format!("count({metric})"), None)
                 })?;
             }
 
             if !panel.may_be_empty && !needs_cluster {
-                node.eventually(CLUSTER_TIMEOUT, &context, |node| {
-                    Ok(node.query(&query, None)?.as_array().filter(|series| !series.is_empty()).map(Vec::len))
+                node.poll_until_some(CLUSTER_TIMEOUT, &context, |node| {
+                    Ok(node
+                        .instant_query(&query, None)?
+                        .as_array()
+                        .filter(|series| !series.is_empty())
+                        .map(Vec::len))
                 })?;
             }
             query_count += 1;
@@ -197,7 +202,7 @@ fn every_panel_query_returns_data() -> Result<()> {
 fn read_yaml(path: &Path) -> Result<Option<Value>> {
     let requirements = repository_path("deploy/helm/check/requirements.txt");
     let python = run_command(Command::new(script_path("python.sh")).arg(requirements).arg("helm"));
-    if !tier("peers", python.as_ref().err().map(|error| format!("{error:#}"))) {
+    if !can_run_tier("peers", python.as_ref().err().map(|error| format!("{error:#}"))) {
         return Ok(None);
     }
     let program = "import json, sys, yaml; json.dump(yaml.safe_load(open(sys.argv[1])), sys.stdout)";
@@ -245,7 +250,7 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     let home = home.and_then(|home| home.strip_prefix(path)).context("a home dashboard")?;
     ensure!(dir.join(from).join(home.trim_start_matches('/')).is_file(), "there is no {home}");
 
-    if !tier("root", packets::missing_prerequisite()) {
+    if !can_run_tier("root", packets::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -264,7 +269,7 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     // Prepare the mounts, arguments and hosts file that a container engine adds to the image.
     let pod = temp_dir.path().join("pod");
     let files = pod.join("files");
-    for (from, to) in service_mounts(service)?.iter().filter(|(_, to)| to != VOLUME) {
+    for (from, to) in service_mounts(service)?.iter().filter(|(_, to)| to != CONTAINER_DATA_DIR) {
         let target = files.join(to.trim_start_matches('/'));
         std::fs::create_dir_all(&target)?;
         run_command(Command::new("cp").arg("-r").arg(dir.join(from).join(".")).arg(target))?;
@@ -283,17 +288,17 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     options.wrapper.extend(arguments.map(|word| word.display().to_string()));
     let mut node = Node::spawn_with_options(&volume, &[], &LaunchOptions { listen: None, ..options })?;
     node.wait_until_ready()?;
-    node.address = network.addresses(0).0;
+    node.address = network.client_and_peer_addresses(0).0;
 
-    node.eventually(CLUSTER_TIMEOUT, "the node scrapes itself", |node| {
+    node.poll_until_some(CLUSTER_TIMEOUT, "the node scrapes itself", |node| {
         node.query_value("isobar_cluster_members", None)
     })?;
-    node.eventually(CLUSTER_TIMEOUT, "the node's rules are evaluated", |node| {
+    node.poll_until_some(CLUSTER_TIMEOUT, "the node's rules are evaluated", |node| {
         let recorded = node.query_value("job:up:ratio{job=\"isobar\"}", None)?;
         let watchdog = node.query_value("ALERTS{alertname=\"IsobarWatchdog\"}", None)?;
         Ok(recorded.zip(watchdog))
     })?;
-    let receivers = node.client().request("GET", "/api/v2/receivers", &[], &[])?;
+    let receivers = node.client().fetch_status_and_body("GET", "/api/v2/receivers", &[], &[])?;
     ensure!(receivers.0 == 200 && String::from_utf8_lossy(&receivers.1).contains("team"), "{receivers:?}");
     let (status, log) = node.stop()?;
     ensure!(status.success(), "{status}: {}", log.join("\n"));

@@ -1,5 +1,5 @@
-//! `--cluster.statefulset` against a mock API server, with the test acting as controller and
-//! kubelet. `make test-kubernetes` uses a real cluster.
+//! Tests `--cluster.statefulset` against a mock Kubernetes API server, with the test acting as
+//! controller and kubelet. `make test-kubernetes` uses a real cluster.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -11,7 +11,7 @@ use tests::node::{Node, binary_path};
 use tests::oracle::Writer;
 use tests::pods::MockKubernetes;
 
-const KIND: &str = "apps/v1/statefulsets";
+const STATEFULSETS_PATH: &str = "apps/v1/statefulsets";
 const DAY: u64 = 86_400;
 
 struct StatefulSet {
@@ -28,39 +28,39 @@ impl StatefulSet {
             "current-context": "a", "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
             "clusters": [{"name": "a", "cluster": {"server": format!("http://{}", set.api.address)}}], "users": [{"name": "a", "user": {}}],
         });
-        std::fs::write(set.kubeconfig(), kubeconfig.to_string())?;
-        set.scale(replicas);
+        std::fs::write(set.kubeconfig_path(), kubeconfig.to_string())?;
+        set.set_replicas(replicas);
         Ok(set)
     }
 
-    fn kubeconfig(&self) -> String {
+    fn kubeconfig_path(&self) -> String {
         format!("{}/kubeconfig", self.dir.path().display())
     }
 
-    fn scale(&self, replicas: usize) {
-        self.api.put(
-            KIND,
+    fn set_replicas(&self, replicas: usize) {
+        self.api.put_object(
+            STATEFULSETS_PATH,
             json!({"metadata": {"namespace": "ns", "name": "db"}, "spec": {"replicas": replicas}}),
         );
     }
 
-    /// Starts a pod, at a new address.
+    /// Starts the node of the pod with `ordinal`. Each start uses a new address.
     fn start_pod(&mut self, ordinal: usize) -> Result<()> {
         let name = format!("db-{ordinal}");
-        self.api.put("v1/pods", json!({"metadata": {"namespace": "ns", "name": name}}));
+        self.api.put_object("v1/pods", json!({"metadata": {"namespace": "ns", "name": name}}));
         let mut flags = ["--config.file=/dev/null", "--cluster.shards=3", "--cluster.statefulset=ns/db"]
             .map(String::from)
             .to_vec();
         flags.extend([
             format!("--node.name={name}"),
-            format!("--cluster.kubeconfig-file={}", self.kubeconfig()),
+            format!("--cluster.kubeconfig-file={}", self.kubeconfig_path()),
         ]);
         flags.extend(self.pods.values().map(|(_, address)| format!("--cluster.join={address}")));
-        self.pods.insert(ordinal, cluster::spawn(&self.dir.path().join(name), &flags)?);
+        self.pods.insert(ordinal, cluster::spawn_cluster_node(&self.dir.path().join(name), &flags)?);
         Ok(())
     }
 
-    fn node(&mut self, ordinal: usize) -> &mut Node {
+    fn pod_node(&mut self, ordinal: usize) -> &mut Node {
         &mut self.pods.get_mut(&ordinal).expect("a running pod").0
     }
 
@@ -70,15 +70,15 @@ impl StatefulSet {
                 "namespace": "ns", "name": format!("db-{ordinal}"),
                 "deletionTimestamp": "2030-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace_seconds,
             });
-            self.api.put("v1/pods", json!({"metadata": metadata}));
+            self.api.put_object("v1/pods", json!({"metadata": metadata}));
         }
-        ordinals.iter().try_for_each(|ordinal| self.node(*ordinal).signal("TERM"))
+        ordinals.iter().try_for_each(|ordinal| self.pod_node(*ordinal).send_signal("TERM"))
     }
 
     /// Waits for a pod to exit, and returns its log.
     fn wait_for_exit(&mut self, ordinal: usize) -> Result<String> {
         let (_, log) = self.pods.remove(&ordinal).context("a running pod")?.0.wait_for_exit()?;
-        self.api.delete("v1/pods", "ns", &format!("db-{ordinal}"));
+        self.api.delete_object("v1/pods", "ns", &format!("db-{ordinal}"));
         Ok(log.join("\n"))
     }
 
@@ -88,16 +88,16 @@ impl StatefulSet {
         description: &str,
         predicate: impl Fn(&Value) -> bool,
     ) -> Result<()> {
-        self.node(ordinal).eventually(CLUSTER_TIMEOUT, description, |node| {
+        self.pod_node(ordinal).poll_until_some(CLUSTER_TIMEOUT, description, |node| {
             Ok(predicate(&fetch_status(node)?).then_some(()))
         })
     }
 
-    fn wait_for_note(&mut self, ordinal: usize, note: &str) -> Result<()> {
+    fn wait_for_status_note(&mut self, ordinal: usize, note: &str) -> Result<()> {
         self.wait_for_status(ordinal, note, |status| status["notes"].to_string().contains(note))
     }
 
-    fn wait_healthy(&mut self) -> Result<()> {
+    fn wait_until_healthy(&mut self) -> Result<()> {
         self.pods
             .values_mut()
             .filter(|(node, _)| node.address.is_empty())
@@ -106,50 +106,51 @@ impl StatefulSet {
         self.wait_for_status(0, "the cluster is healthy", |status| is_healthy_status(status, count))
     }
 
-    fn write_round(&mut self, writer: &mut Writer) -> Result<()> {
-        self.node(0).eventually(CLUSTER_TIMEOUT, "a write succeeds", |node| {
-            Ok((writer.send_or_retry(&node.address)?.status < 300).then_some(()))
+    fn write_sample_round(&mut self, writer: &mut Writer) -> Result<()> {
+        self.pod_node(0).poll_until_some(CLUSTER_TIMEOUT, "a write succeeds", |node| {
+            Ok((writer.retry_or_send_next_write(&node.address)?.status < 300).then_some(()))
         })
     }
 }
 
 #[test]
 fn deleted_pods_keep_the_quorum_and_a_lost_volume_is_replaced() -> Result<()> {
-    // The size changes before the bootstrap, and the cluster then grows.
+    // Scale the StatefulSet down to one pod before the cluster bootstraps, then up to three.
     let mut set = StatefulSet::new(3)?;
     let mut writer = Writer::new(1, 30);
     set.start_pod(0)?;
-    set.scale(1);
-    set.node(0).wait_until_ready()?;
-    set.write_round(&mut writer)?;
+    set.set_replicas(1);
+    set.pod_node(0).wait_until_ready()?;
+    set.write_sample_round(&mut writer)?;
     let address =
-        fetch_status(set.node(0))?["members"][0]["address"].as_str().context("an address")?.to_owned();
+        fetch_status(set.pod_node(0))?["members"][0]["address"].as_str().context("an address")?.to_owned();
     set.pods.get_mut(&0).context("a pod")?.1 = address;
 
-    set.scale(3);
+    set.set_replicas(3);
     (1..3).try_for_each(|ordinal| set.start_pod(ordinal))?;
-    set.wait_healthy()?;
-    ensure!(fetch_status(set.node(0))?["settings"]["replication-factor"] == "3");
+    set.wait_until_healthy()?;
+    ensure!(fetch_status(set.pod_node(0))?["settings"]["replication-factor"] == "3");
 
     set.delete_pods(&[1, 2], DAY)?;
     set.wait_for_exit(1)?;
-    set.wait_for_note(2, "would lose its quorum; waiting for db-1")?;
-    set.write_round(&mut writer)?;
-    ensure!(set.node(2).get("/metrics")?.1.contains("\nisobar_cluster_shutdown_delayed 1"));
+    set.wait_for_status_note(2, "would lose its quorum; waiting for db-1")?;
+    set.write_sample_round(&mut writer)?;
+    ensure!(set.pod_node(2).http_get("/metrics")?.1.contains("\nisobar_cluster_shutdown_delayed 1"));
 
     std::fs::remove_dir_all(set.dir.path().join("db-1"))?;
     set.start_pod(1)?;
-    set.node(1).wait_until_ready()?;
+    set.pod_node(1).wait_until_ready()?;
     set.wait_for_exit(2)?;
-    set.write_round(&mut writer)?;
-    set.node(1).eventually(CLUSTER_TIMEOUT, "the new volume has every sample", |node| {
+    set.write_sample_round(&mut writer)?;
+    set.pod_node(1).poll_until_some(CLUSTER_TIMEOUT, "the new volume has every sample", |node| {
         writer.check_stored_samples(node).map(Some)
     })?;
 
-    // A short grace period overrides the wait, and so does an uninstall.
+    // A pod does not wait for the quorum before exiting if its grace period is short or the
+    // StatefulSet is deleted.
     set.delete_pods(&[1], 30)?;
     ensure!(set.wait_for_exit(1)?.contains("grace period is ending"));
-    set.api.delete(KIND, "ns", "db");
+    set.api.delete_object(STATEFULSETS_PATH, "ns", "db");
     set.delete_pods(&[0], DAY)?;
     ensure!(set.wait_for_exit(0)?.contains("the StatefulSet is deleted"));
     Ok(())
@@ -160,38 +161,40 @@ fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result
     let mut set = StatefulSet::new(5)?;
     let mut writer = Writer::new(1, 30);
     (0..5).try_for_each(|ordinal| set.start_pod(ordinal))?;
-    set.wait_healthy()?;
-    set.write_round(&mut writer)?;
+    set.wait_until_healthy()?;
+    set.write_sample_round(&mut writer)?;
 
     let drained =
         |count| move |status: &Value| status.to_string().matches("\"drained\":true").count() == count;
-    set.scale(4);
+    set.set_replicas(4);
     set.wait_for_status(0, "one node is drained", drained(1))?;
 
-    // Restart all pods, so that no running process has seen the smaller size.
-    let mut kill =
-        |ordinal| set.node(ordinal).signal("KILL").and_then(|()| set.wait_for_exit(ordinal)).map(drop);
+    // Restart all pods, so that no running process has seen the StatefulSet scaled down.
+    let mut kill = |ordinal| {
+        set.pod_node(ordinal).send_signal("KILL").and_then(|()| set.wait_for_exit(ordinal)).map(drop)
+    };
     (0..5).try_for_each(&mut kill)?;
-    set.scale(5);
+    set.set_replicas(5);
     (0..5).try_for_each(|ordinal| set.start_pod(ordinal))?;
-    (0..5).try_for_each(|ordinal| set.node(ordinal).wait_until_ready())?;
+    (0..5).try_for_each(|ordinal| set.pod_node(ordinal).wait_until_ready())?;
     set.wait_for_status(0, "the reverted scale-down undrains it", drained(0))?;
-    set.wait_healthy()?;
+    set.wait_until_healthy()?;
 
-    // One surplus pod is down, and the other must wait.
-    set.node(4).signal("KILL")?;
+    // In a scale-down to two pods, one surplus pod is down, and another must delay its shutdown
+    // because of the replication factor.
+    set.pod_node(4).send_signal("KILL")?;
     set.wait_for_exit(4)?;
-    set.scale(2);
+    set.set_replicas(2);
     set.delete_pods(&[3], DAY)?;
-    set.wait_for_note(3, "delays its shutdown: the replication factor is 3")?;
-    set.wait_for_note(0, "the scale-down is blocked")?;
+    set.wait_for_status_note(3, "delays its shutdown: the replication factor is 3")?;
+    set.wait_for_status_note(0, "the scale-down is blocked")?;
 
-    set.scale(3);
+    set.set_replicas(3);
     set.wait_for_exit(3)?;
-    set.wait_healthy()?;
-    writer.check_stored_samples(set.node(0))?;
+    set.wait_until_healthy()?;
+    writer.check_stored_samples(set.pod_node(0))?;
 
-    set.scale(0);
+    set.set_replicas(0);
     set.delete_pods(&[0, 1, 2], DAY)?;
     for ordinal in 0..3 {
         ensure!(!set.wait_for_exit(ordinal)?.contains("delays its shutdown"));
@@ -204,7 +207,7 @@ fn the_peer_secret_is_created_once() -> Result<()> {
     let set = StatefulSet::new(3)?;
     let create = |cluster: &str| {
         let arguments = ["cluster", "create-secret", "peers", "--namespace=ns", "--cluster.name", cluster];
-        Command::new(binary_path()).args(arguments).args(["--kubeconfig", &set.kubeconfig()]).output()
+        Command::new(binary_path()).args(arguments).args(["--kubeconfig", &set.kubeconfig_path()]).output()
     };
     ensure!(create("eu")?.stdout.starts_with(b"created"));
     ensure!(create("eu")?.stdout.ends_with(b"unchanged\n"));

@@ -9,15 +9,15 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use tests::cluster::{CLUSTER_TIMEOUT, poll_healthy, spawn};
+use tests::cluster::{CLUSTER_TIMEOUT, poll_healthy, spawn_cluster_node};
 use tests::node::{Node, binary_path};
 
 const FLAGS: &[&str] = &["--config.file=/dev/null", "--storage.tsdb.retention.time=100y"];
-/// The peer secret of the stored clusters.
+/// The peer secret of the clusters whose data directories are in `tests/stored`.
 const SECRET: &str = "bar-secret-0123456789abcdef";
 
-/// The result files (`VERSION.json`) in `directory`, sorted.
-fn result_files(directory: &Path) -> Result<Vec<PathBuf>> {
+/// Returns the files with recorded query results (`VERSION.json`) in `directory`, sorted.
+fn list_result_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))? {
         let path = entry?.path();
@@ -30,11 +30,12 @@ fn result_files(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// The result files of the committed versions, then those of other versions in `ISOBAR_STORED_DIR`.
-fn version_result_files() -> Result<Vec<PathBuf>> {
-    let mut files = result_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("stored"))?;
+/// Returns the files with recorded query results of the versions in the repository, then those of
+/// other versions in `ISOBAR_STORED_DIR`.
+fn result_files_of_all_versions() -> Result<Vec<PathBuf>> {
+    let mut files = list_result_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("stored"))?;
     if let Some(directory) = std::env::var_os("ISOBAR_STORED_DIR") {
-        for file in result_files(Path::new(&directory))? {
+        for file in list_result_files(Path::new(&directory))? {
             if files.iter().all(|existing| existing.file_name() != file.file_name()) {
                 files.push(file);
             }
@@ -48,10 +49,11 @@ fn archive_path(results: &Path, kind: &str) -> Result<PathBuf> {
     Ok(results.with_file_name(format!("{version}-{kind}.tar.zst")))
 }
 
-/// Unpacks a version's archive of the given `kind` into the directory `into`.
-fn unpack_archive(results: &Path, kind: &str, into: &Path) -> Result<()> {
+/// Unpacks a version's archive of the given `kind` into the directory `destination`.
+fn unpack_archive(results: &Path, kind: &str, destination: &Path) -> Result<()> {
     let archive = archive_path(results, kind)?;
-    let output = Command::new("tar").arg("--zstd").arg("-xf").arg(&archive).arg("-C").arg(into).output()?;
+    let output =
+        Command::new("tar").arg("--zstd").arg("-xf").arg(&archive).arg("-C").arg(destination).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.success(), "unpacking {} (needs tar and zstd): {stderr}", archive.display());
     Ok(())
@@ -88,7 +90,7 @@ fn check_recorded_queries(node: &Node, results: &Path) -> Result<()> {
         let query = entry["query"].as_str().context("a query")?;
         let time = entry["time"].as_f64().context("a time")?;
         let old = normalized_series(&entry["result"]);
-        let new = normalized_series(&node.query(query, Some(time))?);
+        let new = normalized_series(&node.instant_query(query, Some(time))?);
         ensure!(!old.is_empty(), "{query} has no recorded series");
         let missing: Vec<&String> = old.iter().filter(|series| !new.contains(series)).collect();
         let unexpected: Vec<&String> = new.iter().filter(|series| !old.contains(series)).collect();
@@ -99,7 +101,7 @@ fn check_recorded_queries(node: &Node, results: &Path) -> Result<()> {
 
 #[test]
 fn the_data_directory_of_a_killed_node_opens_without_loss() -> Result<()> {
-    for results in version_result_files()? {
+    for results in result_files_of_all_versions()? {
         let dir = tempfile::tempdir()?;
         unpack_archive(&results, "one", dir.path())?;
         let data = dir.path().join("data");
@@ -115,25 +117,26 @@ fn the_data_directory_of_a_killed_node_opens_without_loss() -> Result<()> {
 }
 
 #[test]
-fn ended_days_are_converted_to_day_files_in_the_background() -> Result<()> {
+fn past_days_are_converted_to_day_files_in_the_background() -> Result<()> {
     // The nodes run concurrently, because each must wait for its background maintenance.
     let mut nodes = Vec::new();
-    for results in version_result_files()? {
+    for results in result_files_of_all_versions()? {
         let dir = tempfile::tempdir()?;
         unpack_archive(&results, "one", dir.path())?;
         if dir.path().join("data/db/days").try_exists()? {
-            // This version wrote day files itself.
+            // Skip versions that already wrote day files, because they need no conversion.
             continue;
         }
-        // A stop flushes what was only in the WAL, which otherwise takes five minutes.
+        // Start and stop the node once to flush the samples that are only in the WAL, which
+        // otherwise takes five minutes.
         Node::start(&dir.path().join("data"), FLAGS)?.stop()?;
         nodes.push((Node::start(&dir.path().join("data"), FLAGS)?, results, dir));
     }
     ensure!(!nodes.is_empty(), "no version needs a conversion");
 
     for (node, results, _) in &mut nodes {
-        node.eventually(CLUSTER_TIMEOUT, "all samples are in day files", |node| {
-            let (_, metrics) = node.get("/metrics")?;
+        node.poll_until_some(CLUSTER_TIMEOUT, "all samples are in day files", |node| {
+            let (_, metrics) = node.http_get("/metrics")?;
             Ok((metrics.contains("isobar_storage_days_in_pages 0")
                 && !metrics.contains("isobar_storage_day_file_bytes 0"))
             .then_some(()))
@@ -146,7 +149,7 @@ fn ended_days_are_converted_to_day_files_in_the_background() -> Result<()> {
 #[test]
 fn backups_of_earlier_versions_restore() -> Result<()> {
     let mut restored = 0;
-    for results in version_result_files()? {
+    for results in result_files_of_all_versions()? {
         if !archive_path(&results, "backup")?.try_exists()? {
             continue;
         }
@@ -174,7 +177,7 @@ fn backups_of_earlier_versions_restore() -> Result<()> {
 
 #[test]
 fn the_data_directories_of_a_cluster_open_without_loss() -> Result<()> {
-    for results in version_result_files()? {
+    for results in result_files_of_all_versions()? {
         let dir = tempfile::tempdir()?;
         unpack_archive(&results, "three", dir.path())?;
         let secret = dir.path().join("secret");
@@ -193,7 +196,7 @@ fn the_data_directories_of_a_cluster_open_without_loss() -> Result<()> {
             if !peer_addresses.is_empty() {
                 flags.push(format!("--cluster.join={}", peer_addresses.join(",")));
             }
-            let (node, address) = spawn(&dir.path().join(name), &flags)?;
+            let (node, address) = spawn_cluster_node(&dir.path().join(name), &flags)?;
             nodes.push(node);
             peer_addresses.push(address);
         }
@@ -201,7 +204,7 @@ fn the_data_directories_of_a_cluster_open_without_loss() -> Result<()> {
         for node in &mut nodes {
             node.wait_until_ready()?;
         }
-        nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+        nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
         for (index, node) in nodes.iter().enumerate() {
             check_recorded_queries(node, &results).with_context(|| format!("node n{index}"))?;
         }

@@ -22,7 +22,7 @@ fn request_as_tenant(
 ) -> Result<(u16, String)> {
     let mut headers = Vec::new();
     headers.extend(tenant.map(|tenant| ("X-Scope-OrgID", tenant)));
-    let (status, body) = node.client().request(method, path, &headers, body)?;
+    let (status, body) = node.client().fetch_status_and_body(method, path, &headers, body)?;
     Ok((status, String::from_utf8_lossy(&body).into_owned()))
 }
 
@@ -45,7 +45,7 @@ fn canary_write_body(mark: &str, now: i64, value: f64) -> Vec<u8> {
         .with_series(&pairs, &samples, Some(&[("trace_id", &trace)]))
         .with_series(&[("__name__", "same"), ("a", "b")], &samples, None)
         .with_metadata(&metric, &format!("{mark}_help"))
-        .body()
+        .compressed_body()
 }
 
 /// Returns a request path for `endpoint` with parameters that select all data.
@@ -62,7 +62,8 @@ fn broadest_request_path(endpoint: &Endpoint, now: i64) -> String {
             "limit" => "1000".to_owned(),
             "stats" | "timeout" | "scrapePool" | "labels" => parameter.example.to_owned(),
             "path" | "namespace" | "group" | "id" => parameter.example.to_owned(),
-            // Other parameters could narrow the response and hide a leak.
+            // Omit all other parameters: they could narrow the response and hide a leak between
+            // tenants.
             _ => continue,
         };
         if parameter.location == ParameterLocation::Path {
@@ -102,7 +103,7 @@ fn query_as_tenant(node: &Node, tenant: Option<&str>, expression: &str) -> Resul
 }
 
 #[test]
-fn no_path_shows_or_changes_another_tenants_data() -> Result<()> {
+fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = start_node(dir.path())?;
     let now = SystemClock::new().now_ms();
@@ -148,7 +149,7 @@ fn no_path_shows_or_changes_another_tenants_data() -> Result<()> {
                 } else {
                     ensure!(!text.contains(CANARY), "{tenant:?} {method} {path}: {text}");
                 }
-                // The node's own metrics belong to no tenant.
+                // `/metrics` is exempt, because the node's own metrics belong to no tenant.
                 if tenant == Some("nobody") && endpoint.path != "/metrics" {
                     ensure!(!text.contains("own_blue") && !text.contains("house_job\""), "{path}: {text}");
                 }
@@ -156,31 +157,31 @@ fn no_path_shows_or_changes_another_tenants_data() -> Result<()> {
         }
     }
 
-    // The canary appears in query, query_range, series, labels, values, metadata, search, read,
-    // federate and tsdb.
+    // The canary of the tenant `red` must appear in its responses from query, query_range, series,
+    // labels, values, metadata, search, read, federate and tsdb.
     ensure!(canary_responses >= 15, "only {canary_responses} responses to red show red's data");
 
-    // Same name and labels, two tenants, two series.
+    // Series with the same name and labels in two tenants are separate series.
     for (tenant, value) in [("red", "\"1\""), ("blue", "\"2\"")] {
         let text = query_as_tenant(&node, Some(tenant), "same")?;
         ensure!(text.contains(value), "{tenant}: {text}");
     }
     // Scraped series belong to the default tenant, which needs no header.
-    node.eventually(std::time::Duration::from_secs(30), "the default tenant's scrape", |n| {
+    node.poll_until_some(std::time::Duration::from_secs(30), "the default tenant's scrape", |n| {
         Ok(query_as_tenant(n, None, "up")?.contains("house_job").then_some(()))
     })?;
     ensure!(query_as_tenant(&node, Some("house"), "up")?.contains("house_job"));
     ensure!(!query_as_tenant(&node, Some("red"), "up")?.contains("house_job"));
 
     // A deletion of all series affects only the requesting tenant.
-    let everything =
+    let delete_all_path =
         format!("/api/v1/admin/tsdb/delete_series?match[]={}", percent_encode("{__name__=~\".+\"}"));
-    let (status, text) = request_as_tenant(&node, Some("blue"), "POST", &everything, &[])?;
+    let (status, text) = request_as_tenant(&node, Some("blue"), "POST", &delete_all_path, &[])?;
     ensure!(status == 204, "{status} {text}");
     ensure!(!query_as_tenant(&node, Some("blue"), "same")?.contains("\"2\""), "blue's series is deleted");
     ensure!(query_as_tenant(&node, Some("red"), "same")?.contains("\"1\""), "red's series is kept");
 
-    // The isolation also holds after a restart.
+    // Tenant isolation also holds after a restart.
     node.stop()?;
     let node = start_node(dir.path())?;
     ensure!(query_as_tenant(&node, Some("red"), "same")?.contains("\"1\""));
@@ -195,7 +196,7 @@ const ALICE: &str = "Basic YWxpY2U6YQ==";
 const ROOT: &str = "Basic cm9vdDpy";
 
 #[test]
-fn a_user_with_a_tenant_sees_and_changes_no_other_by_any_path() -> Result<()> {
+fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let hash = |password: &str| bcrypt::hash(password, 4);
     let web = dir.path().join("web.yml");
@@ -222,7 +223,7 @@ fn a_user_with_a_tenant_sees_and_changes_no_other_by_any_path() -> Result<()> {
         |user: &str, tenant: &str, method: &str, path: &str, body: &[u8]| -> Result<(u16, String)> {
             let mut headers = vec![("Authorization", user)];
             headers.extend(Some(("X-Scope-OrgID", tenant)).filter(|(_, tenant)| !tenant.is_empty()));
-            let (status, body) = node.client().request(method, path, &headers, body)?;
+            let (status, body) = node.client().fetch_status_and_body(method, path, &headers, body)?;
             Ok((status, String::from_utf8_lossy(&body).into_owned()))
         };
 
@@ -252,7 +253,7 @@ fn a_user_with_a_tenant_sees_and_changes_no_other_by_any_path() -> Result<()> {
     ensure!(own_data_responses >= 10, "only {own_data_responses} responses show alice's own data");
 
     // Alice has now requested every endpoint, including those that delete data, stop the node and
-    // remove members.
+    // remove members. Only the data of her own tenant may have changed.
     let (status, text) = request(ROOT, "red", "GET", "/api/v1/query?query=same", &[])?;
     ensure!(status == 200 && text.contains("\"1\""), "{status} {text}");
     let (_, text) = request(ROOT, "blue", "GET", "/api/v1/query?query=same", &[])?;

@@ -1,5 +1,5 @@
-//! `--web.config.file` on a running node: users, TLS and client certificates, all changed while it
-//! serves requests. None of them blocks the node's scrape of itself.
+//! Tests `--web.config.file` on a running node: users, TLS and client certificates, all changed
+//! while it serves requests. None of these settings blocks the node's scrape of itself.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -23,14 +23,14 @@ const FIRST_AUTH: &str = "Basic YWxpY2U6Zmlyc3Q=";
 const SECOND_AUTH: &str = "Basic YWxpY2U6c2Vjb25k";
 
 /// Returns the `basic_auth_users` section for the user `alice` with `password`.
-fn users_section(password: &str) -> String {
+fn basic_auth_users_section(password: &str) -> String {
     let hash = bcrypt::hash(password, 4).expect("a cost within bounds");
     format!("basic_auth_users:\n  alice: {hash}\n")
 }
 
 fn write_web_config(dir: &Path, password: &str) -> Result<PathBuf> {
     let file = dir.join("web.yml");
-    std::fs::write(&file, users_section(password))?;
+    std::fs::write(&file, basic_auth_users_section(password))?;
     Ok(file)
 }
 
@@ -42,20 +42,24 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     let mut node = Node::start(&dir.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
     let query_status = |node: &Node, authorization: &str| -> Result<u16> {
         let headers = [("Authorization", authorization)];
-        Ok(node.client().request("GET", "/api/v1/query?query=1", &headers, &[])?.0)
+        Ok(node.client().fetch_status_and_body("GET", "/api/v1/query?query=1", &headers, &[])?.0)
     };
 
     for path in ["/-/ready", "/-/healthy", "/metrics", "/api/v1/query?query=1", "/graph"] {
-        ensure!(node.get(path)?.0 == 401, "{path}");
+        ensure!(node.http_get(path)?.0 == 401, "{path}");
     }
-    let (status, _) = node.client().request("POST", "/api/v1/write", &[], &[])?;
+    let (status, _) = node.client().fetch_status_and_body("POST", "/api/v1/write", &[], &[])?;
     ensure!(status == 401, "{status}");
     ensure!(query_status(&node, FIRST_AUTH)? == 200 && query_status(&node, SECOND_AUTH)? == 401);
 
-    node.eventually(TIMEOUT, "the node's scrape of itself", |n| {
+    node.poll_until_some(TIMEOUT, "the node's scrape of itself", |n| {
         let headers = [("Authorization", FIRST_AUTH)];
-        let (_, body) =
-            n.client().request("GET", "/api/v1/query?query=up%7Bjob%3D%22isobar%22%7D", &headers, &[])?;
+        let (_, body) = n.client().fetch_status_and_body(
+            "GET",
+            "/api/v1/query?query=up%7Bjob%3D%22isobar%22%7D",
+            &headers,
+            &[],
+        )?;
         let response: Value = serde_json::from_slice(&body)?;
         let value = &response["data"]["result"][0]["value"][1];
         ensure!(*value != "0", "{response}");
@@ -63,12 +67,12 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     })?;
 
     write_web_config(dir.path(), "second")?;
-    node.eventually(TIMEOUT, "the new password", |n| {
+    node.poll_until_some(TIMEOUT, "the new password", |n| {
         Ok((query_status(n, SECOND_AUTH)? == 200).then_some(()))
     })?;
     ensure!(query_status(&node, FIRST_AUTH)? == 401);
 
-    // An invalid file leaves the current configuration in effect.
+    // An invalid web configuration file leaves the current configuration in effect.
     std::fs::write(&file, "basic_auth_users: {alice: plain-text-canary}\n")?;
     node.wait_for_log("failed to reload the web configuration")?;
     ensure!(query_status(&node, SECOND_AUTH)? == 200);
@@ -81,9 +85,9 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     ensure!(!text.contains("canary"), "{text}");
     write_web_config(dir.path(), "third")?;
     ensure!(check_config(&file)?.status.success());
-    let third = [("Authorization", "Basic YWxpY2U6dGhpcmQ=")];
-    node.eventually(TIMEOUT, "the third password", |n| {
-        Ok((query_status(n, third[0].1)? == 200).then_some(()))
+    let third_auth = [("Authorization", "Basic YWxpY2U6dGhpcmQ=")];
+    node.poll_until_some(TIMEOUT, "the third password", |n| {
+        Ok((query_status(n, third_auth[0].1)? == 200).then_some(()))
     })?;
 
     // An emptied file does not disable authentication. The log, the reload endpoint and a metric
@@ -91,15 +95,15 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     std::fs::write(&file, "")?;
     let reload_error = "basic_auth_users is missing (it had 1)";
     node.wait_for_log(reload_error)?;
-    ensure!(node.get("/api/v1/query?query=1")?.0 == 401);
-    let (status, response) = node.client().request("POST", "/-/reload", &third, &[])?;
+    ensure!(node.http_get("/api/v1/query?query=1")?.0 == 401);
+    let (status, response) = node.client().fetch_status_and_body("POST", "/-/reload", &third_auth, &[])?;
     let response = String::from_utf8_lossy(&response).into_owned();
     ensure!(
         status == 500 && response.contains(reload_error) && response.contains("restart the node"),
         "{status} {response}"
     );
 
-    let (_, metrics) = node.client().request("GET", "/metrics", &third, &[])?;
+    let (_, metrics) = node.client().fetch_status_and_body("GET", "/metrics", &third_auth, &[])?;
     let metrics = String::from_utf8_lossy(&metrics).into_owned();
     ensure!(metrics.contains("\nisobar_web_config_last_reload_successful 0\n"), "{metrics}");
 
@@ -174,47 +178,51 @@ fn get_over_tls(
 }
 
 #[test]
-fn tls_client_certificates_and_users_are_reloaded_while_serving() -> Result<()> {
+fn tls_settings_and_users_are_enforced_and_reloaded_while_serving() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text);
-    let first = CertificateAuthority::new()?;
-    let second = CertificateAuthority::new()?;
-    let clients = CertificateAuthority::new()?;
+    let first_ca = CertificateAuthority::new()?;
+    let second_ca = CertificateAuthority::new()?;
+    let client_ca = CertificateAuthority::new()?;
     let install_server_cert = |authority: &CertificateAuthority| -> Result<()> {
         let pair = authority.issue_certificate("localhost")?;
-        // The key is written first. The node ignores a mismatched pair and checks the files again.
+        // The key is written before the certificate, so the two briefly do not match. The node
+        // ignores a mismatched pair and checks the files again.
         write("server.key", &pair.key)?;
         write("server.crt", &pair.cert)?;
         Ok(())
     };
 
-    install_server_cert(&first)?;
-    write("clients.crt", &clients.1)?;
+    install_server_cert(&first_ca)?;
+    write("clients.crt", &client_ca.1)?;
     let tls = "tls_server_config:\n  cert_file: server.crt\n  key_file: server.key\n  client_ca_file: clients.crt\n  \
                client_auth_type: RequireAndVerifyClientCert\n";
-    write("web.yml", &format!("{tls}{}", users_section("first")))?;
+    write("web.yml", &format!("{tls}{}", basic_auth_users_section("first")))?;
     let flag = format!("--web.config.file={}", dir.path().join("web.yml").display());
     let mut node = Node::start(&dir.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
-    let trusted = clients.issue_certificate("grafana")?;
-    let untrusted = second.issue_certificate("grafana")?;
+    let trusted = client_ca.issue_certificate("grafana")?;
+    let untrusted = second_ca.issue_certificate("grafana")?;
     let path = "/api/v1/query?query=1";
 
-    ensure!(get_over_tls(&node, &first, Some(&trusted), FIRST_AUTH, path)?.0 == 200);
+    ensure!(get_over_tls(&node, &first_ca, Some(&trusted), FIRST_AUTH, path)?.0 == 200);
     ensure!(
-        get_over_tls(&node, &first, Some(&trusted), SECOND_AUTH, path)?.0 == 401,
+        get_over_tls(&node, &first_ca, Some(&trusted), SECOND_AUTH, path)?.0 == 401,
         "a certificate does not replace a password"
     );
     for (description, pair) in
         [("a client without a certificate", None), ("an untrusted client", Some(&untrusted))]
     {
-        ensure!(get_over_tls(&node, &first, pair, FIRST_AUTH, path).is_err(), "{description} was accepted");
+        ensure!(
+            get_over_tls(&node, &first_ca, pair, FIRST_AUTH, path).is_err(),
+            "{description} was accepted"
+        );
     }
     ensure!(
-        get_over_tls(&node, &second, Some(&trusted), FIRST_AUTH, path).is_err(),
+        get_over_tls(&node, &second_ca, Some(&trusted), FIRST_AUTH, path).is_err(),
         "the server certificate was accepted under another CA"
     );
 
-    write("ca.crt", &first.1)?;
+    write("ca.crt", &first_ca.1)?;
     write("client.crt", &trusted.cert)?;
     write("client.key", &trusted.key)?;
     let settings = "basic_auth: {username: alice, password: first}\n\
@@ -227,18 +235,18 @@ fn tls_client_certificates_and_users_are_reloaded_while_serving() -> Result<()> 
     ensure!(text.starts_with("scalar: 2 @["), "{text}");
 
     // A plain HTTP request gets no successful response.
-    let plain = node.client().request("GET", path, &[], &[]);
+    let plain = node.client().fetch_status_and_body("GET", path, &[], &[]);
     ensure!(plain.is_err() || plain.is_ok_and(|(status, _)| status != 200));
 
     // The node still scrapes itself, and its targets API shows the `https` scheme.
-    let value = node.eventually(TIMEOUT, "the node's scrape of itself", |n| {
-        let (_, body) = get_over_tls(n, &first, Some(&trusted), FIRST_AUTH, "/api/v1/query?query=up")?;
+    let value = node.poll_until_some(TIMEOUT, "the node's scrape of itself", |n| {
+        let (_, body) = get_over_tls(n, &first_ca, Some(&trusted), FIRST_AUTH, "/api/v1/query?query=up")?;
         let response: Value = serde_json::from_str(&body)?;
         Ok(response["data"]["result"][0]["value"][1].as_str().map(str::to_owned))
     })?;
     ensure!(value == "1", "{value}");
 
-    let (_, targets) = get_over_tls(&node, &first, Some(&trusted), FIRST_AUTH, "/api/v1/targets")?;
+    let (_, targets) = get_over_tls(&node, &first_ca, Some(&trusted), FIRST_AUTH, "/api/v1/targets")?;
     let targets: Value = serde_json::from_str(&targets)?;
     let target = &targets["data"]["activeTargets"][0];
     ensure!(target["health"] == "up" && target["lastError"] == "", "{target}");
@@ -246,35 +254,35 @@ fn tls_client_certificates_and_users_are_reloaded_while_serving() -> Result<()> 
     ensure!(url.starts_with("https://localhost:"), "{url}");
 
     // Replace the server certificate and the users while the node is serving.
-    install_server_cert(&second)?;
-    node.eventually(TIMEOUT, "the new certificate", |n| {
-        Ok(get_over_tls(n, &second, Some(&trusted), FIRST_AUTH, path)
+    install_server_cert(&second_ca)?;
+    node.poll_until_some(TIMEOUT, "the new certificate", |n| {
+        Ok(get_over_tls(n, &second_ca, Some(&trusted), FIRST_AUTH, path)
             .is_ok_and(|(code, _)| code == 200)
             .then_some(()))
     })?;
     ensure!(
-        get_over_tls(&node, &first, Some(&trusted), FIRST_AUTH, path).is_err(),
+        get_over_tls(&node, &first_ca, Some(&trusted), FIRST_AUTH, path).is_err(),
         "the old certificate is still served"
     );
 
-    write("web.yml", &format!("{tls}{}", users_section("second")))?;
-    node.eventually(TIMEOUT, "the new password", |n| {
-        Ok((get_over_tls(n, &second, Some(&trusted), SECOND_AUTH, path)?.0 == 200).then_some(()))
+    write("web.yml", &format!("{tls}{}", basic_auth_users_section("second")))?;
+    node.poll_until_some(TIMEOUT, "the new password", |n| {
+        Ok((get_over_tls(n, &second_ca, Some(&trusted), SECOND_AUTH, path)?.0 == 200).then_some(()))
     })?;
-    ensure!(get_over_tls(&node, &second, Some(&trusted), FIRST_AUTH, path)?.0 == 401);
+    ensure!(get_over_tls(&node, &second_ca, Some(&trusted), FIRST_AUTH, path)?.0 == 401);
 
     // Removing client certificates or TLS from the file requires a restart, so the current settings
     // stay in effect.
     let without_client_auth = format!(
         "tls_server_config: {{cert_file: server.crt, key_file: server.key}}\n{}",
-        users_section("second")
+        basic_auth_users_section("second")
     );
     write("web.yml", &without_client_auth)?;
     node.wait_for_log("client_auth_type is NoClientCert instead of RequireAndVerifyClientCert")?;
-    write("web.yml", &users_section("first"))?;
+    write("web.yml", &basic_auth_users_section("first"))?;
     node.wait_for_log("enabling or disabling TLS requires a restart")?;
-    ensure!(get_over_tls(&node, &second, Some(&trusted), SECOND_AUTH, path)?.0 == 200);
-    ensure!(get_over_tls(&node, &second, None, SECOND_AUTH, path).is_err());
+    ensure!(get_over_tls(&node, &second_ca, Some(&trusted), SECOND_AUTH, path)?.0 == 200);
+    ensure!(get_over_tls(&node, &second_ca, None, SECOND_AUTH, path).is_err());
 
     let (status, log) = node.stop()?;
     ensure!(status.success(), "{}", log.join("\n"));

@@ -1,8 +1,8 @@
 //! Rules for the whole workspace: which crate may depend on which, that every dependency is used
 //! and has an allowed licence, and that files named in the docs exist.
 //!
-//! Both lists are kept in documents (`ARCHITECTURE.md`, `deny.toml`); the tests compare them with cargo's
-//! metadata.
+//! The allowed dependencies are listed in `ARCHITECTURE.md` and the allowed licences in
+//! `deny.toml`. The tests compare both with cargo's metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -79,7 +79,7 @@ fn every_dependency_between_crates_is_listed_in_architecture() {
 }
 
 #[test]
-fn only_the_owning_crate_depends_on_each_third_party_engine() {
+fn rocksdb_openraft_axum_and_tonic_are_each_used_by_only_one_crate() {
     let owners = [("rocksdb", "storage"), ("openraft", "replication"), ("axum", "api"), ("tonic", "rpc")];
     let metadata = cargo_metadata(&["--no-deps"]);
     for package in metadata["packages"].as_array().expect("packages") {
@@ -145,23 +145,24 @@ fn every_dependency_is_used() {
 }
 
 /// Returns the strings of the first list `key = [ … ]` in a TOML text.
-fn toml_list(text: &str, key: &str) -> BTreeSet<String> {
+fn parse_toml_string_list(text: &str, key: &str) -> BTreeSet<String> {
     let start = text.find(&format!("{key} = [")).expect("the list exists");
     let list = text[start..].split(']').next().expect("the list ends");
     list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// Whether a licence expression is satisfied by the allowed ones: `OR` needs one side, `AND` both.
-fn is_licence_allowed(expression: &str, list: &BTreeSet<String>) -> bool {
+/// Whether the licences in `allowed` satisfy an SPDX licence expression: `OR` needs one side, `AND`
+/// both.
+fn is_licence_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let expression = expression.replace('/', " OR ").replace(['(', ')'], " ");
-    expression.split(" AND ").all(|part| part.split(" OR ").any(|licence| list.contains(licence.trim())))
+    expression.split(" AND ").all(|part| part.split(" OR ").any(|licence| allowed.contains(licence.trim())))
 }
 
 #[test]
 fn licences_of_all_dependencies_are_allowed() {
     let deny = std::fs::read_to_string(workspace_root().join("deny.toml")).expect("deny.toml exists");
-    let list = toml_list(&deny, "allow");
-    assert!(list.contains("MIT") && list.len() > 5, "the list was read: {list:?}");
+    let allowed = parse_toml_string_list(&deny, "allow");
+    assert!(allowed.contains("MIT") && allowed.len() > 5, "the list was read: {allowed:?}");
 
     let metadata = cargo_metadata(&["--filter-platform=x86_64-unknown-linux-gnu"]);
     let packages = metadata["packages"].as_array().expect("packages");
@@ -169,7 +170,7 @@ fn licences_of_all_dependencies_are_allowed() {
     let disallowed: Vec<String> = packages
         .iter()
         .map(|p| (p["name"].as_str().unwrap_or("?"), p["license"].as_str().unwrap_or("none stated")))
-        .filter(|(_, licence)| !is_licence_allowed(licence, &list))
+        .filter(|(_, licence)| !is_licence_allowed(licence, &allowed))
         .map(|(name, licence)| format!("{name}: {licence}"))
         .collect();
     assert!(disallowed.is_empty(), "{disallowed:#?}");

@@ -8,13 +8,13 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tempfile::TempDir;
 use tests::cluster::{self, CLUSTER_TIMEOUT, fetch_status, is_healthy_status, run_cluster_command};
-use tests::node::{LaunchOptions, Node, free_address};
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::node::{LaunchOptions, Node, free_loopback_address};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 
 const DAY_MS: i64 = 86_400_000;
 const DAYS: i64 = 3;
 const SERIES: i64 = 30;
-/// Each series has a sample per hour, and a recent one.
+/// The total number of samples. Each series has one per hour, plus a recent one.
 const SAMPLES: f64 = (SERIES * (DAYS * 24 + 1)) as f64;
 
 /// A cluster of nodes `n0`, `n1`, … in three zones, with a few days of samples.
@@ -26,9 +26,9 @@ struct ZonedCluster {
 
 impl ZonedCluster {
     fn start(count: usize) -> Result<Self> {
-        let addresses = (0..count).map(|_| free_address()).collect::<Result<_>>()?;
+        let addresses = (0..count).map(|_| free_loopback_address()).collect::<Result<_>>()?;
         let mut zones = Self { nodes: BTreeMap::new(), addresses, dir: tempfile::tempdir()? };
-        zones.start_all()?;
+        zones.start_all_nodes()?;
         zones.write_samples()?;
 
         // Every replica must have the samples before any node fails.
@@ -60,16 +60,16 @@ impl ZonedCluster {
         Ok(())
     }
 
-    fn start_all(&mut self) -> Result<()> {
+    fn start_all_nodes(&mut self) -> Result<()> {
         (0..self.addresses.len()).try_for_each(|node| self.start_node(node))?;
         self.wait_until_healthy()
     }
 
-    fn stop_all(&mut self) -> Result<()> {
+    fn stop_all_nodes(&mut self) -> Result<()> {
         std::mem::take(&mut self.nodes).into_values().try_for_each(|node| node.stop().map(drop))
     }
 
-    fn kill(&mut self, node: usize) -> Result<()> {
+    fn kill_node(&mut self, node: usize) -> Result<()> {
         self.nodes.remove(&node).context("the node runs")?.kill()
     }
 
@@ -88,21 +88,22 @@ impl ZonedCluster {
         });
         let body = encode_v2(&series.collect::<Vec<_>>());
 
-        self.any_node().eventually(CLUSTER_TIMEOUT, "the write succeeds", |node| {
-            Ok((send(&mut node.client(), Version::V2, None, &body)?.status == 204).then_some(()))
+        self.any_node().poll_until_some(CLUSTER_TIMEOUT, "the write succeeds", |node| {
+            Ok((send_write_request(&mut node.client(), Version::V2, None, &body)?.status == 204)
+                .then_some(()))
         })
     }
 
     fn wait_until_healthy(&mut self) -> Result<()> {
         let count = self.nodes.len();
-        self.any_node().eventually(CLUSTER_TIMEOUT, "all shards have all replicas", |node| {
+        self.any_node().poll_until_some(CLUSTER_TIMEOUT, "all shards have all replicas", |node| {
             Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()))
         })
     }
 
     fn wait_for_samples(&mut self) -> Result<()> {
         for node in self.nodes.values_mut() {
-            let count = node.eventually(CLUSTER_TIMEOUT, "the query succeeds", |node| {
+            let count = node.poll_until_some(CLUSTER_TIMEOUT, "the query succeeds", |node| {
                 node.query_value("sum(count_over_time(m[10d]) + 0 * sum_over_time(m[10d]))", None)
             })?;
             ensure!(count == SAMPLES, "{count} of {SAMPLES} samples");
@@ -110,7 +111,7 @@ impl ZonedCluster {
         Ok(())
     }
 
-    /// Returns the numbers of the nodes that have a replica of the first shard.
+    /// Returns the indexes of the nodes that have a replica of the first shard.
     fn nodes_of_first_shard(&mut self) -> Result<Vec<usize>> {
         let cluster = fetch_status(self.any_node())?;
         let replicas = cluster["shards"][0]["replicas"].as_array().context("replicas")?;
@@ -123,15 +124,15 @@ impl ZonedCluster {
         Ok(nodes)
     }
 
-    /// Waits until the command fails with an error that contains `text`.
-    fn expect_rejection(&mut self, args: &[&str], text: &str) -> Result<()> {
-        let accepted =
-            self.any_node().eventually(CLUSTER_TIMEOUT, text, |node| {
-                match run_cluster_command(node, args) {
-                    Err(error) if !error.to_string().contains(text) => Err(error),
-                    result => Ok(Some(result.ok())),
-                }
-            })?;
+    /// Waits until the `isobar cluster` command with `args` fails with an error that contains
+    /// `text`.
+    fn expect_command_rejection(&mut self, args: &[&str], text: &str) -> Result<()> {
+        let accepted = self.any_node().poll_until_some(CLUSTER_TIMEOUT, text, |node| {
+            match run_cluster_command(node, args) {
+                Err(error) if !error.to_string().contains(text) => Err(error),
+                result => Ok(Some(result.ok())),
+            }
+        })?;
         ensure!(accepted.is_none(), "{args:?} was accepted: {accepted:?}");
         Ok(())
     }
@@ -142,18 +143,22 @@ fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<
     let mut zones = ZonedCluster::start(6)?;
     let [first, second, survivor] = zones.nodes_of_first_shard()?[..] else { panic!("three replicas") };
     let lost = format!("--lost=n{first},n{second}");
-    zones.expect_rejection(&["recover", &lost, "--accept-data-loss"], "still responds")?;
-    zones.expect_rejection(&["recover", "--lost=typo", "--accept-data-loss"], "there is no node")?;
+    zones.expect_command_rejection(&["recover", &lost, "--accept-data-loss"], "still responds")?;
+    zones.expect_command_rejection(&["recover", "--lost=typo", "--accept-data-loss"], "there is no node")?;
 
-    zones.kill(first)?;
-    zones.kill(second)?;
+    zones.kill_node(first)?;
+    zones.kill_node(second)?;
     zones.spawn_node(first, "replacement", &["--cluster.replace"])?.wait_for_log("could make that final")?;
 
-    // A restarted survivor cannot become ready before the recovery.
-    zones.kill(survivor)?;
-    zones.expect_rejection(&["recover", &lost, "--accept-data-loss"], "not in --lost")?;
+    // Restart the node with the only surviving replica. It cannot become ready until
+    // `isobar cluster recover` has run.
+    zones.kill_node(survivor)?;
+    zones.expect_command_rejection(&["recover", &lost, "--accept-data-loss"], "not in --lost")?;
     zones.start_node(survivor)?;
-    zones.expect_rejection(&["recover", &lost], &format!("shard 1 would continue from node n{survivor}"))?;
+    zones.expect_command_rejection(
+        &["recover", &lost],
+        &format!("shard 1 would continue from node n{survivor}"),
+    )?;
 
     let report = run_cluster_command(&zones.nodes[&survivor], &["recover", &lost, "--accept-data-loss"])?;
     ensure!(report.contains(&format!("shard 1 continues from node n{survivor}")), "{report}");
@@ -164,12 +169,12 @@ fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<
 }
 
 #[test]
-fn a_shard_without_survivors_starts_empty_only_on_request() -> Result<()> {
+fn a_shard_without_surviving_replicas_is_recovered_empty_only_on_request() -> Result<()> {
     let mut zones = ZonedCluster::start(6)?;
     let nodes = zones.nodes_of_first_shard()?;
-    nodes.iter().try_for_each(|node| zones.kill(*node))?;
+    nodes.iter().try_for_each(|node| zones.kill_node(*node))?;
     let lost = format!("--lost=n{},n{},n{}", nodes[0], nodes[1], nodes[2]);
-    zones.expect_rejection(&["recover", &lost, "--accept-data-loss"], "no surviving replica")?;
+    zones.expect_command_rejection(&["recover", &lost, "--accept-data-loss"], "no surviving replica")?;
 
     let report = run_cluster_command(
         zones.any_node(),
@@ -177,10 +182,11 @@ fn a_shard_without_survivors_starts_empty_only_on_request() -> Result<()> {
     )?;
     ensure!(report.contains("shard 1 has lost all its data"), "{report}");
     zones.wait_until_healthy()?;
-    let left = zones.any_node().eventually(CLUSTER_TIMEOUT, "other shards keep their series", |node| {
-        node.query_value("count(last_over_time(m[1d]))", None)
-    })?;
-    ensure!(left < SERIES as f64);
+    let remaining_series =
+        zones.any_node().poll_until_some(CLUSTER_TIMEOUT, "other shards keep their series", |node| {
+            node.query_value("count(last_over_time(m[1d]))", None)
+        })?;
+    ensure!(remaining_series < SERIES as f64);
     zones.write_samples()
 }
 
@@ -196,17 +202,17 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
         Ok(files)
     };
 
-    // After a restart, past days are sealed at once.
-    zones.stop_all()?;
-    zones.start_all()?;
+    // Restart the nodes, so that they seal past days into day files immediately.
+    zones.stop_all_nodes()?;
+    zones.start_all_nodes()?;
     for (number, node) in &mut zones.nodes {
-        node.eventually(CLUSTER_TIMEOUT, "the days are sealed", |_| {
+        node.poll_until_some(CLUSTER_TIMEOUT, "the days are sealed", |_| {
             Ok((day_files(*number)?.len() == DAYS as usize * cluster::SHARDS as usize).then_some(()))
         })?;
     }
-    zones.stop_all()?;
+    zones.stop_all_nodes()?;
 
-    // The first three files belong to one shard. Each node gets a different one corrupted.
+    // The first three day files belong to one shard. Corrupt a different one of them on each node.
     let mut originals = Vec::new();
     for node in 0..3 {
         for (day, path) in day_files(node)?.into_iter().enumerate() {
@@ -220,17 +226,17 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
         }
     }
 
-    zones.start_all()?;
+    zones.start_all_nodes()?;
     zones.wait_for_samples()?;
     for (path, bytes, inode, was_corrupt) in originals {
         ensure!(std::fs::read(&path)? == bytes, "{} is corrupt", path.display());
         ensure!(was_corrupt || path.metadata()?.ino() == inode, "{} was replaced", path.display());
     }
     for node in zones.nodes.values_mut() {
-        node.eventually(CLUSTER_TIMEOUT, "no corruption is reported", |node| {
+        node.poll_until_some(CLUSTER_TIMEOUT, "no corruption is reported", |node| {
             Ok((!fetch_status(node)?["notes"].to_string().contains("corrupt")).then_some(()))
         })?;
-        ensure!(node.log().iter().any(|line| line.contains("replaced a corrupt day file")));
+        ensure!(node.read_log().iter().any(|line| line.contains("replaced a corrupt day file")));
     }
     Ok(())
 }

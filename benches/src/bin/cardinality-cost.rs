@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
-use benches::generate::{Generator, Shape};
+use benches::generate::{Generator, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
@@ -40,13 +40,13 @@ fn get_api_json(path: &str) -> Result<Value> {
 }
 
 /// Generates and sends the samples of each scrape, waiting until its timestamp is reached.
-fn write_in_real_time(shape: &Shape) -> Result<()> {
+fn write_in_real_time(shape: &WorkloadShape) -> Result<()> {
     let mut generator = Generator::new(shape);
-    let mut due_ms = shape.start_ms;
+    let mut next_step_ms = shape.start_ms;
     while let Some(requests) = generator.next_step() {
-        std::thread::sleep(Duration::from_millis((due_ms - now_ms()?).max(0) as u64));
+        std::thread::sleep(Duration::from_millis((next_step_ms - now_ms()?).max(0) as u64));
         send_steps(ADDRESS, "/api/v1/write", &[requests], 4)?;
-        due_ms += shape.interval_ms;
+        next_step_ms += shape.interval_ms;
     }
     Ok(())
 }
@@ -81,9 +81,9 @@ impl Bench {
         self.results[name] = json!(value);
     }
 
-    fn measure_explorer(&mut self, shape: &Shape) -> Result<()> {
+    fn measure_cardinality_explorer(&mut self, shape: &WorkloadShape) -> Result<()> {
         let server = self.start_node("explorer", None)?;
-        write_in_real_time(&Shape {
+        write_in_real_time(&WorkloadShape {
             steps: 2,
             interval_ms: 86_400_000,
             start_ms: now_ms()? - 86_400_000,
@@ -101,9 +101,9 @@ impl Bench {
 
     /// Measures the CPU time of one aggregation evaluation over 20,000 input series, with as many
     /// samples as fill the default `settle` window.
-    fn measure_evaluation(&mut self, shape: &Shape) -> Result<()> {
+    fn measure_aggregation_cpu(&mut self, shape: &WorkloadShape) -> Result<()> {
         let server = self.start_node("evaluation", Some("interval: 2s"))?;
-        write_in_real_time(&Shape {
+        write_in_real_time(&WorkloadShape {
             series: 100_000,
             steps: 100,
             start_ms: now_ms()? - 100 * shape.interval_ms,
@@ -119,10 +119,10 @@ impl Bench {
 
     /// Compares the query latency and size of an aggregation's inputs and outputs. To save time,
     /// all intervals are a sixtieth of the usual ones.
-    fn measure_savings(&mut self, shape: &Shape) -> Result<()> {
+    fn measure_aggregation_savings(&mut self, shape: &WorkloadShape) -> Result<()> {
         let server = self.start_node("savings", Some("interval: 1s, settle: 15s, delay: 1s"))?;
         let start_ms = now_ms()?;
-        write_in_real_time(&Shape { series: 10_000, interval_ms: 250, start_ms, ..shape.clone() })?;
+        write_in_real_time(&WorkloadShape { series: 10_000, interval_ms: 250, start_ms, ..shape.clone() })?;
         let range = format!("start={}&end={}&step=1", start_ms / 1000, now_ms()? / 1000);
 
         server.stop()?;
@@ -165,9 +165,13 @@ fn main() -> Result<()> {
     let mut bench = Bench { binary: binary.context("--isobar is missing")?, dir, results: json!({}) };
 
     println!("| measurement | result |\n|---|---:|");
-    let outcome = [Bench::measure_explorer, Bench::measure_evaluation, Bench::measure_savings]
-        .iter()
-        .try_for_each(|part| part(&mut bench, &options.shape));
+    let outcome = [
+        Bench::measure_cardinality_explorer,
+        Bench::measure_aggregation_cpu,
+        Bench::measure_aggregation_savings,
+    ]
+    .iter()
+    .try_for_each(|part| part(&mut bench, &options.shape));
 
     std::fs::remove_dir_all(&bench.dir)?;
     std::fs::write(options.out, serde_json::to_string_pretty(&bench.results)?)?;

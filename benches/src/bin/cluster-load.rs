@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::generate::{Generator, Shape};
+use benches::generate::{Generator, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ struct LoadStats {
     is_done: AtomicBool,
 }
 
-/// A client for each node, of which one is in use at a time.
+/// One HTTP client per node. Requests go to the current node until a failover selects the next.
 struct NodeClients {
     clients: Vec<Client>,
     current: usize,
@@ -43,7 +43,7 @@ impl NodeClients {
         Self { clients: addresses.iter().map(client).collect(), current: first % addresses.len() }
     }
 
-    fn fail_over(&mut self, stats: &LoadStats) {
+    fn fail_over_to_next_node(&mut self, stats: &LoadStats) {
         self.current = (self.current + 1) % self.clients.len();
         stats.failovers.fetch_add(1, Ordering::Relaxed);
     }
@@ -100,18 +100,25 @@ fn main() -> Result<()> {
     println!("queries failed:            {failed}");
     println!("requests sent to the next node: {}", stats.failovers.load(Ordering::Relaxed));
 
-    ensure!(failed == 0 && stored == acked, "the cluster lost something");
+    ensure!(failed == 0 && stored == acked, "a query failed, or samples were lost or duplicated");
     Ok(())
 }
 
-/// Writes a step every half second, retrying each request until it is acknowledged.
+/// Writes one scrape of generated samples every half second, retrying each request until it is
+/// acknowledged.
 #[allow(clippy::disallowed_methods, reason = "a benchmark reads the clock and sleeps")]
 fn run_writer(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<()> {
     let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as i64;
     let steps = usize::try_from(seconds)? * 1000 / STEP.as_millis() as usize;
     let interval_ms = STEP.as_millis() as i64;
-    let shape =
-        Shape { series: SERIES, steps, interval_ms, start_ms: now_ms, batch_size: 500, seed: now_ms as u64 };
+    let shape = WorkloadShape {
+        series: SERIES,
+        steps,
+        interval_ms,
+        start_ms: now_ms,
+        batch_size: 500,
+        seed: now_ms as u64,
+    };
     let headers = [
         ("Content-Type", "application/x-protobuf"),
         ("Content-Encoding", "snappy"),
@@ -127,12 +134,17 @@ fn run_writer(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<(
             let first_attempt = Instant::now();
             loop {
                 let current = nodes.current;
-                match nodes.clients[current].request("POST", "/api/v1/write", &headers, &request.body) {
+                match nodes.clients[current].fetch_status_and_body(
+                    "POST",
+                    "/api/v1/write",
+                    &headers,
+                    &request.body,
+                ) {
                     Ok((status, _)) if (200..300).contains(&status) => break,
                     Ok((status, body)) if (400..500).contains(&status) => {
                         bail!("a write was permanently rejected: {status} {}", String::from_utf8_lossy(&body))
                     }
-                    Ok(_) | Err(_) => nodes.fail_over(stats),
+                    Ok(_) | Err(_) => nodes.fail_over_to_next_node(stats),
                 }
                 ensure!(
                     first_attempt.elapsed() < WRITE_TIMEOUT,
@@ -145,8 +157,8 @@ fn run_writer(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<(
             stats.longest_write_ms.fetch_max(first_attempt.elapsed().as_millis() as u64, Ordering::Relaxed);
         }
 
-        let due = STEP * (number + 1);
-        std::thread::sleep(due.saturating_sub(started.elapsed()));
+        let next_step_offset = STEP * (number + 1);
+        std::thread::sleep(next_step_offset.saturating_sub(started.elapsed()));
     }
     Ok(())
 }
@@ -171,29 +183,30 @@ fn check_sample_count(nodes: &mut NodeClients, stats: &LoadStats) {
 /// Queries the number of samples in the cluster, failing over to the next node while the current
 /// one is unavailable.
 fn query_sample_count(nodes: &mut NodeClients, stats: &LoadStats) -> Result<u64> {
-    // The negative offset is needed because samples are timestamped up to 100 ms after their step.
+    // The negative PromQL offset includes the newest samples, whose timestamps can be up to 100 ms
+    // after their nominal scrape time.
     let expression = "sum(count_over_time({cluster=\"bench\"}[1h] offset -1m))";
     let path = format!("/api/v1/query?query={}", percent_encode(expression));
 
     let mut last_error = None;
     for _ in 0..nodes.clients.len() * 2 {
         let current = nodes.current;
-        match nodes.clients[current].request("GET", &path, &[], &[]) {
+        match nodes.clients[current].fetch_status_and_body("GET", &path, &[], &[]) {
             Ok((200, body)) => {
                 let response: Value = serde_json::from_slice(&body)?;
                 let value = &response["data"]["result"][0]["value"][1];
                 return Ok(value.as_str().unwrap_or("0").parse::<f64>()? as u64);
             }
-            // A node that is starting or stopping responds with this plain text. Cluster errors are
-            // JSON.
+            // A node that is starting or stopping responds with a plain-text `Service Unavailable`,
+            // whereas cluster errors are JSON.
             Ok((503, body)) if body.starts_with(b"Service Unavailable") => {
                 last_error = Some(anyhow::anyhow!("not ready"));
-                nodes.fail_over(stats);
+                nodes.fail_over_to_next_node(stats);
             }
             Ok((status, body)) => bail!("{status}: {}", String::from_utf8_lossy(&body)),
             Err(error) => {
                 last_error = Some(error);
-                nodes.fail_over(stats);
+                nodes.fail_over_to_next_node(stats);
             }
         }
     }

@@ -1,6 +1,7 @@
-//! The cost of replication: the same generated samples are sent to one node, to three nodes with one replica
-//! per shard, and to three with three. Also measures query traffic between nodes, how fast a node catches up
-//! after an outage, and how fast one node grows to three.
+//! Measures the cost of replication: the same generated samples are sent to one node, to three
+//! nodes with one replica per shard, and to three nodes with three replicas. Also measures query
+//! traffic between nodes, how fast a node catches up after an outage, and how fast one node scales
+//! out to three.
 //!
 //! Prints Markdown tables and writes all results of every run as JSON to `--out`. `--only writes`
 //! skips the catch-up and scale-out measurements.
@@ -12,14 +13,15 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use benches::generate::{Generator, Request, Shape};
+use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_steps;
 use serde_json::{Value, json};
 
-/// The number of initial steps, which include the cost of creating the series.
+/// The number of initial scrapes that are kept out of the main measurement, because they include
+/// the cost of creating the series.
 const CREATION_STEPS: usize = 10;
 /// The maximum wait for a cluster to become fully replicated.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -55,7 +57,7 @@ fn parse_options() -> Result<(String, Options, bool)> {
     Ok((isobar, options, only_writes))
 }
 
-/// The binary and the dedicated directory of one measurement.
+/// The Isobar binary and the scratch directory that one measurement starts its nodes with.
 struct Testbed<'a> {
     isobar: &'a str,
     dir: PathBuf,
@@ -136,8 +138,8 @@ fn total_cpu_seconds(servers: &[Server]) -> Result<f64> {
     servers.iter().map(Server::cpu_seconds).sum()
 }
 
-fn total_system_seconds(servers: &[Server]) -> Result<f64> {
-    servers.iter().map(Server::system_seconds).sum()
+fn total_system_cpu_seconds(servers: &[Server]) -> Result<f64> {
+    servers.iter().map(Server::system_cpu_seconds).sum()
 }
 
 fn total_context_switches(servers: &[Server]) -> Result<u64> {
@@ -162,15 +164,15 @@ fn sum_metric(servers: &[Server], name: &str) -> Result<f64> {
     Ok(sum)
 }
 
-/// Sends all steps to the first node and returns the cost summed over all nodes, excluding series
-/// creation.
+/// Writes the samples of all `steps` to the first node and returns the cost summed over all nodes,
+/// excluding series creation.
 fn measure_writes(servers: &[Server], steps: &[Vec<Request>], connections: usize) -> Result<Value> {
     let path = "/api/v1/write";
     send_steps(&servers[0].address, path, &steps[..CREATION_STEPS], 4)?;
     wait_until_all_idle(servers)?;
 
     let cpu = total_cpu_seconds(servers)?;
-    let system = total_system_seconds(servers)?;
+    let system = total_system_cpu_seconds(servers)?;
     let switches = total_context_switches(servers)?;
     let proposed = sum_metric(servers, "isobar_replication_proposals_total")?;
     let fsyncs = sum_metric(servers, "isobar_log_flushes_total")?;
@@ -186,7 +188,7 @@ fn measure_writes(servers: &[Server], steps: &[Vec<Request>], connections: usize
     let switches = total_context_switches(servers)?.saturating_sub(switches) as f64;
     Ok(
         json!({"nodes": servers.len(), "samples": sent.samples, "samples_per_s": sent.samples as f64 / sent.seconds,
-        "cpu_s_per_million": total_cpu / million_samples, "system_s_per_million": (total_system_seconds(servers)? - system) / million_samples,
+        "cpu_s_per_million": total_cpu / million_samples, "system_s_per_million": (total_system_cpu_seconds(servers)? - system) / million_samples,
         "samples_per_entry": sent.samples as f64 / entries, "switches_per_entry": switches / entries,
         "fsyncs_per_entry": (sum_metric(servers, "isobar_log_flushes_total")? - fsyncs) / entries,
         "frames_per_entry": (sum_metric(servers, "isobar_peer_frames_total")? - frames) / entries,
@@ -197,7 +199,7 @@ fn measure_writes(servers: &[Server], steps: &[Vec<Request>], connections: usize
 
 /// Measures the traffic that each query causes between three nodes that hold a third of the series
 /// each.
-fn measure_query_traffic(servers: &[Server], shape: &Shape) -> Result<Value> {
+fn measure_query_traffic(servers: &[Server], shape: &WorkloadShape) -> Result<Value> {
     let end = (shape.start_ms + (shape.steps as i64 - 1) * shape.interval_ms) as f64 / 1e3;
     let start = end - 20.0 * shape.interval_ms as f64 / 1e3;
 
@@ -216,8 +218,8 @@ fn measure_query_traffic(servers: &[Server], shape: &Shape) -> Result<Value> {
     Ok(Value::Array(results))
 }
 
-/// Stops the last node, writes the steps after series creation, restarts the node and measures how
-/// fast it catches up.
+/// Stops the last node, writes samples to the others, then restarts the node and measures how fast
+/// it catches up.
 fn measure_catch_up(testbed: &Testbed<'_>, steps: &[Vec<Request>]) -> Result<Value> {
     let mut servers = testbed.start_cluster(3, 3)?;
     send_steps(&servers[0].address, "/api/v1/write", &steps[..CREATION_STEPS], 4)?;
@@ -270,7 +272,12 @@ fn measure_scale_out(
     )
 }
 
-fn run_measurements(isobar: &str, shape: &Shape, steps: &[Vec<Request>], only_writes: bool) -> Result<Value> {
+fn run_measurements(
+    isobar: &str,
+    shape: &WorkloadShape,
+    steps: &[Vec<Request>],
+    only_writes: bool,
+) -> Result<Value> {
     let dir = std::env::temp_dir().join(format!("isobar-bench-cluster-{}", std::process::id()));
     let new_testbed = |name: &str| -> Result<Testbed<'_>> {
         let dir = dir.join(name);
@@ -280,7 +287,8 @@ fn run_measurements(isobar: &str, shape: &Shape, steps: &[Vec<Request>], only_wr
 
     let mut write_results = Vec::new();
     let mut query_results = Value::Null;
-    // The number of concurrent requests limits how many samples one log entry can hold.
+    // Vary the number of connections, because the number of concurrent requests limits how many
+    // samples one log entry can hold.
     for (nodes, replicas, connections) in [(1, 1, 4), (3, 1, 4), (3, 3, 4), (3, 3, 10), (3, 3, 25)] {
         let servers = new_testbed(&format!("write-{nodes}-{replicas}-{connections}"))?
             .start_cluster(nodes, replicas)?;

@@ -1,21 +1,22 @@
-//! Three regions behind a frontend, on one machine: traffic over the links, and query latency compared with a
-//! single region.
+//! Benchmarks three regions behind a federation frontend on one machine. Measures the traffic
+//! between the frontend and the regions, and compares query latency with that of a single region.
 //!
-//! Usage: `federation --isobar BIN [--series N] [--steps N] [--runs N] [--out FILE]`; the series are those of
-//! each region, and a run sends each query 50 times.
+//! Usage: `federation --isobar BIN [--series N] [--steps N] [--runs N] [--out FILE]`. `--series` is
+//! the number of series per region, and a run sends each query 50 times.
 
 use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
-use benches::generate::{Generator, Shape};
+use benches::generate::{Generator, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_steps;
 use serde_json::{Value, json};
 
-/// Pairs of the kind of data sent between the regions and the frontend, and a query that causes it.
+/// The benchmark queries, each with a title for the kind of data that it transfers between the
+/// regions and the frontend.
 const QUERIES: [(&str, &str); 4] = [
     ("groups", "sum by (job) (rate(http_requests_total[5m]))"),
     (
@@ -71,7 +72,7 @@ fn main() -> Result<()> {
     let mut config = "isobar:\n  federation:\n    regions:\n".to_owned();
     for port in 19391..19394 {
         let region = start_node(&binary, &dir, port, "")?;
-        let mut generator = Generator::new(&Shape { seed: port.into(), ..shape.clone() });
+        let mut generator = Generator::new(&WorkloadShape { seed: port.into(), ..shape.clone() });
         while let Some(step) = generator.next_step() {
             send_steps(&region.address, "/api/v1/write", &[step], 4)?;
         }

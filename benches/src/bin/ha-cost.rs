@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use benches::generate::{Generator, Request, Shape};
+use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
@@ -16,12 +16,12 @@ use serde_json::{Value, json};
 const ADDRESS: &str = "127.0.0.1:19471";
 const CONNECTIONS: usize = 4;
 
-/// Generates the interleaved steps of one sender per label in `labels`. Each sender scrapes one
-/// second after the previous one.
-fn generate_interleaved_steps(shape: &Shape, labels: &[(&str, &str)]) -> Vec<Vec<Request>> {
+/// Generates the write requests of one sender per external label in `labels`, interleaved scrape by
+/// scrape. Each sender scrapes one second after the previous one.
+fn generate_interleaved_steps(shape: &WorkloadShape, labels: &[(&str, &str)]) -> Vec<Vec<Request>> {
     let sender = |(offset, label): (i64, &(&str, &str))| {
         Generator::with_external_labels(
-            &Shape { start_ms: shape.start_ms + offset * 1000, ..shape.clone() },
+            &WorkloadShape { start_ms: shape.start_ms + offset * 1000, ..shape.clone() },
             &[*label],
         )
     };
@@ -29,9 +29,17 @@ fn generate_interleaved_steps(shape: &Shape, labels: &[(&str, &str)]) -> Vec<Vec
     (0..labels.len()).cycle().map_while(|turn| senders[turn].next_step()).collect()
 }
 
-fn measure_case(binary: &str, dir: &Path, is_enabled: bool, steps: &[Vec<Request>]) -> Result<Value> {
+fn measure_ingest_cost(
+    binary: &str,
+    dir: &Path,
+    is_ha_enabled: bool,
+    steps: &[Vec<Request>],
+) -> Result<Value> {
     std::fs::create_dir_all(dir)?;
-    std::fs::write(dir.join("isobar.yml"), json!({"isobar": {"ha": {"enabled": is_enabled}}}).to_string())?;
+    std::fs::write(
+        dir.join("isobar.yml"),
+        json!({"isobar": {"ha": {"enabled": is_ha_enabled}}}).to_string(),
+    )?;
     let args = [
         format!("--config.file={}", dir.join("isobar.yml").display()),
         format!("--storage.tsdb.path={}", dir.join("data").display()),
@@ -48,7 +56,8 @@ fn measure_case(binary: &str, dir: &Path, is_enabled: bool, steps: &[Vec<Request
 
     let path =
         format!("/api/v1/query?query={}", percent_encode("sum(count_over_time({cluster='bench'}[1d]))"));
-    let stored: Value = serde_json::from_slice(&Client::new(ADDRESS).request("GET", &path, &[], &[])?.1)?;
+    let stored: Value =
+        serde_json::from_slice(&Client::new(ADDRESS).fetch_status_and_body("GET", &path, &[], &[])?.1)?;
     let stored: u64 =
         stored["data"]["result"][0]["value"][1].as_str().context("the stored samples")?.parse()?;
 
@@ -80,7 +89,7 @@ fn main() -> Result<()> {
             ("pair, off", false, &pair),
             ("pair, on", true, &pair),
         ] {
-            let mut result = measure_case(&isobar, &dir, is_enabled, steps)?;
+            let mut result = measure_ingest_cost(&isobar, &dir, is_enabled, steps)?;
             println!("{case:<16} {result}");
             result["case"] = case.into();
             results.push(result);

@@ -1,4 +1,5 @@
-//! Long history and many series: 30 days of 5,000 series, 400 days of 2,000 series, and 10 million active series.
+//! Benchmarks long histories and high cardinality: 30 days of 5,000 series, 400 days of 2,000
+//! series, and 10 million active series.
 //!
 //! Usage: `history --isobar BIN [--victoria BIN] [--baseline BIN] [--parts month,year,series] [--steps N] [--out FILE]`. The
 //! baseline is another version of Isobar. `--steps` is the number of scrapes in the part `series`.
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::generate::{Generator, HistoryGenerator, Shape};
+use benches::generate::{Generator, HistoryGenerator, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::{Server, disk_usage_bytes, evict_from_page_cache};
@@ -30,13 +31,13 @@ struct ServerSpec {
 }
 
 impl ServerSpec {
-    fn is_victoria(&self) -> bool {
+    fn is_victoria_metrics(&self) -> bool {
         self.name == "victoria"
     }
 
-    fn start(&self) -> Result<Server> {
+    fn start_server(&self) -> Result<Server> {
         std::fs::create_dir_all(&self.dir)?;
-        let (path_flag, listen_flag, other_flags) = if self.is_victoria() {
+        let (path_flag, listen_flag, other_flags) = if self.is_victoria_metrics() {
             (
                 "-storageDataPath",
                 "-httpListenAddr",
@@ -59,9 +60,9 @@ impl ServerSpec {
     }
 
     /// Starts the server and also returns the seconds until it was ready.
-    fn start_and_time(&self) -> Result<(Server, f64)> {
+    fn measure_startup(&self) -> Result<(Server, f64)> {
         let started = Instant::now();
-        Ok((self.start()?, started.elapsed().as_secs_f64()))
+        Ok((self.start_server()?, started.elapsed().as_secs_f64()))
     }
 }
 
@@ -118,8 +119,9 @@ fn time_request(client: &mut Client, path: &str) -> Result<f64> {
     Ok(latency)
 }
 
-/// Waits until only the last two days of each of the 8 shards are outside day files, if the server has any.
-fn wait_until_sealed(server: &Server) -> Result<()> {
+/// Waits until Isobar has sealed all but the last two days of each of its 8 shards into day files,
+/// and until the server is idle. Other servers only have to become idle.
+fn wait_until_days_sealed(server: &Server) -> Result<()> {
     for _ in 0..1800 {
         let metrics = String::from_utf8(Client::new(&server.address).get("/metrics")?)?;
         let days = metrics.lines().find_map(|line| line.strip_prefix("isobar_storage_days_in_pages "));
@@ -133,12 +135,12 @@ fn wait_until_sealed(server: &Server) -> Result<()> {
 
 fn measure_long_history(
     specs: &[ServerSpec],
-    shape: &Shape,
+    shape: &WorkloadShape,
     (days, series, interval_s): (i64, usize, i64),
 ) -> Result<Value> {
     let end = shape.start_ms / 1000;
     let steps = (days * DAY_S / interval_s) as usize;
-    let shape = Shape {
+    let shape = WorkloadShape {
         series,
         steps,
         interval_ms: interval_s * 1000,
@@ -149,24 +151,28 @@ fn measure_long_history(
     let requests: Vec<_> = HistoryGenerator::new(&shape).collect();
     let mut loaded = Vec::new();
     for spec in specs {
-        let server = spec.start()?;
+        let server = spec.start_server()?;
         send_steps(&server.address, "/api/v1/write", &requests, CONNECTIONS)?;
-        // A restart flushes everything, and ends Isobar's wait for further delayed samples.
+        // Restart the server: that flushes all data, and stops Isobar from waiting for further
+        // delayed samples.
         server.stop()?;
-        loaded.push(spec.start()?);
+        loaded.push(spec.start_server()?);
     }
-    loaded.iter().try_for_each(wait_until_sealed)?;
+    loaded.iter().try_for_each(wait_until_days_sealed)?;
 
     let queries = dashboard_queries(days, end);
     let mut results = json!({});
     let mut servers = Vec::new();
     for (spec, server) in specs.iter().zip(loaded) {
         server.stop()?;
-        let (server, restart) = spec.start_and_time()?;
+        let (server, restart) = spec.measure_startup()?;
         server.wait_until_idle(2.0)?;
 
-        let database_bytes =
-            disk_usage_bytes(&spec.dir.join(if spec.is_victoria() { "data/data" } else { "data/db" }))?;
+        let database_bytes = disk_usage_bytes(&spec.dir.join(if spec.is_victoria_metrics() {
+            "data/data"
+        } else {
+            "data/db"
+        }))?;
         evict_from_page_cache(&spec.dir)?;
         let before = server.disk_bytes_read()?;
         time_request(&mut Client::new(&server.address), &queries[0].1)?;
@@ -194,14 +200,14 @@ fn measure_long_history(
     Ok(results)
 }
 
-fn measure_active_series(specs: &[ServerSpec], shape: &Shape) -> Result<Value> {
+fn measure_active_series(specs: &[ServerSpec], shape: &WorkloadShape) -> Result<Value> {
     let mut results = json!({});
     for series in [100_000, 10_000_000] {
-        let mut generator = Generator::new(&Shape { series, ..shape.clone() });
+        let mut generator = Generator::new(&WorkloadShape { series, ..shape.clone() });
         let steps: Vec<_> = std::iter::from_fn(move || generator.next_step()).collect();
         let (creation, steady) = steps.split_at_checked(CREATION_STEPS).context("too few --steps")?;
         for spec in specs {
-            let server = spec.start()?;
+            let server = spec.start_server()?;
             send_steps(&server.address, "/api/v1/write", creation, CONNECTIONS)?;
             server.wait_until_idle(1.5)?;
 
@@ -212,7 +218,7 @@ fn measure_active_series(specs: &[ServerSpec], shape: &Shape) -> Result<Value> {
             let memory = server.memory_bytes("RssAnon")?;
 
             server.kill()?;
-            let restart = spec.start_and_time()?.1;
+            let restart = spec.measure_startup()?.1;
             std::fs::remove_dir_all(&spec.dir)?;
 
             for (name, value) in [

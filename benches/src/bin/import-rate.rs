@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::generate::{Generator, Request, Shape};
+use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::Client;
 use benches::options::Options;
 use benches::process::Server;
@@ -33,14 +33,16 @@ fn start_server(binary: &str, dir: &Path, flags: &[&str]) -> Result<Server> {
 fn create_prometheus_snapshot(binary: &str, dir: &Path, steps: &[Vec<Request>]) -> Result<PathBuf> {
     let prometheus =
         start_server(binary, dir, &["--web.enable-remote-write-receiver", "--web.enable-admin-api"])?;
-    // Connections must not drift an hour apart, or Prometheus rejects the slower one's samples.
+    // Send in chunks so that the connections cannot drift an hour apart, or Prometheus would reject
+    // the samples of the slower connection.
     for part in steps.chunks(40) {
         send_steps(ADDRESS, "/api/v1/write", part, CONNECTIONS)?;
     }
 
     let mut client = Client::new(ADDRESS).with_read_timeout(Duration::from_secs(600));
-    let response: Value =
-        serde_json::from_slice(&client.request("POST", "/api/v1/admin/tsdb/snapshot", &[], &[])?.1)?;
+    let response: Value = serde_json::from_slice(
+        &client.fetch_status_and_body("POST", "/api/v1/admin/tsdb/snapshot", &[], &[])?.1,
+    )?;
     prometheus.kill()?;
     Ok(dir.join("data/snapshots").join(response["data"]["name"].as_str().context("the snapshot's name")?))
 }
@@ -56,7 +58,7 @@ fn measure_import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
     let mut child = command.stdout(Stdio::piped()).spawn()?;
 
     while child.try_wait()?.is_none() {
-        // The process may end meanwhile.
+        // Ignore a read error, because the importer may have exited since the last check.
         let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap_or_default();
         let peak =
             status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
@@ -90,8 +92,9 @@ fn main() -> Result<()> {
     let isobar = std::fs::canonicalize(isobar)?.display().to_string();
 
     let now = shape.start_ms + shape.steps as i64 * shape.interval_ms;
-    let live = Generator::new(&Shape { start_ms: now, ..shape.clone() }).next_step().context("a step")?;
-    let mut generator = Generator::new(&Shape { start_ms: shape.start_ms - 86_400_000, ..shape });
+    let live =
+        Generator::new(&WorkloadShape { start_ms: now, ..shape.clone() }).next_step().context("a step")?;
+    let mut generator = Generator::new(&WorkloadShape { start_ms: shape.start_ms - 86_400_000, ..shape });
     let steps: Vec<_> = std::iter::from_fn(|| generator.next_step()).collect();
 
     let dir = std::env::temp_dir().join(format!("isobar-bench-import-{}", std::process::id()));

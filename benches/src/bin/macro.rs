@@ -16,7 +16,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 use benches::beside;
-use benches::generate::{Generator, Request, Shape};
+use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::{Server, disk_usage_bytes};
@@ -24,13 +24,14 @@ use benches::queries::{self, Query};
 use benches::send::send_steps;
 use serde_json::{Value, json};
 
-/// The number of initial steps, which include the cost of creating the series.
+/// The number of initial scrapes that are measured separately, because they include the cost of
+/// creating the series.
 const CREATION_STEPS: usize = 10;
 
-/// How often each query is timed as the first query after a start.
+/// The number of times that each query is timed as the first query after a server start.
 const COLD_STARTS: usize = 3;
 
-/// A server to be measured.
+/// The kind, binary and directory of a server to benchmark.
 struct ServerSpec {
     kind: String,
     binary: String,
@@ -38,7 +39,7 @@ struct ServerSpec {
     dir: PathBuf,
 }
 
-/// Which queries are timed, and for how long writes are measured.
+/// Selects which queries the benchmark times, and how many rounds of writes it measures.
 struct BenchScope {
     /// Only queries whose name contains this text are timed.
     query_filter: String,
@@ -46,7 +47,8 @@ struct BenchScope {
     write_rounds: usize,
 }
 
-/// Parses the command line into the servers to measure, the scope and the common options.
+/// Parses the command line into the servers to benchmark, the selection of measurements, and the
+/// common options.
 fn parse_options() -> Result<(Vec<ServerSpec>, BenchScope, Options)> {
     let mut specs = Vec::new();
     let mut query_filter = String::new();
@@ -124,7 +126,7 @@ fn start_server(ServerSpec { kind, binary, dir }: &ServerSpec) -> Result<Server>
 /// Runs all measurements and returns one result per server.
 fn measure_servers(
     specs: &[ServerSpec],
-    shape: &Shape,
+    shape: &WorkloadShape,
     steps: &[Vec<Request>],
     scope: &BenchScope,
 ) -> Result<Vec<Value>> {
@@ -139,12 +141,12 @@ fn measure_servers(
     }
 
     print_progress("warm queries");
-    let selected: Vec<_> = queries::build_all(shape)
+    let selected: Vec<_> = queries::build_benchmark_queries(shape)
         .into_iter()
         .filter(|query| query.name.contains(&scope.query_filter))
         .collect();
     let mut query_stats =
-        selected.iter().map(|query| query.measure_warm(&servers)).collect::<Result<Vec<_>>>()?;
+        selected.iter().map(|query| query.measure_warm_latency(&servers)).collect::<Result<Vec<_>>>()?;
 
     servers.into_iter().try_for_each(Server::kill)?;
     for (spec, result) in specs.iter().zip(&mut results) {
@@ -170,11 +172,12 @@ fn measure_servers(
     Ok(results)
 }
 
-/// Sends `steps` to an empty server and returns the cost, measured once the server is idle again.
+/// Writes the samples of `steps` to an empty server and returns the CPU, memory and disk cost,
+/// measured once the server is idle again.
 fn measure_ingest(
     spec: &ServerSpec,
     server: &Server,
-    shape: &Shape,
+    shape: &WorkloadShape,
     steps: &[Vec<Request>],
 ) -> Result<Value> {
     let empty_rss = server.memory_bytes("VmRSS")?;
@@ -211,7 +214,7 @@ fn measure_ingest(
 /// Restarts a killed server. Returns the seconds until it is ready and until a query counts all
 /// series.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-fn measure_restart(spec: &ServerSpec, shape: &Shape) -> Result<Value> {
+fn measure_restart(spec: &ServerSpec, shape: &WorkloadShape) -> Result<Value> {
     let started = Instant::now();
     let server = start_server(spec)?;
     let ready_s = started.elapsed().as_secs_f64();
@@ -242,7 +245,7 @@ fn measure_cold_query(specs: &[ServerSpec], query: &Query) -> Result<Vec<Vec<f64
     for _ in 0..COLD_STARTS {
         for (spec, latencies) in specs.iter().zip(&mut per_server) {
             let server = start_server(spec)?;
-            latencies.push(query.measure_once(&mut Client::new(&server.address))?);
+            latencies.push(query.measure_latency_once(&mut Client::new(&server.address))?);
             server.stop()?;
         }
     }
@@ -255,7 +258,7 @@ fn print_progress(step: &str) {
     eprintln!("{step}");
 }
 
-fn read_version(ServerSpec { kind, binary, .. }: &ServerSpec) -> String {
+fn read_server_version(ServerSpec { kind, binary, .. }: &ServerSpec) -> String {
     let flag = if kind == "isobar" { "version" } else { "--version" };
     let output = std::process::Command::new(binary).arg(flag).output();
     output.map_or_else(
@@ -316,8 +319,8 @@ fn print_report(results: &[Value]) {
     );
     println!("|---|{}", "---:|".repeat(results.len() + 2));
     for (i, query) in results[0]["queries"].as_array().into_iter().flatten().enumerate() {
-        let minimum = |ours: bool, key: &str| {
-            let candidates = results.iter().filter(|r| (r["server"] == "isobar") == ours);
+        let minimum = |is_isobar: bool, key: &str| {
+            let candidates = results.iter().filter(|r| (r["server"] == "isobar") == is_isobar);
             candidates.filter_map(|r| r["queries"][i][key].as_f64()).reduce(f64::min)
         };
         let ratio =
@@ -348,7 +351,7 @@ fn main() -> Result<()> {
     }
 
     let versions: BTreeMap<&str, String> =
-        specs.iter().map(|spec| (spec.kind.as_str(), read_version(spec))).collect();
+        specs.iter().map(|spec| (spec.kind.as_str(), read_server_version(spec))).collect();
     let mut runs = Vec::new();
     for run in 0..options.runs {
         print_progress(&format!("run {} of {}", run + 1, options.runs));

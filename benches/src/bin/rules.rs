@@ -1,9 +1,9 @@
-//! The cost of rules and alerts: Isobar and Prometheus evaluate the same rules over the same series, one
-//! after the other.
+//! Measures the cost of rules and alerts: Isobar and Prometheus evaluate the same rules over the
+//! same series, one server after the other.
 //!
-//! For each server: send some minutes of samples, load the rules, let them run for two intervals, measure
-//! four. Then one rule fires ten thousand alerts, which are sent to a receiver (Isobar) or an Alertmanager
-//! (Prometheus). Prints Markdown tables.
+//! Each server receives some minutes of samples and loads the rules. After two warm-up intervals,
+//! four evaluation intervals are measured. Then one rule fires ten thousand alerts, which are sent
+//! to a receiver (Isobar) or an Alertmanager (Prometheus). Prints Markdown tables.
 //!
 //! Usage: `rules --isobar BIN [--prometheus BIN] [--rules N] [--series N] [--steps N] [--out FILE]`
 
@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::generate::{Generator, Request, SERIES_PER_TARGET, Shape};
+use benches::generate::{Generator, Request, SERIES_PER_TARGET, WorkloadShape};
 use benches::http::Client;
 use benches::options::Options;
 use benches::process::Server;
@@ -98,7 +98,7 @@ type Notifications = Arc<Mutex<Vec<(usize, usize)>>>;
 
 /// Starts a mock receiver that accepts every notification. Returns its address and the list that it
 /// records them in.
-fn start_receiver() -> Result<(String, Notifications)> {
+fn start_mock_receiver() -> Result<(String, Notifications)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?.to_string();
     let notifications = Notifications::default();
@@ -138,7 +138,8 @@ fn record_notifications(mut stream: TcpStream, notifications: &Notifications) ->
     }
 }
 
-/// The kind, directory and alert receiver address of one server under test.
+/// The kind (`isobar` or `prometheus`), directory and alert receiver address of one server under
+/// test.
 struct ServerSetup<'a> {
     kind: &'a str,
     dir: &'a Path,
@@ -187,17 +188,18 @@ impl ServerSetup<'_> {
 }
 
 fn reload_config(server: &Server) -> Result<()> {
-    let (status, body) = Client::new(&server.address).request("POST", "/-/reload", &[], &[])?;
+    let (status, body) = Client::new(&server.address).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
     ensure!(status == 200, "the rules were not loaded: {}", String::from_utf8_lossy(&body));
     Ok(())
 }
 
 /// Writes a current sample to every series, because rules ignore samples older than five minutes.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-fn write_current_samples(server: &Server, shape: &Shape) -> Result<()> {
+fn write_current_samples(server: &Server, shape: &WorkloadShape) -> Result<()> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as i64;
-    // Targets are scraped within ten seconds of each other.
-    let mut generator = Generator::new(&Shape { steps: 1, start_ms: now - 10_000, ..shape.clone() });
+    // Start ten seconds in the past, because the generator spreads the targets' timestamps over ten
+    // seconds.
+    let mut generator = Generator::new(&WorkloadShape { steps: 1, start_ms: now - 10_000, ..shape.clone() });
     let steps: Vec<Vec<Request>> = generator.next_step().into_iter().collect();
     send_steps(&server.address, "/api/v1/write", &steps, 4).map(|_| ())
 }
@@ -219,16 +221,16 @@ fn sleep_intervals(intervals: u64) {
 }
 
 #[allow(clippy::disallowed_methods, clippy::print_stderr, reason = "a benchmark needs the system clock")]
-fn measure_server(
+fn measure_rule_evaluation(
     kind: &str,
     binary: &str,
     rule_count: usize,
     steps: &[Vec<Request>],
-    shape: &Shape,
+    shape: &WorkloadShape,
 ) -> Result<Value> {
     let dir = std::env::temp_dir().join(format!("isobar-rules-{}-{kind}", std::process::id()));
     std::fs::create_dir_all(&dir)?;
-    let (receiver, notifications) = start_receiver()?;
+    let (receiver, notifications) = start_mock_receiver()?;
     let setup = ServerSetup { kind, dir: &dir, receiver: &receiver };
     setup.write_config("groups: []\n")?;
 
@@ -247,11 +249,11 @@ fn measure_server(
         [read_counter(&server, names[0])?, read_counter(&server, names[1])?, read_counter(&server, missed)?];
     let started = Instant::now();
     let cpu = server.cpu_seconds()?;
-    let system = server.system_seconds()?;
+    let system = server.system_cpu_seconds()?;
     sleep_intervals(MEASURED_INTERVALS);
     let seconds = started.elapsed().as_secs_f64();
     let cpu = server.cpu_seconds()? - cpu;
-    let system = server.system_seconds()? - system;
+    let system = server.system_cpu_seconds()? - system;
     let after =
         [read_counter(&server, names[0])?, read_counter(&server, names[1])?, read_counter(&server, missed)?];
 
@@ -365,7 +367,7 @@ fn main() -> Result<()> {
         let mut results = Vec::new();
         for (kind, binary) in &servers {
             eprintln!("run {} of {}: {kind}", run + 1, options.runs);
-            results.push(measure_server(kind, binary, rule_count, &steps, &options.shape)?);
+            results.push(measure_rule_evaluation(kind, binary, rule_count, &steps, &options.shape)?);
         }
         println!("\n## Run {}\n", run + 1);
         print_report(&results);

@@ -1,12 +1,13 @@
-//! The targets of `make demo-scrape`: any number of them, each recording its scrapers and scrape times.
+//! Serves any number of mock scrape targets for `make demo-scrape`, and records which node scrapes
+//! each target and when.
 //!
 //! While scrapers join and leave, it reports the number of targets per scraper every few seconds. On SIGTERM
 //! it compares the stored samples with its records: no target may have two samples in one interval, and none
 //! may miss more than two.
 //!
-//! Usage: `scrape-fleet TARGETS INTERVAL_S DIRECTORY HOST:PORT`: writes `targets.json` for `file_sd_configs`
-//! into the directory, and queries the node at that address. Exit code 1 when something was stored twice, or
-//! too much is missing.
+//! Usage: `scrape-fleet TARGETS INTERVAL_S DIRECTORY HOST:PORT`: writes `targets.json` for
+//! `file_sd_configs` into the directory, and queries the node at that address. The exit code is 1
+//! if an interval has two samples, or if too many are missing.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,8 +29,8 @@ const MAX_MISSED_INTERVALS: i64 = 2;
 struct Scrape {
     at_ms: i64,
     target: usize,
-    /// The id of the scraping process.
-    process: u32,
+    /// The process id (PID) of the node that made the scrape.
+    scraper_pid: u32,
 }
 
 type Scrapes = Arc<Mutex<Vec<Scrape>>>;
@@ -39,7 +40,7 @@ fn now_ms() -> i64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64)
 }
 
-/// Serves and records the scrapes of one connection until the scraper hangs up.
+/// Serves and records the scrapes of one connection until the scraper disconnects.
 async fn serve_connection(stream: TcpStream, scrapes: Scrapes) -> Result<()> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
@@ -58,7 +59,7 @@ async fn serve_connection(stream: TcpStream, scrapes: Scrapes) -> Result<()> {
 
         let number = {
             let mut scrapes = scrapes.lock().unwrap_or_else(PoisonError::into_inner);
-            scrapes.push(Scrape { at_ms: now_ms(), target, process });
+            scrapes.push(Scrape { at_ms: now_ms(), target, scraper_pid: process });
             scrapes.len() - 1
         };
 
@@ -80,8 +81,8 @@ fn node_name_of_process(process: u32) -> Option<String> {
     flags.find_map(|flag| Some(flag.strip_prefix("--node.name=")?.to_owned()))
 }
 
-/// Formats a line with the number of targets that each node was the last to scrape during the past
-/// interval.
+/// Formats a line with the number of targets per node. Each target counts for the node that scraped
+/// it last within the past scrape interval.
 fn format_target_distribution(
     scrapes: &[Scrape],
     targets: usize,
@@ -91,7 +92,7 @@ fn format_target_distribution(
     let since = now_ms() - interval_ms;
     let mut last_scraper: BTreeMap<usize, u32> = BTreeMap::new();
     for scrape in scrapes.iter().rev().take_while(|scrape| scrape.at_ms >= since) {
-        last_scraper.entry(scrape.target).or_insert(scrape.process);
+        last_scraper.entry(scrape.target).or_insert(scrape.scraper_pid);
     }
 
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -108,7 +109,7 @@ fn format_target_distribution(
     let max_to_mean = counts.values().max().map_or(0.0, |max_to_mean| *max_to_mean as f64 / mean);
     let per_node: Vec<String> = counts.iter().map(|(name, count)| format!("{name} {count:>5}")).collect();
     format!(
-        "{:>6} of {targets} targets in {:.0} s: {}; the most is {max_to_mean:.2} times the mean",
+        "{:>6} of {targets} targets in {:.0} s: {}; the maximum is {max_to_mean:.2} times the mean",
         last_scraper.len(),
         interval_ms as f64 / 1e3,
         per_node.join("  ")
@@ -121,11 +122,12 @@ fn format_target_distribution(
 fn verify_stored_samples(address: &str, scrapes: &Scrapes, targets: usize, interval_ms: i64) -> Result<()> {
     let mut client = Client::new(address);
     let path = format!("/api/v1/query?query={}", percent_encode("fleet_scrape[2h]"));
-    let (status, body) = client.request("GET", &path, &[], b"")?;
+    let (status, body) = client.fetch_status_and_body("GET", &path, &[], b"")?;
     ensure!(status == 200, "{status}: {}", String::from_utf8_lossy(&body));
     let response: Value = serde_json::from_slice(&body)?;
 
-    // Copy the scrapes after the query, so that they include every stored one.
+    // Copy the recorded scrapes only after the query, so that every stored sample has its scrape in
+    // the copy.
     let scrapes = scrapes.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let series = response["data"]["result"].as_array().context("a result")?;
 
@@ -199,9 +201,10 @@ async fn main() -> Result<()> {
     tokio::spawn(async move {
         loop {
             match listener.accept().await {
-                // The task ends when the scraper disconnects.
+                // Detach the connection's task, which ends when the scraper disconnects.
                 Ok((stream, _)) => drop(tokio::spawn(serve_connection(stream, Arc::clone(&recorded)))),
-                // For example, too many open files. Existing connections keep working.
+                // Accepting can fail temporarily, for example with too many open files. Existing
+                // connections keep working, so log the error and retry.
                 Err(error) => {
                     eprintln!("scrape-fleet: {error}");
                     tokio::time::sleep(Duration::from_millis(100)).await;

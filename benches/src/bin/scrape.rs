@@ -130,7 +130,7 @@ impl MockTargets {
     }
 }
 
-/// Serves the scrapes and remote write requests of one connection until the client hangs up.
+/// Serves the scrapes and remote write requests of one connection until the client disconnects.
 async fn serve_connection(stream: TcpStream, mock: Arc<MockTargets>) -> Result<()> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
@@ -217,7 +217,7 @@ fn start_server(kind: &str, binary: &str, dir: &Path, config: &str) -> Result<Se
 }
 
 #[allow(clippy::disallowed_methods, clippy::print_stderr, reason = "a benchmark reads the clock and waits")]
-fn measure_server(
+fn measure_scrape_cost(
     kind: &str,
     binary: &str,
     (targets, intervals): (usize, u64),
@@ -303,7 +303,7 @@ fn main() -> Result<()> {
     let listener = runtime.block_on(TcpListener::bind("127.0.0.2:19196")).context("the targets' port")?;
     runtime.spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            // The task ends when the scraper disconnects.
+            // Detach the connection's task, which ends when the scraper disconnects.
             drop(tokio::spawn(serve_connection(stream, Arc::clone(&served))));
         }
     });
@@ -311,7 +311,7 @@ fn main() -> Result<()> {
     let mut results = Vec::new();
     for run in 0..options.runs {
         for (kind, binary) in &servers {
-            let mut result = measure_server(kind, binary, (targets, intervals), &mock)?;
+            let mut result = measure_scrape_cost(kind, binary, (targets, intervals), &mock)?;
             result["run"] = json!(run);
             results.push(result);
         }

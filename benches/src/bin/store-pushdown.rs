@@ -1,13 +1,15 @@
-//! Two Prometheus servers behind a standalone frontend: bytes, time and results with and without push-down.
+//! Queries two Prometheus servers through a standalone frontend, and compares the bytes
+//! transferred, the latency and the results with and without query push-down.
 //!
-//! Usage: `store-pushdown --isobar BIN --prometheus BIN [--series N] [--steps N] [--runs N] [--out FILE]`; the series are
-//! those of each server.
+//! Usage:
+//! `store-pushdown --isobar BIN --prometheus BIN [--series N] [--steps N] [--runs N] [--out FILE]`.
+//! `--series` is the number of series per server.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::generate::{Generator, Shape};
+use benches::generate::{Generator, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
@@ -90,7 +92,7 @@ fn main() -> Result<()> {
     let mut servers = Vec::new();
     for port in ports {
         let server = start_server("--prometheus", port, "", "--web.enable-remote-write-receiver")?;
-        let mut generator = Generator::new(&Shape { seed: port.into(), ..shape.clone() });
+        let mut generator = Generator::new(&WorkloadShape { seed: port.into(), ..shape.clone() });
         while let Some(step) = generator.next_step() {
             send_steps(&server.address, "/api/v1/write", &[step], 4)?;
         }

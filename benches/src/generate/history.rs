@@ -1,16 +1,17 @@
-//! Generates weeks of history for the same kind of targets, with churn. Each request holds an hour
-//! or more of each of its series, which is much faster to send than single scrapes.
+//! Generates weeks of history for the targets of [`super::Generator`], with churn. Each request
+//! holds an hour or more of each of its series, which is much faster to send than single scrapes.
 
-use super::{Request, SERIES_PER_TARGET, Series, Shape, Xorshift, make_series, put_varint};
+use super::{Request, SERIES_PER_TARGET, Series, WorkloadShape, Xorshift, generate_series, put_varint};
 
 /// The number of samples per series in one request.
 const STEPS_PER_REQUEST: usize = 60;
 /// The fraction of targets replaced per hour. The first target is never replaced.
 const HOURLY_CHURN: f64 = 0.01;
 
-/// An iterator whose items hold one request per target, covering the next 60 steps.
+/// Generates historical samples. Each item holds one remote write request per target, covering the
+/// next 60 scrapes.
 pub struct HistoryGenerator {
-    shape: Shape,
+    shape: WorkloadShape,
     targets: Vec<Vec<Series>>,
     targets_created: usize,
     rng: Xorshift,
@@ -18,8 +19,8 @@ pub struct HistoryGenerator {
 }
 
 impl HistoryGenerator {
-    /// Creates a generator positioned at the first step.
-    pub fn new(shape: &Shape) -> Self {
+    /// Creates a generator of historical samples that starts at the workload's first scrape.
+    pub fn new(shape: &WorkloadShape) -> Self {
         let mut generator = Self {
             shape: shape.clone(),
             targets: Vec::new(),
@@ -38,12 +39,12 @@ impl HistoryGenerator {
         self.targets_created += 1;
         let name = |number: usize| ["heap_bytes", "working_set_bytes"].get(number.checked_sub(40)?).copied();
         (0..SERIES_PER_TARGET)
-            .map(|number| make_series(self.targets_created, number, name(number), &[], &mut self.rng))
+            .map(|number| generate_series(self.targets_created, number, name(number), &[], &mut self.rng))
             .collect()
     }
 
     fn encode_request(&mut self, target: usize, steps: std::ops::Range<usize>) -> Request {
-        let Shape { start_ms, interval_ms, .. } = self.shape;
+        let WorkloadShape { start_ms, interval_ms, .. } = self.shape;
         let scrape = |step: usize| {
             let jitter = self.rng.next() % 4 * (target as u64 % 2);
             ((start_ms + step as i64 * interval_ms) as u64 + jitter, 1.0 + 0.5 * (step as f64 / 40.0).sin())
@@ -55,7 +56,7 @@ impl HistoryGenerator {
         for series in &mut self.targets[target] {
             message.clone_from(&series.labels);
             for (timestamp, load) in &scrapes {
-                series.advance(*load, &mut self.rng);
+                series.advance_value(*load, &mut self.rng);
                 let start = message.len();
                 message.extend_from_slice(&[0x12, 0, 0x09]);
                 message.extend_from_slice(&series.value.to_le_bytes());
@@ -84,7 +85,7 @@ impl Iterator for HistoryGenerator {
 
         let hours = (STEPS_PER_REQUEST as i64 * self.shape.interval_ms) as f64 / 3_600_000.0;
         for target in 1..self.targets.len() {
-            if self.rng.next_fraction() < HOURLY_CHURN * hours {
+            if self.rng.random_fraction() < HOURLY_CHURN * hours {
                 self.targets[target] = self.create_target();
             }
         }

@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
-/// An address with its display name. No part contains an ASCII control character other than a tab.
+/// An email address with its display name. No part contains an ASCII control character other than a
+/// tab.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EmailAddress {
-    /// The display name, or empty.
+    /// The display name that accompanies the email address; empty if there is none.
     pub name: String,
-    /// The part before the `@`, quoted where SMTP requires it.
+    /// The local part of the email address (before the `@`), quoted where SMTP requires it.
     pub local: String,
-    /// The part after the `@`.
+    /// The domain of the email address (after the `@`).
     pub domain: String,
 }
 
@@ -24,7 +25,7 @@ pub fn parse_addresses(text: &str) -> ParseResult<Vec<EmailAddress>> {
     loop {
         parser.parse_address(true, &mut list)?;
         parser.skip_comments()?;
-        if !parser.0.is_empty() && !parser.consume(',') {
+        if !parser.0.is_empty() && !parser.consume_char(',') {
             return Err("expected comma");
         }
         parser.skip_chars(&[' ', '\t', ',']);
@@ -36,12 +37,12 @@ pub fn parse_addresses(text: &str) -> ParseResult<Vec<EmailAddress>> {
 
 const SPACE: &[char] = &[' ', '\t'];
 
-fn is_visible(c: char) -> bool {
+fn is_visible_char(c: char) -> bool {
     c.is_ascii_graphic() || !c.is_ascii()
 }
 
 fn is_atom_char(c: char) -> bool {
-    is_visible(c) && !"()<>[]:;@\\,\"".contains(c)
+    is_visible_char(c) && !"()<>[]:;@\\,\"".contains(c)
 }
 
 /// Returns whether `c` may appear unquoted in a display name. Older versions of Go accept brackets
@@ -54,7 +55,7 @@ fn is_dot_atom(text: &str) -> bool {
     text.split('.').all(|part| !part.is_empty() && part.chars().all(is_atom_char))
 }
 
-/// A parser that holds the remaining input.
+/// A parser of email address lists. It holds the input that is not yet parsed.
 #[derive(Clone, Copy)]
 struct Parser<'a>(&'a str);
 
@@ -63,12 +64,12 @@ impl<'a> Parser<'a> {
         self.0 = self.0.trim_start_matches(chars);
     }
 
-    fn consume(&mut self, c: char) -> bool {
+    fn consume_char(&mut self, c: char) -> bool {
         self.0.strip_prefix(c).map(|rest| self.0 = rest).is_some()
     }
 
     fn next_char(&mut self) -> Option<char> {
-        self.0.chars().next().filter(|c| self.consume(*c))
+        self.0.chars().next().filter(|c| self.consume_char(*c))
     }
 
     /// Parses one address, or a group of addresses, into `list`.
@@ -82,25 +83,25 @@ impl<'a> Parser<'a> {
         if let Ok(address) = lookahead.parse_addr_spec() {
             *self = lookahead;
             self.skip_chars(SPACE);
-            let name = if self.consume('(') { self.parse_comment()? } else { String::new() };
+            let name = if self.consume_char('(') { self.parse_comment()? } else { String::new() };
             list.push(EmailAddress { name, ..address });
             return Ok(());
         }
 
         let name = if self.0.starts_with('<') { String::new() } else { self.parse_phrase()? };
-        if may_be_group && self.consume(':') {
+        if may_be_group && self.consume_char(':') {
             return self.parse_group(list);
         }
-        if !self.consume('<') {
+        if !self.consume_char('<') {
             return Err("missing '@' or angle-addr");
         }
         list.push(EmailAddress { name, ..self.parse_addr_spec()? });
-        if self.consume('>') { Ok(()) } else { Err("unclosed angle-addr") }
+        if self.consume_char('>') { Ok(()) } else { Err("unclosed angle-addr") }
     }
 
     fn parse_group(&mut self, list: &mut Vec<EmailAddress>) -> ParseResult<()> {
         self.skip_chars(SPACE);
-        if self.consume(';') {
+        if self.consume_char(';') {
             return Ok(());
         }
         loop {
@@ -123,11 +124,11 @@ impl<'a> Parser<'a> {
             Some(text) => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
         };
 
-        if !self.consume('@') {
+        if !self.consume_char('@') {
             return Err("missing @ in addr-spec");
         }
         self.skip_chars(SPACE);
-        let domain = if self.consume('[') {
+        let domain = if self.consume_char('[') {
             let (literal, rest) = self.0.split_once(']').ok_or("unclosed domain-literal")?;
             literal.parse::<IpAddr>().map_err(|_| "invalid IP address in domain-literal")?;
             self.0 = rest;
@@ -164,7 +165,7 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_quoted_string(&mut self) -> ParseResult<String> {
-        self.consume('"');
+        self.consume_char('"');
         let mut text = String::new();
         loop {
             let c = match self.next_char() {
@@ -173,13 +174,14 @@ impl<'a> Parser<'a> {
                 other => other,
             };
             match c.ok_or("unclosed quoted-string")? {
-                c if is_visible(c) || SPACE.contains(&c) => text.push(c),
+                c if is_visible_char(c) || SPACE.contains(&c) => text.push(c),
                 _ => return Err("bad character in quoted-string"),
             }
         }
     }
 
-    /// Parses the words of a comment whose opening parenthesis has been consumed.
+    /// Parses the words of a parenthesized comment in an email address, whose opening parenthesis
+    /// has been consumed.
     fn parse_comment(&mut self) -> ParseResult<String> {
         let mut text = String::new();
         let mut depth = 1usize;
@@ -192,13 +194,13 @@ impl<'a> Parser<'a> {
                 ')' => depth -= 1,
                 _ => {}
             }
-            text.push(if is_visible(c) { c } else { ' ' });
+            text.push(if is_visible_char(c) { c } else { ' ' });
         }
     }
 
     fn skip_comments(&mut self) -> ParseResult<()> {
         self.skip_chars(SPACE);
-        while self.consume('(') {
+        while self.consume_char('(') {
             self.parse_comment()?;
             self.skip_chars(SPACE);
         }

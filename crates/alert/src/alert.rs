@@ -17,8 +17,8 @@ const MAX_TRUNCATION_NOTE_BYTES: usize = 80;
 pub(crate) const MAX_TOTAL_ANNOTATION_BYTES: usize = 256 << 10;
 
 /// How to interpret an alert's end time. A resend that only extends the end time is not persisted,
-/// so the persisted value may be stale. From this state, the next lease holder can determine
-/// whether the alert was still firing.
+/// so the persisted value may be stale. From this state, the next node that holds the alerting
+/// lease can determine whether the alert was still firing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expiry {
     /// The alert was just posted, or was persisted by a version that persisted every resend.
@@ -35,7 +35,7 @@ pub enum Expiry {
     Ended,
 }
 
-/// The evaluation that last established the state of a global alert.
+/// The rule evaluation that last established the state of a global (multi-region) alert.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Evidence {
     /// The evaluation time in milliseconds.
@@ -44,7 +44,8 @@ pub struct Evidence {
     pub regions: BTreeSet<String>,
     /// The regions that were missing from the evaluation.
     pub missing: BTreeSet<String>,
-    /// False once a later evaluation has failed or lacked one of `regions`.
+    /// Whether the evaluation is still up to date; false once a later evaluation has failed or
+    /// lacked one of `regions`.
     pub is_current: bool,
 }
 
@@ -54,7 +55,7 @@ pub struct Alert {
     /// The labels that identify the alert.
     #[serde(with = "labels")]
     pub labels: Labels,
-    /// Additional information. Unlike labels, annotations may have empty values; see
+    /// The alert's annotations. Unlike labels, they may have empty values; see
     /// [`build_annotations`].
     #[serde(serialize_with = "labels::serialize", deserialize_with = "encoding::annotations")]
     pub annotations: Labels,
@@ -68,7 +69,7 @@ pub struct Alert {
     pub timeout: bool,
     /// A link to the source of the alert.
     pub generator_url: String,
-    /// How to interpret `ends_at`.
+    /// How to interpret `ends_at`, whose persisted value may be stale.
     #[serde(default)]
     pub expiry: Expiry,
     /// The tenant whose rule or request raised the alert. Earlier versions omit it; the label
@@ -113,7 +114,8 @@ impl Alert {
             }
 
             remaining -= name.len() + value.len().min(limit - name.len());
-            // A value that the sending node already truncated exceeds the limit by its note.
+            // An annotation that the sending node already truncated exceeds the limit by the length
+            // of the truncation note; keep it unchanged.
             if value.len() <= limit
                 || value.len() <= limit + MAX_TRUNCATION_NOTE_BYTES
                     && value.ends_with(&format!("the limit is {limit})"))
@@ -140,7 +142,7 @@ impl Alert {
 
     /// Merges an update with the same labels into this alert. `other` may be the older one, such as
     /// the last update from a node that was replaced.
-    pub fn merge(self, other: Self) -> Self {
+    pub fn merge_update(self, other: Self) -> Self {
         let overlaps = other.ends_at > self.starts_at && other.ends_at < self.ends_at
             || other.starts_at > self.starts_at && other.starts_at < self.ends_at;
         let owner = other.owner.clone().or_else(|| self.owner.clone());
@@ -161,7 +163,7 @@ impl Alert {
     }
 
     /// Validates the alert, with upstream's error messages.
-    pub fn validate(&self) -> Result<(), &'static str> {
+    pub fn validate_times_and_labels(&self) -> Result<(), &'static str> {
         if self.ends_at < self.starts_at {
             return Err("start time must be before end time");
         }
@@ -178,7 +180,7 @@ impl Alert {
 /// Builds the annotations of an alert, including those with empty values. Fails on an empty name.
 pub fn build_annotations(pairs: &BTreeMap<String, String>) -> Result<Labels, LabelError> {
     let mut bytes = Vec::new();
-    pairs.iter().for_each(|(name, value)| model::labels::push_pair(&mut bytes, name, value));
+    pairs.iter().for_each(|(name, value)| model::labels::push_label_pair(&mut bytes, name, value));
     Labels::from_canonical(&bytes)
 }
 
@@ -206,7 +208,7 @@ mod tests {
 
     #[test]
     fn fingerprints_match_those_of_alertmanager() {
-        // Computed by github.com/prometheus/common/model.
+        // The expected fingerprints were computed by github.com/prometheus/common/model.
         let labels = Labels::from_pairs([("alertname", "HighLoad"), ("instance", "a:1")]).unwrap();
         assert_eq!(format!("{:016x}", fingerprint(&labels)), "ac40b0d4919871fb");
         assert_eq!(format!("{:016x}", fingerprint(&Labels::empty())), "cbf29ce484222325");
@@ -227,7 +229,7 @@ mod tests {
             generator_url: String::new(),
         };
         let merged_span = |old: Alert, new: Alert| {
-            let merged = old.merge(new);
+            let merged = old.merge_update(new);
             (merged.starts_at, merged.ends_at)
         };
 
@@ -239,7 +241,8 @@ mod tests {
         assert_eq!(merged_span(alert(10, 90, 20, false), alert(10, 30, 30, false)), (10, 30));
         // The alert fires again after it has ended.
         assert_eq!(merged_span(alert(10, 20, 20, false), alert(30, 60, 30, false)), (30, 60));
-        // Outdated updates: one that is still firing, and one from the previous firing period.
+        // Outdated updates change neither the start nor the end: first a still-firing update of a
+        // resolved alert, then an update from the previous firing period.
         assert_eq!(merged_span(alert(10, 30, 30, false), alert(10, 90, 20, false)), (10, 30));
         assert_eq!(merged_span(alert(30, 60, 30, false), alert(10, 20, 20, false)), (30, 60));
     }

@@ -2,7 +2,8 @@
 
 use golang::Time;
 
-/// Times without an offset are in UTC. A fraction may follow the seconds even if the layout has none.
+/// The accepted date-time layouts, in Go's notation. Times without an offset are in UTC. A fraction
+/// may follow the seconds even if the layout has none.
 const LAYOUTS: [&str; 8] = [
     "2006-01-02T15:04:05Z07:00",
     "2006-01-02T15:04:05.000Z0700",
@@ -26,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_formats_of_go_openapi_are_accepted() {
+    fn all_go_openapi_date_time_formats_are_accepted() {
         for (text, expected) in [
             ("2026-01-02T03:04:05.123456789+01:00", "2026-01-02T02:04:05.123Z"),
             ("2026-01-02T3:04:05Z", "2026-01-02T03:04:05Z"),

@@ -17,8 +17,8 @@ use crate::state_store::{LeaseCheckedStore, LeaseState};
 use crate::template_data::TemplateData;
 use crate::templates::NotificationTemplates;
 
-/// How long the transport may overrun its own timeout, because it may already have received a
-/// status by then.
+/// How long a notification request may overrun the timeout given to the HTTP transport, which may
+/// already have received the response status by then.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// The initial and the maximum backoff between delivery attempts.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
@@ -29,7 +29,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// An HTTP client that sends notification requests with the settings of an `http_config`.
 pub trait Transport: Send + Sync {
     /// Sends a request and reads the start of the response, whatever its status, within `timeout`.
-    fn send<'a>(
+    fn send_request<'a>(
         &'a self,
         http: &'a HttpConfigYaml,
         request: &'a Request,
@@ -55,8 +55,8 @@ pub(crate) struct DeliveryOutcome {
     pub(crate) error: Option<String>,
     /// Whether the notification may have arrived in spite of the error.
     pub(crate) may_have_arrived: bool,
-    /// Whether the service accepted the notification. The error then concerns the response body or
-    /// an omitted part of the message.
+    /// Whether the service accepted the notification although `error` is set. The error then
+    /// concerns the response body or an omitted part of the message.
     pub(crate) is_accepted: bool,
     /// Whether the delivery was abandoned without a known outcome, because the node lost the
     /// alerting lease or stopped.
@@ -87,13 +87,14 @@ pub(crate) struct DeliveryJob<'a> {
     pub(crate) receiver: &'a str,
     pub(crate) integration: &'a Integration,
     pub(crate) templates: &'a Arc<NotificationTemplates>,
-    /// Set if the receiver is in a tenant's own configuration.
+    /// The tenant's own Alertmanager configuration if it defines the receiver; `None` otherwise.
     pub(crate) tenant: Option<&'a Arc<crate::TenantConfig>>,
-    /// The time at which retries stop, in ms.
+    /// The Unix time in milliseconds at which delivery retries stop.
     pub(crate) deadline: i64,
     /// Whether to skip retries once the notification may have arrived.
     pub(crate) at_most_once: bool,
-    /// Cancelled when this node loses the alerting lease.
+    /// A token that is cancelled when this node loses the alerting lease, which abandons the
+    /// delivery.
     pub(crate) lease_lost: &'a CancellationToken,
 }
 
@@ -106,8 +107,8 @@ pub(crate) struct DeliveryContext {
     pub(crate) stop: CancellationToken,
 }
 
-/// The decision after one attempt, and whether the message may have arrived although the attempt
-/// failed.
+/// The retry decision after one delivery attempt, and whether the message may have arrived although
+/// the attempt failed.
 type AttemptResult = (RetryDecision, bool);
 
 impl DeliveryContext {
@@ -147,7 +148,7 @@ impl DeliveryContext {
                 }
             };
 
-            let redact = |error: String| progress.redactor.redact(&error);
+            let redact = |error: String| progress.redactor.redact_error(&error);
             let (retry_after_ms, error) = match decision {
                 RetryDecision::Done => {
                     return DeliveryOutcome {
@@ -228,7 +229,7 @@ impl DeliveryContext {
                 since: notification.since,
                 previous_message_id: &notification.previous_message_id,
             };
-            let (route_labels, error) = crate::route_labels::render_skipping_failures(&templates, &data);
+            let (route_labels, error) = crate::route_labels::render_valid_route_labels(&templates, &data);
             if let Some(error) = error {
                 tracing::error!(%receiver, %error, "failed to render a route label; it is left out");
             }
@@ -272,10 +273,10 @@ impl DeliveryContext {
                 Ok(None) => return (RetryDecision::Done, false),
                 Err(decision) => return (decision, false),
             };
-            progress.redactor.add_request(&request);
+            progress.redactor.add_request_secrets(&request);
 
             // The timeout is enforced here too, in case the transport ignores it.
-            let sending = job.tenant.map_or(&self.transport, |tenant| &tenant.transport).send(
+            let sending = job.tenant.map_or(&self.transport, |tenant| &tenant.transport).send_request(
                 &integration.http,
                 &request,
                 timeout,
@@ -289,12 +290,16 @@ impl DeliveryContext {
                 }
             };
 
-            response.credentials.iter().for_each(|value| progress.redactor.add_header(value.expose()));
+            response
+                .credentials
+                .iter()
+                .for_each(|value| progress.redactor.add_header_secrets(value.expose()));
             match classify_response(&integration.service, &response) {
                 RetryDecision::Done => {
                     progress.message_id = accepted_message_id(&integration.service, &response);
                     if matches!(message, Message::Http(_)) {
-                        // A request that was accepted is not repeated when a later one fails.
+                        // Record the progress, so that a retry does not repeat the requests that
+                        // the service has already accepted.
                         progress.message = message.clone();
                     }
                     previous_response = Some(response);

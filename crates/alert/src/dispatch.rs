@@ -59,10 +59,11 @@ pub(crate) struct DispatcherCore {
     pub(crate) loaded: Arc<ActiveConfig>,
 }
 
-/// The part of a dispatcher that its loop, its deliveries and API requests share.
+/// The dispatcher state that the dispatch loop, the deliveries and API requests share.
 pub(crate) struct DispatcherShared {
     pub(crate) core: Arc<tokio::sync::Mutex<DispatcherCore>>,
-    /// The latest configuration. `core` adopts it the next time it is used.
+    /// The latest Alertmanager configuration. [`DispatcherShared::with_core`] applies it to the
+    /// state on its next call.
     pub(crate) loaded: Mutex<Arc<ActiveConfig>>,
     pub(crate) delivery: DeliveryContext,
     pub(crate) clock: Arc<dyn Clock>,
@@ -75,15 +76,15 @@ pub(crate) struct DispatcherShared {
     pub(crate) holds_lease: watch::Sender<bool>,
     /// Whether the state was loaded from this node's replica, without the lease, to serve reads
     /// while there is no quorum.
-    pub(crate) shows_replica: AtomicBool,
+    pub(crate) serves_from_replica: AtomicBool,
     /// Wakes the dispatch loop after a change that may have made a group due earlier.
     pub(crate) changed: Notify,
     /// Whether this dispatcher handles the cluster's alerts, which the gauges describe, rather than
     /// this node's built-in alerts.
     is_cluster_dispatcher: bool,
     started: AtomicBool,
-    /// Changes taken from the state but not yet moved to `unsaved`. They are kept here so that a
-    /// cancelled caller does not lose them.
+    /// The changes taken from the alerting state but not yet moved to `unsaved`. They are kept here
+    /// so that they are not lost if the persisting task is cancelled.
     encoded_changes: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     unsaved: PendingChanges,
     tasks: TaskTracker,
@@ -119,7 +120,7 @@ impl DispatcherShared {
             hold_predicate: Mutex::new(Arc::new(|_, _| false)),
             global: Mutex::default(),
             holds_lease: watch::Sender::new(false),
-            shows_replica: AtomicBool::new(false),
+            serves_from_replica: AtomicBool::new(false),
             changed: Notify::new(),
             is_cluster_dispatcher,
             started: AtomicBool::new(false),
@@ -132,7 +133,7 @@ impl DispatcherShared {
     }
 
     /// Starts the dispatch loop, unless it is already running.
-    pub(crate) fn start(self: &Arc<Self>) {
+    pub(crate) fn start_dispatch_loop(self: &Arc<Self>) {
         if !self.started.swap(true, Ordering::Relaxed) {
             self.tasks.spawn(run_dispatcher(Arc::clone(self)));
         }
@@ -154,11 +155,11 @@ impl DispatcherShared {
             let loaded = Arc::clone(&shared.loaded.lock());
             let now = shared.clock.now_ms();
             if !Arc::ptr_eq(&loaded, &core.loaded) {
-                // A new operator configuration always comes with new templates, so identical
-                // templates mean that only the tenants have changed.
+                // A reload of the main (non-tenant) configuration always comes with new templates,
+                // so identical templates mean that only the tenants' settings have changed.
                 if Arc::ptr_eq(&loaded.templates, &core.loaded.templates) {
                     let previous = Arc::clone(&core.loaded);
-                    core.state.reroute_tenants(&previous.config, &loaded.config, now);
+                    core.state.reroute_after_tenant_change(&previous.config, &loaded.config, now);
                 } else {
                     core.state.reroute_alerts(&loaded.config, now);
                 }
@@ -170,7 +171,8 @@ impl DispatcherShared {
         match task.await.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(value) => value,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // The runtime is shutting down and will drop this task too.
+            // The blocking task was cancelled: the runtime is shutting down and will drop this task
+            // too.
             Err(Err(_)) => std::future::pending().await,
         }
     }
@@ -198,7 +200,7 @@ impl DispatcherShared {
         };
         self.with_core(encode).await?;
         self.unsaved
-            .write_all(&*self.delivery.store, || std::mem::take(&mut *self.encoded_changes.lock()))
+            .persist_all_changes(&*self.delivery.store, || std::mem::take(&mut *self.encoded_changes.lock()))
             .await
     }
 
@@ -225,7 +227,7 @@ impl DispatcherShared {
 
         let final_persist = async {
             self.persist_changes().await?;
-            self.with_core(|_, core, now| core.state.record_alert_ends(now)).await;
+            self.with_core(|_, core, now| core.state.mark_firing_alerts_for_persistence(now)).await;
             self.persist_changes().await
         };
         if self.has_lease()
@@ -255,7 +257,8 @@ async fn run_dispatcher(shared: Arc<DispatcherShared>) {
         tokio::select! {
             LeaseLost = dispatch_until_lease_lost(&shared, &lease_lost) => {}
             () = store.wait_for_lease_loss() => {}
-            // In-flight deliveries may finish, and their outcomes are persisted.
+            // At shutdown, keep the state, so that in-flight deliveries can finish and their
+            // outcomes are persisted.
             () = stop.cancelled() => return,
         }
 
@@ -290,10 +293,11 @@ fn on_lease_acquired(
     now: i64,
 ) {
     core.restore_state(records, now);
-    // Until now, resent alerts went to another node, so expiry must start counting again.
+    // Until now, resent alerts went to the previous lease holder, so the time that counts towards
+    // alert expiry must start again.
     *shared.quorum.lock() = QuorumSpan::default();
     shared.holds_lease.send_replace(true);
-    shared.shows_replica.store(false, Ordering::Relaxed);
+    shared.serves_from_replica.store(false, Ordering::Relaxed);
     if shared.is_cluster_dispatcher {
         shared.metrics.holds_lease.set(1);
         let alerts = core.state.alerts.len();
@@ -326,9 +330,10 @@ async fn dispatch_until_lease_lost(
 
             let quorum = *shared.quorum.lock();
             state.expire_alerts(&loaded.config, quorum, now);
-            state.set_standby(&shared.global.lock().standby);
+            state.set_standby_state(&shared.global.lock().standby);
             let is_held = Arc::clone(&shared.hold_predicate.lock());
-            let notifications = state.flush_unless_held(&loaded.config, now, &|alert| is_held(alert, now));
+            let notifications =
+                state.flush_groups_except_held_alerts(&loaded.config, now, &|alert| is_held(alert, now));
 
             if is_gc_due {
                 state.collect_garbage(now);
@@ -339,7 +344,7 @@ async fn dispatch_until_lease_lost(
 
             let until = |next: i64| Duration::from_millis(u64::try_from(next - now).unwrap_or(0));
             let wake = started
-                + state.next_flush().map_or(GC_INTERVAL, |next| until(next).min(EXPIRY_CHECK_INTERVAL));
+                + state.next_flush_time().map_or(GC_INTERVAL, |next| until(next).min(EXPIRY_CHECK_INTERVAL));
             (notifications, Arc::clone(loaded), now, wake, started.elapsed())
         };
 
@@ -360,7 +365,8 @@ async fn dispatch_until_lease_lost(
             });
         }
 
-        // A step scans all alerts: however often they change, steps take at most half of a core.
+        // Each iteration scans all alerts. Sleeping as long as it took limits the loop to half of a
+        // core, however often alerts change.
         tokio::time::sleep(step_duration.min(EXPIRY_CHECK_INTERVAL)).await;
         tokio::select! {
             () = tokio::time::sleep_until(wake) => {}
@@ -374,7 +380,7 @@ fn update_gauges(metrics: &Metrics, state: &State, now: i64) {
     let firing = state.alerts.values().filter(|alert| !alert.is_resolved(now)).count();
     metrics.alerts.get_or_create(&StateLabel { state: "active" }).set(firing as i64);
     for silence_state in [SilenceState::Pending, SilenceState::Active, SilenceState::Expired] {
-        let count = state.silences.values().filter(|silence| silence.state(now) == silence_state).count();
+        let count = state.silences.values().filter(|silence| silence.state_at(now) == silence_state).count();
         metrics.silences.get_or_create(&StateLabel { state: silence_state.as_str() }).set(count as i64);
     }
 }

@@ -22,7 +22,7 @@ pub enum DropReason {
     TenantLimit,
 }
 
-/// The values of the label `reason`, in the order of [`DropReason`].
+/// The values of the dropped-alerts counter's `reason` label, in the order of [`DropReason`].
 const REASONS: [&str; 5] = ["invalid", "table_full", "evicted", "queue_full", "tenant_limit"];
 
 #[derive(Debug)]
@@ -39,11 +39,13 @@ impl DropCounters {
         Self(REASONS.map(|reason| (family.get_or_create_owned(&[("reason", reason)]), LogLimit::default())))
     }
 
-    pub(crate) fn count_and_log(&self, reason: DropReason, alerts: &[Labels], error: &str) {
+    pub(crate) fn record_dropped_alerts(&self, reason: DropReason, alerts: &[Labels], error: &str) {
         let Some(example) = alerts.first() else { return };
         let (counter, log_limit) = &self.0[reason as usize];
         counter.inc_by(alerts.len() as u64);
-        if let Some(count) = log_limit.record_and_take_if_due(alerts.len(), Instant::now().into_std()) {
+        if let Some(count) =
+            log_limit.count_events_and_take_if_log_due(alerts.len(), Instant::now().into_std())
+        {
             let label = |name| truncate_for_message(example.get(name).unwrap_or_default());
             let alertname = label("alertname");
             let tenant = label("tenant");

@@ -27,7 +27,7 @@ const MAX_BATCH_ALERTS: usize = 1000;
 /// The size of alert text in bytes at which a batch is full. Encoded as JSON, the batch may be six
 /// times as large.
 const MAX_BATCH_BYTES: usize = 1 << 20;
-/// The delay between two delivery attempts.
+/// The delay between two attempts to deliver alerts to the lease holder.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest time that a rule waits for the delivery of its alerts.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,14 +39,14 @@ pub trait LeaseHolderClient: Send + Sync {
     fn forward_alerts<'a>(&'a self, alerts: &'a [Alert]) -> BoxFuture<'a, Result<(), Failure>>;
 }
 
-/// An alert with the sequence number of the call that queued it.
+/// A queued alert, with the sequence number of the `enqueue_alerts` call that added it.
 type SequencedAlert = (u64, Alert);
 
 #[derive(Default)]
 struct AlertQueue {
-    /// The queued alerts by [`alert_key`].
+    /// The queued alerts, keyed by [`alert_key`].
     alerts: HashMap<u64, SequencedAlert>,
-    /// The keys of the queued alerts by [`rule_key`], oldest first.
+    /// One queue of alert keys for each rule, oldest first, keyed by [`rule_key`].
     queues: BTreeMap<u64, VecDeque<u64>>,
     /// The round-robin cursor: the next alert comes from the first rule at or after this key.
     next_rule: u64,
@@ -77,7 +77,7 @@ impl AlertQueue {
                 && self.queues.get(&rule_key(alert)).map_or(0, VecDeque::len) < RESERVED_PER_RULE
     }
 
-    fn push(&mut self, (sequence, alert): SequencedAlert) {
+    fn push_alert(&mut self, (sequence, alert): SequencedAlert) {
         let key = alert_key(&alert);
         let rule = rule_key(&alert);
         if self.alerts.insert(key, (sequence, alert)).is_none() {
@@ -85,7 +85,7 @@ impl AlertQueue {
         }
     }
 
-    fn pop(&mut self) -> Option<SequencedAlert> {
+    fn pop_round_robin(&mut self) -> Option<SequencedAlert> {
         let rule = *self.queues.range(self.next_rule..).chain(&self.queues).next()?.0;
         self.next_rule = rule.wrapping_add(1);
         let queue = self.queues.get_mut(&rule)?;
@@ -102,7 +102,8 @@ impl AlertQueue {
 pub struct Inbox {
     queue: Mutex<AlertQueue>,
     alerts_added: Notify,
-    /// All alerts with a lower sequence number have been delivered.
+    /// The delivery watermark: all alerts with a lower sequence number than this have been
+    /// delivered.
     delivered_below: watch::Sender<u64>,
 }
 
@@ -113,15 +114,19 @@ impl Inbox {
         // Drop oversized alerts here, since the lease holder would reject them.
         alerts.retain(|alert| {
             let count_invalid = |error: &&str| {
-                alerting.count_dropped(DropReason::Invalid, std::slice::from_ref(&alert.labels), error);
+                alerting.record_dropped_alerts(
+                    DropReason::Invalid,
+                    std::slice::from_ref(&alert.labels),
+                    error,
+                );
             };
-            alert.validate().inspect_err(count_invalid).is_ok()
+            alert.validate_times_and_labels().inspect_err(count_invalid).is_ok()
         });
 
         let mut delivered_below = self.delivered_below.subscribe();
         let (sequence, dropped) =
-            self.enqueue(alerts.into_iter().map(Alert::with_truncated_annotations).collect());
-        alerting.count_dropped(
+            self.enqueue_alerts(alerts.into_iter().map(Alert::with_truncated_annotations).collect());
+        alerting.record_dropped_alerts(
             DropReason::QueueFull,
             &dropped,
             "too many alerts are waiting for the lease holder",
@@ -138,7 +143,7 @@ impl Inbox {
 
     /// Queues alerts. Returns the sequence number of this call and the labels of the alerts that
     /// did not fit.
-    fn enqueue(&self, alerts: Vec<Alert>) -> (u64, Vec<Labels>) {
+    fn enqueue_alerts(&self, alerts: Vec<Alert>) -> (u64, Vec<Labels>) {
         let mut queue = self.queue.lock();
         let mut dropped = Vec::new();
         let sequence = queue.next_sequence;
@@ -146,7 +151,7 @@ impl Inbox {
 
         for alert in alerts {
             match queue.has_room_for(&alert) {
-                true => queue.push((sequence, alert)),
+                true => queue.push_alert((sequence, alert)),
                 false => dropped.push(alert.labels),
             }
         }
@@ -162,7 +167,7 @@ impl Inbox {
         let mut bytes = 0;
         while batch.len() < count
             && bytes < MAX_BATCH_BYTES
-            && let Some(next) = queue.pop()
+            && let Some(next) = queue.pop_round_robin()
         {
             bytes += alert_text_bytes(&next.1);
             batch.push(next);
@@ -172,18 +177,18 @@ impl Inbox {
 
     /// Requeues undelivered alerts behind the other alerts of their rule, unless a newer update of
     /// the alert is queued.
-    fn requeue(&self, alerts: Vec<SequencedAlert>) {
+    fn requeue_alerts(&self, alerts: Vec<SequencedAlert>) {
         let mut queue = self.queue.lock();
         for entry in alerts {
             if !queue.alerts.contains_key(&alert_key(&entry.1)) {
-                queue.push(entry);
+                queue.push_alert(entry);
             }
         }
     }
 
     /// Notifies waiting callers of the delivery progress. Must only be called while no batch is in
     /// flight.
-    fn publish_progress(&self) {
+    fn publish_delivery_progress(&self) {
         let queue = self.queue.lock();
         let lowest_queued =
             queue.alerts.values().map(|(sequence, _)| *sequence).min().unwrap_or(queue.next_sequence);
@@ -202,7 +207,8 @@ impl Inbox {
                 lease_holder.forward_alerts(&alerts).await
             }
         };
-        let on_rejected = |labels, error: &str| alerting.count_dropped(DropReason::Invalid, &[labels], error);
+        let on_rejected =
+            |labels, error: &str| alerting.record_dropped_alerts(DropReason::Invalid, &[labels], error);
         self.deliver_batches(send_batch, on_rejected).await;
     }
 
@@ -216,7 +222,7 @@ impl Inbox {
         loop {
             let mut parts = vec![self.take_batch(batch_size)];
             if parts[0].is_empty() {
-                self.publish_progress();
+                self.publish_delivery_progress();
                 self.alerts_added.notified().await;
                 continue;
             }
@@ -236,12 +242,12 @@ impl Inbox {
                         // Halve the batch size: the batch itself may be the cause, for example if
                         // it is too large for a slow link.
                         batch_size = part.len().div_ceil(2);
-                        parts.drain(..).chain([part]).for_each(|part| self.requeue(part));
+                        parts.drain(..).chain([part]).for_each(|part| self.requeue_alerts(part));
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             }
-            self.publish_progress();
+            self.publish_delivery_progress();
         }
     }
 }
@@ -273,30 +279,30 @@ mod tests {
     fn only_the_latest_update_of_an_alert_stays_queued() {
         let inbox = Inbox::default();
         let delivered_below = inbox.delivered_below.subscribe();
-        inbox.enqueue(vec![test_alert("a", 0, 10), test_alert("b", 0, 10)]);
+        inbox.enqueue_alerts(vec![test_alert("a", 0, 10), test_alert("b", 0, 10)]);
         let taken = inbox.take_batch(MAX_BATCH_ALERTS);
 
-        let (sequence, _) = inbox.enqueue(vec![test_alert("a", 0, 20)]);
-        inbox.requeue(taken);
-        inbox.publish_progress();
+        let (sequence, _) = inbox.enqueue_alerts(vec![test_alert("a", 0, 20)]);
+        inbox.requeue_alerts(taken);
+        inbox.publish_delivery_progress();
         assert!(*delivered_below.borrow() < sequence, "an alert of the first call is still queued");
 
         let mut remaining: Vec<_> =
             inbox.take_batch(MAX_BATCH_ALERTS).iter().map(|(_, alert)| alert.ends_at).collect();
         remaining.sort_unstable();
         assert_eq!(remaining, [10, 20]);
-        inbox.publish_progress();
+        inbox.publish_delivery_progress();
         assert!(*delivered_below.borrow() > sequence);
     }
 
     #[test]
-    fn a_flood_of_large_alerts_leaves_room_in_the_queue_and_in_the_next_batch() {
+    fn flood_of_large_alerts_does_not_starve_other_rules() {
         let inbox = Inbox::default();
         let annotations = Labels::from_pairs([("a", "x".repeat(60_000))]).unwrap();
         let flood = (0..MAX_QUEUED + 5)
             .map(|i| Alert { annotations: annotations.clone(), ..test_alert("Wordy", i, 10) });
-        assert_eq!(inbox.enqueue(flood.collect()).1.len(), 5);
-        assert_eq!(inbox.enqueue(vec![test_alert("Page", 0, 10)]).1, []);
+        assert_eq!(inbox.enqueue_alerts(flood.collect()).1.len(), 5);
+        assert_eq!(inbox.enqueue_alerts(vec![test_alert("Page", 0, 10)]).1, []);
 
         let batch = inbox.take_batch(MAX_BATCH_ALERTS);
         assert!(
@@ -310,7 +316,9 @@ mod tests {
         let inbox = Inbox::default();
         let accepted = Mutex::new(0);
         let dropped = Mutex::new(Vec::new());
-        inbox.enqueue((0..50).map(|i| test_alert("Good", i, 10)).chain([test_alert("Bad", 0, 10)]).collect());
+        inbox.enqueue_alerts(
+            (0..50).map(|i| test_alert("Good", i, 10)).chain([test_alert("Bad", 0, 10)]).collect(),
+        );
         let send_batch = |alerts: Vec<Alert>| {
             let is_good = alerts.iter().all(|alert| alert_name(alert) == "Good");
             *accepted.lock() += if is_good { alerts.len() } else { 0 };

@@ -5,18 +5,20 @@ use golang::yaml::{Kind, Node};
 
 use crate::yaml_reader::MappingReader;
 
-/// A range that includes both ends.
+/// A numeric range of a time interval, such as of weekdays or months, that includes both ends.
 type Range = (i64, i64);
 
 /// A recurring time interval. It contains the times that satisfy all of the conditions that are
 /// set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Interval {
-    /// Minutes of the day; the end is not included.
+    /// The ranges of minutes since midnight that the interval covers. The end of each range is
+    /// exclusive.
     times: Option<Vec<Range>>,
-    /// Days of the week, where 0 is Sunday.
+    /// The ranges of weekdays that the interval covers, where 0 is Sunday.
     weekdays: Option<Vec<Range>>,
-    /// Days of the month. Negative values count from the end of the month.
+    /// The ranges of days of the month that the interval covers. Negative values count from the end
+    /// of the month.
     days: Option<Vec<Range>>,
     months: Option<Vec<Range>>,
     years: Option<Vec<Range>>,
@@ -41,7 +43,7 @@ const MONTHS: [&str; 12] = [
 
 impl Interval {
     /// Whether the interval contains the timestamp `ms`.
-    pub fn contains(&self, ms: i64) -> bool {
+    pub fn contains_timestamp(&self, ms: i64) -> bool {
         let utc = Time::from_ms(ms);
         // The time zone was validated when the configuration was read.
         let now = utc.in_zone(&self.zone).unwrap_or(utc).to_civil();
@@ -80,11 +82,12 @@ impl Interval {
                                check: fn(Range) -> Result<(), String>| {
             let items = fields.read_list(key)?;
             let read_range = |item: &Node| {
-                // go-yaml leaves the zero value, without any check.
+                // A null item becomes the range (0, 0) without validation, because go-yaml leaves
+                // the zero value.
                 if item.kind == Kind::Null {
                     return Some((0, 0));
                 }
-                let parsed = parse_range(item.text().unwrap_or_default(), parse_bound)
+                let parsed = parse_range(item.scalar_text().unwrap_or_default(), parse_bound)
                     .and_then(|range| check(range).map(|()| range));
                 parsed.map_err(|error| fields.report_error_at(item, error)).ok()
             };
@@ -96,7 +99,7 @@ impl Interval {
             |(from, to): Range| if from > to { vec![(from, 6), (0, to)] } else { vec![(from, to)] };
         let weekdays: Option<Vec<Range>> = read_ranges("weekdays", parse_weekday, |_| Ok(()));
         interval.weekdays = weekdays.map(|ranges| ranges.into_iter().flat_map(split_wrapped).collect());
-        interval.days = read_ranges("days_of_month", parse_number, check_days);
+        interval.days = read_ranges("days_of_month", parse_number, validate_day_range);
         interval.months = read_ranges("months", parse_month, |(from, to)| match from > to {
             true => Err(format!("end month {} is before start month {}", month_name(to), month_name(from))),
             false => Ok(()),
@@ -145,7 +148,7 @@ fn parse_range(text: &str, parse_bound: fn(&str) -> Result<i64, String>) -> Resu
     }
 }
 
-fn check_days((from, to): Range) -> Result<(), String> {
+fn validate_day_range((from, to): Range) -> Result<(), String> {
     for day in [from, to] {
         if day == 0 || !(-31..=31).contains(&day) {
             return Err(format!("{day} is not a valid day of the month: out of range"));
@@ -154,7 +157,8 @@ fn check_days((from, to): Range) -> Result<(), String> {
     if from < 0 && to > 0 {
         return Err("end day must be negative if start day is negative".into());
     }
-    // Negative days are compared as they fall in the shortest month.
+    // To check the order of the bounds, negative days are counted from the end of the shortest
+    // month (28 days).
     let resolve_day = |day: i64| if day < 0 { 28 + day } else { day };
     if resolve_day(from) > resolve_day(to) {
         return Err(format!("end day {to} is always before start day {from}"));
@@ -242,8 +246,8 @@ mod tests {
             ("{}", "2026-12-18T00:00:00Z", ""),
         ] {
             let parsed = parse_interval(interval).unwrap();
-            assert!(parsed.contains(ms(inside)), "{interval}");
-            assert!(outside.is_empty() || !parsed.contains(ms(outside)), "{interval}");
+            assert!(parsed.contains_timestamp(ms(inside)), "{interval}");
+            assert!(outside.is_empty() || !parsed.contains_timestamp(ms(outside)), "{interval}");
         }
     }
 

@@ -6,8 +6,8 @@
 //! `config` reads alertmanager.yml. `inbox` queues the alerts of a node's rules for the holder of
 //! the alerting lease, which it reaches through a [`LeaseHolderClient`].
 //!
-//! State, routing and messages are functions of their arguments, including time. Not here: PromQL,
-//! series, HTTP clients (see [`Transport`]) and servers.
+//! State, routing and messages are functions of their arguments, including time. This crate
+//! contains no PromQL, series storage, HTTP clients (see [`Transport`]) or servers.
 //!
 //! # State
 //!
@@ -22,8 +22,8 @@
 //! # Regions
 //!
 //! Regions share no lease. They poll each other's notification logs and silences, and a standby
-//! sends the missing notifications after a wait (`state/peers.rs`). If regions disagree about an
-//! alert, the one with the better evidence decides (`state/findings.rs`).
+//! region sends the missing notifications after a wait (`state/peers.rs`). If regions disagree
+//! about an alert, the region with the better [`Evidence`] decides (`state/findings.rs`).
 
 mod address;
 mod alert;
@@ -66,13 +66,13 @@ pub use inbox::{Inbox, LeaseHolderClient};
 pub use interval::Interval;
 pub use manager::RegionSilencesResponse;
 pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, random_uuid};
-pub use matcher::{matcher_text, matchers_text, matches_value, parse_matcher, parse_matchers};
+pub use matcher::{format_matcher, format_matchers, matches_value, parse_matcher, parse_matchers};
 pub use notify::{MAX_RESPONSE_BYTES, Request, ServiceResponse};
 pub use route::{GroupTimers, Route};
 pub use schedule::Schedule;
 pub use silence::{LatestSilences, RegionSilences, Silence, SilenceScope, SilenceState, matcher_for_values};
 #[doc(hidden)]
-pub use smtp_delivery::fuzz as fuzz_smtp;
+pub use smtp_delivery::fuzz_smtp_codec as fuzz_smtp;
 pub use snapshot::{AlertStatus, GroupStatus, Snapshot};
 pub use standby::Standby;
 pub use state::QuorumSpan;

@@ -29,7 +29,8 @@ use crate::tenants::Tenants;
 pub use peers::{GlobalAlerts, PeerResponse};
 pub use region_silences::RegionSilencesResponse;
 
-/// Whether notifications about an alert have to wait at the given time.
+/// A predicate that returns whether notifications about an alert must be postponed at the given
+/// time.
 pub(crate) type HoldPredicate = Arc<dyn Fn(&Alert, i64) -> bool + Send + Sync>;
 
 /// The alerting service of a node. Must be used inside a tokio runtime.
@@ -41,7 +42,7 @@ pub struct Alerting {
     tenant: Option<TenantId>,
 }
 
-/// The alerts of a batch that were rejected. They are also counted and logged.
+/// A report of the alerts in a batch that were rejected. They are also counted and logged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IntakeReport {
     /// The validation error of each invalid alert.
@@ -69,7 +70,7 @@ pub struct AlertingDependencies {
 }
 
 impl Alerting {
-    /// Creates the service, which stays idle until the first configuration is applied.
+    /// Creates the alerting service, which stays idle until the first configuration is applied.
     pub fn new(dependencies: &AlertingDependencies, registry: &mut Registry) -> Self {
         let metrics = Metrics::new(registry);
         let built_in =
@@ -85,7 +86,7 @@ impl Alerting {
     /// kept. Must be called inside a tokio runtime.
     pub fn apply_config(&self, config: Config, templates: NotificationTemplates) {
         self.apply_config_to_built_in(config, templates);
-        self.shared.start();
+        self.shared.start_dispatch_loop();
     }
 
     /// Applies a configuration like [`Alerting::apply_config`], but starts only the dispatcher of
@@ -95,7 +96,7 @@ impl Alerting {
             config: Config { tenants: old.config.tenants.clone(), ..config },
             templates: Arc::new(templates),
         });
-        self.built_in.start();
+        self.built_in.start_dispatch_loop();
     }
 
     /// Postpones the notifications of the alerts that `hold` selects.
@@ -127,8 +128,8 @@ impl Alerting {
         Self { tenant, ..self.clone() }
     }
 
-    /// Calls `read` with the configuration that this handle may see. A tenant never sees the
-    /// operator's, which contains the routes of other tenants.
+    /// Calls `read` with the Alertmanager configuration that this handle may see. A tenant never
+    /// sees the cluster-wide configuration, which contains the routes of other tenants.
     fn with_visible_config<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
         let loaded = Arc::clone(&self.shared.loaded.lock());
         match self.tenant.as_ref().map(|tenant| loaded.config.tenants.configs.get(tenant)) {
@@ -146,7 +147,7 @@ impl Alerting {
 
     /// Waits until this node holds the alerting lease.
     pub async fn wait_for_lease(&self) {
-        // Cannot fail: the sender lives as long as `self`.
+        // `wait_for` cannot fail, because the channel's sender lives as long as `self`.
         let _ = self.shared.holds_lease.subscribe().wait_for(|holds_lease| *holds_lease).await;
     }
 
@@ -166,8 +167,9 @@ impl Alerting {
         let report =
             self.update_and_persist(|shared, core, now| ingest_alerts(shared, core, alerts, now)).await?;
 
-        // A resend writes nothing, so it would not reveal that another node has the lease by now.
-        let has_quorum = self.shared.quorum.lock().is_current(self.shared.clock.now_ms());
+        // Resending unchanged alerts persists nothing, so a lost lease would go unnoticed. Check
+        // the lease unless a quorum was seen recently.
+        let has_quorum = self.shared.quorum.lock().has_recent_quorum(self.shared.clock.now_ms());
         if !has_quorum && self.shared.delivery.store.check_lease().await != LeaseState::Held {
             return Err(Failure::unavailable("this node cannot confirm its lease for alerting", RETRY_AFTER));
         }
@@ -191,8 +193,8 @@ impl Alerting {
     }
 
     /// Counts and logs alerts that were dropped before they reached the dispatcher.
-    pub fn count_dropped(&self, reason: DropReason, alerts: &[Labels], error: &str) {
-        self.shared.metrics.dropped.count_and_log(reason, alerts, error);
+    pub fn record_dropped_alerts(&self, reason: DropReason, alerts: &[Labels], error: &str) {
+        self.shared.metrics.dropped.record_dropped_alerts(reason, alerts, error);
     }
 
     /// Records that the cluster has a quorum now. Alerts from rules expire only while this is
@@ -206,8 +208,8 @@ impl Alerting {
     pub async fn put_built_in_alert(&self, alert: Alert) {
         let alert_to_match = alert.clone();
         let silences = self.shared.with_core(move |shared, core, now| {
-            let has_silences = shared.has_lease() || shared.shows_replica.load(Ordering::Relaxed);
-            let owner = core.loaded.config.tenants.owner_if_enabled(&alert_to_match);
+            let has_silences = shared.has_lease() || shared.serves_from_replica.load(Ordering::Relaxed);
+            let owner = core.loaded.config.tenants.owner_if_multi_tenant(&alert_to_match);
             has_silences.then(|| {
                 core.state
                     .silence_index(now)
@@ -218,8 +220,8 @@ impl Alerting {
         });
         let silences = silences.await;
 
-        // Waits until the built-in dispatcher has started, because starting replaces its state. The
-        // sender lives as long as `self`.
+        // Wait until the dispatcher of built-in alerts has started, because starting replaces its
+        // state. `wait_for` cannot fail: the channel's sender lives as long as `self`.
         let _ = self.built_in.holds_lease.subscribe().wait_for(|is_started| *is_started).await;
         let insert_alert = move |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
             silences.into_iter().for_each(|silences| core.state.replace_silences(silences));
@@ -229,12 +231,12 @@ impl Alerting {
         self.built_in.changed.notify_one();
     }
 
-    /// Serves reads from `records` while this node does not hold the lease. `None` clears that
-    /// state again.
-    pub async fn show_replica(&self, records: Option<Vec<(Vec<u8>, Vec<u8>)>>) {
+    /// Loads the alerting state from `records` of this node's replica, to serve reads while the
+    /// node does not hold the lease. `None` clears that state again.
+    pub async fn serve_from_replica(&self, records: Option<Vec<(Vec<u8>, Vec<u8>)>>) {
         let show = |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
             if !shared.has_lease() {
-                shared.shows_replica.store(records.is_some(), Ordering::Relaxed);
+                shared.serves_from_replica.store(records.is_some(), Ordering::Relaxed);
                 match records {
                     Some(records) => core.restore_state(records, now),
                     None => core.state = State::default(),
@@ -245,13 +247,13 @@ impl Alerting {
     }
 
     /// Whether this node serves reads from its replica without holding the lease; see
-    /// [`Alerting::show_replica`].
-    pub fn shows_replica(&self) -> bool {
-        self.shared.shows_replica.load(Ordering::Relaxed)
+    /// [`Alerting::serve_from_replica`].
+    pub fn serves_from_replica(&self) -> bool {
+        self.shared.serves_from_replica.load(Ordering::Relaxed)
     }
 
     /// Returns the firing alerts that the cluster's rules have raised.
-    pub async fn rule_alerts(&self) -> Vec<Alert> {
+    pub async fn firing_rule_alerts(&self) -> Vec<Alert> {
         let is_held = |alert: &&Alert| alert.expiry == Expiry::Held;
         self.shared
             .with_core(move |_, core, _| core.state.alerts.values().filter(is_held).cloned().collect())
@@ -264,7 +266,7 @@ impl Alerting {
     }
 
     /// Returns the text of the configuration with secrets masked.
-    pub fn config_text(&self) -> String {
+    pub fn masked_config_yaml(&self) -> String {
         self.with_visible_config(|config| config.masked_yaml.clone())
     }
 
@@ -281,7 +283,7 @@ impl Alerting {
         })
     }
 
-    /// Returns all visible silences, sorted by ID.
+    /// Returns the silences that this handle's tenant may see, sorted by ID.
     pub async fn list_silences(&self) -> Vec<Arc<Silence>> {
         let tenant = self.tenant.clone();
         self.shared
@@ -313,7 +315,7 @@ impl Alerting {
         let tenant = self.tenant.clone();
 
         let set = move |_: &DispatcherShared, DispatcherCore { state, loaded }: &mut DispatcherCore, now| {
-            if [&silence.id, &id].iter().any(|id| is_foreign_silence(state, id, tenant.as_ref())) {
+            if [&silence.id, &id].iter().any(|id| is_other_tenants_silence(state, id, tenant.as_ref())) {
                 return Err("silence not found".to_owned());
             }
             if state.silences.get(&id).is_some_and(|existing| !existing.annotations.contains_key(COPIED_FROM))
@@ -334,16 +336,17 @@ impl Alerting {
         let id = id.to_owned();
         let tenant = self.tenant.clone();
         self.update_and_persist(move |_, core, now| {
-            !is_foreign_silence(&core.state, &id, tenant.as_ref()) && core.state.expire_silence(&id, now)
+            !is_other_tenants_silence(&core.state, &id, tenant.as_ref())
+                && core.state.expire_silence(&id, now)
         })
         .await
     }
 
     /// Returns a snapshot of the firing alerts, including the built-in ones.
-    pub async fn snapshot(&self) -> Snapshot {
+    pub async fn snapshot_firing_alerts(&self) -> Snapshot {
         let tenant = self.tenant.clone();
         let firing_alerts = move |_: &DispatcherShared, core: &mut DispatcherCore, now| {
-            FiringAlerts::capture(core, tenant.as_ref(), now)
+            FiringAlerts::capture_from_dispatcher(core, tenant.as_ref(), now)
         };
         let tables = [
             self.shared.with_core(firing_alerts.clone()).await,
@@ -352,7 +355,7 @@ impl Alerting {
         Snapshot { tables, external_url: self.shared.delivery.external_url.clone() }
     }
 
-    /// Returns the recent deliveries, newest first.
+    /// Returns the recent notification deliveries, newest first.
     pub async fn recent_deliveries(&self) -> Vec<Arc<Delivery>> {
         let mut deliveries = Vec::new();
         for shared in [&self.shared, &self.built_in] {
@@ -362,7 +365,8 @@ impl Alerting {
         if let Some(tenant) = &self.tenant {
             let tenant_view = |delivery: &Arc<Delivery>| {
                 let [firing, resolved] = *delivery.tenants.get(tenant.as_str())?;
-                // A receiver's response may quote other tenants' alerts from a shared group.
+                // Hide the error of a group shared by several tenants: the receiver's response may
+                // quote other tenants' alerts.
                 let is_hidden = delivery.tenants.len() > 1 && !delivery.error.is_empty();
                 let error = if is_hidden { "the notification failed" } else { &delivery.error }.to_owned();
                 Some(Arc::new(Delivery { firing, resolved, error, ..Delivery::clone(delivery) }))
@@ -382,7 +386,7 @@ impl Alerting {
 }
 
 /// Whether the silence `id` exists but does not belong to `tenant`.
-fn is_foreign_silence(state: &State, id: &str, tenant: Option<&TenantId>) -> bool {
+fn is_other_tenants_silence(state: &State, id: &str, tenant: Option<&TenantId>) -> bool {
     state.silences.get(id).is_some_and(|silence| silence.view_for_tenant(tenant).is_none())
 }
 
@@ -404,7 +408,7 @@ fn ingest_alerts(
         }
         if alert.ends_at == 0 {
             alert.timeout = true;
-            alert.ends_at = now + loaded.config.for_alert(&alert).resolve_timeout;
+            alert.ends_at = now + loaded.config.config_for_alert(&alert).resolve_timeout;
         }
         if !(1..now).contains(&alert.updated_at) {
             alert.updated_at = now;
@@ -412,24 +416,28 @@ fn ingest_alerts(
 
         let status = if alert.is_resolved(now) { "resolved" } else { "firing" };
         metrics.received.get_or_create(&StatusLabel { status }).inc();
-        match alert.validate() {
+        match alert.validate_times_and_labels() {
             Ok(()) => valid.push(alert),
             Err(error) => {
                 metrics.invalid.inc();
-                metrics.dropped.count_and_log(DropReason::Invalid, &[alert.labels], error);
+                metrics.dropped.record_dropped_alerts(DropReason::Invalid, &[alert.labels], error);
                 invalid.push(error.to_owned());
             }
         }
     }
 
     let overflow = state.insert_alerts(&loaded.config, valid, now);
-    metrics.dropped.count_and_log(DropReason::TableFull, &overflow.table_full, "the alert table is full");
-    metrics.dropped.count_and_log(
+    metrics.dropped.record_dropped_alerts(
+        DropReason::TableFull,
+        &overflow.table_full,
+        "the alert table is full",
+    );
+    metrics.dropped.record_dropped_alerts(
         DropReason::Evicted,
         &overflow.evicted,
         "the alert table is full; evicting resolved alerts",
     );
-    metrics.dropped.count_and_log(
+    metrics.dropped.record_dropped_alerts(
         DropReason::TenantLimit,
         &overflow.over_limit,
         "the tenant has reached max_alerts",

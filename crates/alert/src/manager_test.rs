@@ -21,7 +21,7 @@ impl AlertStateStore for NoQuorumStore {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn write(&self, _changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_changes(&self, _changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(std::future::ready(Err(WriteError::Failed("no quorum".into()))))
     }
 
@@ -39,7 +39,7 @@ impl AlertStateStore for NoQuorumStore {
 struct MockTransport(mpsc::UnboundedSender<String>, ServiceResponse, Duration);
 
 impl Transport for MockTransport {
-    fn send<'a>(
+    fn send_request<'a>(
         &'a self,
         _http: &'a HttpConfigYaml,
         request: &'a Request,
@@ -130,8 +130,8 @@ fn test_alert() -> Alert {
 }
 
 /// Fires one alert. Returns the number of requests sent within `seconds`, and the error of each
-/// delivery in the journal.
-async fn requests_and_errors_after(
+/// recorded delivery.
+async fn fire_alert_and_collect_outcomes(
     receiver: &str,
     response: ServiceResponse,
     delay_secs: u64,
@@ -151,7 +151,7 @@ async fn requests_and_errors_after(
 #[tokio::test(start_paused = true)]
 async fn notifications_and_shutdown_work_although_writes_fail() {
     let (alerting, mut bodies) = start_with_receiver(NoQuorumStore, WEBHOOK, json_response(200, ""), 0).await;
-    // The sender must retry, but the notification is sent anyway.
+    // Posting the alert fails, so its sender must retry, but the notification is sent anyway.
     assert!(alerting.put_alerts(vec![test_alert()]).await.is_err());
     bodies.recv().await.unwrap();
     tokio::time::timeout(Duration::from_secs(60), alerting.shutdown()).await.expect("shutdown completes");
@@ -180,13 +180,13 @@ async fn built_in_alerts_need_no_storage_and_obey_silences() {
         })
         .await;
     tokio::time::sleep(Duration::from_secs(200)).await;
-    assert_eq!((bodies.len(), alerting.snapshot().await.list_alerts(|_| true).len()), (0, 2));
+    assert_eq!((bodies.len(), alerting.snapshot_firing_alerts().await.list_alerts(|_| true).len()), (0, 2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn delivery_attempt_may_last_the_whole_group_interval() {
     assert_eq!(
-        requests_and_errors_after(WEBHOOK, json_response(200, ""), 55, 200).await,
+        fire_alert_and_collect_outcomes(WEBHOOK, json_response(200, ""), 55, 200).await,
         (1, vec![String::new()])
     );
 }
@@ -195,7 +195,7 @@ async fn delivery_attempt_may_last_the_whole_group_interval() {
 async fn retry_after_only_lengthens_the_backoff() {
     for (header, count) in [("", 6), ("0", 6), ("-1", 6), ("4", 3)] {
         let busy = ServiceResponse { retry_after: header.into(), ..json_response(503, "") };
-        assert_eq!(requests_and_errors_after(WEBHOOK, busy, 0, 10).await.0, count, "{header:?}");
+        assert_eq!(fire_alert_and_collect_outcomes(WEBHOOK, busy, 0, 10).await.0, count, "{header:?}");
     }
 }
 
@@ -211,13 +211,13 @@ async fn successful_status_is_not_retried_whatever_the_body() {
     ] {
         for body in ["", "ok\n", "<html>", r#"{"result":"success"}"#, r#"{"ok":1}"#, &long_body[..999]] {
             assert_eq!(
-                requests_and_errors_after(receiver, json_response(200, body), 0, 200).await.0,
+                fire_alert_and_collect_outcomes(receiver, json_response(200, body), 0, 200).await.0,
                 1,
                 "{receiver} {body}"
             );
         }
         assert_eq!(
-            requests_and_errors_after(receiver, json_response(200, &long_body), 0, 200).await,
+            fire_alert_and_collect_outcomes(receiver, json_response(200, &long_body), 0, 200).await,
             (1, vec![String::new()]),
             "{receiver}"
         );
@@ -225,7 +225,7 @@ async fn successful_status_is_not_retried_whatever_the_body() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn error_pages_do_not_reveal_secrets() {
+async fn secrets_in_receiver_error_responses_are_redacted() {
     let page = r#"{"message":"no %2FT0KEN","description":"no /T0KEN?"}"#;
     for (receiver, credentials) in [
         (WEBHOOK, ""),
@@ -242,7 +242,7 @@ async fn error_pages_do_not_reveal_secrets() {
             credentials: vec![http_client::Secret::new(credentials)],
             ..json_response(400, page)
         };
-        let errors = requests_and_errors_after(receiver, response, 0, 5).await.1.concat();
+        let errors = fire_alert_and_collect_outcomes(receiver, response, 0, 5).await.1.concat();
         assert!(errors.contains("no /<secret>") && !errors.contains("T0KEN"), "{receiver}: {errors}");
     }
 }
@@ -282,7 +282,7 @@ receivers: [{{name: z, {WEBHOOK}}}, {{name: a}}]"#
     let body = bodies.recv().await.unwrap();
     assert!(body.contains(r#""commonAnnotations":{"empty":""},"routeLabels":{"name":"A"}"#), "{body}");
 
-    let snapshot = alerting.snapshot().await;
+    let snapshot = alerting.snapshot_firing_alerts().await;
     let groups = snapshot.list_groups(|_| true, |_| true);
     assert_eq!(groups[0].route_labels, BTreeMap::from([("name".into(), "A".into())]));
     assert_eq!(groups[0].alerts[0].receivers, ["a", "z"]);

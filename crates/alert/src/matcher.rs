@@ -10,9 +10,9 @@ const OPERATORS: [(&str, MatchOp); 4] =
 /// Parses a list such as `{a="b", c=~"d.*"}` and returns the matchers sorted. The braces are
 /// optional.
 pub fn parse_matchers(text: &str) -> Result<Vec<Matcher>, String> {
-    let mut matchers = match parse_classic_list(text) {
+    let mut matchers = match parse_classic_matcher_list(text) {
         Ok(matchers) => matchers,
-        Err(error) => parse_utf8_list(text).ok_or(error)?,
+        Err(error) => parse_utf8_matcher_list(text).ok_or(error)?,
     };
     sort_matchers(&mut matchers);
     Ok(matchers)
@@ -23,7 +23,7 @@ pub fn parse_matcher(text: &str) -> Result<Matcher, String> {
     if text.starts_with('{') || text.ends_with('}') {
         return Err(format!("unexpected open or close brace: {text}"));
     }
-    parse_classic_matcher(text).or_else(|error| match parse_utf8_list(text).as_deref() {
+    parse_classic_matcher(text).or_else(|error| match parse_utf8_matcher_list(text).as_deref() {
         Some([matcher]) => Ok(matcher.clone()),
         _ => Err(error),
     })
@@ -43,7 +43,7 @@ pub(crate) fn sort_matchers(matchers: &mut [Matcher]) {
 }
 
 /// Whether all `matchers` match `labels`. A missing label counts as empty.
-pub(crate) fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
+pub(crate) fn all_matchers_match(matchers: &[Matcher], labels: &Labels) -> bool {
     matchers.iter().all(|matcher| matches_value(matcher, labels.get(matcher.name()).unwrap_or("")))
 }
 
@@ -51,37 +51,39 @@ pub(crate) fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
 pub fn matches_value(matcher: &Matcher, value: &str) -> bool {
     let Some(regex) = matcher.regex() else { return matcher.matches(value) };
     let mut is_match = regex.is_match(value);
-    // The stricter expression matches a subset, and differs only in this rare case.
+    // Match again with a regex in which `.` excludes line feeds. That regex matches a subset, and
+    // the result can differ only in this rare case.
     if is_match && value.contains('\n') && matcher.value().contains('.') {
-        // Only an unterminated `\Q` fails inside a group, and Alertmanager rejects that.
-        let strict = Regex::for_matching(&format!("(?-s:{})", matcher.value()));
+        // Wrapping the regex in a group fails only for an unterminated `\Q`, which Alertmanager
+        // rejects.
+        let strict = Regex::compile_without_captures(&format!("(?-s:{})", matcher.value()));
         is_match = strict.map_or(true, |strict| strict.is_match(value));
     }
     is_match == (matcher.op() == MatchOp::Regex)
 }
 
 /// Formats matchers as `{a="b",c=~"d"}`, the form used in route keys.
-pub fn matchers_text(matchers: &[Matcher]) -> String {
-    format!("{{{}}}", matchers.iter().map(matcher_text).collect::<Vec<_>>().join(","))
+pub fn format_matchers(matchers: &[Matcher]) -> String {
+    format!("{{{}}}", matchers.iter().map(format_matcher).collect::<Vec<_>>().join(","))
 }
 
 /// Formats a matcher as `a="b"`.
-pub fn matcher_text(matcher: &Matcher) -> String {
+pub fn format_matcher(matcher: &Matcher) -> String {
     let name = matcher.name();
     let operator = matcher.op().as_str();
     let value = matcher.value();
-    if name.contains(is_reserved) {
+    if name.contains(is_reserved_char) {
         return format!("{}{operator}{}", golang::quote(name), golang::quote(value));
     }
     let value = value.replace('\\', "\\\\").replace('\n', "\\n").replace('"', "\\\"");
     format!("{name}{operator}\"{value}\"")
 }
 
-fn is_reserved(c: char) -> bool {
+fn is_reserved_char(c: char) -> bool {
     c.is_whitespace() || "{}!=~,\\\"'`".contains(c)
 }
 
-fn parse_classic_list(text: &str) -> Result<Vec<Matcher>, String> {
+fn parse_classic_matcher_list(text: &str) -> Result<Vec<Matcher>, String> {
     let text = text.strip_prefix('{').unwrap_or(text);
     let text = text.strip_suffix('}').unwrap_or(text);
 
@@ -151,7 +153,7 @@ fn parse_classic_matcher(text: &str) -> Result<Matcher, String> {
 }
 
 /// Parses a list of matchers in the UTF-8 syntax. Returns `None` if it is invalid.
-fn parse_utf8_list(text: &str) -> Option<Vec<Matcher>> {
+fn parse_utf8_matcher_list(text: &str) -> Option<Vec<Matcher>> {
     let mut rest = text.trim();
     let has_braces = rest.starts_with('{');
     if has_braces {
@@ -190,7 +192,7 @@ fn parse_token(text: &str) -> Option<(String, &str)> {
         let (quoted, rest) = text.split_at(end.0 + 1);
         return Some((golang::unquote(quoted)?, rest));
     }
-    let len = text.find(is_reserved).unwrap_or(text.len());
+    let len = text.find(is_reserved_char).unwrap_or(text.len());
     (len > 0).then(|| (text[..len].to_owned(), &text[len..]))
 }
 
@@ -207,13 +209,13 @@ mod tests {
             (r#"a="x\"y\\z\n""#, r#"{a="x\"y\\z\n"}"#),
             ("", "{}"),
             ("{}", "{}"),
-            // A missing closing brace is accepted.
+            // A matcher list without its closing brace is accepted.
             (r#"{foo="bar""#, r#"{foo="bar"}"#),
             (r#""my label"="ü",b=2"#, r#"{b="2","my label"="ü"}"#),
             ("ünicode=x", r#"{ünicode="x"}"#),
             (r"a=\d", r#"{a="\\d"}"#),
         ] {
-            assert_eq!(matchers_text(&parse_matchers(text).unwrap()), expected, "{text}");
+            assert_eq!(format_matchers(&parse_matchers(text).unwrap()), expected, "{text}");
         }
     }
 
@@ -231,7 +233,7 @@ mod tests {
             (r"a=~.\s.", true),
             ("a=~[^z]+", true),
         ] {
-            assert_eq!(matches_all(&parse_matchers(text).unwrap(), &labels), expected, "{text}");
+            assert_eq!(all_matchers_match(&parse_matchers(text).unwrap(), &labels), expected, "{text}");
         }
     }
 

@@ -12,7 +12,8 @@ use prometheus_client::registry::Registry;
 
 use crate::dropped::DropCounters;
 
-/// The version of Alertmanager that Isobar follows. karma selects its API client by it.
+/// The version of Alertmanager that Isobar follows. The karma dashboard selects its API client by
+/// this version.
 const ALERTMANAGER_VERSION: &str = "0.35.0";
 
 /// Counts failed template executions. Process-wide, because templates are also executed without an

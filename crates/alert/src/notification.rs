@@ -19,11 +19,12 @@ use crate::state::{Delivery, Notification};
 #[derive(Default)]
 pub(crate) struct Fallbacks(Mutex<BTreeMap<(String, String, i64), FallbackEntry>>);
 
-/// The expiry time of a fallback entry in ms, and whether the fallback delivery succeeded.
+/// The state of one fallback delivery: when the entry expires (in ms), and a cell for whether the
+/// delivery succeeded.
 type FallbackEntry = (i64, Arc<OnceCell<bool>>);
 
 impl Fallbacks {
-    fn result_cell(&self, notification: &Notification) -> Arc<OnceCell<bool>> {
+    fn fallback_result_cell(&self, notification: &Notification) -> Arc<OnceCell<bool>> {
         let Notification { key, now, deadline, .. } = notification;
         let mut entries = self.0.lock();
         entries.retain(|_, (expires_at, _)| *expires_at > *now);
@@ -33,7 +34,7 @@ impl Fallbacks {
 }
 
 /// Delivers a notification, using fallback receivers if that fails, and records the outcome.
-/// `is_persisted` is whether the intent to send it is durable.
+/// `is_persisted` is whether the record that the notification is about to be sent is durable.
 pub(crate) async fn send_notification(
     shared: &Arc<DispatcherShared>,
     loaded: &ActiveConfig,
@@ -43,7 +44,7 @@ pub(crate) async fn send_notification(
 ) {
     let receiver_name = &notification.key.receiver;
     let route = &notification.group.0;
-    let crate::Config { extras, receivers, .. } = loaded.config.for_route(route);
+    let crate::Config { extras, receivers, .. } = loaded.config.config_for_route(route);
     let at_most_once = extras.no_duplicate.contains(receiver_name);
     let integrations = receivers.get(receiver_name).map(|receiver| receiver.integrations.as_slice());
     let integration =
@@ -74,7 +75,7 @@ pub(crate) async fn send_notification(
                 at_most_once,
                 lease_lost,
             };
-            deliver_and_count(shared, &job).await
+            deliver_and_update_metrics(shared, &job).await
         }
         None => DeliveryOutcome {
             error: Some("the receiver no longer exists".into()),
@@ -82,17 +83,17 @@ pub(crate) async fn send_notification(
         },
     };
     if outcome.is_abandoned {
-        // The next lease holder sees from the persisted intent that the notification may have been
-        // sent.
+        // Record no outcome. The record persisted before sending shows the next lease holder that
+        // the notification may have been sent.
         return;
     }
 
     let mut delivered = outcome.is_delivered();
-    record_outcome(shared, notification, receiver_name, "", &outcome, lease_lost).await;
+    record_delivery_outcome(shared, notification, receiver_name, "", &outcome, lease_lost).await;
     if !delivered && !fallback_receivers.is_empty() {
         let send_fallback =
             || send_to_fallbacks(shared, loaded, notification, fallback_receivers, lease_lost);
-        delivered = *shared.fallbacks.result_cell(notification).get_or_init(send_fallback).await;
+        delivered = *shared.fallbacks.fallback_result_cell(notification).get_or_init(send_fallback).await;
     }
 
     // For a `no_duplicate` receiver, a notification that may have arrived counts as delivered.
@@ -147,8 +148,9 @@ async fn send_to_fallbacks(
                     at_most_once: loaded.config.extras.no_duplicate.contains(name),
                     lease_lost,
                 };
-                let outcome = deliver_and_count(shared, &job).await;
-                record_outcome(shared, notification, name, &integration.name, &outcome, lease_lost).await;
+                let outcome = deliver_and_update_metrics(shared, &job).await;
+                record_delivery_outcome(shared, notification, name, &integration.name, &outcome, lease_lost)
+                    .await;
                 outcome.is_delivered()
             }
         };
@@ -164,7 +166,7 @@ async fn send_to_fallbacks(
 }
 
 /// Delivers a notification and updates the notification metrics.
-async fn deliver_and_count(shared: &DispatcherShared, job: &DeliveryJob<'_>) -> DeliveryOutcome {
+async fn deliver_and_update_metrics(shared: &DispatcherShared, job: &DeliveryJob<'_>) -> DeliveryOutcome {
     let started = shared.clock.monotonic_time();
     let outcome = shared.delivery.deliver_with_retries(job).await;
 
@@ -177,8 +179,8 @@ async fn deliver_and_count(shared: &DispatcherShared, job: &DeliveryJob<'_>) -> 
     if outcome.error.is_some() {
         match job.tenant {
             None => shared.metrics.failed.get_or_create(&label).inc(),
-            // Counted separately, because failures of the operator's own receivers page the
-            // operator.
+            // Failures of a tenant's receivers are counted separately, because the main failure
+            // counter pages the cluster's operator.
             Some(tenant_config) => {
                 let labels =
                     [("tenant", tenant_config.tenant.to_string()), ("integration", label.integration)];
@@ -189,9 +191,10 @@ async fn deliver_and_count(shared: &DispatcherShared, job: &DeliveryJob<'_>) -> 
     outcome
 }
 
-/// Logs the outcome of a delivery and adds it to the journal. `fallback_integration` is the
-/// integration of the fallback receiver, or empty for the original receiver.
-async fn record_outcome(
+/// Logs the outcome of a delivery and adds it to the list of recent deliveries.
+/// `fallback_integration` is the integration of the fallback receiver, or empty for the original
+/// receiver.
+async fn record_delivery_outcome(
     shared: &DispatcherShared,
     notification: &Notification,
     receiver: &str,
@@ -230,7 +233,7 @@ async fn record_outcome(
     let resolved = notification.alerts.iter().filter(|alert| alert.is_resolved(notification.now)).count();
     let mut tenants = BTreeMap::<String, [usize; 2]>::new();
     for alert in notification.alerts.iter().filter(|_| loaded.config.tenants.is_enabled) {
-        let counts = tenants.entry(loaded.config.tenants.owner_of(alert).to_owned()).or_default();
+        let counts = tenants.entry(loaded.config.tenants.owning_tenant(alert).to_owned()).or_default();
         counts[usize::from(alert.is_resolved(notification.now))] += 1;
     }
 

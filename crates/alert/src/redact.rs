@@ -1,5 +1,6 @@
-//! Removes secrets from errors. Servers and proxies repeat URLs and credentials in their error pages: whole or in part, and
-//! escaped for URLs, JSON or HTML. Errors go to the log, the notification log and the data directory.
+//! Removes secrets from notification errors, which are written to the log, the notification log and
+//! the data directory. Servers and proxies echo URLs and credentials in their error pages: whole or
+//! in part, and escaped for URLs, JSON or HTML.
 
 use std::collections::HashSet;
 
@@ -21,8 +22,8 @@ const MAX_SHOWN_CHARS: usize = 400;
 /// without them.
 const PUBLIC_PATH_SEGMENTS: [&str; 9] =
     ["alerts", "enqueue", "hooks", "issue", "message", "messages", "search", "services", "webhook"];
-/// The prefix of Isobar's own errors about a response status. It and the status code after it are
-/// never masked.
+/// The prefix of Isobar's own error messages about an HTTP status. The prefix and the status code
+/// after it are never masked.
 const STATUS_ERROR_PREFIX: &str = "unexpected status code ";
 
 /// The secrets that one notification is sent with: unescaped, in lower case.
@@ -30,8 +31,8 @@ const STATUS_ERROR_PREFIX: &str = "unexpected status code ";
 pub(crate) struct Redactor(HashSet<String>);
 
 impl Redactor {
-    /// Creates a redactor with those secrets of `service` that are not sent in a header. Blocks to
-    /// read their files.
+    /// Creates a redactor for the secrets of `service` that are not sent in a header. Reads the
+    /// secret files with blocking I/O.
     pub(crate) fn for_service(service: &Service) -> Self {
         let mut redactor = Self::default();
         let sources: Vec<&Source> = match service {
@@ -44,7 +45,8 @@ impl Redactor {
             _ => Vec::new(),
         };
 
-        // An unreadable file fails the notification elsewhere, so its secret is never sent.
+        // An unreadable secret file is skipped: it also fails the notification, so the secret is
+        // never sent.
         for secret in sources.into_iter().filter_map(|source| source.load().ok()) {
             redactor.add_secret(&secret);
             if let Service::Email(email) = service {
@@ -60,30 +62,32 @@ impl Redactor {
         self.0.insert(normalize_for_matching(&decode_escapes(secret)));
     }
 
-    /// Adds the value of a header, such as `Bearer TOKEN`.
-    pub(crate) fn add_header(&mut self, value: &str) {
+    /// Registers the credentials in a header value, such as `Bearer TOKEN`, as secrets.
+    pub(crate) fn add_header_secrets(&mut self, value: &str) {
         let credentials = value.split_once(' ').map_or(value, |(_, credentials)| credentials);
         self.add_secret(credentials);
         if let Some(pair) = value.strip_prefix("Basic ").and_then(|pair| BASE64.decode(pair).ok()) {
-            self.add_userinfo(&String::from_utf8_lossy(&pair));
+            self.add_userinfo_secret(&String::from_utf8_lossy(&pair));
         }
     }
 
-    /// Adds the password of `user:password`. A user name without a password is treated as a token.
-    fn add_userinfo(&mut self, pair: &str) {
-        let (user, password) = pair.split_once(':').unwrap_or((pair, ""));
+    /// Registers the password of `user:password` as a secret. A user name without a password is
+    /// treated as a token.
+    fn add_userinfo_secret(&mut self, userinfo: &str) {
+        let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
         self.add_secret(if password.is_empty() { user } else { password });
     }
 
-    /// Adds a request's header values, and every part of its URL that may be a credential.
-    pub(crate) fn add_request(&mut self, request: &Request) {
-        request.headers.iter().for_each(|(_, value)| self.add_header(value.expose()));
+    /// Registers as secrets a request's header values and every part of its URL that may be a
+    /// credential.
+    pub(crate) fn add_request_secrets(&mut self, request: &Request) {
+        request.headers.iter().for_each(|(_, value)| self.add_header_secrets(value.expose()));
 
         let url = request.url.expose();
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         if let Some((userinfo, _)) = authority.rsplit_once('@') {
-            self.add_userinfo(userinfo);
+            self.add_userinfo_secret(userinfo);
         }
 
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -94,7 +98,7 @@ impl Redactor {
     }
 
     /// Returns `error` with its secrets masked, truncated to one short line.
-    pub(crate) fn redact(&self, error: &str) -> String {
+    pub(crate) fn redact_error(&self, error: &str) -> String {
         let prefix_len =
             if error.starts_with(STATUS_ERROR_PREFIX) { STATUS_ERROR_PREFIX.len() + 3 } else { 0 };
         let (prefix, text) = error.split_at(error.floor_char_boundary(prefix_len));
@@ -204,7 +208,7 @@ mod tests {
     #[test]
     fn secrets_are_masked_when_escaped_or_truncated() {
         let mut redactor = Redactor::default();
-        redactor.add_request(&Request {
+        redactor.add_request_secrets(&Request {
             method: "POST",
             url: Secret::new(
                 "https://bot:p%40ss@chat/hooks/T0KEN-0123456789/x/k3y9?sig=a%2Fb+c%26d%C3%A9f&v=1",
@@ -214,7 +218,7 @@ mod tests {
             content_type: "",
             body: String::new(),
         });
-        redactor.add_header("Basic dTpodW50ZXIy");
+        redactor.add_header_secrets("Basic dTpodW50ZXIy");
 
         for (error, expected) in [
             ("Cannot POST /hooks/T0KEN-0123456789/x/k3y9", "Cannot POST /hooks/<secret>/x/<secret>"),
@@ -226,10 +230,11 @@ mod tests {
             ("xoxb-abcdefgh\n dTpodW50ZXIy%0Au:hunter2", "<secret> <secret> u:<secret>"),
             ("100% é &; \\u12 %é", "100% é &; \\u12 %é"),
         ] {
-            assert_eq!(redactor.redact(error), expected);
+            assert_eq!(redactor.redact_error(error), expected);
         }
 
-        let long = redactor.redact(&format!("{} T0KEN-0123456789 and more", "x".repeat(MAX_SHOWN_CHARS - 7)));
+        let long =
+            redactor.redact_error(&format!("{} T0KEN-0123456789 and more", "x".repeat(MAX_SHOWN_CHARS - 7)));
         assert!(long.ends_with(" <secr…"), "{long}");
     }
 }

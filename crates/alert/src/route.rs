@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::scope::{SCOPE_LABEL, is_global};
 use model::{Labels, Matcher};
 
-use crate::matcher::{matchers_text, matches_all};
+use crate::matcher::{all_matchers_match, format_matchers};
 
 /// The timers that decide when a group is notified, in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct Route {
     pub receiver: String,
     /// The matchers that an alert must satisfy to take this route.
     pub matchers: Vec<Matcher>,
-    /// The labels by which alerts are grouped. `None` groups by all labels.
+    /// The names of the labels by which alerts are grouped. `None` groups by all labels.
     pub group_by: Option<Vec<String>>,
     /// The notification timers of the route's groups.
     pub timers: GroupTimers,
@@ -45,11 +45,13 @@ pub struct Route {
     pub continue_matching: bool,
     /// Labels that notification templates can use. Their values are templates too.
     pub labels: BTreeMap<String, String>,
-    /// The child routes.
+    /// The child routes, in the order in which alerts are matched against them.
     pub routes: Vec<Self>,
-    /// The matchers of all routes from the root to this one. Group keys begin with this key.
+    /// The route key: the matchers of all routes on the path from the root to this route. It is the
+    /// prefix of the route's group keys.
     pub key: String,
-    /// A unique ID: like `key`, but with each route's index among its siblings.
+    /// The unique ID of the route: its `key`, extended with the sibling index of each route on the
+    /// path.
     pub id: String,
     /// The number of ancestors of this route.
     pub depth: usize,
@@ -58,8 +60,8 @@ pub struct Route {
 impl Route {
     /// Creates a route with `matchers` that inherits its other settings. `position` is the parent
     /// and the route's index among its children, or `None` for the root, which gets the defaults.
-    pub(crate) fn inheriting_from(position: Option<(&Self, usize)>, matchers: Vec<Matcher>) -> Self {
-        let own_key = matchers_text(&matchers);
+    pub(crate) fn with_inherited_settings(position: Option<(&Self, usize)>, matchers: Vec<Matcher>) -> Self {
+        let own_key = format_matchers(&matchers);
         let parent = position.map(|(parent, _)| parent);
         let (key, id) = match position {
             Some((parent, index)) => {
@@ -87,16 +89,16 @@ impl Route {
     /// Returns the deepest routes that match `labels`, or this route itself if it matches and no
     /// child does.
     pub fn matching_routes(&self, labels: &Labels) -> Vec<&Self> {
-        if !matches_all(&self.matchers, labels) {
+        if !all_matchers_match(&self.matchers, labels) {
             return Vec::new();
         }
 
         let mut matched = Vec::new();
         for route in &self.routes {
             let child_matches = route.matching_routes(labels);
-            let is_last = !child_matches.is_empty() && !route.continue_matching;
+            let stops_matching = !child_matches.is_empty() && !route.continue_matching;
             matched.extend(child_matches);
-            if is_last {
+            if stops_matching {
                 break;
             }
         }
@@ -118,7 +120,8 @@ impl Route {
     pub fn group_labels(&self, labels: &Labels) -> Labels {
         match &self.group_by {
             None => labels.clone(),
-            // Global alerts never share a group with local ones, which other regions do not have.
+            // Global alerts never share a group with local alerts, because other regions do not
+            // have the local alerts.
             Some(names) => labels.filter_by_name(|name| {
                 name == SCOPE_LABEL && is_global(labels) || names.iter().any(|by| by == name)
             }),

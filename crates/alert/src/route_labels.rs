@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use crate::template_data::TemplateData;
 use crate::templates::NotificationTemplates;
 
-/// Returns the rendered route labels, and the error if some were omitted.
-pub(crate) fn render_skipping_failures(
+/// Renders the route labels, omitting those whose template fails. Also returns the error if any
+/// label was omitted.
+pub(crate) fn render_valid_route_labels(
     templates: &NotificationTemplates,
     data: &TemplateData<'_>,
 ) -> (BTreeMap<String, String>, Option<String>) {
@@ -16,12 +17,13 @@ pub(crate) fn render_skipping_failures(
     };
 
     let mut valid_templates = data.route_labels.clone();
-    valid_templates.retain(|_, template| templates.render(template, false, data).is_ok());
+    valid_templates.retain(|_, template| templates.render_template(template, false, data).is_ok());
     let render = |labels: &BTreeMap<String, String>| {
         templates.render_route_labels(&TemplateData { route_labels: labels, ..data.clone() })
     };
     let labels = render(&valid_templates).or_else(|_| {
-        // Labels that render one by one but not together refer to each other in a cycle.
+        // If the labels render individually but not together, their templates refer to each other
+        // in a cycle.
         valid_templates.retain(|_, template| !template.contains("outeLabels"));
         render(&valid_templates)
     });

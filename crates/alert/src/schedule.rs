@@ -18,7 +18,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Reads a list of time intervals: the keys are those of `time_intervals[].time_intervals[]` in alertmanager.yml.
+    /// Parses a list of time intervals, with the same keys as `time_intervals[].time_intervals[]`
+    /// in alertmanager.yml.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.len() > MAX_TEXT_BYTES {
             return Err(format!(
@@ -34,8 +35,9 @@ impl Schedule {
         }
 
         let reader = Reader::default();
-        let read = |item| Interval::from_yaml(reader.mapping_reader(item, "timeinterval.TimeInterval"));
-        let intervals = items.iter().map(read).collect();
+        let parse_interval =
+            |item| Interval::from_yaml(reader.mapping_reader(item, "timeinterval.TimeInterval"));
+        let intervals = items.iter().map(parse_interval).collect();
         let errors = reader.into_errors();
         match errors.is_empty() {
             true => Ok(Self { json: golang::to_json(&node.to_value())?, intervals }),
@@ -44,13 +46,13 @@ impl Schedule {
     }
 
     /// Returns the schedule as JSON.
-    pub fn json(&self) -> &str {
+    pub fn as_json(&self) -> &str {
         &self.json
     }
 
-    /// Whether one of the intervals contains the timestamp `ms`.
-    pub fn contains(&self, ms: i64) -> bool {
-        self.intervals.iter().any(|interval| interval.contains(ms))
+    /// Whether one of the schedule's intervals contains the given Unix timestamp in ms.
+    pub fn contains(&self, timestamp_ms: i64) -> bool {
+        self.intervals.iter().any(|interval| interval.contains_timestamp(timestamp_ms))
     }
 }
 
@@ -73,14 +75,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weekend_nights_recur() {
+    fn schedule_matches_recurring_intervals_and_rejects_invalid_input() {
         let text = r#"[{"times":[{"start_time":"02:00","end_time":"04:00"}],"weekdays":["saturday","sunday"],"location":"Europe/Berlin"}]"#;
         let schedule = Schedule::parse(text).unwrap();
         let contains = |text: &str| schedule.contains(model::time::parse_rfc3339(text).unwrap());
         // 2026-12-19 is a Saturday.
         assert!(contains("2026-12-19T01:30:00Z") && contains("2026-12-27T02:59:00Z"));
         assert!(!contains("2026-12-19T03:30:00Z") && !contains("2026-12-21T01:30:00Z"));
-        assert_eq!(Schedule::parse(schedule.json()).unwrap(), schedule);
+        assert_eq!(Schedule::parse(schedule.as_json()).unwrap(), schedule);
 
         for (text, expected) in [
             ("[]", "at least one time interval is required"),

@@ -1,4 +1,4 @@
-//! Silences: their author, matchers, start and end.
+//! The silence type: its fields, states and validation.
 
 mod repair;
 mod retention;
@@ -60,7 +60,8 @@ pub struct Silence {
     pub comment: String,
     /// Metadata that tools attach to the silence.
     pub annotations: BTreeMap<String, String>,
-    /// The recurring intervals in which the silence mutes. `None` means always.
+    /// The recurring intervals in which the silence mutes alerts. With `None`, it mutes from its
+    /// start to its end.
     #[serde(default)]
     pub schedule: Option<Schedule>,
     /// The tenant whose alerts the silence mutes. `None` for the operator's silences, which apply
@@ -70,8 +71,8 @@ pub struct Silence {
 }
 
 impl Silence {
-    /// Assigns the silence to `tenant`. The added matcher keeps it confined on a lease holder that
-    /// runs an earlier version.
+    /// Assigns the silence to `tenant` and adds a matcher on the tenant label. The matcher confines
+    /// the silence even if the node that holds the alerting lease runs an earlier Isobar version.
     pub(crate) fn confine_to_tenant(&mut self, tenant: &TenantId) -> Result<(), String> {
         self.matchers.push(match tenant.as_str() {
             TenantId::ANONYMOUS => Matcher::new(TenantId::LABEL, MatchOp::Regex, format!("{tenant}|"))
@@ -83,7 +84,7 @@ impl Silence {
     }
 
     /// Returns the silence as `tenant` created it, or `None` if it does not belong to that tenant.
-    /// Without a tenant, returns it unchanged.
+    /// If `tenant` is `None`, returns the silence unchanged.
     pub(crate) fn view_for_tenant(self: &Arc<Self>, tenant: Option<&TenantId>) -> Option<Arc<Self>> {
         let Some(tenant) = tenant else { return Some(Arc::clone(self)) };
         (self.tenant.as_deref() == Some(tenant.as_str())).then(|| {
@@ -91,8 +92,9 @@ impl Silence {
         })
     }
 
-    /// Returns the state at `now`. A silence with a schedule is pending between its intervals.
-    pub fn state(&self, now: i64) -> SilenceState {
+    /// Returns the state of the silence at `now`. A silence with a schedule is pending between its
+    /// intervals.
+    pub fn state_at(&self, now: i64) -> SilenceState {
         match self.state_ignoring_schedule(now) {
             SilenceState::Active
                 if self.schedule.as_ref().is_some_and(|schedule| !schedule.contains(now)) =>
@@ -103,7 +105,8 @@ impl Silence {
         }
     }
 
-    /// Returns the state at `now` from the start and end times alone.
+    /// Returns the state of the silence at `now` from its start and end times, ignoring its
+    /// schedule.
     pub(crate) fn state_ignoring_schedule(&self, now: i64) -> SilenceState {
         match now {
             _ if now < self.starts_at => SilenceState::Pending,
@@ -112,7 +115,7 @@ impl Silence {
         }
     }
 
-    /// Returns the matchers without the one that confines the silence to its tenant.
+    /// Returns the silence's matchers, except the matcher that confines it to its tenant.
     pub(crate) fn matchers_without_tenant(&self) -> &[Matcher] {
         match (&self.tenant, self.matchers.split_last()) {
             (Some(_), Some((_, others))) => others,
@@ -123,7 +126,7 @@ impl Silence {
     /// Whether the silence mutes an alert with `labels` at `now`. `owner` is the alert's tenant, or
     /// `None` without multi-tenancy.
     pub fn mutes_alert(&self, labels: &Labels, owner: Option<&str>, now: i64) -> bool {
-        self.state(now) == SilenceState::Active
+        self.state_at(now) == SilenceState::Active
             && match (self.tenant.as_deref(), owner) {
                 (Some(tenant), Some(owner)) => {
                     tenant == owner && self.matches_within_scope(self.matchers_without_tenant(), labels)
@@ -170,7 +173,7 @@ impl Silence {
 
     /// Whether the silence can be updated to `other` in place, without changing which alerts were
     /// muted in the past.
-    pub(crate) fn can_update_to(&self, other: &Self, now: i64) -> bool {
+    pub(crate) fn can_update_in_place(&self, other: &Self, now: i64) -> bool {
         self.matchers == other.matchers
             && self.schedule == other.schedule
             && match self.state_ignoring_schedule(now) {

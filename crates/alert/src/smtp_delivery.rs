@@ -11,14 +11,14 @@ use std::time::Duration;
 use http_client::{Firewall, TlsClient};
 use tokio::net::{TcpStream, lookup_host};
 
-pub use self::smtp::fuzz;
+pub use self::smtp::fuzz_smtp_codec;
 use self::smtp::{Session, SmtpError};
 use crate::config::{Email, Smarthost};
 use crate::notify::{Mail, RetryDecision};
 
 /// The timeout for connecting to one of the relay's addresses, after which the next is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for the reply to `QUIT_TIMEOUT`.
+/// The timeout for the relay's reply to the SMTP `QUIT` command.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The port of SMTP over implicit TLS.
 const SMTPS_PORT: u16 = 465;
@@ -55,39 +55,39 @@ pub(crate) async fn send_email(
     (decision, may_have_arrived)
 }
 
-/// Connects to the relay and submits the email. Stores the session in `slot`, so that the caller
-/// still has it after a timeout.
+/// Connects to the relay and submits the email. Stores the session in `session_out`, so that the
+/// caller still has it after a timeout.
 async fn connect_and_submit(
     email: &Email,
     mail: &Mail,
     firewall: &Firewall,
-    slot: &mut Option<Session>,
+    session_out: &mut Option<Session>,
 ) -> Result<(), SmtpError> {
     let host = email.smarthost.host();
     let port = resolve_port(&email.smarthost.port).await?;
-    let is_implicit = email.implicit_tls.unwrap_or(port == SMTPS_PORT);
-    let tls = if is_implicit || email.require_tls { Some(build_tls_client(email).await?) } else { None };
+    let is_implicit_tls = email.implicit_tls.unwrap_or(port == SMTPS_PORT);
+    let tls = if is_implicit_tls || email.require_tls { Some(build_tls_client(email).await?) } else { None };
 
     let mut session = Session::new(connect_to_relay(host, port, firewall).await?);
-    if let Some(tls) = tls.as_ref().filter(|_| is_implicit) {
+    if let Some(tls) = tls.as_ref().filter(|_| is_implicit_tls) {
         session = session.start_tls(tls).await?;
     }
-    let mut session = slot.insert(session);
+    let mut session = session_out.insert(session);
     session.exchange_greetings(&email.hello).await?;
 
-    if let Some(tls) = tls.as_ref().filter(|_| !is_implicit) {
+    if let Some(tls) = tls.as_ref().filter(|_| !is_implicit_tls) {
         if session.extension_parameters("STARTTLS").is_none() {
             let error =
                 "'require_tls' is true (default) but the server does not advertise the STARTTLS extension";
             return Err(SmtpError::Temporary(error.into()));
         }
-        session.send_command("STARTTLS").await?.expect_class(2, "send STARTTLS command")?;
-        let Some(plain) = slot.take() else { unreachable!("it was inserted above") };
-        session = slot.insert(plain.start_tls(tls).await?);
+        session.send_command("STARTTLS").await?.expect_reply_class(2, "send STARTTLS command")?;
+        let Some(plain) = session_out.take() else { unreachable!("it was inserted above") };
+        session = session_out.insert(plain.start_tls(tls).await?);
         session.send_hello(&email.hello).await?;
     }
 
-    auth::authenticate(email, session).await?;
+    auth::authenticate_session(email, session).await?;
     let envelope = mail.message.envelope();
     let from = envelope.from().map_or("", AsRef::as_ref);
     let to: Vec<&str> = envelope.to().iter().map(AsRef::as_ref).collect();
@@ -123,11 +123,12 @@ async fn resolve_port(port: &str) -> Result<u16, SmtpError> {
     }
     // If `/etc/services` cannot be read, the port is reported as unknown.
     let services = tokio::fs::read_to_string("/etc/services").await.unwrap_or_default();
-    service_port(&services, port).ok_or_else(|| SmtpError::Permanent(format!("unknown port {port:?}")))
+    lookup_service_port(&services, port).ok_or_else(|| SmtpError::Permanent(format!("unknown port {port:?}")))
 }
 
-/// Looks `name` up in a file of lines like `smtp 25/tcp mail # comment`.
-fn service_port(services: &str, name: &str) -> Option<u16> {
+/// Looks up the TCP port of the service `name` in the text of `/etc/services`, whose lines look
+/// like `smtp 25/tcp mail # comment`.
+fn lookup_service_port(services: &str, name: &str) -> Option<u16> {
     services.lines().find_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
         let service = words.next()?;

@@ -1,4 +1,5 @@
-//! Alerts and groups as the API lists them, computed from a copy so that no notification waits for a listing.
+//! Lists alerts and groups for the API from a snapshot of the state, so that a listing never blocks
+//! notifications.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ pub struct AlertStatus {
 pub struct GroupStatus {
     /// The `group_by` labels that the group's alerts share.
     pub labels: Labels,
-    /// The route's labels, rendered.
+    /// The labels of the group's route, with their templates rendered.
     pub route_labels: BTreeMap<String, String>,
     /// The name of the group's receiver.
     pub receiver: String,
@@ -42,8 +43,8 @@ pub struct GroupStatus {
     pub alerts: Vec<AlertStatus>,
 }
 
-/// The alerts that fire at one moment. The methods take time proportional to the number of alerts,
-/// so they must not run on the async runtime's threads.
+/// A snapshot of the firing alerts. Its methods take time proportional to the number of alerts, so
+/// they must not run on the async runtime's threads.
 pub struct Snapshot {
     pub(crate) tables: [FiringAlerts; 2],
     pub(crate) external_url: String,
@@ -55,18 +56,18 @@ pub(crate) struct FiringAlerts {
     /// Each group's ID, the time intervals that mute it, and the fingerprints of its alerts.
     groups: Vec<(GroupId, Vec<String>, Vec<u64>)>,
     silences: Arc<SilenceIndex>,
-    loaded: Arc<ActiveConfig>,
+    active_config: Arc<ActiveConfig>,
     now: i64,
 }
 
 impl FiringAlerts {
-    pub(crate) fn capture(
+    pub(crate) fn capture_from_dispatcher(
         DispatcherCore { state, loaded }: &mut DispatcherCore,
         tenant: Option<&TenantId>,
         now: i64,
     ) -> Self {
         let is_visible = |alert: &Alert| {
-            tenant.is_none_or(|tenant| loaded.config.tenants.owner_of(alert) == tenant.as_str())
+            tenant.is_none_or(|tenant| loaded.config.tenants.owning_tenant(alert) == tenant.as_str())
         };
         let firing = state.alerts.iter().filter(|(_, alert)| !alert.is_resolved(now) && is_visible(alert));
         let groups = state.groups.iter();
@@ -79,13 +80,13 @@ impl FiringAlerts {
                 })
                 .collect(),
             silences: state.silence_index(now),
-            loaded: Arc::clone(loaded),
+            active_config: Arc::clone(loaded),
             now,
         }
     }
 
-    fn inhibit_sources(&self) -> InhibitSources<'_> {
-        InhibitSources::new(&self.loaded.config, &self.alerts, self.now)
+    fn index_inhibit_sources(&self) -> InhibitSources<'_> {
+        InhibitSources::new(&self.active_config.config, &self.alerts, self.now)
     }
 
     fn render_route_labels(
@@ -110,12 +111,13 @@ impl FiringAlerts {
             since: self.now,
             previous_message_id: "",
         };
-        // Errors are logged with each notification instead of each listing.
-        route_labels::render_skipping_failures(self.loaded.templates_for_route(&route.id), &data).0
+        // Template errors are ignored when listing groups, because they are logged with each
+        // notification.
+        route_labels::render_valid_route_labels(self.active_config.templates_for_route(&route.id), &data).0
     }
 
     fn alert_status(&self, alert: &Alert, sources: &InhibitSources<'_>) -> AlertStatus {
-        let routes = self.loaded.config.routes_for_alert(alert);
+        let routes = self.active_config.config.routes_for_alert(alert);
         let ends_at =
             if alert.ends_at > self.now { alert.ends_at } else { self.now + HELD_ALERT_VALIDITY_MS };
         AlertStatus {
@@ -136,7 +138,7 @@ impl Snapshot {
     pub fn list_alerts(&self, label_filter: impl Fn(&Labels) -> bool) -> Vec<AlertStatus> {
         let mut statuses = Vec::new();
         for table in &self.tables {
-            let sources = table.inhibit_sources();
+            let sources = table.index_inhibit_sources();
             let alerts = table.alerts.values().filter(|alert| label_filter(&alert.labels));
             statuses.extend(alerts.map(|alert| table.alert_status(alert, &sources)));
         }
@@ -153,8 +155,8 @@ impl Snapshot {
     ) -> Vec<GroupStatus> {
         let mut groups = Vec::new();
         for table in &self.tables {
-            let sources = table.inhibit_sources();
-            let routes = table.loaded.config.all_routes();
+            let sources = table.index_inhibit_sources();
+            let routes = table.active_config.config.all_routes();
             let status = |alert: &&Alert| {
                 let mut status = table.alert_status(alert, &sources);
                 status.receivers.retain(|name| receiver_filter(name));

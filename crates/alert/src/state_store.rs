@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::state::RecordChange;
 
-/// The size in bytes at which a batch of changes is closed. The last record of a batch may exceed
+/// The target size of one write of state changes, in bytes. The last record of a batch may exceed
 /// it.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// The delay between attempts to write changes.
@@ -26,7 +26,7 @@ pub trait AlertStateStore: Send + Sync {
     fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>>;
 
     /// Writes the changes atomically. On success they are durable on a quorum of nodes.
-    fn write(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>>;
+    fn write_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>>;
 
     /// Waits until this node no longer holds the lease.
     fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()>;
@@ -44,7 +44,7 @@ impl AlertStateStore for VolatileStateStore {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn write(&self, _changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_changes(&self, _changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -96,7 +96,7 @@ impl LeaseCheckedStore {
         if self.clock.monotonic_time().saturating_sub(*self.confirmed_at.lock()) < LEASE_CONFIRMATION_TTL {
             return LeaseState::Held;
         }
-        match tokio::time::timeout(LEASE_CHECK_TIMEOUT, self.write(Vec::new())).await {
+        match tokio::time::timeout(LEASE_CHECK_TIMEOUT, self.write_changes(Vec::new())).await {
             Ok(Ok(())) => LeaseState::Held,
             Ok(Err(WriteError::LeaseLost)) => LeaseState::Lost,
             Ok(Err(WriteError::Failed(_))) | Err(_) => LeaseState::Unknown,
@@ -109,10 +109,10 @@ impl AlertStateStore for LeaseCheckedStore {
         self.inner.acquire_lease()
     }
 
-    fn write(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
             let started = self.clock.monotonic_time();
-            self.inner.write(changes).await?;
+            self.inner.write_changes(changes).await?;
             let mut confirmed_at = self.confirmed_at.lock();
             *confirmed_at = started.max(*confirmed_at);
             Ok(())
@@ -132,14 +132,14 @@ impl AlertStateStore for LeaseCheckedStore {
 #[derive(Default)]
 pub(crate) struct PendingChanges(tokio::sync::Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>);
 
-/// The error that this node no longer holds the alerting lease.
+/// An error that means that this node no longer holds the alerting lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseLost;
 
 impl PendingChanges {
-    /// Adds the result of `changes` to the pending changes and writes them all, retrying until they
-    /// are durable or the lease is lost. Cancellation-safe.
-    pub(crate) async fn write_all(
+    /// Adds the result of `changes` to the pending changes and persists all of them, retrying until
+    /// they are durable or the lease is lost. Cancellation-safe.
+    pub(crate) async fn persist_all_changes(
         &self,
         store: &dyn AlertStateStore,
         changes: impl FnOnce() -> BTreeMap<Vec<u8>, Option<Vec<u8>>>,
@@ -158,7 +158,7 @@ impl PendingChanges {
             let batch: Vec<RecordChange> = batch.map(|(key, value)| (key.clone(), value.clone())).collect();
             let keys: Vec<Vec<u8>> = batch.iter().map(|(key, _)| key.clone()).collect();
 
-            match store.write(batch).await {
+            match store.write_changes(batch).await {
                 Ok(()) => keys.iter().for_each(|key| {
                     unsaved.remove(key);
                 }),

@@ -1,4 +1,5 @@
-//! The notification data for templates and webhooks: upstream's types with their methods.
+//! The notification data for templates and webhooks: Alertmanager's template types with their
+//! methods.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use model::Labels;
 
 use crate::alert::Alert;
 
-/// Upstream's `template.KV`: a `map[string]string` with methods.
+/// Alertmanager's `template.KV`: a `map[string]string` with methods.
 pub(crate) static KV: Kind = Kind {
     name: "template.KV",
     underlying: "map[string]string",
@@ -20,12 +21,12 @@ pub(crate) static KV: Kind = Kind {
             for name in args[0].items().unwrap_or_default() {
                 entries.remove(name.as_text().unwrap_or_default());
             }
-            Ok(Value::map(&KV, entries))
+            Ok(Value::new_map(&KV, entries))
         }),
         ("String", &[], |kv, _| Ok(format_pairs(&sorted_pairs(kv)).into())),
     ],
-    show: Some(|kv| format_pairs(&sorted_pairs(kv))),
-    has_texts: true,
+    string_method: Some(|kv| format_pairs(&sorted_pairs(kv))),
+    has_string_elements: true,
 };
 
 static PAIR: Kind = Kind::without_methods("template.Pair", false);
@@ -38,8 +39,8 @@ static PAIRS: Kind = Kind {
         ("Values", &[], |pairs, _| Ok(collect_pair_field(pairs, "Value"))),
         ("String", &[], |pairs, _| Ok(format_pairs(pairs).into())),
     ],
-    show: Some(format_pairs),
-    has_texts: false,
+    string_method: Some(format_pairs),
+    has_string_elements: false,
 };
 
 static TEXTS: Kind = Kind {
@@ -49,8 +50,8 @@ static TEXTS: Kind = Kind {
         let texts: Vec<&str> = texts.items().unwrap_or_default().iter().filter_map(Value::as_text).collect();
         Ok(texts.join(args[0].as_text().unwrap_or_default()).into())
     })],
-    show: None,
-    has_texts: true,
+    string_method: None,
+    has_string_elements: true,
 };
 
 static ALERT: Kind = Kind::without_methods("template.Alert", false);
@@ -63,8 +64,8 @@ static ALERTS: Kind = Kind {
         ("Firing", &[], |alerts, _| Ok(filter_by_status(alerts, "firing"))),
         ("Resolved", &[], |alerts, _| Ok(filter_by_status(alerts, "resolved"))),
     ],
-    show: None,
-    has_texts: false,
+    string_method: None,
+    has_string_elements: false,
 };
 
 static DATA: Kind = Kind::without_methods("*template.Data", false);
@@ -79,12 +80,12 @@ fn sorted_pairs(kv: &Value) -> Value {
             vec![("Name", "Name", name.as_str().into()), ("Value", "Value", value.clone())],
         )
     };
-    Value::list(&PAIRS, entries.into_iter().map(pair).collect())
+    Value::new_list(&PAIRS, entries.into_iter().map(pair).collect())
 }
 
 fn collect_pair_field(pairs: &Value, name: &str) -> Value {
     let items = pairs.items().unwrap_or_default();
-    Value::list(&TEXTS, items.iter().filter_map(|pair| pair.field(name).cloned()).collect())
+    Value::new_list(&TEXTS, items.iter().filter_map(|pair| pair.field(name).cloned()).collect())
 }
 
 fn format_pairs(pairs: &Value) -> String {
@@ -96,7 +97,10 @@ fn format_pairs(pairs: &Value) -> String {
 
 fn filter_by_status(alerts: &Value, status: &str) -> Value {
     let has_status = |alert: &&Value| alert.field("Status").and_then(Value::as_text) == Some(status);
-    Value::list(&ALERT_SLICE, alerts.items().unwrap_or_default().iter().filter(has_status).cloned().collect())
+    Value::new_list(
+        &ALERT_SLICE,
+        alerts.items().unwrap_or_default().iter().filter(has_status).cloned().collect(),
+    )
 }
 
 /// The data with which the templates of a notification are rendered.
@@ -106,50 +110,50 @@ pub struct TemplateData<'a> {
     pub receiver: &'a str,
     /// The labels by which the route grouped the alerts.
     pub group_labels: &'a Labels,
-    /// The route's labels, rendered.
+    /// The labels of the group's route, with their templates rendered.
     pub route_labels: &'a BTreeMap<String, String>,
     /// The reason for the notification.
     pub reason: &'a str,
-    /// The server's URL as seen from outside.
+    /// The URL under which this server is reachable from outside (`.ExternalURL` in templates).
     pub external_url: &'a str,
     /// The alerts of the notification.
     pub alerts: &'a [Alert],
-    /// The current time in milliseconds.
+    /// The time at which the notification is rendered, in milliseconds.
     pub now: i64,
     /// When the receiver was last notified about the group, or else when the first alert started,
     /// in milliseconds.
     pub since: i64,
-    /// The service's ID of the previous message, or empty.
+    /// The ID that the receiving service assigned to the previous message. Empty if there is none.
     pub previous_message_id: &'a str,
 }
 
 impl TemplateData<'_> {
     /// Returns `firing` if any alert still fires, and `resolved` otherwise.
-    pub fn status(&self) -> &'static str {
+    pub fn notification_status(&self) -> &'static str {
         if self.alerts.iter().any(|alert| !alert.is_resolved(self.now)) { "firing" } else { "resolved" }
     }
 
     /// Builds the value of `.` in templates. `extra_fields` are the fields that only webhooks have.
     pub fn to_template_value(&self, extra_fields: Vec<(&'static str, &'static str, Value)>) -> Value {
         let kv = |labels: &Labels| Value::string_map(&KV, labels);
-        let alert = |alert: &Alert| {
-            let resolved = alert.is_resolved(self.now);
-            let ends_at = if resolved { Time::from_ms(alert.ends_at) } else { Time::ZERO };
+        let alert_to_value = |alert_to_value: &Alert| {
+            let resolved = alert_to_value.is_resolved(self.now);
+            let ends_at = if resolved { Time::from_ms(alert_to_value.ends_at) } else { Time::ZERO };
             let fields = vec![
                 ("Status", "status", if resolved { "resolved" } else { "firing" }.into()),
-                ("Labels", "labels", kv(&alert.labels)),
-                ("Annotations", "annotations", kv(&alert.annotations)),
-                ("StartsAt", "startsAt", Value::Time(Time::from_ms(alert.starts_at))),
+                ("Labels", "labels", kv(&alert_to_value.labels)),
+                ("Annotations", "annotations", kv(&alert_to_value.annotations)),
+                ("StartsAt", "startsAt", Value::Time(Time::from_ms(alert_to_value.starts_at))),
                 ("EndsAt", "endsAt", Value::Time(ends_at)),
-                ("GeneratorURL", "generatorURL", alert.generator_url.as_str().into()),
-                ("Fingerprint", "fingerprint", format!("{:016x}", alert.fingerprint()).into()),
+                ("GeneratorURL", "generatorURL", alert_to_value.generator_url.as_str().into()),
+                ("Fingerprint", "fingerprint", format!("{:016x}", alert_to_value.fingerprint()).into()),
             ];
             Value::new_struct(&ALERT, fields)
         };
 
-        let common = |labels_of: fn(&Alert) -> &Labels| -> Value {
+        let common_pairs = |labels_of: fn(&Alert) -> &Labels| -> Value {
             let Some((first, others)) = self.alerts.split_first() else {
-                return Value::map(&KV, BTreeMap::new());
+                return Value::new_map(&KV, BTreeMap::new());
             };
             let shared = |(name, value): &(&str, &str)| {
                 others.iter().all(|alert| labels_of(alert).get(name).unwrap_or("") == *value)
@@ -160,12 +164,12 @@ impl TemplateData<'_> {
         let route_labels = self.route_labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let mut fields = vec![
             ("Receiver", "receiver", quote_meta(self.receiver).into()),
-            ("Status", "status", self.status().into()),
-            ("Alerts", "alerts", Value::list(&ALERTS, self.alerts.iter().map(alert).collect())),
+            ("Status", "status", self.notification_status().into()),
+            ("Alerts", "alerts", Value::new_list(&ALERTS, self.alerts.iter().map(alert_to_value).collect())),
             ("NotificationReason", "notification_reason", self.reason.into()),
             ("GroupLabels", "groupLabels", kv(self.group_labels)),
-            ("CommonLabels", "commonLabels", common(|alert| &alert.labels)),
-            ("CommonAnnotations", "commonAnnotations", common(|alert| &alert.annotations)),
+            ("CommonLabels", "commonLabels", common_pairs(|alert| &alert.labels)),
+            ("CommonAnnotations", "commonAnnotations", common_pairs(|alert| &alert.annotations)),
             ("RouteLabels", "routeLabels", Value::string_map(&KV, route_labels)),
             ("ExternalURL", "externalURL", self.external_url.into()),
         ];
@@ -174,7 +178,8 @@ impl TemplateData<'_> {
     }
 }
 
-/// Go's `regexp.QuoteMeta`. The receiver name is escaped because links use it as a regex filter.
+/// Escapes regex metacharacters, like Go's `regexp.QuoteMeta`. Applied to the receiver name,
+/// because links use it as a regex filter.
 fn quote_meta(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

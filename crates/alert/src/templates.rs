@@ -1,4 +1,5 @@
-//! Notification templates: upstream's functions, the configured template files, and Isobar's defaults.
+//! Notification templates: Alertmanager's template functions, the configured template files, and
+//! Isobar's defaults.
 
 mod overlay;
 
@@ -18,12 +19,12 @@ use crate::template_data::TemplateData;
 /// Isobar's default templates, under the names that Alertmanager uses.
 const DEFAULT_TEMPLATES: &str = include_str!("../templates/default.tmpl");
 
-/// The budget for all templates of one notification. 20 million steps take a few seconds and
-/// suffice for thousands of alerts.
+/// The execution budget for all templates of one notification. 20 million steps take a few seconds
+/// and suffice for thousands of alerts.
 const LIMITS: Limits = Limits { steps: 20_000_000, output: 4 << 20 };
 
 /// Checks that `text` is a valid template.
-pub(crate) fn check_syntax(text: &str) -> Result<(), TemplateError> {
+pub(crate) fn check_template_syntax(text: &str) -> Result<(), TemplateError> {
     if text.contains("{{") { golang::check_template("", text, &TemplateFunctions::default()) } else { Ok(()) }
 }
 
@@ -38,10 +39,10 @@ impl NotificationTemplates {
     pub fn new<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, TemplateError> {
         let mut templates = Templates::default();
         let functions = TemplateFunctions::default();
-        templates.add("default.tmpl", DEFAULT_TEMPLATES, &functions)?;
+        templates.add_templates("default.tmpl", DEFAULT_TEMPLATES, &functions)?;
         for (path, text) in files {
             let name = Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path);
-            templates.add(name, text, &functions)?;
+            templates.add_templates(name, text, &functions)?;
         }
         Ok(Self(templates))
     }
@@ -57,8 +58,9 @@ impl NotificationTemplates {
             return Ok(rendered);
         }
 
-        // A chain of references is at most as long as the number of labels. Labels that still
-        // change after that form a cycle.
+        // Route labels are rendered repeatedly until they stop changing. A chain of references is
+        // at most as long as the number of labels, so labels that still change after that many
+        // rounds form a cycle.
         for _ in 0..=data.route_labels.len() {
             let renderer = self.new_renderer(
                 TemplateData { route_labels: &rendered, ..data.clone() }.to_template_value(Vec::new()),
@@ -80,24 +82,29 @@ impl NotificationTemplates {
         Err("route label cycle detected".into())
     }
 
-    /// Renders the template `text` for a notification, with HTML escaping if `html` is set.
-    pub fn render(&self, text: &str, html: bool, data: &TemplateData<'_>) -> Result<String, String> {
-        let renderer = self.new_renderer(data.to_template_value(Vec::new()), data.now);
-        if html { renderer.render_html(text) } else { renderer.render_text(text) }
-    }
-
-    /// Like [`NotificationTemplates::render`], but the fields of the webhook `payload` replace
-    /// those derived from `data`.
-    pub fn render_payload(
+    /// Renders the template `text` for a notification, with HTML escaping if `escape_html` is set.
+    pub fn render_template(
         &self,
         text: &str,
-        html: bool,
+        escape_html: bool,
+        data: &TemplateData<'_>,
+    ) -> Result<String, String> {
+        let renderer = self.new_renderer(data.to_template_value(Vec::new()), data.now);
+        if escape_html { renderer.render_html(text) } else { renderer.render_text(text) }
+    }
+
+    /// Like [`NotificationTemplates::render_template`], but the fields of the webhook `payload`
+    /// replace those derived from `data`.
+    pub fn render_with_webhook_payload(
+        &self,
+        text: &str,
+        escape_html: bool,
         data: &TemplateData<'_>,
         payload: &serde_json::Value,
     ) -> Result<String, String> {
         let renderer = self
             .new_renderer(overlay::overlay_payload(&data.to_template_value(Vec::new()), payload), data.now);
-        if html { renderer.render_html(text) } else { renderer.render_text(text) }
+        if escape_html { renderer.render_html(text) } else { renderer.render_text(text) }
     }
 
     /// Creates a renderer for the templates of one notification.
@@ -128,18 +135,20 @@ impl Renderer<'_> {
     }
 
     fn render_in_mode(&self, text: &str, mode: Mode) -> Result<String, String> {
-        let (out, error) = self.render_partial(text, mode);
+        let (out, error) = self.render_until_error(text, mode);
         error.map_or(Ok(out), Err)
     }
 
     /// Renders the template `text`. Returns the output up to the first error, and that error.
-    pub(crate) fn render_partial(&self, text: &str, mode: Mode) -> (String, Option<String>) {
-        // HTML is rewritten even if it has no actions.
+    pub(crate) fn render_until_error(&self, text: &str, mode: Mode) -> (String, Option<String>) {
+        // Text without template actions is returned unchanged, except in HTML mode, where escaping
+        // may still rewrite it.
         if !text.contains("{{") && !matches!(mode, Mode::Html) {
             return (text.to_owned(), None);
         }
         let functions = TemplateFunctions { now_ms: self.now_ms, renderer: Some(self) };
-        let (out, result) = self.templates.0.execute("", text, &self.data, &functions, mode, &self.budget);
+        let (out, result) =
+            self.templates.0.parse_and_execute("", text, &self.data, &functions, mode, &self.budget);
         crate::metrics::TEMPLATE_FAILURES.inc_by(result.is_err().into());
         (out, result.err().map(|error| error.0))
     }
@@ -150,7 +159,7 @@ impl Renderer<'_> {
         Ok(match value {
             Value::Text(text) => {
                 let text = self.render_text(text)?;
-                match golang::yaml::parse_whole(&text).map(|node| node.to_payload()) {
+                match golang::yaml::parse_single_document(&text).map(|node| node.to_payload_value()) {
                     Some(Value::Text(_)) | None => text.into(),
                     Some(value) => value,
                 }
@@ -171,9 +180,10 @@ impl Renderer<'_> {
         if let Some(regex) = self.regexes.borrow().get(pattern) {
             return Ok(regex.clone());
         }
-        // Compiling a large regular expression takes about 10 ms.
-        self.budget.charge(20_000)?;
-        let regex = regexp::compile(pattern).map_err(|error| error.0)?;
+        // Charges the template's execution budget, because compiling a large regular expression
+        // takes about 10 ms.
+        self.budget.charge_steps(20_000)?;
+        let regex = regexp::compile_unanchored(pattern).map_err(|error| error.0)?;
         self.regexes.borrow_mut().insert(pattern.to_owned(), regex.clone());
         Ok(regex)
     }
@@ -191,25 +201,25 @@ const TEXT_AND_LIST: &[Param] = &[Param::Text, Param::Of(&STRINGS)];
 const TWO_TEXTS: &[Param] = &[Param::Text, Param::Text];
 
 impl Functions for TemplateFunctions<'_> {
-    fn signature(&self, name: &str) -> Option<Signature> {
+    fn function_signature(&self, name: &str) -> Option<Signature> {
         Some(match name {
             "toUpper" | "toLower" | "title" | "trimSpace" | "safeHtml" | "safeUrl" | "urlUnescape"
-            | "routeLabels" | "base64encode" | "base64decode" => Signature::fixed(TEXT),
-            "join" => Signature::fixed(TEXT_AND_LIST),
-            "match" | "toDate" | "mustToDate" => Signature::fixed(TWO_TEXTS),
-            "reReplaceAll" => Signature::fixed(&[Param::Text, Param::Text, Param::Text]),
-            "stringSlice" => Signature::variadic(TEXT),
-            "date" | "tz" => Signature::fixed(&[Param::Text, Param::Time]),
-            "since" => Signature::fixed(&[Param::Time]),
-            "now" => Signature::fixed(&[]),
-            "humanizeDuration" | "toJson" => Signature::fixed(&[Param::Any]),
-            "list" | "dict" => Signature::variadic(&[Param::Any]),
-            "append" => Signature::variadic(&[Param::Any, Param::Any]),
+            | "routeLabels" | "base64encode" | "base64decode" => Signature::with_fixed_params(TEXT),
+            "join" => Signature::with_fixed_params(TEXT_AND_LIST),
+            "match" | "toDate" | "mustToDate" => Signature::with_fixed_params(TWO_TEXTS),
+            "reReplaceAll" => Signature::with_fixed_params(&[Param::Text, Param::Text, Param::Text]),
+            "stringSlice" => Signature::with_variadic_params(TEXT),
+            "date" | "tz" => Signature::with_fixed_params(&[Param::Text, Param::Time]),
+            "since" => Signature::with_fixed_params(&[Param::Time]),
+            "now" => Signature::with_fixed_params(&[]),
+            "humanizeDuration" | "toJson" => Signature::with_fixed_params(&[Param::Any]),
+            "list" | "dict" => Signature::with_variadic_params(&[Param::Any]),
+            "append" => Signature::with_variadic_params(&[Param::Any, Param::Any]),
             _ => return None,
         })
     }
 
-    fn call(&self, name: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
+    fn call_function(&self, name: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
         let text = |index: usize| arguments.get(index).and_then(Value::as_text).unwrap_or_default();
         let time = |index: usize| match arguments.get(index) {
             Some(Value::Time(time)) => time.clone(),
@@ -217,13 +227,13 @@ impl Functions for TemplateFunctions<'_> {
         };
         let regex = |pattern: &str| match self.renderer {
             Some(renderer) => renderer.cached_regex(pattern),
-            None => regexp::compile(pattern).map_err(|error| error.0),
+            None => regexp::compile_unanchored(pattern).map_err(|error| error.0),
         };
 
         Ok(match name {
             "toUpper" => golang::to_upper(text(0)).into(),
             "toLower" => golang::to_lower(text(0)).into(),
-            "title" => golang::title(text(0), true).into(),
+            "title" => golang::to_title_case(text(0), true).into(),
             "trimSpace" => text(0).trim().into(),
             "join" => {
                 let words = arguments.get(1).and_then(Value::items).unwrap_or_default();
@@ -369,8 +379,12 @@ mod tests {
     #[test]
     fn every_default_template_renders() {
         let templates = NotificationTemplates::new([]).unwrap();
-        let names: Vec<String> =
-            templates.0.names().filter(|name| name.contains(".default.")).map(str::to_owned).collect();
+        let names: Vec<String> = templates
+            .0
+            .template_names()
+            .filter(|name| name.contains(".default."))
+            .map(str::to_owned)
+            .collect();
         assert!(names.len() > 50, "{names:?}");
         for name in names {
             // `pagerduty.default.instances` takes a list of alerts as its data.

@@ -1,5 +1,6 @@
-//! Tenants in alerting. All share one state and one lease. An alert belongs to the tenant whose rule or request raised it,
-//! whatever its labels, and is routed by that tenant's own configuration if it has one.
+//! Multi-tenancy in alerting. All tenants share one state and one lease. An alert belongs to the
+//! tenant whose rule or request raised it, whatever its labels, and is routed by that tenant's own
+//! configuration if it has one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,14 +27,14 @@ pub struct Tenants {
 
 impl Tenants {
     /// Returns the tenant that owns `alert`.
-    pub(crate) fn owner_of<'a>(&self, alert: &'a Alert) -> &'a str {
+    pub(crate) fn owning_tenant<'a>(&self, alert: &'a Alert) -> &'a str {
         let owner = alert.owner.as_deref().or_else(|| alert.labels.get(TenantId::LABEL));
         owner.filter(|_| self.is_enabled).unwrap_or(TenantId::ANONYMOUS)
     }
 
     /// Returns the tenant that owns `alert`, or `None` without multi-tenancy.
-    pub(crate) fn owner_if_enabled<'a>(&self, alert: &'a Alert) -> Option<&'a str> {
-        self.is_enabled.then(|| self.owner_of(alert))
+    pub(crate) fn owner_if_multi_tenant<'a>(&self, alert: &'a Alert) -> Option<&'a str> {
+        self.is_enabled.then(|| self.owning_tenant(alert))
     }
 
     fn effective_limit(&self, configured: Option<u64>, default: u64) -> usize {
@@ -51,8 +52,9 @@ impl Tenants {
         self.effective_limit(self.limits.for_tenant(tenant).max_silences, MAX_SILENCES)
     }
 
-    /// Returns the tenant configuration to which a route ID or group key belongs, or `None` for the
-    /// operator's. The operator's IDs begin with a brace, which no tenant name does.
+    /// Returns the tenant configuration to which a route ID or group key belongs, or `None` if it
+    /// belongs to the operator's configuration. The operator's IDs begin with a brace, which no
+    /// tenant name does.
     pub(crate) fn tenant_config_for_route(&self, id: &str) -> Option<&Arc<TenantConfig>> {
         self.configs.get(id.split_once('/')?.0)
     }
@@ -92,18 +94,19 @@ impl TenantConfig {
 }
 
 impl Config {
-    /// Returns the configuration that applies to `alert`: its tenant's own, or else this one.
-    pub(crate) fn for_alert(&self, alert: &Alert) -> &Self {
-        self.tenants.configs.get(self.tenants.owner_of(alert)).map_or(self, |tenant| &tenant.config)
+    /// Returns the configuration that applies to `alert`: that of its tenant if there is one, or
+    /// else the operator's (`self`).
+    pub(crate) fn config_for_alert(&self, alert: &Alert) -> &Self {
+        self.tenants.configs.get(self.tenants.owning_tenant(alert)).map_or(self, |tenant| &tenant.config)
     }
 
     /// Returns the configuration to which a route ID or group key belongs.
-    pub(crate) fn for_route(&self, id: &str) -> &Self {
+    pub(crate) fn config_for_route(&self, id: &str) -> &Self {
         self.tenants.tenant_config_for_route(id).map_or(self, |tenant| &tenant.config)
     }
 
     pub(crate) fn routes_for_alert(&self, alert: &Alert) -> Vec<&Route> {
-        self.for_alert(alert).route.matching_routes(&alert.labels)
+        self.config_for_alert(alert).route.matching_routes(&alert.labels)
     }
 
     /// Returns all routes by ID, including those of tenants.

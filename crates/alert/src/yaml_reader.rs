@@ -20,7 +20,7 @@ use crate::config::MASK;
 /// warnings.
 #[derive(Default)]
 pub(crate) struct Reader {
-    /// Relative paths are relative to this directory.
+    /// The directory against which relative paths in the configuration are resolved.
     pub(crate) dir: PathBuf,
     decoder: RefCell<Decoder>,
     inactive_settings: RefCell<Vec<String>>,
@@ -46,7 +46,7 @@ impl Reader {
 
     /// Consumes the reader and returns all collected errors.
     pub(crate) fn into_errors(self) -> Vec<String> {
-        self.decoder.into_inner().finish()
+        self.decoder.into_inner().into_errors()
     }
 
     /// Removes and returns the settings that were accepted but have no effect yet.
@@ -80,13 +80,13 @@ pub(crate) struct MappingReader<'n> {
 impl<'n> MappingReader<'n> {
     /// Consumes `key` and returns its value, even if it is null.
     fn take_value(&mut self, key: &str) -> Option<&'n Node> {
-        let pair = self.pairs.iter_mut().find(|(name, ..)| name.text() == Some(key))?;
+        let pair = self.pairs.iter_mut().find(|(name, ..)| name.scalar_text() == Some(key))?;
         pair.2 = true;
         Some(pair.1)
     }
 
     /// Consumes `key` and returns its value, unless it is absent or null.
-    pub(crate) fn get(&mut self, key: &str) -> Option<&'n Node> {
+    pub(crate) fn take_non_null_value(&mut self, key: &str) -> Option<&'n Node> {
         self.take_value(key).filter(|value| value.kind != Kind::Null)
     }
 
@@ -100,11 +100,11 @@ impl<'n> MappingReader<'n> {
     fn error_position(&self, key: &str) -> &'n Node {
         self.pairs
             .iter()
-            .find(|(name, ..)| name.text() == Some(key))
+            .find(|(name, ..)| name.scalar_text() == Some(key))
             .map_or(self.node, |(_, value, _)| *value)
     }
 
-    /// Reports an error at `key`.
+    /// Reports a configuration error at the position of `key`.
     pub(crate) fn report_error(&self, key: &str, message: impl std::fmt::Display) {
         self.report_error_at(self.error_position(key), message);
     }
@@ -114,7 +114,7 @@ impl<'n> MappingReader<'n> {
         self.reader.report_warning_at(self.error_position(key), message);
     }
 
-    /// Reports an error at `node`.
+    /// Reports a configuration error at the position of `node`.
     pub(crate) fn report_error_at(&self, node: &Node, message: impl std::fmt::Display) {
         self.reader.decoder.borrow_mut().record_error(node, message);
     }
@@ -134,39 +134,41 @@ impl<'n> MappingReader<'n> {
 
     /// Returns a reader for the mapping under `key`, unless it is absent or null.
     pub(crate) fn read_section(&mut self, key: &str, kind: &'static str) -> Option<MappingReader<'n>> {
-        self.get(key).map(|node| self.reader.mapping_reader(node, kind))
+        self.take_non_null_value(key).map(|node| self.reader.mapping_reader(node, kind))
     }
 
     /// Reads the items of the list under `key`.
     pub(crate) fn read_list(&mut self, key: &str) -> Option<&'n [Node]> {
-        self.get(key).map(|node| self.reader.decoder.borrow_mut().list_items(node, "[]interface {}"))
+        self.take_non_null_value(key)
+            .map(|node| self.reader.decoder.borrow_mut().list_items(node, "[]interface {}"))
     }
 
     /// Reads the entries of the mapping under `key`.
     pub(crate) fn read_pairs(&mut self, key: &str) -> &'n [(Node, Node)] {
-        self.get(key).map_or(&[], |node| {
+        self.take_non_null_value(key).map_or(&[], |node| {
             self.reader.decoder.borrow_mut().mapping_pairs(node, "map[string]interface {}")
         })
     }
 
-    /// Reads a string. Null is the empty string.
+    /// Reads the string under `key`. YAML null is read as the empty string.
     pub(crate) fn read_string(&mut self, key: &str) -> Option<String> {
-        self.take_value(key).map(|node| self.reader.decoder.borrow_mut().string(node))
+        self.take_value(key).map(|node| self.reader.decoder.borrow_mut().decode_string(node))
     }
 
     /// Reads a string. Returns `None` if it is absent, empty or null.
-    pub(crate) fn read_non_empty(&mut self, key: &str) -> Option<String> {
+    pub(crate) fn read_non_empty_string(&mut self, key: &str) -> Option<String> {
         self.read_string(key).filter(|text| !text.is_empty())
     }
 
     /// Reads a file path, and resolves a relative one against [`Reader::dir`].
     pub(crate) fn read_path(&mut self, key: &str) -> Option<PathBuf> {
-        self.read_non_empty(key).map(|path| self.reader.dir.join(path))
+        self.read_non_empty_string(key).map(|path| self.reader.dir.join(path))
     }
 
-    /// Warns if `text` is not a valid template. Alertmanager parses it only for a notification, so the file must load.
+    /// Warns if `text` is not a valid template. This is not an error, because Alertmanager parses
+    /// the template only when it notifies, and so loads such a file.
     pub(crate) fn check_template(&self, key: &str, name: &str, text: &str) {
-        if let Err(error) = crate::templates::check_syntax(text) {
+        if let Err(error) = crate::templates::check_template_syntax(text) {
             self.report_warning(key, format!("{name} will fail to render: {error}"));
         }
     }
@@ -185,35 +187,38 @@ impl<'n> MappingReader<'n> {
 
     /// Reads a list of strings.
     pub(crate) fn read_strings(&mut self, key: &str) -> Option<Vec<String>> {
-        self.get(key).map(|node| self.reader.decoder.borrow_mut().string_list(node))
+        self.take_non_null_value(key).map(|node| self.reader.decoder.borrow_mut().decode_string_list(node))
     }
 
     /// Reads a mapping whose values are strings.
     pub(crate) fn read_string_map(&mut self, key: &str) -> BTreeMap<String, String> {
-        self.get(key).map(|node| self.reader.decoder.borrow_mut().string_map(node)).unwrap_or_default()
+        self.take_non_null_value(key)
+            .map(|node| self.reader.decoder.borrow_mut().decode_string_map(node))
+            .unwrap_or_default()
     }
 
     /// Reads an optional boolean. Null is the same as absent.
     pub(crate) fn read_bool(&mut self, key: &str) -> Option<bool> {
-        self.get(key).map(|node| self.reader.decoder.borrow_mut().bool(node))
+        self.take_non_null_value(key).map(|node| self.reader.decoder.borrow_mut().decode_bool(node))
     }
 
-    /// Reads a boolean, or returns `default` if the key is absent. Null is false.
-    pub(crate) fn read_bool_or(&mut self, key: &str, default: bool) -> bool {
+    /// Reads the boolean under `key`, or returns `default` if the key is absent. YAML null is read
+    /// as false.
+    pub(crate) fn read_bool_or_default(&mut self, key: &str, default: bool) -> bool {
         if default && self.is_null(key) {
             self.report_warning(key, format!("{key} has no value, which means false"));
         }
-        self.take_value(key).map_or(default, |node| self.reader.decoder.borrow_mut().bool(node))
+        self.take_value(key).map_or(default, |node| self.reader.decoder.borrow_mut().decode_bool(node))
     }
 
     /// Reads an integer, or returns 0 if the key is absent.
     pub(crate) fn read_int(&mut self, key: &str) -> i64 {
-        self.get(key).map_or(0, |node| self.reader.decoder.borrow_mut().int(node))
+        self.take_non_null_value(key).map_or(0, |node| self.reader.decoder.borrow_mut().decode_int(node))
     }
 
     /// Reads an optional Prometheus duration, in ms. Null is the same as absent.
     pub(crate) fn read_duration(&mut self, key: &str) -> Option<i64> {
-        self.get(key)?;
+        self.take_non_null_value(key)?;
         let text = self.read_string(key)?;
         match parse_duration(&text) {
             Ok(ms) => Some(ms),
@@ -224,9 +229,9 @@ impl<'n> MappingReader<'n> {
         }
     }
 
-    /// Reads a Go `time.Duration`, in ms. Null is 0.
+    /// Reads the Go `time.Duration` under `key`, in ms. YAML null is read as 0.
     pub(crate) fn read_go_duration(&mut self, key: &str) -> Option<i64> {
-        self.take_value(key).map(|node| self.reader.decoder.borrow_mut().go_duration(node))
+        self.take_value(key).map(|node| self.reader.decoder.borrow_mut().decode_go_duration(node))
     }
 
     /// Reads a Go `time.Duration`, in ms. Returns `None` unless it is positive.
@@ -236,7 +241,7 @@ impl<'n> MappingReader<'n> {
 
     /// Reads an optional `http` or `https` URL. Null is the same as absent.
     pub(crate) fn read_url(&mut self, key: &str) -> Option<String> {
-        self.get(key)?;
+        self.take_non_null_value(key)?;
         let text = self.read_string(key)?;
         if let Err(error) = check_url(&text) {
             self.report_error(key, error);
@@ -245,13 +250,14 @@ impl<'n> MappingReader<'n> {
     }
 
     /// Reads a URL. Returns `default` if the key is absent, and `None` if it is null.
-    pub(crate) fn read_url_or(&mut self, key: &str, default: &str) -> Option<String> {
+    pub(crate) fn read_url_or_default(&mut self, key: &str, default: &str) -> Option<String> {
         self.read_url(key).or_else(|| (!self.is_null(key)).then(|| default.to_owned()))
     }
 
-    /// Reads an inline secret.
+    /// Reads the secret that is written inline under `key`. Returns `None` if it is absent, empty
+    /// or null.
     pub(crate) fn read_secret(&mut self, key: &str) -> Option<Secret> {
-        self.read_non_empty(key).map(Secret::new)
+        self.read_non_empty_string(key).map(Secret::new)
     }
 
     /// Reads a secret that is either inline under `key` or in the file that `file_key` names.
@@ -272,8 +278,9 @@ impl<'n> MappingReader<'n> {
             match url.expose() {
                 MASK => self
                     .report_warning(key, format!("{key} is the placeholder {MASK}: notifications will fail")),
-                // The template's own error could quote a part of the URL.
-                url if crate::templates::check_syntax(url).is_err() => {
+                // The details of the syntax error are omitted, because they could quote a part of
+                // the secret URL.
+                url if crate::templates::check_template_syntax(url).is_err() => {
                     self.report_error(key, "invalid template syntax")
                 }
                 url if url.contains("{{") => {}
@@ -285,8 +292,10 @@ impl<'n> MappingReader<'n> {
 
     /// Whether `http_config` sets the `Authorization` header to a token.
     pub(crate) fn has_authorization(&mut self) -> bool {
-        let is_set = |http: &Node, key: &&str| http.get(key).is_some_and(|value| value.text() != Some(""));
-        self.get("http_config").is_some_and(|http| AUTHORIZATION_KEYS.iter().any(|key| is_set(http, key)))
+        let is_set =
+            |http: &Node, key: &&str| http.get(key).is_some_and(|value| value.scalar_text() != Some(""));
+        self.take_non_null_value("http_config")
+            .is_some_and(|http| AUTHORIZATION_KEYS.iter().any(|key| is_set(http, key)))
     }
 }
 

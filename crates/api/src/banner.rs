@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-/// The maximum number of open streams, as in Prometheus by default. Further subscribers get 204.
+/// The maximum number of open notification streams, as in Prometheus by default. Further
+/// subscribers get HTTP 204.
 const MAX_SUBSCRIBERS: usize = 16;
 
-/// The number of changes by which a slow subscriber may lag before it is sent the whole list again.
+/// The number of notification changes by which a slow subscriber may lag before it is sent the
+/// whole list again.
 const BACKLOG: usize = 64;
 
 /// A banner at the top of the web UI.
@@ -18,13 +20,13 @@ const BACKLOG: usize = 64;
 pub struct Notification {
     /// The text of the banner.
     pub text: String,
-    /// The time of the change that showed or hid the banner, in ms.
+    /// The Unix time in ms at which the banner was shown or hidden.
     pub since_ms: i64,
     /// Whether the banner is shown. Streams also report banners that have become inactive.
     pub active: bool,
 }
 
-/// The notifications of a node.
+/// The banners that a node shows in its web UI, and the subscribers to their changes.
 #[derive(Debug)]
 pub struct Notifications {
     list: Mutex<Vec<Notification>>,
@@ -60,13 +62,13 @@ impl Notifications {
         }
 
         if let Some(changes) = self.changes.lock().as_ref() {
-            // Sending fails only if there are no subscribers.
+            // The result is ignored because sending fails only if there are no subscribers.
             let _ = changes.send(change);
         }
     }
 
     /// Replaces the banners of `topic` with `texts`.
-    pub fn replace_topic(&self, topic: &'static str, texts: Vec<String>, now_ms: i64) {
+    pub fn replace_banners_of_topic(&self, topic: &'static str, texts: Vec<String>, now_ms: i64) {
         let mut topics = self.topics.lock();
         for text in topics.get(topic).into_iter().flatten().chain(&texts) {
             self.set_active(text, texts.contains(text), now_ms);
@@ -79,14 +81,14 @@ impl Notifications {
         self.list.lock().clone()
     }
 
-    /// Ends all streams, for an orderly shutdown.
-    pub fn close(&self) {
+    /// Ends all notification streams, for an orderly shutdown.
+    pub fn close_streams(&self) {
         *self.changes.lock() = None;
     }
 
     /// Returns the active notifications and a receiver of later changes. Returns `None` if there
     /// are too many subscribers or the node is shutting down.
-    pub(crate) fn subscribe(
+    pub(crate) fn subscribe_to_changes(
         &self,
     ) -> Option<(Vec<Notification>, broadcast::Receiver<Notification>, SubscriberPermit)> {
         let subscriber = SubscriberPermit::try_acquire(&self.subscribers)?;
@@ -98,7 +100,7 @@ impl Notifications {
     }
 }
 
-/// A permit for one subscriber, released on drop.
+/// A permit for one subscriber of the notification stream, released on drop.
 #[derive(Debug)]
 pub(crate) struct SubscriberPermit(Arc<AtomicUsize>);
 
@@ -142,18 +144,19 @@ mod tests {
     async fn streams_are_bounded_and_end_at_shutdown() {
         let notifications = Notifications::default();
         notifications.set_active("a", true, 1);
-        let mut open: Vec<_> = std::iter::from_fn(|| notifications.subscribe()).take(100).collect();
+        let mut open: Vec<_> =
+            std::iter::from_fn(|| notifications.subscribe_to_changes()).take(100).collect();
         assert_eq!(open.len(), MAX_SUBSCRIBERS);
         open.truncate(1);
-        assert!(notifications.subscribe().is_some());
+        assert!(notifications.subscribe_to_changes().is_some());
 
         notifications.set_active("b", true, 2);
         let (list, receiver, _) = &mut open[0];
         assert_eq!(list.len(), 1);
         assert_eq!(receiver.recv().await.map(|n| n.text), Ok("b".into()));
 
-        notifications.close();
+        notifications.close_streams();
         assert_eq!(receiver.recv().await, Err(RecvError::Closed));
-        assert!(notifications.subscribe().is_none());
+        assert!(notifications.subscribe_to_changes().is_none());
     }
 }

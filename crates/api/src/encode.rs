@@ -12,12 +12,12 @@ const ELEMENT_BYTES: usize = 40;
 
 /// Appends `text` as a JSON string.
 #[inline]
-pub(crate) fn push_string(out: &mut String, text: &str) {
+pub(crate) fn push_json_string(out: &mut String, text: &str) {
     out.push('"');
     if needs_no_escaping(text.as_bytes()) {
         out.push_str(text);
     } else {
-        push_escaped(out, text);
+        push_json_escaped(out, text);
     }
     out.push('"');
 }
@@ -37,7 +37,7 @@ fn needs_no_escaping(bytes: &[u8]) -> bool {
     }
 }
 
-fn push_escaped(out: &mut String, text: &str) {
+fn push_json_escaped(out: &mut String, text: &str) {
     let bytes = text.as_bytes();
     let mut from = 0;
 
@@ -65,13 +65,13 @@ fn push_escaped(out: &mut String, text: &str) {
     out.push_str(&text[from..]);
 }
 
-/// Appends `["a","b"]`.
-pub(crate) fn push_strings<S: AsRef<str>>(out: &mut String, texts: impl IntoIterator<Item = S>) {
-    push_list(out, texts, |out, text| push_string(out, text.as_ref()));
+/// Appends `texts` as a JSON array of strings, such as `["a","b"]`.
+pub(crate) fn push_json_strings<S: AsRef<str>>(out: &mut String, texts: impl IntoIterator<Item = S>) {
+    push_json_array(out, texts, |out, text| push_json_string(out, text.as_ref()));
 }
 
 /// Appends a JSON array, encoding each item with `push_item`.
-pub(crate) fn push_list<T>(
+pub(crate) fn push_json_array<T>(
     out: &mut String,
     items: impl IntoIterator<Item = T>,
     mut push_item: impl FnMut(&mut String, T),
@@ -86,13 +86,14 @@ pub(crate) fn push_list<T>(
     out.push(']');
 }
 
-/// Appends a label set as an object.
+/// Appends a label set as a JSON object.
 pub(crate) fn push_labels(out: &mut String, labels: &Labels) {
     // One scan of the encoded label set for bytes that need escaping is faster than one scan per
     // string. The scan also counts the length bytes between the strings, which are subtracted
     // below.
     let needs_escape = |byte: u8| (byte < 0x20) | (byte == b'"') | (byte == b'\\');
-    // Count in chunks whose total fits a byte, so that the sum is vectorized.
+    // Count the bytes to escape in chunks whose total fits into a `u8`, so that the compiler
+    // vectorizes the sum.
     let count_escapes =
         |part: &[u8]| usize::from(part.iter().fold(0u8, |sum, byte| sum + u8::from(needs_escape(*byte))));
     let mut escape_count: usize = labels.as_bytes().chunks(224).map(count_escapes).sum();
@@ -111,7 +112,7 @@ pub(crate) fn push_labels(out: &mut String, labels: &Labels) {
 
     if escape_count > 0 || labels.is_empty() {
         out.truncate(start);
-        return push_pairs(out, labels);
+        return push_string_pairs(out, labels);
     }
 
     out.pop();
@@ -119,21 +120,21 @@ pub(crate) fn push_labels(out: &mut String, labels: &Labels) {
 }
 
 /// Appends string pairs as a JSON object.
-pub(crate) fn push_pairs<'a>(out: &mut String, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) {
+pub(crate) fn push_string_pairs<'a>(out: &mut String, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) {
     out.push('{');
     for (index, (name, value)) in pairs.into_iter().enumerate() {
         if index > 0 {
             out.push(',');
         }
-        push_string(out, name);
+        push_json_string(out, name);
         out.push(':');
-        push_string(out, value);
+        push_json_string(out, value);
     }
     out.push('}');
 }
 
-/// Appends a time as seconds with at most three decimals.
-pub(crate) fn push_time(out: &mut String, ms: i64) {
+/// Appends a timestamp in ms as a JSON number of seconds, with at most three decimals.
+pub(crate) fn push_timestamp(out: &mut String, ms: i64) {
     if ms < 0 {
         out.push('-');
     }
@@ -148,21 +149,21 @@ pub(crate) fn push_time(out: &mut String, ms: i64) {
     }
 }
 
-/// Appends an unsigned integer.
+/// Appends an unsigned integer as a JSON number.
 pub(crate) fn push_unsigned(out: &mut String, value: u64) {
     out.push_str(itoa::Buffer::new().format(value));
 }
 
-/// Appends a sample value in quotes.
-pub(crate) fn push_value(out: &mut String, value: f64) {
+/// Appends a sample value as a JSON string, as Prometheus encodes it.
+pub(crate) fn push_sample_value(out: &mut String, value: f64) {
     out.push('"');
-    push_number(out, value);
+    push_float(out, value);
     out.push('"');
 }
 
 /// Appends the same text as [`number::push_api_float`], but is several times faster for numbers
 /// with a fraction. Sample values make up most of a response.
-fn push_number(out: &mut String, value: f64) {
+fn push_float(out: &mut String, value: f64) {
     // Fast path: most counters are integers of moderate size.
     let whole = value as i64;
     if whole as f64 == value && whole.unsigned_abs() < 1 << 53 && (whole != 0 || value.is_sign_positive()) {
@@ -176,7 +177,7 @@ fn push_number(out: &mut String, value: f64) {
     if value.is_finite() {
         let mut buffer = zmij::Buffer::new();
         let digits = buffer.format_finite(value);
-        // Go formats exponents differently, so those take the slow path.
+        // Numbers with an exponent take the slow path, because Go formats exponents differently.
         if !digits.bytes().any(|b| b == b'e') {
             out.push_str(digits.strip_suffix(".0").unwrap_or(digits));
             return;
@@ -188,15 +189,15 @@ fn push_number(out: &mut String, value: f64) {
 
 fn push_point(out: &mut String, point: &Point) {
     out.push('[');
-    push_time(out, point.timestamp);
+    push_timestamp(out, point.timestamp);
     out.push(',');
-    push_value(out, point.value);
+    push_sample_value(out, point.value);
     out.push(']');
 }
 
 fn push_histogram_point(out: &mut String, point: &HistogramPoint) {
     out.push('[');
-    push_time(out, point.timestamp);
+    push_timestamp(out, point.timestamp);
     out.push(',');
     push_histogram(out, &point.histogram);
     out.push(']');
@@ -225,11 +226,11 @@ fn push_series(out: &mut String, series: &Series) {
     if !series.floats.is_empty() {
         out.reserve(series.floats.len() * ELEMENT_BYTES);
         out.push_str(r#","values":"#);
-        push_list(out, &series.floats, push_point);
+        push_json_array(out, &series.floats, push_point);
     }
     if !series.histograms.is_empty() {
         out.push_str(r#","histograms":"#);
-        push_list(out, &series.histograms, push_histogram_point);
+        push_json_array(out, &series.histograms, push_histogram_point);
     }
     out.push('}');
 }
@@ -237,9 +238,9 @@ fn push_series(out: &mut String, series: &Series) {
 /// Appends a native histogram: count, sum and its non-empty buckets, lowest first.
 pub(crate) fn push_histogram(out: &mut String, histogram: &Histogram) {
     out.push_str(r#"{"count":"#);
-    push_value(out, histogram.count);
+    push_sample_value(out, histogram.count);
     out.push_str(r#","sum":"#);
-    push_value(out, histogram.sum);
+    push_sample_value(out, histogram.sum);
 
     let mut has_buckets = false;
     for_each_bucket(histogram, |bounds, lower, upper, count| {
@@ -251,7 +252,7 @@ pub(crate) fn push_histogram(out: &mut String, histogram: &Histogram) {
         out.push(char::from(b'0' + bounds));
         for value in [lower, upper, count] {
             out.push(',');
-            push_value(out, value);
+            push_sample_value(out, value);
         }
         out.push(']');
     });
@@ -313,18 +314,18 @@ fn buckets_with_indexes<'a>(
 pub(crate) fn push_missing_regions(out: &mut String, regions: &[String]) {
     if !regions.is_empty() {
         out.push_str(r#","missingRegions":"#);
-        push_strings(out, regions);
+        push_json_strings(out, regions);
     }
 }
 
-/// Appends `,"warnings":[…],"infos":[…]`, leaving out what is empty.
+/// Appends the JSON fields `,"warnings":[…],"infos":[…]`, omitting a field whose list is empty.
 pub(crate) fn push_warnings_and_infos(out: &mut String, warnings: &[String], infos: &[String]) {
     for (name, texts) in [("warnings", warnings), ("infos", infos)] {
         if !texts.is_empty() {
             out.push(',');
-            push_string(out, name);
+            push_json_string(out, name);
             out.push(':');
-            push_strings(out, texts);
+            push_json_strings(out, texts);
         }
     }
 }
@@ -343,7 +344,7 @@ mod tests {
             for value in [f64::from_bits(bits), small, f64::from(cents) / 100.0, f64::from(cents), f64::from(cents) * 1e14] {
                 let mut fast = String::new();
                 let mut plain = String::new();
-                push_number(&mut fast, value);
+                push_float(&mut fast, value);
                 number::push_api_float(&mut plain, value);
                 prop_assert_eq!(fast, plain);
             }
@@ -366,14 +367,14 @@ mod tests {
 
     #[test]
     fn strings_times_and_values_are_encoded_as_in_prometheus() {
-        assert_eq!(encode_to_string(|o| push_string(o, "a\"\\\n\u{1}é<b>")), r#""a\"\\\n\u0001é<b>""#);
+        assert_eq!(encode_to_string(|o| push_json_string(o, "a\"\\\n\u{1}é<b>")), r#""a\"\\\n\u0001é<b>""#);
 
         for (ms, expected) in
             [(0, "0"), (1_500, "1.500"), (-1, "-0.001"), (1_435_781_451_781, "1435781451.781")]
         {
-            assert_eq!(encode_to_string(|o| push_time(o, ms)), expected);
+            assert_eq!(encode_to_string(|o| push_timestamp(o, ms)), expected);
         }
-        assert_eq!(encode_to_string(|o| push_time(o, i64::MIN)), "-9223372036854775.808");
+        assert_eq!(encode_to_string(|o| push_timestamp(o, i64::MIN)), "-9223372036854775.808");
 
         for (value, expected) in [
             (1.0, "\"1\""),
@@ -386,7 +387,7 @@ mod tests {
             (123_456_789.125, "\"123456789.125\""),
             (-0.0, "\"-0\""),
         ] {
-            assert_eq!(encode_to_string(|o| push_value(o, value)), expected);
+            assert_eq!(encode_to_string(|o| push_sample_value(o, value)), expected);
         }
     }
 
@@ -428,7 +429,7 @@ mod tests {
         for (c, at) in ('\0'..='ÿ').flat_map(|c| (0..20).map(move |at| (c, at))) {
             let text = format!("{}{c}{}", "a".repeat(at), "b".repeat(at * 7 % 11));
             let mut json = String::new();
-            push_string(&mut json, &text);
+            push_json_string(&mut json, &text);
             assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
         }
     }

@@ -15,9 +15,9 @@ use crate::state::ApiState;
 /// The part of a request that carries a parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParameterLocation {
-    /// In the query string, or in the form of a POST.
+    /// The parameter is in the query string, or in the form of a POST request.
     Query,
-    /// In a segment of the path.
+    /// The parameter is a segment of the URL path.
     Path,
 }
 
@@ -30,7 +30,7 @@ pub struct Parameter {
     pub location: ParameterLocation,
     /// Whether a request without the parameter is rejected.
     pub required: bool,
-    /// A value that the endpoint accepts, for documentation and tests.
+    /// An example value of the parameter that the endpoint accepts, for documentation and tests.
     pub example: &'static str,
 }
 
@@ -52,23 +52,23 @@ pub(crate) const fn path_param(name: &'static str, example: &'static str) -> Par
 /// The format of an endpoint's response body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseMedia {
-    /// JSON in the envelope of the API.
+    /// The response is JSON in the Prometheus API envelope (`status`, `data`).
     Json,
-    /// Plain text.
+    /// The response is plain text.
     Text,
-    /// YAML.
+    /// The response is a YAML document.
     Yaml,
-    /// One JSON object per line.
+    /// The response has one JSON object per line.
     JsonLines,
-    /// Protobuf.
+    /// The response is encoded as Protobuf.
     Protobuf,
-    /// An Isobar-specific binary encoding.
+    /// The response uses an Isobar-specific binary encoding.
     Bytes,
-    /// Server-sent events.
+    /// The response is a stream of server-sent events.
     Events,
-    /// An HTML page of the web UI, or a redirect to one.
+    /// The response is an HTML page of the web UI, or a redirect to one.
     Html,
-    /// No body, only a status code.
+    /// The response has no body, only a status code.
     Empty,
 }
 
@@ -92,7 +92,7 @@ impl ResponseMedia {
 /// The description of an HTTP endpoint in the route table.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// The path, with path parameters in braces.
+    /// The URL path of the endpoint, with path parameters in braces.
     pub path: String,
     /// The allowed methods, out of `GET` (which implies `HEAD`), `POST`, `PUT` and `DELETE`.
     pub methods: &'static [&'static str],
@@ -100,20 +100,20 @@ pub struct Endpoint {
     pub parameters: &'static [Parameter],
     /// The format of the response body.
     pub media: ResponseMedia,
-    /// The status code of a valid request to a server without data; 501 for an unimplemented
-    /// endpoint.
+    /// The HTTP status with which the endpoint responds to a valid request when the server has no
+    /// data. It is 501 for an unimplemented endpoint.
     pub code: u16,
     /// The purpose of the endpoint, in one sentence without a full stop.
     pub summary: &'static str,
 }
 
-/// The methods of a read endpoint, which takes parameters in the query string or in a form.
+/// The HTTP methods of a read endpoint that takes parameters in the query string or in a form.
 pub(crate) const GET_OR_POST: &[&str] = &["GET", "POST"];
-/// The methods of a read endpoint that takes no form.
+/// The HTTP methods of a read endpoint that takes no form parameters.
 pub(crate) const GET: &[&str] = &["GET"];
-/// The methods of an endpoint that takes a request body.
+/// The HTTP methods of an endpoint that takes a request body.
 pub(crate) const POST: &[&str] = &["POST"];
-/// The methods of an endpoint that changes state.
+/// The HTTP methods of an endpoint that changes state.
 pub(crate) const POST_OR_PUT: &[&str] = &["POST", "PUT"];
 
 /// The endpoints under one path prefix, and the router that serves them.

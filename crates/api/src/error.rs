@@ -11,12 +11,12 @@ use http::{HeaderValue, StatusCode, header};
 use model::{Code, Failure};
 use query::QueryError;
 
-use crate::encode::push_string;
+use crate::encode::push_json_string;
 
 /// The flag that raises the size limit of write requests.
 const WRITE_SIZE_FLAG: &str = "--web.max-write-request-size";
 
-/// Upstream's error types.
+/// The kind of an API error, which determines its Prometheus `errorType` and its HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorKind {
     BadData,
@@ -70,7 +70,7 @@ impl ErrorKind {
     }
 }
 
-/// A failed request.
+/// The error of a failed API request, which converts to an HTTP response.
 #[derive(Debug)]
 pub(crate) struct ApiError {
     pub(crate) kind: ErrorKind,
@@ -94,9 +94,9 @@ impl ApiError {
         Self::bad_data(format!("invalid parameter {name:?}: {reason}"))
     }
 
-    /// Creates a 503 error that tells the client to retry after the given delay.
-    pub(crate) fn unavailable(message: impl Into<String>, after: Duration) -> Self {
-        Self { retry_after: Some(after), ..Self::new(ErrorKind::Unavailable, message) }
+    /// Creates a 503 error with a `Retry-After` header of `retry_after`.
+    pub(crate) fn unavailable(message: impl Into<String>, retry_after: Duration) -> Self {
+        Self { retry_after: Some(retry_after), ..Self::new(ErrorKind::Unavailable, message) }
     }
 
     /// Creates the error for a request that arrives during shutdown.
@@ -111,14 +111,14 @@ impl ApiError {
     }
 
     /// Creates the error for a request body of more than `limit` bytes.
-    pub(crate) fn too_large(limit: usize) -> Self {
+    pub(crate) fn body_too_large(limit: usize) -> Self {
         Self::new(ErrorKind::TooLarge, format!("request body is larger than the limit of {limit} bytes"))
     }
 
     /// Creates the error for a write request that exceeds the size limit, before or after
     /// decompression.
     pub(crate) fn write_too_large(limits: RequestLimits) -> Self {
-        let error = Self::too_large(limits.max_bytes);
+        let error = Self::body_too_large(limits.max_bytes);
         Self { message: format!("{} ({WRITE_SIZE_FLAG})", error.message), ..error }
     }
 
@@ -145,13 +145,13 @@ impl ApiError {
         Self::new(ErrorKind::NotImplemented, format!("{feature} is not implemented yet"))
     }
 
-    pub(crate) fn status(&self) -> StatusCode {
+    pub(crate) fn http_status(&self) -> StatusCode {
         self.status.unwrap_or_else(|| self.kind.default_status())
     }
 
     /// Returns the `reason` label under which the remote write and OTLP receivers count this error.
     pub(crate) fn reason_label(&self) -> &'static str {
-        match self.status() {
+        match self.http_status() {
             StatusCode::PAYLOAD_TOO_LARGE => "too_large",
             StatusCode::UNSUPPORTED_MEDIA_TYPE => "media_type",
             _ if self.kind == ErrorKind::TooSlow => "too_slow",
@@ -164,7 +164,7 @@ impl ApiError {
     /// Converts the error to a plain-text response, for endpoints where Prometheus does the same
     /// (remote write).
     pub(crate) fn into_text_response(self) -> Response {
-        let mut response = (self.status(), format!("{}\n", self.message)).into_response();
+        let mut response = (self.http_status(), format!("{}\n", self.message)).into_response();
         set_retry_after(&mut response, self.retry_after);
         response
     }
@@ -181,13 +181,13 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut json = String::with_capacity(64 + self.message.len());
         json.push_str(r#"{"status":"error","errorType":"#);
-        push_string(&mut json, self.kind.error_type());
+        push_json_string(&mut json, self.kind.error_type());
         json.push_str(r#","error":"#);
-        push_string(&mut json, &self.message);
+        push_json_string(&mut json, &self.message);
         json.push('}');
 
         let mut response =
-            (self.status(), [(header::CONTENT_TYPE, "application/json")], json).into_response();
+            (self.http_status(), [(header::CONTENT_TYPE, "application/json")], json).into_response();
         set_retry_after(&mut response, self.retry_after);
         response
     }
@@ -210,7 +210,7 @@ impl From<QueryError> for ApiError {
     }
 }
 
-/// Maps write failures: 400 means do not retry, 503 means retry.
+/// Converts a write failure to an API error. Clients do not retry a 400, and do retry a 503.
 impl From<Failure> for ApiError {
     fn from(failure: Failure) -> Self {
         let kind = match failure.code {

@@ -32,7 +32,8 @@ pub(crate) fn to_prometheus_text(openmetrics: &str) -> String {
                     "summary" => ("", "summary"),
                     _ => ("", "untyped"),
                 };
-                // The registry writes the help before the type.
+                // The registry writes the `# HELP` line before the `# TYPE` line, so it was held
+                // back until the type's name suffix is known.
                 if let Some((_, text)) = help.take().filter(|(help_name, _)| *help_name == name) {
                     let _ = writeln!(out, "# HELP {name}{suffix} {}", text.replace("\\\"", "\""));
                 }

@@ -1,4 +1,4 @@
-//! One module per family of endpoints.
+//! The HTTP handlers, with one module per family of endpoints.
 
 pub(crate) mod admin;
 pub(crate) mod alertmanager;

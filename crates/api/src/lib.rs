@@ -45,7 +45,7 @@ mod router;
 mod state;
 mod write_protocol;
 
-pub use self::http::listen::{ClientAddress, ListenLimits, serve};
+pub use self::http::listen::{ClientAddress, ListenLimits, serve_listeners};
 pub use self::http::{listen, web};
 pub use banner::{Notification, Notifications};
 pub use endpoints::{Endpoint, Parameter, ParameterLocation, ResponseMedia, render_markdown_table};

@@ -33,7 +33,7 @@ pub(crate) struct ProtocolLabel {
     pub(crate) protocol: &'static str,
 }
 
-/// Handles of the HTTP interface's metrics.
+/// The counters, gauges and histograms that the HTTP interface updates.
 #[derive(Clone, Debug)]
 pub struct ApiMetrics {
     pub(crate) requests: Family<RequestLabels, Counter>,
@@ -55,7 +55,7 @@ fn new_duration_histogram() -> Histogram {
 }
 
 impl ApiMetrics {
-    /// Registers the metrics.
+    /// Creates the metrics of the HTTP interface and registers them in `registry`.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self {
             requests: Family::default(),

@@ -14,10 +14,10 @@ use crate::state::ApiState;
 pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> {
     let timeout = params.parse_timeout()?;
     let lookback = params
-        .duration_ns("lookback_delta")
+        .parse_optional_duration_ns("lookback_delta")
         .map_err(|error| ApiError::bad_data(format!("error parsing lookback delta duration: {error}")))?;
     let staleness = params
-        .duration_ns("max_staleness")
+        .parse_optional_duration_ns("max_staleness")
         .map_err(|error| ApiError::invalid_parameter("max_staleness", error))?;
     let read_level = match staleness.and_then(|ns| u64::try_from(ns).ok()) {
         Some(ns) if ns > 0 => ReadLevel::MaxStaleness(Duration::from_nanos(ns)),
@@ -26,7 +26,7 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
 
     let lookback_ms = lookback.map(|ns| ns / 1_000_000);
     let origin = params.origin.clone();
-    let use_start_timestamps = params.use_start_timestamps()?;
+    let use_start_timestamps = params.start_timestamps_override()?;
     let per_step = params.get("stats") == "all";
     Ok(Options {
         is_internal: false,
@@ -36,8 +36,8 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
         read_level,
         use_start_timestamps,
         origin,
-        per_step,
-        missing_regions: Some(MissingRegions::new(params.parse_flag("partial_response")?)),
+        per_step_stats: per_step,
+        missing_regions: Some(MissingRegions::new(params.parse_bool_flag("partial_response")?)),
         for_frontend: false,
         memory: query::ResultMemory::default(),
     })
@@ -51,7 +51,7 @@ pub(crate) fn missing_regions_of(options: &Options) -> MissingRegions {
 /// Parses the `match[]` parameters. Each selector needs a matcher that does not match the empty
 /// string. With `bare_errors`, error messages omit the parameter name, as in Prometheus's label
 /// endpoints.
-pub(crate) fn parse_selectors_with(
+pub(crate) fn parse_selectors_with_error_style(
     state: &ApiState,
     params: &Params,
     bare_errors: bool,
@@ -59,7 +59,7 @@ pub(crate) fn parse_selectors_with(
     let to_api_error = |reason: String| {
         if bare_errors { ApiError::bad_data(reason) } else { ApiError::invalid_parameter("match[]", reason) }
     };
-    let mut sets = Vec::new();
+    let mut selectors = Vec::new();
     for text in params.selector_texts()? {
         let matchers = state.frontend.parse_selector(text).map_err(|error| match error {
             QueryError::Parse(reason) => to_api_error(reason),
@@ -68,15 +68,16 @@ pub(crate) fn parse_selectors_with(
         if matchers.iter().all(model::Matcher::matches_empty) {
             return Err(to_api_error("match[] must contain at least one non-empty matcher".into()));
         }
-        sets.push(matchers);
+        selectors.push(matchers);
     }
-    Ok(sets)
+    Ok(selectors)
 }
 
-/// Like [`parse_selectors_with`], with errors that name the parameter.
+/// Parses the `match[]` parameters like [`parse_selectors_with_error_style`], with error messages
+/// that name the parameter.
 pub(crate) fn parse_selectors(
     state: &ApiState,
     params: &Params,
 ) -> Result<Vec<Vec<model::Matcher>>, ApiError> {
-    parse_selectors_with(state, params, false)
+    parse_selectors_with_error_style(state, params, false)
 }

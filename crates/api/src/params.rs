@@ -1,5 +1,5 @@
-//! Request parameters, decoded by `form`: times, durations, limits and the tenant, with upstream's formats and error texts
-//! (`web/api/v1/api.go`).
+//! Parses request parameters, such as times, durations, limits and the tenant, with Prometheus's
+//! formats and error messages (`web/api/v1/api.go`). `http::form` decodes the raw pairs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use query::Origin;
 
 use crate::error::ApiError;
 use crate::http::access::{AuditedParams, Caller, NodeWide};
-use crate::http::body::read_limited;
+use crate::http::body::read_body_limited;
 use crate::http::form::{Form, decode_form, decode_multipart};
 use crate::http::listen::ClientAddress;
 use crate::recent_queries::Client;
@@ -31,12 +31,13 @@ pub(crate) struct Params {
     pairs: Vec<(String, String)>,
     /// The tenant of the request.
     tenant: Option<TenantId>,
-    /// See [`alerting_tenant`].
+    /// The tenant to whose alerts and silences the request is confined, or `None` if it may see
+    /// those of all tenants. See [`alerting_tenant`].
     pub(crate) alerting_tenant: Option<TenantId>,
     /// The origin of the request, for the query log.
     pub(crate) origin: Option<Origin>,
     pub(crate) client: Client,
-    /// The value of [`START_TIMESTAMPS_HEADER`].
+    /// The value of the request's [`START_TIMESTAMPS_HEADER`], if it has one.
     start_timestamps: Option<String>,
 }
 
@@ -64,7 +65,7 @@ impl Params {
         if let Some(reason) = state.readiness.tenancy_conflict().rejection_reason(tenant) {
             return Err(tenancy_conflict_error(reason));
         }
-        if !state.settings.tenancy {
+        if !state.settings.tenancy_enabled {
             return Ok(Self { pairs, ..Self::default() });
         }
 
@@ -73,25 +74,26 @@ impl Params {
         Ok(Self { pairs, tenant: Some(tenant), alerting_tenant, ..Self::default() })
     }
 
-    /// Returns a copy that has only the parameters in `names`.
-    pub(crate) fn restricted_to(&self, names: &[&str]) -> Self {
+    /// Returns a copy of the request parameters that has only those in `names`.
+    pub(crate) fn with_only_params(&self, names: &[&str]) -> Self {
         Self {
             pairs: self.pairs.iter().filter(|(name, _)| names.contains(&name.as_str())).cloned().collect(),
             ..self.clone()
         }
     }
 
-    /// Returns the first value of `name`, or the empty string.
+    /// Returns the first value of the request parameter `name`, or the empty string if it is
+    /// absent.
     pub(crate) fn get(&self, name: &str) -> &str {
         self.pairs.iter().find(|(n, _)| n == name).map_or("", |(_, v)| v)
     }
 
-    /// Returns all name-value pairs in their original order.
+    /// Returns all request parameters as name-value pairs, in their original order.
     pub(crate) fn pairs(&self) -> &[(String, String)] {
         &self.pairs
     }
 
-    /// Returns all values of `name`.
+    /// Returns all values of the request parameter `name`.
     pub(crate) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.pairs.iter().filter(move |(n, _)| n == name).map(|(_, v)| v.as_str())
     }
@@ -114,7 +116,7 @@ impl Params {
     }
 
     /// Parses a boolean parameter. Returns false if it is absent.
-    pub(crate) fn parse_flag(&self, name: &str) -> Result<bool, ApiError> {
+    pub(crate) fn parse_bool_flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name) {
             "" => Ok(false),
             text => {
@@ -134,7 +136,7 @@ impl Params {
     }
 
     /// Parses an integer parameter. Returns −1 if it is absent.
-    pub(crate) fn parse_signed(&self, name: &str) -> Result<i64, ApiError> {
+    pub(crate) fn parse_signed_int(&self, name: &str) -> Result<i64, ApiError> {
         match self.get(name) {
             "" => Ok(-1),
             text => atoi(text).map_err(|_| ApiError::bad_data(format!("{name} must be a number"))),
@@ -142,7 +144,7 @@ impl Params {
     }
 
     /// Parses a time parameter into ms. Returns `default` if it is absent.
-    pub(crate) fn time_or(&self, name: &str, default: i64) -> Result<i64, ApiError> {
+    pub(crate) fn parse_time_or(&self, name: &str, default: i64) -> Result<i64, ApiError> {
         match self.get(name) {
             "" => Ok(default),
             text => parse_time(text).map_err(|error| {
@@ -152,19 +154,19 @@ impl Params {
     }
 
     /// Parses a required time parameter into ms.
-    pub(crate) fn required_time(&self, name: &str) -> Result<i64, ApiError> {
+    pub(crate) fn parse_required_time(&self, name: &str) -> Result<i64, ApiError> {
         parse_time(self.get(name)).map_err(|error| ApiError::invalid_parameter(name, error))
     }
 
     /// Parses `start` and `end` as an inclusive range. An absent bound is unlimited.
-    pub(crate) fn time_range(&self) -> Result<TimeRange, ApiError> {
-        let start = self.time_or("start", i64::MIN)?;
-        let end = self.time_or("end", i64::MAX)?;
+    pub(crate) fn parse_time_range(&self) -> Result<TimeRange, ApiError> {
+        let start = self.parse_time_or("start", i64::MIN)?;
+        let end = self.parse_time_or("end", i64::MAX)?;
         Ok(TimeRange::closed(start, end))
     }
 
     /// Parses an optional duration parameter into nanoseconds.
-    pub(crate) fn duration_ns(&self, name: &str) -> Result<Option<i64>, String> {
+    pub(crate) fn parse_optional_duration_ns(&self, name: &str) -> Result<Option<i64>, String> {
         match self.get(name) {
             "" => Ok(None),
             text => parse_duration_ns(text).map(Some),
@@ -172,7 +174,7 @@ impl Params {
     }
 
     /// Returns the request's override of the feature `use-start-timestamps`, if it has one.
-    pub(crate) fn use_start_timestamps(&self) -> Result<Option<bool>, ApiError> {
+    pub(crate) fn start_timestamps_override(&self) -> Result<Option<bool>, ApiError> {
         match self.start_timestamps.as_deref().map(str::trim) {
             None | Some("") => Ok(None),
             Some(text) => parse_go_bool(text).map(Some).ok_or_else(|| {
@@ -183,8 +185,9 @@ impl Params {
 
     /// Parses the parameter `timeout`.
     pub(crate) fn parse_timeout(&self) -> Result<Option<Duration>, ApiError> {
-        let ns =
-            self.duration_ns("timeout").map_err(|error| ApiError::invalid_parameter("timeout", error))?;
+        let ns = self
+            .parse_optional_duration_ns("timeout")
+            .map_err(|error| ApiError::invalid_parameter("timeout", error))?;
         Ok(ns.map(|ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0))))
     }
 }
@@ -208,7 +211,7 @@ impl FromRequest<Arc<ApiState>> for Params {
             .headers
             .get(START_TIMESTAMPS_HEADER)
             .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        let alerting_tenant = tenant.clone().filter(|_| !is_operator(&parts, state));
+        let alerting_tenant = tenant.clone().filter(|_| !may_see_all_tenants(&parts, state));
 
         let mut params = Self {
             pairs: Vec::new(),
@@ -220,13 +223,15 @@ impl FromRequest<Arc<ApiState>> for Params {
         };
 
         let settings = &state.settings;
-        let read_body = async || read_limited(body, settings.max_form_bytes, settings.body_timeout).await;
+        let read_body =
+            async || read_body_limited(body, settings.max_form_bytes, settings.body_timeout).await;
         let has_body = matches!(parts.method, http::Method::POST | http::Method::PUT | http::Method::PATCH);
         let content_type = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
         let form = Form::from_content_type(content_type.filter(|_| has_body).unwrap_or(""))?;
         let url_query = &*crate::http::raw_urls::query_string(&parts);
 
-        // Decode in the same order as Go, because the first of several values wins.
+        // Decode the query string and the body in the same order as Go, because the first of
+        // several values of a parameter wins.
         match form {
             None => decode_form(url_query, &mut params.pairs)?,
             Some(Form::UrlEncoded) => {
@@ -246,7 +251,7 @@ impl FromRequest<Arc<ApiState>> for Params {
     }
 }
 
-/// The headers that name a tenant; the second is Thanos's.
+/// The request headers that name a tenant: Mimir's and Thanos's.
 const TENANT_HEADERS: [&str; 2] = ["x-scope-orgid", "thanos-tenant"];
 
 /// Returns the tenant that a request's headers name, or the default tenant if they name none. With
@@ -256,13 +261,13 @@ pub(crate) fn request_tenant(request: &http::request::Parts, state: &ApiState) -
     let caller = request.extensions.get::<Caller>();
     reject_tenancy_conflict(request, caller, state)?;
     let default = &state.settings.default_tenant;
-    if !state.settings.tenancy {
+    if !state.settings.tenancy_enabled {
         let anonymous = TenantId::anonymous();
         return caller.map_or(Ok(anonymous.clone()), |caller| {
             caller.resolve_tenant(Some(anonymous.clone()), &anonymous)
         });
     }
-    let named = named_tenant(&request.headers)?;
+    let named = tenant_from_headers(&request.headers)?;
     match caller {
         Some(caller) => caller.resolve_tenant(named, default),
         None => Ok(named.unwrap_or_else(|| default.clone())),
@@ -275,7 +280,7 @@ pub(crate) fn alerting_tenant(
     request: &http::request::Parts,
     state: &ApiState,
 ) -> Result<Option<TenantId>, ApiError> {
-    Ok(Some(request_tenant(request, state)?).filter(|_| !is_operator(request, state)))
+    Ok(Some(request_tenant(request, state)?).filter(|_| !may_see_all_tenants(request, state)))
 }
 
 /// Returns the tenants whose entries the caller may see. `None` means all entries, including those
@@ -284,30 +289,33 @@ pub(crate) fn visible_tenants(
     request: &http::request::Parts,
     state: &ApiState,
 ) -> Result<Option<Vec<TenantId>>, ApiError> {
-    // A proxy that sets the header decides what its users see.
-    let wants_all = Params::from_url(&request.uri)?.parse_flag("all_tenants")?;
-    if wants_all && state.settings.tenancy && named_tenant(&request.headers)?.is_none() {
+    // `all_tenants` is ignored if the tenant header is set, so that a proxy that sets the header
+    // controls which tenant its users see.
+    let wants_all = Params::from_url(&request.uri)?.parse_bool_flag("all_tenants")?;
+    if wants_all && state.settings.tenancy_enabled && tenant_from_headers(&request.headers)?.is_none() {
         let allowed = request.extensions.get::<Caller>().and_then(|caller| caller.tenants.as_deref());
         return Ok(allowed.map(<[TenantId]>::to_vec));
     }
     let tenant = request_tenant(request, state)?;
-    Ok(state.settings.tenancy.then(|| vec![tenant]))
+    Ok(state.settings.tenancy_enabled.then(|| vec![tenant]))
 }
 
-/// Whether a request neither names a tenant nor comes from a user who is restricted to some.
-fn is_operator(request: &http::request::Parts, state: &ApiState) -> bool {
+/// Whether a request may see the alerts of all tenants: tenancy is off, or the request neither
+/// names a tenant nor comes from a tenant-restricted user.
+fn may_see_all_tenants(request: &http::request::Parts, state: &ApiState) -> bool {
     let is_restricted = request.extensions.get::<Caller>().is_some_and(|caller| caller.tenants.is_some());
-    // A frontend without tenancy names no tenant either.
+    // A multi-region frontend without tenancy also sends no tenant header, but its requests are for
+    // the default tenant unless it sets `ALL_TENANTS`.
     let has = |name| request.headers.contains_key(name);
     let is_for_default = has(query::headers::FRONTEND) && !has(query::headers::ALL_TENANTS);
-    !state.settings.tenancy
+    !state.settings.tenancy_enabled
         || !is_restricted
             && !is_for_default
             && !TENANT_HEADERS.iter().any(|name| request.headers.contains_key(*name))
 }
 
-/// Fails if this node would attribute the request to a different tenant than the rest of its
-/// cluster. Another node may serve a retry.
+/// Fails with a retryable error if this node would attribute the request to a different tenant than
+/// the rest of its cluster, since another node may serve the retry.
 fn reject_tenancy_conflict(
     request: &http::request::Parts,
     caller: Option<&Caller>,
@@ -322,11 +330,11 @@ fn reject_tenancy_conflict(
         Some([only]) => Some(only.clone()),
         _ => None,
     };
-    let tenant = named_tenant(&request.headers)?.or(implied);
+    let tenant = tenant_from_headers(&request.headers)?.or(implied);
     let Some(reason) = conflict.rejection_reason(tenant.as_ref()) else { return Ok(()) };
 
     if let Some(caller) = caller {
-        caller.access_log.log_rejection(
+        caller.access_log.log_rejected_request(
             &caller.name,
             &caller.client,
             &request.method,
@@ -341,7 +349,7 @@ fn tenancy_conflict_error(reason: &str) -> ApiError {
     ApiError::unavailable(reason.to_owned(), Duration::from_secs(1))
 }
 
-fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {
+fn tenant_from_headers(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {
     let mut named: Option<TenantId> = None;
     for header in TENANT_HEADERS {
         for value in headers.get_all(header) {
@@ -360,7 +368,7 @@ fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError>
     Ok(named)
 }
 
-/// Go's `strconv.Atoi`.
+/// Parses an integer like Go's `strconv.Atoi`, with the same error messages.
 fn atoi(text: &str) -> Result<i64, String> {
     let shown = truncate_for_message(text);
     text.parse::<i64>().map_err(|error| {
@@ -445,28 +453,29 @@ mod tests {
 
     #[test]
     fn times_parse_as_in_prometheus() {
-        let check = |text: &str, expected: Option<i64>| assert_eq!(parse_time(text).ok(), expected, "{text}");
-        check("1435781451.781", Some(1_435_781_451_781));
-        check("0.0005", Some(1));
-        check("-1.5", Some(-1_500));
-        check("2015-07-01T20:10:51.781Z", Some(1_435_781_451_781));
-        check(MIN_TIME_TEXT, Some(i64::MIN));
-        check(MAX_TIME_TEXT, Some(i64::MAX));
+        let assert_parses_to =
+            |text: &str, expected: Option<i64>| assert_eq!(parse_time(text).ok(), expected, "{text}");
+        assert_parses_to("1435781451.781", Some(1_435_781_451_781));
+        assert_parses_to("0.0005", Some(1));
+        assert_parses_to("-1.5", Some(-1_500));
+        assert_parses_to("2015-07-01T20:10:51.781Z", Some(1_435_781_451_781));
+        assert_parses_to(MIN_TIME_TEXT, Some(i64::MIN));
+        assert_parses_to(MAX_TIME_TEXT, Some(i64::MAX));
         for bad in ["", "now", "NaN", "Inf", "-Inf", "1e308", "2015-13-01T00:00:00Z"] {
-            check(bad, None);
+            assert_parses_to(bad, None);
         }
         assert_eq!(parse_time("x").unwrap_err(), "cannot parse \"x\" to a valid timestamp");
     }
 
     #[test]
     fn durations_parse_as_in_prometheus() {
-        let check =
+        let assert_parses_to =
             |text: &str, expected: Option<i64>| assert_eq!(parse_duration_ns(text).ok(), expected, "{text}");
-        check("0.5", Some(500_000_000));
-        check("1h30m", Some(5_400_000_000_000));
-        check("-1", Some(-1_000_000_000));
+        assert_parses_to("0.5", Some(500_000_000));
+        assert_parses_to("1h30m", Some(5_400_000_000_000));
+        assert_parses_to("-1", Some(-1_000_000_000));
         for bad in ["", "x", "NaN", "1e30", "-1e30", "99999999999y"] {
-            check(bad, None);
+            assert_parses_to(bad, None);
         }
         let overflow = parse_duration_ns("1e30").unwrap_err();
         assert_eq!(overflow, "cannot parse \"1e30\" to a valid duration. It overflows int64");

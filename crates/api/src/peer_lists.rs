@@ -3,13 +3,14 @@
 use model::seam::{BoxFuture, HaConfig};
 use model::{Failure, TenantId};
 
-/// A node's name, and the list that it exported.
+/// A node's name, and the encoded status list (such as its rejected writes) that it returned, or
+/// the error.
 pub type NodeResponse = (String, Result<Vec<u8>, Failure>);
 
-/// Collects an exported list from each node of a cluster.
+/// Collects an encoded status list, such as the rejected writes, from each node of a cluster.
 pub trait PeerLists: Send + Sync {
-    /// Returns the list of every node, including this one.
-    fn collect_lists(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
+    /// Returns the encoded status list of every node, including this one.
+    fn collect_from_all_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
 }
 
 /// Provides the HA settings and collects the HA pairs from the nodes of a cluster.

@@ -21,8 +21,12 @@ impl ReadPermits {
         Self { limit, pools: Arc::default() }
     }
 
-    /// Waits for a permit to read `regions`. The list is empty on a node without regions.
-    pub(crate) async fn acquire(&self, regions: Vec<String>) -> Result<OwnedSemaphorePermit, AcquireError> {
+    /// Waits for a permit for a remote read of `regions`. The list is empty on a node without
+    /// regions.
+    pub(crate) async fn acquire_read_permit(
+        &self,
+        regions: Vec<String>,
+    ) -> Result<OwnedSemaphorePermit, AcquireError> {
         let pool = {
             let mut pools = self.pools.lock();
             pools.retain(|_, pool| Arc::strong_count(pool) > 1);
@@ -41,7 +45,7 @@ mod tests {
     #[test]
     fn a_read_waits_only_for_reads_of_the_same_regions() {
         let permits = ReadPermits::new(1);
-        let read = |region: &str| permits.acquire(vec![region.to_owned()]).now_or_never();
+        let read = |region: &str| permits.acquire_read_permit(vec![region.to_owned()]).now_or_never();
         let slow = read("lab");
         assert!(slow.is_some() && read("lab").is_none() && read("eu").is_some());
         drop(slow);

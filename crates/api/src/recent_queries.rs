@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::peer_lists::PeerLists;
 
-/// The time span of one generation of entries. The current generation and the previous one are
-/// reported.
-const GENERATION: Duration = Duration::from_secs(1_800);
-/// Entries per generation.
-const CAPACITY: usize = 1_000;
+/// The length of one time window of query statistics. The top queries are reported from the current
+/// window and the previous one.
+const STATS_WINDOW: Duration = Duration::from_secs(1_800);
+/// The maximum number of distinct queries that are tracked per time window.
+const MAX_QUERIES_PER_WINDOW: usize = 1_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -28,7 +28,7 @@ pub(crate) struct QueryKey {
     pub(crate) client: Client,
 }
 
-/// The sender of a request.
+/// The client that sent a query, as shown in the list of top queries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Client {
@@ -71,7 +71,7 @@ pub(crate) struct QueryCost {
 }
 
 impl QueryCost {
-    pub(crate) fn add(&mut self, other: Self) {
+    pub(crate) fn add_cost(&mut self, other: Self) {
         self.count += other.count;
         self.failures += other.failures;
         self.total_microseconds += other.total_microseconds;
@@ -99,37 +99,39 @@ pub(crate) fn top_queries_by(costs: &Costs, ranking: Ranking, count: usize) -> V
 /// The recent queries of this node.
 #[derive(Default)]
 pub struct RecentQueries {
-    generations: Mutex<[(u64, Costs); 2]>,
+    windows: Mutex<[(u64, Costs); 2]>,
     pub(crate) peers: Option<Arc<dyn PeerLists>>,
 }
 
 impl RecentQueries {
-    /// Creates the list for a node that also reports the queries of its `peers`.
+    /// Creates the statistics of recent queries for a node that also reports those of its `peers`.
     pub fn with_peers(peers: Arc<dyn PeerLists>) -> Self {
         Self { peers: Some(peers), ..Self::default() }
     }
 
     pub(crate) fn record_query(&self, key: QueryKey, cost: QueryCost, now: Duration) {
-        let generation = now.as_secs() / GENERATION.as_secs();
-        let (stored_generation, costs) = &mut self.generations.lock()[usize::from(generation % 2 == 1)];
-        if std::mem::replace(stored_generation, generation) != generation {
+        let window = now.as_secs() / STATS_WINDOW.as_secs();
+        let (stored_window, costs) = &mut self.windows.lock()[usize::from(window % 2 == 1)];
+        if std::mem::replace(stored_window, window) != window {
             costs.clear();
         }
 
-        if costs.len() >= CAPACITY {
-            let leaders =
-                RANKINGS.iter().flat_map(|(_, ranking)| top_queries_by(costs, *ranking, CAPACITY / 5));
-            let kept: HashSet<QueryKey> = leaders.map(|(key, _)| key.clone()).collect();
+        if costs.len() >= MAX_QUERIES_PER_WINDOW {
+            let top_queries = RANKINGS
+                .iter()
+                .flat_map(|(_, ranking)| top_queries_by(costs, *ranking, MAX_QUERIES_PER_WINDOW / 5));
+            let kept: HashSet<QueryKey> = top_queries.map(|(key, _)| key.clone()).collect();
             costs.retain(|key, _| kept.contains(key));
         }
-        costs.entry(key).or_default().add(cost);
+        costs.entry(key).or_default().add_cost(cost);
     }
 
-    /// Encodes the entries that are recent at the monotonic time `now`, for another node.
-    pub fn export_entries(&self, now: Duration) -> Result<Vec<u8>, Failure> {
-        let generations = self.generations.lock().clone();
+    /// Encodes the query statistics of the current and the previous time window at the monotonic
+    /// time `now`, to be sent to another node.
+    pub fn export_recent_queries(&self, now: Duration) -> Result<Vec<u8>, Failure> {
+        let windows = self.windows.lock().clone();
         let recent =
-            generations.into_iter().filter(|(number, _)| number + 1 >= now.as_secs() / GENERATION.as_secs());
+            windows.into_iter().filter(|(number, _)| number + 1 >= now.as_secs() / STATS_WINDOW.as_secs());
         let entries: Vec<_> = recent.flat_map(|(_, costs)| costs).collect();
         serde_json::to_vec(&entries).map_err(|error| Failure::internal(error.to_string()))
     }
@@ -140,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_and_frequent_queries_survive_a_flood_and_expire() {
+    fn slow_and_frequent_queries_are_not_evicted_but_expire() {
         let recent = RecentQueries::default();
         let record = |query: &str, max_microseconds| {
             let cost = QueryCost { count: 1, max_microseconds, ..QueryCost::default() };
@@ -154,12 +156,14 @@ mod tests {
         [("slow", 9), ("frequent", 1), ("frequent", 1)]
             .into_iter()
             .for_each(|(query, took)| record(query, took));
-        (0..10 * CAPACITY).for_each(|index| record(&index.to_string(), 2));
+        (0..10 * MAX_QUERIES_PER_WINDOW).for_each(|index| record(&index.to_string(), 2));
 
-        let kept = String::from_utf8(recent.export_entries(GENERATION).unwrap()).unwrap();
+        let kept = String::from_utf8(recent.export_recent_queries(STATS_WINDOW).unwrap()).unwrap();
         assert!(
-            kept.contains("slow") && kept.contains("frequent") && kept.matches("count").count() <= CAPACITY
+            kept.contains("slow")
+                && kept.contains("frequent")
+                && kept.matches("count").count() <= MAX_QUERIES_PER_WINDOW
         );
-        assert_eq!(recent.export_entries(2 * GENERATION).unwrap(), b"[]");
+        assert_eq!(recent.export_recent_queries(2 * STATS_WINDOW).unwrap(), b"[]");
     }
 }

@@ -17,15 +17,16 @@ use serde::{Deserialize, Serialize};
 use crate::http::token_bucket::TokenBucket;
 use crate::peer_lists::PeerLists;
 
-/// The maximum number of entries per node.
+/// The maximum number of entries in a node's list of rejected writes.
 const MAX_ENTRIES: usize = 500;
 /// The minimum time between two log lines about the same sender and reason, in ms.
 const LOG_INTERVAL_MS: u64 = 60_000;
 
-/// The key by which rejections are grouped. Unknown fields are empty.
+/// The sender and reason by which rejected writes are grouped. Fields whose value is unknown are
+/// empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Cause {
+pub(crate) struct RejectionKey {
     pub(crate) tenant: String,
     /// The sender's address without the port, and the `X-Forwarded-For` header if there is one.
     pub(crate) address: String,
@@ -35,36 +36,36 @@ pub(crate) struct Cause {
     pub(crate) reason: String,
 }
 
-/// All rejections with one cause.
+/// The totals of all rejected writes with the same sender and reason.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Entry {
     #[serde(flatten)]
-    pub(crate) cause: Cause,
+    pub(crate) cause: RejectionKey,
     pub(crate) requests: u64,
     /// The number of rejected samples, exemplars or data points; 0 if whole requests were rejected.
     pub(crate) samples: u64,
     pub(crate) first_ms: i64,
     pub(crate) last_ms: i64,
-    /// The most recent example.
+    /// The error message or example of the most recent rejection.
     pub(crate) example: String,
     #[serde(skip)]
     logged_ms: Option<i64>,
-    /// Requests since the last log line.
+    /// The number of rejected requests that were not logged since the last log line for this entry.
     #[serde(skip)]
     suppressed: u64,
 }
 
 /// The rejected writes of a node.
 pub struct Rejections {
-    entries: Mutex<HashMap<Cause, Entry>>,
+    entries: Mutex<HashMap<RejectionKey, Entry>>,
     /// Rate-limits the log lines of all senders together.
     log_limiter: TokenBucket,
     pub(crate) peers: Option<Arc<dyn PeerLists>>,
 }
 
 impl Default for Rejections {
-    /// Creates the list for a process that belongs to no cluster.
+    /// Creates the list of rejected writes for a process that belongs to no cluster.
     fn default() -> Self {
         Self {
             entries: Mutex::default(),
@@ -75,17 +76,24 @@ impl Default for Rejections {
 }
 
 impl Rejections {
-    /// Creates the list for a node that also shows the rejections of its `peers`.
+    /// Creates the list of rejected writes for a node that also shows the rejections of its
+    /// `peers`.
     pub fn with_peers(peers: Arc<dyn PeerLists>) -> Self {
         Self { peers: Some(peers), ..Self::default() }
     }
 
     /// Records one rejected request. If it should be logged, returns the number of log lines
     /// suppressed before it.
-    fn record_rejection(&self, cause: &Cause, samples: u64, example: &str, now_ms: i64) -> Option<u64> {
+    fn record_rejection(
+        &self,
+        cause: &RejectionKey,
+        samples: u64,
+        example: &str,
+        now_ms: i64,
+    ) -> Option<u64> {
         let mut entries = self.entries.lock();
         if entries.len() >= MAX_ENTRIES && !entries.contains_key(cause) {
-            evict_entry(&mut entries);
+            evict_rejection_entry(&mut entries);
         }
 
         let new_entry = || Entry { cause: cause.clone(), first_ms: now_ms, ..Entry::default() };
@@ -104,15 +112,15 @@ impl Rejections {
         Some(globally_suppressed + std::mem::take(&mut entry.suppressed))
     }
 
-    /// Encodes this node's entries and the out-of-order warnings of its `storage`, for another
-    /// node.
-    pub fn export_entries(&self, storage: &dyn StorageView) -> Result<Vec<u8>, Failure> {
+    /// Encodes this node's rejected writes and the out-of-order warnings of its `storage`, to be
+    /// sent to another node.
+    pub fn export_rejections(&self, storage: &dyn StorageView) -> Result<Vec<u8>, Failure> {
         let mut entries: Vec<Entry> = self.entries.lock().values().cloned().collect();
-        entries.extend(storage.order_warnings().into_iter().map(|warning| Entry {
-            cause: Cause {
+        entries.extend(storage.out_of_order_warnings().into_iter().map(|warning| Entry {
+            cause: RejectionKey {
                 tenant: warning.tenant.to_string(),
                 reason: warning.reason.into(),
-                ..Cause::default()
+                ..RejectionKey::default()
             },
             requests: warning.writes,
             samples: warning.samples,
@@ -125,8 +133,9 @@ impl Rejections {
     }
 }
 
-/// Removes the oldest entry of the tenant that has the most, so that one tenant cannot push out the others.
-fn evict_entry(entries: &mut HashMap<Cause, Entry>) {
+/// Removes the oldest rejection entry of the tenant that has the most entries, so that one tenant
+/// cannot evict those of the others.
+fn evict_rejection_entry(entries: &mut HashMap<RejectionKey, Entry>) {
     let mut counts: HashMap<&str, usize> = HashMap::new();
     for cause in entries.keys() {
         *counts.entry(&cause.tenant).or_default() += 1;
@@ -141,33 +150,37 @@ fn evict_entry(entries: &mut HashMap<Cause, Entry>) {
 mod tests {
     use super::*;
 
-    fn test_cause(tenant: &str, address: usize) -> Cause {
-        Cause { tenant: tenant.into(), address: address.to_string(), ..Cause::default() }
+    fn test_rejection_key(tenant: &str, address: usize) -> RejectionKey {
+        RejectionKey { tenant: tenant.into(), address: address.to_string(), ..RejectionKey::default() }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cause_is_logged_once_a_minute_with_the_count_of_suppressed_lines() {
+    async fn repeated_rejection_is_logged_once_a_minute_with_suppressed_count() {
         let rejections = Rejections::default();
         let logged = [0, 1, 59_999, 60_000, 60_001]
-            .map(|now| rejections.record_rejection(&test_cause("a", 0), 1, "", now));
+            .map(|now| rejections.record_rejection(&test_rejection_key("a", 0), 1, "", now));
         assert_eq!(logged, [Some(0), None, None, Some(2), None]);
         let lines = (1..100)
-            .filter_map(|address| rejections.record_rejection(&test_cause("a", address), 1, "", 0))
+            .filter_map(|address| rejections.record_rejection(&test_rejection_key("a", address), 1, "", 0))
             .count();
         assert_eq!(lines, 48, "the rest of the burst");
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(rejections.record_rejection(&test_cause("a", 99), 1, "", 0), Some(51));
+        assert_eq!(rejections.record_rejection(&test_rejection_key("a", 99), 1, "", 0), Some(51));
     }
 
     #[tokio::test]
-    async fn the_list_is_bounded_and_one_tenant_does_not_push_out_another() {
+    async fn rejection_list_is_bounded_and_one_tenant_cannot_evict_another() {
         let rejections = Rejections::default();
-        rejections.record_rejection(&test_cause("quiet", 0), 1, "", 0);
+        rejections.record_rejection(&test_rejection_key("quiet", 0), 1, "", 0);
         for address in 1..=2 * MAX_ENTRIES {
-            rejections.record_rejection(&test_cause("noisy", address), 1, "", address as i64);
+            rejections.record_rejection(&test_rejection_key("noisy", address), 1, "", address as i64);
         }
         let entries = rejections.entries.lock();
-        let kept = [test_cause("quiet", 0), test_cause("noisy", 1), test_cause("noisy", 2 * MAX_ENTRIES)];
+        let kept = [
+            test_rejection_key("quiet", 0),
+            test_rejection_key("noisy", 1),
+            test_rejection_key("noisy", 2 * MAX_ENTRIES),
+        ];
         assert_eq!(
             (entries.len(), kept.map(|cause| entries.contains_key(&cause))),
             (MAX_ENTRIES, [true, false, true])

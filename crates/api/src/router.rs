@@ -1,4 +1,5 @@
-//! The router. No path that clients of Prometheus, Alertmanager or Mimir call returns 404.
+//! The HTTP router. It serves every path that clients of Prometheus, Alertmanager or Mimir call, so
+//! they never get a 404.
 
 mod alerting;
 pub(crate) mod forwarded;
@@ -31,8 +32,9 @@ use crate::write_protocol::OTLP_GRPC_PATH;
 use alerting::{add_alerting_routes, add_alertmanager_routes};
 use parameters::{
     BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPLAIN, EXPRESSION, FEDERATE, ID, INSTANT, LABEL_NAMES,
-    LABEL_VALUES, LIMIT, METADATA, MOVE, NODE, NONE, OWN, POOL, PROFILE, RANGE, REBALANCE, RECOVER, RELABEL,
-    RULES, SEARCH, SEARCH_VALUES, SERIES, SETTINGS, SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER,
+    LABEL_VALUES, LIMIT, METADATA, MOVE, NO_PARAMETERS, NODE, OWN_REGION_ONLY, POOL, PROFILE, RANGE,
+    REBALANCE, RECOVER, RELABEL, RULES, SEARCH, SEARCH_VALUES, SERIES, SETTINGS, SNAPSHOT, TARGETS,
+    TARGETS_METADATA, TRANSFER,
 };
 
 /// Builds the router of the whole HTTP interface. Must be called inside a Tokio runtime.
@@ -40,8 +42,8 @@ pub fn build_router(state: ApiState) -> Router {
     let prefix = state.settings.route_prefix.clone();
     let state = Arc::new(state);
     let guard = guard::Guard { state: Arc::clone(&state), access_log: Arc::new(AccessLog::default()) };
-    guard.init_reporting();
-    tokio::spawn(region::silence_repair::run_repair_loop(Arc::downgrade(&state)));
+    guard.init_web_config_reporting();
+    tokio::spawn(region::silence_repair::run_silence_repair_loop(Arc::downgrade(&state)));
 
     let gate = middleware::from_fn_with_state(Arc::clone(&state), layers::require_ready);
     let served = readiness_gated_routes()
@@ -51,14 +53,15 @@ pub fn build_router(state: ApiState) -> Router {
         .merge(ungated_routes().into_parts().1)
         .merge(ui::asset_router(&state));
     let prefixed = if prefix.is_empty() { served } else { nest_under_prefix(&prefix, served) };
-    // A gRPC client cannot add a prefix to the path.
+    // The gRPC routes are served without the route prefix, because a gRPC client cannot add one to
+    // the path.
     prefixed
         .merge(grpc_routes().into_parts().1.layer(gate))
         .fallback(redirect_or_not_found)
         .layer(middleware::from_fn_with_state(Arc::clone(&state), region::frontend_handshake))
-        .layer(middleware::from_fn_with_state(guard, guard::guard_request))
+        .layer(middleware::from_fn_with_state(guard, guard::admission_middleware))
         .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::apply_response_headers))
-        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::observe_request))
+        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::record_request_metrics))
         .with_state(state)
 }
 
@@ -72,7 +75,7 @@ pub fn all_endpoints() -> Vec<Endpoint> {
 
 type Routes = Router<Arc<ApiState>>;
 
-/// Nests `served` under `prefix`, and redirects the root path there.
+/// Nests the `served` routes under the route prefix, and redirects the root path to that prefix.
 fn nest_under_prefix(prefix: &str, served: Routes) -> Routes {
     let target = format!("{prefix}/");
     let home = async move |State(state): State<Arc<ApiState>>| ui::redirect_to_page(&state, "graph", None);
@@ -80,7 +83,7 @@ fn nest_under_prefix(prefix: &str, served: Routes) -> Routes {
     Router::new().nest(prefix, served).route(&format!("{prefix}/"), get(home)).route("/", get(redirect))
 }
 
-async fn openapi_yaml(State(state): State<Arc<ApiState>>) -> Response {
+async fn serve_openapi_yaml(State(state): State<Arc<ApiState>>) -> Response {
     let text = render_openapi(&all_endpoints(), &state.build.isobar_version);
     let headers = [(header::CONTENT_TYPE, "application/yaml; charset=utf-8")];
     (StatusCode::OK, headers, text).into_response()
@@ -94,7 +97,8 @@ async fn redirect_or_not_found(State(state): State<Arc<ApiState>>, request: Part
         path.split('/').filter(|part| !part.is_empty()).flat_map(|part| ["/", part]).collect();
     let Settings { route_prefix, external_path, .. } = &state.settings;
     let route = clean.strip_prefix(route_prefix).filter(|route| route.is_empty() || route.starts_with('/'));
-    // Browsers treat a backslash as a slash, and `//host` as another server.
+    // Avoid an open redirect: browsers treat a backslash as a slash, and `//host` as another
+    // server.
     let Some(route) = route.filter(|_| clean != path && !path.contains('\\')) else {
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     };
@@ -106,7 +110,7 @@ async fn redirect_or_not_found(State(state): State<Arc<ApiState>>, request: Part
 }
 
 /// Routes GET and form POST requests to `handler`.
-fn get_or_post<H, T>(handler: H) -> MethodRouter<Arc<ApiState>>
+fn route_get_or_post<H, T>(handler: H) -> MethodRouter<Arc<ApiState>>
 where
     H: Handler<T, Arc<ApiState>> + Clone,
     T: 'static,
@@ -115,7 +119,7 @@ where
 }
 
 /// Routes POST and PUT requests to `handler`.
-fn post_or_put<H, T>(handler: H) -> MethodRouter<Arc<ApiState>>
+fn route_post_or_put<H, T>(handler: H) -> MethodRouter<Arc<ApiState>>
 where
     H: Handler<T, Arc<ApiState>> + Clone,
     T: 'static,
@@ -125,11 +129,11 @@ where
 
 /// Returns the routes that respond with 503 during startup and shutdown.
 fn readiness_gated_routes() -> RouteTable {
-    let table = cardinality::add_routes(add_query_routes(RouteTable::with_prefix("")));
-    let table = import::add_routes(add_write_routes(table));
-    let table = ui::add_routes(add_status_routes(table));
+    let table = cardinality::add_cardinality_routes(add_query_routes(RouteTable::with_prefix("")));
+    let table = import::add_import_routes(add_write_routes(table));
+    let table = ui::add_ui_routes(add_status_routes(table));
     let table = add_rule_and_alert_routes(table);
-    backup::add_routes(add_admin_routes(table))
+    backup::add_backup_routes(add_admin_routes(table))
 }
 
 fn add_query_routes(table: RouteTable) -> RouteTable {
@@ -141,7 +145,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             INSTANT,
             ResponseMedia::Json,
             "Evaluates an instant query",
-            get_or_post(query::instant_query),
+            route_get_or_post(query::instant_query),
         )
         .add_route(
             "/api/v1/query_range",
@@ -149,7 +153,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             RANGE,
             ResponseMedia::Json,
             "Evaluates a range query",
-            get_or_post(query::query_range),
+            route_get_or_post(query::query_range),
         )
         .add_route(
             "/api/v1/query_exemplars",
@@ -157,7 +161,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             EXEMPLARS,
             ResponseMedia::Json,
             "Exemplars of the series that an expression selects",
-            get_or_post(query::query_exemplars),
+            route_get_or_post(query::query_exemplars),
         )
         .add_route(
             "/api/v1/query_explain",
@@ -165,12 +169,12 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             EXPLAIN,
             ResponseMedia::Json,
             "The execution plan of a query, and its cost by step, shard and region",
-            get_or_post(explain::query_explain),
+            route_get_or_post(explain::query_explain),
         )
         .add_route(
             "/api/v1/region",
             GET_OR_POST,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Bytes,
             "Internal endpoint that a multi-region frontend queries",
             post(region::serve_region_query).get(region::probe_region),
@@ -181,7 +185,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             EXPRESSION,
             ResponseMedia::Json,
             "An expression in canonical form",
-            get_or_post(query::format_query),
+            route_get_or_post(query::format_query),
         )
         .add_route(
             "/api/v1/parse_query",
@@ -189,7 +193,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             EXPRESSION,
             ResponseMedia::Json,
             "The syntax tree of an expression",
-            get_or_post(query::parse_query),
+            route_get_or_post(query::parse_query),
         )
         .add_route(
             "/api/v1/series",
@@ -197,7 +201,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             SERIES,
             ResponseMedia::Json,
             "Label sets of series",
-            get_or_post(query::list_series),
+            route_get_or_post(query::list_series),
         )
         .add_route(
             "/api/v1/labels",
@@ -205,7 +209,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             LABEL_NAMES,
             ResponseMedia::Json,
             "Label names",
-            get_or_post(query::list_label_names),
+            route_get_or_post(query::list_label_names),
         )
         .add_route(
             "/api/v1/label/{name}/values",
@@ -229,7 +233,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             SEARCH,
             ResponseMedia::JsonLines,
             "Metric names that match a search",
-            get_or_post(search::search_metric_names),
+            route_get_or_post(search::search_metric_names),
         )
         .add_route(
             "/api/v1/search/label_names",
@@ -237,7 +241,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             SEARCH,
             ResponseMedia::JsonLines,
             "Label names that match a search",
-            get_or_post(search::search_label_names),
+            route_get_or_post(search::search_label_names),
         )
         .add_route(
             "/api/v1/search/label_values",
@@ -245,12 +249,12 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             SEARCH_VALUES,
             ResponseMedia::JsonLines,
             "Values of a label that match a search",
-            get_or_post(search::search_label_values),
+            route_get_or_post(search::search_label_values),
         )
         .add_route(
             "/api/v1/read",
             POST,
-            OWN,
+            OWN_REGION_ONLY,
             ResponseMedia::Protobuf,
             "Remote read: raw samples, or a stream of chunks",
             post(read::remote_read),
@@ -261,7 +265,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             FEDERATE,
             ResponseMedia::Text,
             "The latest samples of series, for a federating Prometheus",
-            get(federate::federate),
+            get(federate::serve_federate),
         )
 }
 
@@ -272,7 +276,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             204,
             "/api/v1/write",
             POST,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Empty,
             "Remote write",
             post(write::receive_remote_write),
@@ -281,7 +285,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             204,
             "/api/v1/push",
             POST,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Empty,
             "Remote write, at Mimir's path",
             post(write::receive_remote_write),
@@ -290,7 +294,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             204,
             "/api/v1/receive",
             POST,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Empty,
             "Remote write, at Thanos's path",
             post(write::receive_remote_write),
@@ -298,37 +302,38 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/otlp/v1/metrics",
             POST,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Protobuf,
             "OTLP metrics receiver",
-            post(otlp::receive_metrics),
+            post(otlp::receive_otlp_metrics),
         )
         .add_route(
             "/otlp/v1/metrics",
             POST,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Protobuf,
             "OTLP metrics receiver, at Mimir's path",
-            post(otlp::receive_metrics),
+            post(otlp::receive_otlp_metrics),
         )
         .add_route(
             "/v1/metrics",
             POST,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Protobuf,
             "OTLP metrics receiver, at the path that SDKs append to an endpoint",
-            post(otlp::receive_metrics),
+            post(otlp::receive_otlp_metrics),
         )
 }
 
-/// Returns the gRPC route. It is not among [`all_endpoints`], which describe plain HTTP.
+/// Returns the OTLP gRPC route. It is not part of [`all_endpoints`], which lists only plain HTTP
+/// endpoints.
 fn grpc_routes() -> RouteTable {
     let summary = "OTLP metrics receiver over gRPC";
     let handler = post(otlp::grpc::export_metrics);
     RouteTable::with_prefix("").with_scope(AccessScope::TenantWrite).add_route(
         OTLP_GRPC_PATH,
         POST,
-        NONE,
+        NO_PARAMETERS,
         ResponseMedia::Protobuf,
         summary,
         handler,
@@ -352,7 +357,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             TARGETS_METADATA,
             ResponseMedia::Json,
             "Metric metadata by target",
-            get(targets::target_metadata),
+            get(targets::list_target_metadata),
         )
         .add_route(
             "/api/v1/targets/relabel_steps",
@@ -360,12 +365,12 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             RELABEL,
             ResponseMedia::Json,
             "The labels after each relabeling rule of a scrape pool",
-            get(targets::relabel_steps),
+            get(targets::get_relabel_steps),
         )
         .add_route(
             "/api/v1/scrape_pools",
             GET,
-            OWN,
+            OWN_REGION_ONLY,
             ResponseMedia::Json,
             "Names of the scrape pools",
             get(region::lists::list_scrape_pools),
@@ -376,12 +381,12 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             POOL,
             ResponseMedia::Json,
             "The configuration of a scrape pool",
-            get(targets::scrape_pool_config),
+            get(targets::get_scrape_pool_config),
         )
         .add_route(
             "/api/v1/federation/regions",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Region names for the parameter region[]",
             get(region::list_region_names),
@@ -389,7 +394,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/features",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Features that this server supports",
             get(features::list_features),
@@ -397,16 +402,16 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/openapi.yaml",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Yaml,
             "This table as an OpenAPI document",
-            get(openapi_yaml),
+            get(serve_openapi_yaml),
         )
         .with_scope(AccessScope::Node)
         .add_route(
             "/api/v1/status/config",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "The active configuration, with secrets masked",
             get(status::get_config),
@@ -415,7 +420,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/status/runtimeinfo",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Runtime information",
             get(status::get_runtime_info),
@@ -423,7 +428,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/status/buildinfo",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Versions",
             get(status::get_build_info),
@@ -432,7 +437,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/federation/status",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Region status; probes every endpoint",
             get(region::get_region_status),
@@ -440,7 +445,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/status/flags",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Flags with their values",
             get(status::get_flags),
@@ -448,7 +453,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/status/not_active",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Configured settings that have no effect in this version",
             get(status::list_inactive_settings),
@@ -481,7 +486,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/status/limits",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "The limits of the tenant, and its usage of them",
             get(crate::handlers::limits::get_tenant_limits),
@@ -489,23 +494,23 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/status/tsdb/blocks",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "TSDB blocks: always empty",
-            get(unimplemented::empty_block_list),
+            get(unimplemented::serve_empty_block_list),
         )
         .add_route(
             "/api/v1/status/self_metrics",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "The node's own metrics as JSON: always empty, see /metrics",
-            get(unimplemented::empty_list),
+            get(unimplemented::serve_empty_list),
         )
         .add_route(
             "/api/v1/status/active_queries",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Active queries",
             get(query::list_active_queries),
@@ -534,12 +539,12 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/alerts",
             &["GET", "POST", "DELETE"],
-            OWN,
+            OWN_REGION_ONLY,
             ResponseMedia::Json,
             "Pending and firing alerts; also the tenant's Alertmanager configuration, as in Mimir",
             get(tenant_config::get_config_or_alerts)
-                .post(tenant_config::set_config)
-                .delete(tenant_config::delete_config),
+                .post(tenant_config::set_tenant_config)
+                .delete(tenant_config::delete_tenant_config),
         )
         .add_route(
             "/api/v1/rules_backfill",
@@ -552,12 +557,12 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/alertmanagers",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "External Alertmanagers that this node sends alerts to",
             get(rules::list_alertmanagers),
         );
-    add_alertmanager_routes(rule_files::add_routes(table))
+    add_alertmanager_routes(rule_files::add_rule_group_routes(table))
 }
 
 fn add_admin_routes(table: RouteTable) -> RouteTable {
@@ -570,17 +575,17 @@ fn add_admin_routes(table: RouteTable) -> RouteTable {
             DELETE_SERIES,
             ResponseMedia::Empty,
             "Deletes samples (--web.enable-admin-api)",
-            post_or_put(admin::delete_series),
+            route_post_or_put(admin::delete_series),
         )
         .with_scope(AccessScope::Node)
         .add_route_with_status(
             204,
             "/api/v1/admin/tsdb/clean_tombstones",
             POST_OR_PUT,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Empty,
             "Immediately frees the disk space of deleted samples on this node (--web.enable-admin-api)",
-            post_or_put(admin::clean_tombstones),
+            route_post_or_put(admin::clean_tombstones),
         )
         .add_route(
             "/api/v1/admin/tsdb/snapshot",
@@ -589,7 +594,7 @@ fn add_admin_routes(table: RouteTable) -> RouteTable {
             ResponseMedia::Json,
             "Creates a snapshot of the whole cluster, which can start as a single node, under snapshots/ in this node's data \
              directory (--web.enable-admin-api)",
-            post_or_put(admin::create_snapshot),
+            route_post_or_put(admin::create_snapshot),
         )
 }
 
@@ -601,7 +606,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/cluster/status",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Members, settings and shards of the cluster",
             get(cluster::get_cluster_status),
@@ -612,7 +617,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             SETTINGS,
             ResponseMedia::Json,
             "Changes cluster-wide settings, one parameter per setting (--web.enable-admin-api)",
-            post(cluster::change_settings),
+            post(cluster::change_cluster_settings),
         )
         .add_route(
             "/api/v1/cluster/transfer_leader",
@@ -687,7 +692,7 @@ fn ungated_routes() -> RouteTable {
         .add_route(
             "/api/v1/status/walreplay",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "WAL replay progress",
             get(status::get_wal_replay_status),
@@ -695,7 +700,7 @@ fn ungated_routes() -> RouteTable {
         .add_route(
             "/api/v1/notifications",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Notifications shown at the top of the web UI",
             get(notifications::list_notifications),
@@ -703,7 +708,7 @@ fn ungated_routes() -> RouteTable {
         .add_route(
             "/api/v1/notifications/live",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Events,
             "Live stream of web UI notifications",
             get(notifications::stream_notifications),
@@ -711,7 +716,7 @@ fn ungated_routes() -> RouteTable {
         .add_route(
             "/-/healthy",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Text,
             "Health check",
             get(management::health_check),
@@ -719,7 +724,7 @@ fn ungated_routes() -> RouteTable {
         .add_route(
             "/-/ready",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Text,
             "Readiness check",
             get(management::readiness_check),
@@ -728,23 +733,23 @@ fn ungated_routes() -> RouteTable {
         .add_route(
             "/-/reload",
             POST_OR_PUT,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Empty,
             "Reloads the configuration (--web.enable-lifecycle)",
-            post_or_put(management::reload_config).get(management::only_post_or_put_allowed),
+            route_post_or_put(management::reload_config).get(management::reject_non_post_or_put),
         )
         .add_route(
             "/-/quit",
             POST_OR_PUT,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Text,
             "Shuts the node down gracefully (--web.enable-lifecycle)",
-            post_or_put(management::request_shutdown).get(management::only_post_or_put_allowed),
+            route_post_or_put(management::request_shutdown).get(management::reject_non_post_or_put),
         )
         .add_route(
             "/metrics",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Text,
             "The node's own metrics",
             get(management::serve_own_metrics),
@@ -753,7 +758,7 @@ fn ungated_routes() -> RouteTable {
         .add_route(
             "/version",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Version information, without the response envelope",
             get(management::get_version),
@@ -768,16 +773,23 @@ fn ungated_routes() -> RouteTable {
             get(unimplemented::serve_empty_profile),
         )
         .with_scope(AccessScope::TenantRead)
-        .add_route("/", GET, NONE, ResponseMedia::Html, "Redirects to the web UI", get(ui::redirect_to_home))
+        .add_route(
+            "/",
+            GET,
+            NO_PARAMETERS,
+            ResponseMedia::Html,
+            "Redirects to the web UI",
+            get(ui::redirect_to_home),
+        )
         .add_route(
             "/query",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Html,
             "Redirects to the web UI",
             get(ui::redirect_to_home),
         );
     ui::PAGES.iter().fold(table, |table, (path, summary)| {
-        table.add_route(path, GET, NONE, ResponseMedia::Html, summary, get(ui::serve_document))
+        table.add_route(path, GET, NO_PARAMETERS, ResponseMedia::Html, summary, get(ui::serve_document))
     })
 }

@@ -1,4 +1,5 @@
-//! The state of the handlers: seams, callbacks and settings, assembled by `server`.
+//! The state that the HTTP handlers share: interfaces to other components, callbacks and settings.
+//! The `server` crate assembles it.
 
 mod cardinality;
 mod rules;
@@ -31,8 +32,8 @@ pub use ui::{DashboardFile, DashboardSummary, UiSource};
 pub(crate) use writes::MemoryReservation;
 pub use writes::WritePermits;
 
-/// Checks whether the given number of additional bytes may be imported. Returns the reason if they
-/// may not.
+/// A callback that checks whether there is space to import the given number of additional bytes.
+/// Returns the reason if there is not.
 pub type ImportSpaceCheck =
     Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Option<String>, model::Failure>> + Send + Sync>;
 
@@ -54,13 +55,15 @@ pub type ReloadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Sen
 pub struct RecoverRequest {
     /// The names or ids of the lost nodes.
     pub lost: Vec<String>,
-    /// Confirms the recovery. Without it, nothing is changed.
+    /// Whether the operator has confirmed the recovery and its possible data loss. If not, nothing
+    /// is changed.
     pub accept_data_loss: bool,
     /// Whether shards without a surviving replica start again without data.
     pub allow_empty_shards: bool,
 }
 
-/// Carries out a recovery, and returns a line for each step.
+/// A callback that recovers the cluster from the loss of nodes, and returns a line of text for each
+/// step.
 pub type RecoverFn =
     Arc<dyn Fn(RecoverRequest) -> BoxFuture<'static, Result<Vec<String>, model::Failure>> + Send + Sync>;
 
@@ -73,21 +76,22 @@ pub struct ApiState {
     pub local_frontend: Frontend,
     /// The regions that `frontend` queries.
     pub federation: Arc<query::Federation>,
-    /// Receives written samples.
+    /// The destination of the samples that the write endpoints receive.
     pub sink: Arc<dyn SampleSink>,
-    /// Scrape targets.
+    /// The status of the scrape targets, for the target endpoints.
     pub targets: Arc<dyn TargetsView>,
     /// The statistics and admin operations of the storage.
     pub storage: Arc<dyn StorageView>,
     /// Checks whether there is space for an import; `None` in a process that belongs to no cluster.
     pub import_space: Option<ImportSpaceCheck>,
-    /// Cardinality statistics; `None` in a process that belongs to no cluster.
+    /// The source of cardinality statistics; `None` in a process that belongs to no cluster.
     pub cardinality: Option<Arc<dyn CardinalitySource>>,
     /// The cluster that the node belongs to.
     pub cluster: Arc<dyn ClusterView>,
-    /// Recovers the cluster; `None` in a process that belongs to none.
+    /// Recovers the cluster from the permanent loss of nodes; `None` in a process that belongs to
+    /// no cluster.
     pub recover: Option<RecoverFn>,
-    /// Rules and alerting, where the node has them.
+    /// The rule evaluation and alerting components; `None` if this node does not run them.
     pub rules: Option<Rules>,
     /// The metrics that `/metrics` exposes.
     pub registry: Arc<Registry>,
@@ -99,15 +103,16 @@ pub struct ApiState {
     pub settings: Settings,
     /// The version information of this binary.
     pub build: BuildInfo,
-    /// Flags by name without dashes, with their values.
+    /// The values of the command-line flags, keyed by flag name without the leading dashes.
     pub flags: BTreeMap<String, String>,
     /// Returns the configured settings that have no effect in this version, one line each.
     pub inactive_settings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// The loaded configuration as YAML, without secrets.
     pub config_text: Arc<dyn Fn() -> String + Send + Sync>,
-    /// The configuration of one scrape pool as YAML, without secrets; none when there is no such pool.
+    /// Returns the configuration of a scrape pool as YAML without secrets, or `None` if there is no
+    /// such pool.
     pub pool_config: PoolConfigFn,
-    /// `global.external_labels`.
+    /// Returns the configured `global.external_labels`.
     pub external_labels: Arc<dyn Fn() -> Labels + Send + Sync>,
     /// The active web configuration: users, TLS and response headers.
     pub web: WebSource,
@@ -117,9 +122,9 @@ pub struct ApiState {
     pub read_permits: ReadPermits,
     /// Limits the memory and decoding threads of write requests.
     pub write_permits: WritePermits,
-    /// Write requests that were rejected.
+    /// The record of rejected write requests, which `/api/v1/status/rejections` lists.
     pub rejections: Arc<Rejections>,
-    /// Queries that clients sent.
+    /// The record of the queries that clients sent recently.
     pub recent_queries: Arc<RecentQueries>,
     /// The disk use and ingestion rate of the nodes; `None` in a process that belongs to no cluster.
     pub usage: Option<Arc<dyn PeerLists>>,
@@ -142,41 +147,42 @@ pub struct ApiState {
     pub quit: Arc<dyn Fn() + Send + Sync>,
 }
 
-/// Settings of the HTTP interface. None is live-reloadable.
+/// Settings of the HTTP interface. Changing any of them requires a restart.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Path under which everything is served: empty, or with a leading and without a trailing slash.
+    /// The path prefix of all routes: either empty, or with a leading slash and no trailing slash.
     pub route_prefix: String,
     /// The path of the external URL, in the same form as `route_prefix`. Redirects and the web UI
     /// use it.
     pub external_path: String,
     /// The region name of this cluster, if one is configured.
     pub region: Option<String>,
-    /// Origins that CORS allows; none when absent.
+    /// The origins that CORS allows. If `None`, no origin is allowed.
     pub cors_origin: Option<Regex>,
     /// Whether `POST /-/reload` and `/-/quit` are enabled.
-    pub lifecycle: bool,
+    pub lifecycle_enabled: bool,
     /// Whether the admin API is enabled.
-    pub admin: bool,
+    pub admin_enabled: bool,
     /// Whether the header `X-Scope-OrgID` selects the tenant.
-    pub tenancy: bool,
-    /// The tenant of requests that name none, and of scraped series. Default `anonymous`.
+    pub tenancy_enabled: bool,
+    /// The tenant of scraped series and of requests without a tenant header. Default `anonymous`.
     pub default_tenant: TenantId,
     /// The maximum number of samples in a non-streamed remote read; 0 means no limit. Default 50
     /// million.
     pub max_read_samples: u64,
     /// The target size in bytes of a frame of a streamed remote read. Default 1 MiB.
     pub max_read_frame_bytes: usize,
-    /// Largest body of a request to the Alertmanager API, bytes. Default 32 MiB.
-    pub max_write_bytes: usize,
+    /// The maximum size in bytes of a request body for the Alertmanager API. Default 32 MiB.
+    pub max_alertmanager_body_bytes: usize,
     /// The maximum bytes of decompressed and decoded write requests in memory. Further requests are
     /// rejected with 503. Default 512 MiB.
     pub max_writes_held_bytes: u64,
-    /// Largest form body, bytes. Default 4 MiB.
+    /// The maximum size in bytes of a form-encoded request body. Default 4 MiB.
     pub max_form_bytes: usize,
-    /// Longest time to read a request's body. Default 30 s.
+    /// The timeout for reading a request body. Default 30 s.
     pub body_timeout: Duration,
-    /// Series of remote write 2.0 get the labels `__type__` and `__unit__` of their metadata.
+    /// Whether series received by remote write 2.0 get the labels `__type__` and `__unit__` from
+    /// their metadata.
     pub type_and_unit_labels: bool,
     /// The handling of OTLP points with delta temporality.
     pub delta_mode: formats::otlp::DeltaMode,
@@ -191,13 +197,13 @@ impl Default for Settings {
             external_path: String::new(),
             region: None,
             cors_origin: None,
-            lifecycle: false,
-            admin: false,
-            tenancy: false,
+            lifecycle_enabled: false,
+            admin_enabled: false,
+            tenancy_enabled: false,
             default_tenant: TenantId::anonymous(),
             max_read_samples: 50_000_000,
             max_read_frame_bytes: 1 << 20,
-            max_write_bytes: 32 << 20,
+            max_alertmanager_body_bytes: 32 << 20,
             max_writes_held_bytes: 512 << 20,
             max_form_bytes: 4 << 20,
             body_timeout: Duration::from_secs(30),
@@ -208,7 +214,7 @@ impl Default for Settings {
     }
 }
 
-/// Versions, as `/api/v1/status/buildinfo` shows them.
+/// The version and build information that `/api/v1/status/buildinfo` returns.
 #[derive(Clone, Debug, Default)]
 pub struct BuildInfo {
     /// The Prometheus version that Isobar is compatible with. Clients use it to detect features.
@@ -228,11 +234,11 @@ pub struct BuildInfo {
 /// Information about the process, as shown by `/api/v1/status/runtimeinfo`.
 #[derive(Clone, Debug, Default)]
 pub struct RuntimeInfo {
-    /// Start of the process, ms.
+    /// The start time of the process, in ms since the Unix epoch.
     pub start_ms: i64,
-    /// The working directory.
+    /// The working directory of the process.
     pub working_dir: String,
-    /// Host name.
+    /// The name of the host that the process runs on.
     pub hostname: String,
     /// Whether the last load or reload of the configuration succeeded.
     pub reload_success: bool,
@@ -242,13 +248,14 @@ pub struct RuntimeInfo {
     pub last_config_ms: i64,
     /// The number of corrupt records that were detected and set aside.
     pub corruptions: u64,
-    /// Threads that run tasks.
+    /// The number of worker threads that run tasks.
     pub threads: usize,
-    /// Retention, as text: `15d`.
+    /// The retention period as text, such as `15d`.
     pub retention: String,
-    /// The oldest timestamp that the retention accepts now, ms.
+    /// The oldest sample timestamp that is currently within the retention period, in ms.
     pub retention_floor: Option<i64>,
-    /// Tenant, matchers and oldest timestamp of each retention rule and then of the default, once pending changes apply.
+    /// The tenant, the matchers and the oldest retained timestamp of each retention rule, followed
+    /// by those of the default retention. Pending retention changes count as applied.
     pub series_floors: Vec<(Option<TenantId>, Vec<model::Matcher>, i64)>,
     /// The retention in ms of tenants that have a rule for all their series. The first entry of a
     /// tenant applies.
@@ -258,15 +265,15 @@ pub struct RuntimeInfo {
 /// The lifecycle state of a node, which determines whether it serves requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadyState {
-    /// Starting.
+    /// The node is still starting.
     NotReady,
-    /// Serving.
+    /// The node serves requests.
     Ready,
-    /// Shutting down.
+    /// The node is shutting down.
     Stopping,
 }
 
-/// Whether this node serves; starts as [`ReadyState::NotReady`].
+/// The shared readiness state of this node, initially [`ReadyState::NotReady`].
 #[derive(Debug, Default)]
 pub struct Readiness(AtomicU8, ArcSwap<TenancyConflict>);
 
@@ -293,7 +300,8 @@ impl TenancyConflict {
 }
 
 impl Readiness {
-    /// Sets which requests are rejected from now on.
+    /// Sets which requests are rejected from now on because the tenancy settings of this node
+    /// differ from the cluster's.
     pub fn set_tenancy_conflict(&self, conflict: TenancyConflict) {
         self.1.store(Arc::new(conflict));
     }
@@ -303,7 +311,7 @@ impl Readiness {
     }
 
     /// Sets the lifecycle state of the node.
-    pub fn set(&self, state: ReadyState) {
+    pub fn set_state(&self, state: ReadyState) {
         let number = match state {
             ReadyState::NotReady => 0,
             ReadyState::Ready => 1,
@@ -313,7 +321,7 @@ impl Readiness {
     }
 
     /// Returns the lifecycle state of the node.
-    pub fn get(&self) -> ReadyState {
+    pub fn state(&self) -> ReadyState {
         match self.0.load(Ordering::Acquire) {
             0 => ReadyState::NotReady,
             1 => ReadyState::Ready,

@@ -1,16 +1,16 @@
 //! The backups of a repository, in an order that does not depend on any clock.
 //!
 //! Each backup has a higher sequence number than all backups that were complete when it began.
-//! Concurrent backups can have the same number, in which case the one that found more backups
-//! running is the later one. Names break remaining ties, so that all processes compute the same
-//! order.
+//! Concurrent backups can have the same number, in which case the backup that saw more other
+//! backups running is ordered later. Names break remaining ties, so that all processes compute the
+//! same order.
 
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, stream};
 use model::Failure;
 
-use crate::manifest::{BACKUPS, Header, backup_name, manifest_key, name_prefix};
+use crate::manifest::{BACKUPS, Header, backup_name_from_key, backup_name_prefix, manifest_key};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
 
@@ -36,9 +36,9 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    pub(crate) async fn read(repository: &Repository) -> Result<Self, Failure> {
+    pub(crate) async fn read_from_repository(repository: &Repository) -> Result<Self, Failure> {
         for _ in 0..LIST_ATTEMPTS {
-            if let Some(mut catalog) = Self::try_read(repository).await? {
+            if let Some(mut catalog) = Self::try_read_manifests(repository).await? {
                 catalog.sort_oldest_first();
                 return Ok(catalog);
             }
@@ -46,13 +46,13 @@ impl Catalog {
         Err(repository.operation_error("list", BACKUPS, &"listed manifests keep disappearing"))
     }
 
-    /// Reads all manifests. Returns `None` if a backup was pruned in the meantime, since the
-    /// listing may then lack its successor.
-    async fn try_read(repository: &Repository) -> Result<Option<Self>, Failure> {
-        let objects = repository.list(BACKUPS).await?;
+    /// Reads the manifests of all backups. Returns `None` if a backup was pruned in the meantime,
+    /// since the listing may then lack the backup that replaced it.
+    async fn try_read_manifests(repository: &Repository) -> Result<Option<Self>, Failure> {
+        let objects = repository.list_objects(BACKUPS).await?;
         let listed: Vec<(String, i64)> = objects
             .iter()
-            .filter_map(|(key, object)| Some((backup_name(key)?.to_owned(), object.modified_ms)))
+            .filter_map(|(key, object)| Some((backup_name_from_key(key)?.to_owned(), object.modified_ms)))
             .collect();
         let mut manifests =
             stream::iter(listed)
@@ -94,13 +94,13 @@ impl Catalog {
                 return (header.sequence, true, header.running_predecessors, String::new(), name.clone());
             }
             // A backup cannot have begun after its manifest was stored.
-            let began = name_prefix(*modified_ms).min(name.clone());
+            let began = backup_name_prefix(*modified_ms).min(name.clone());
             (successors.get(name).copied().unwrap_or(u64::MAX), false, 0, began, name.clone())
         });
     }
 
-    /// Builds the header for a backup that begins now.
-    pub(crate) fn next_header(&self, cluster_id: String, running_predecessors: usize) -> Header {
+    /// Builds the manifest header, with the next sequence number, for a backup that begins now.
+    pub(crate) fn header_for_next_backup(&self, cluster_id: String, running_predecessors: usize) -> Header {
         let newest = self.backups.iter().map(|entry| &entry.header).rfind(|header| header.sequence > 0);
         let unnumbered = self.backups.iter().filter(|entry| entry.header.sequence == 0);
         Header {

@@ -27,7 +27,7 @@ pub struct S3Config {
     pub bucket: String,
     /// The key prefix within the bucket.
     pub prefix: String,
-    /// The server, as `HOST` or `HOST:PORT`.
+    /// The S3 server, as `HOST` or `HOST:PORT`.
     pub endpoint: Option<String>,
     /// The region to sign requests for.
     pub region: Option<String>,
@@ -41,9 +41,9 @@ pub struct S3Config {
     pub session_token: Option<Secret>,
     /// Overrides the URL of AWS STS.
     pub sts_endpoint: Option<String>,
-    /// Server-side encryption.
+    /// The type of S3 server-side encryption for uploads, if any.
     pub encryption: Option<Encryption>,
-    /// Replaces the account's default KMS key.
+    /// The KMS key for server-side encryption, instead of the account's default key.
     pub kms_key_id: Option<String>,
     /// The encryption context for KMS.
     pub kms_context: BTreeMap<String, String>,
@@ -51,9 +51,9 @@ pub struct S3Config {
     pub bucket_key_enabled: Option<bool>,
     /// Whether requests accept the charges of a Requester Pays bucket.
     pub requester_pays: bool,
-    /// Whether requests are anonymous.
+    /// Whether S3 requests are sent anonymously, without a signature.
     pub skip_signature: bool,
-    /// Whether signatures leave out the body.
+    /// Whether the signatures of S3 requests exclude the body (`UNSIGNED-PAYLOAD`).
     pub unsigned_payload: bool,
     /// Whether the bucket is an S3 Express One Zone directory bucket.
     pub is_directory_bucket: bool,
@@ -63,9 +63,10 @@ pub struct S3Config {
     pub default_content_type: Option<String>,
     /// Headers and metadata of each upload.
     pub put_user_metadata: BTreeMap<String, String>,
-    /// Whether uploads lack `Content-MD5`, which Object Lock requires.
+    /// Whether uploads omit the `Content-MD5` header. Buckets with S3 Object Lock require that
+    /// header.
     pub omit_content_md5: bool,
-    /// Whether to list objects with version 1 of the API.
+    /// Whether to list S3 objects with `ListObjects` (version 1) instead of `ListObjectsV2`.
     pub list_objects_v1: bool,
     /// The maximum number of retries of a failed request.
     pub max_retries: Option<u64>,
@@ -76,24 +77,24 @@ pub struct S3Config {
 /// The type of server-side encryption.
 #[derive(Clone, Debug)]
 pub enum Encryption {
-    /// `SSE-S3`.
+    /// Encryption with keys that S3 manages (`SSE-S3`).
     S3,
-    /// `SSE-KMS`.
+    /// Encryption with an AWS KMS key (`SSE-KMS`).
     Kms,
-    /// `DSSE-KMS`.
+    /// Dual-layer encryption with an AWS KMS key (`DSSE-KMS`).
     DualLayerKms,
-    /// `SSE-C`, with the file that holds the key.
+    /// Encryption with a customer-provided key (`SSE-C`), which is read from this file.
     CustomerKeyFile(PathBuf),
-    /// `SSE-C`, with the key in base64.
+    /// Encryption with a customer-provided key (`SSE-C`), given in base64.
     CustomerKeyBase64(Secret),
 }
 
 /// An additional checksum of uploads, which the server verifies and stores.
 #[derive(Clone, Copy, Debug)]
 pub enum ChecksumAlgorithm {
-    /// SHA-256.
+    /// Each upload is sent with a SHA-256 checksum.
     Sha256,
-    /// CRC-64/NVME.
+    /// Each upload is sent with a CRC-64/NVME checksum.
     Crc64Nvme,
 }
 
@@ -108,7 +109,7 @@ impl fmt::Display for Destination {
 
 impl Destination {
     /// Returns a string that identifies the destination and does not depend on its credentials.
-    pub fn identity(&self) -> String {
+    pub fn stable_identifier(&self) -> String {
         match self {
             Self::S3(s3) => format!("{self} at {}", s3.endpoint.as_deref().unwrap_or("the default endpoint")),
             Self::Directory(_) => self.to_string(),

@@ -10,7 +10,7 @@ use replication::{RestoreDir, RestoreMode, RestorePart};
 use storage::{IncomingState, StorageError, Subject};
 
 use crate::catalog::Catalog;
-use crate::manifest::{Content, GroupManifest, Manifest, manifest_key, part_size};
+use crate::manifest::{Content, GroupManifest, Manifest, day_file_part_size, manifest_key};
 use crate::marker::{Activity, Marker};
 use crate::repository::StoredManifest;
 use crate::verify::is_intact_piece;
@@ -30,14 +30,14 @@ pub struct RestoreOptions<'a> {
     pub skip_corrupt: bool,
     /// The subset of the shards to restore.
     pub part: RestorePart,
-    /// The restrictions of the restored cluster.
+    /// The restrictions that apply to the restored cluster, such as those of a restore drill.
     pub mode: RestoreMode,
 }
 
 /// Restores a backup into `dir`. A retry after a failure keeps the day files that were already
 /// downloaded. Any number of restores can run concurrently. Performs blocking I/O on the local
 /// disk.
-pub async fn restore(
+pub async fn restore_backup(
     repository: &Repository,
     options: RestoreOptions<'_>,
     dir: &Path,
@@ -50,16 +50,16 @@ pub async fn restore(
         };
         // A failure to write the marker is not fatal, because a restore must work with read-only
         // credentials.
-        let marker = Marker::create(repository, &Activity::Restore(name.clone()), &[]).await;
+        let marker = Marker::create_and_keep_renewed(repository, &Activity::Restore(name.clone()), &[]).await;
         if let Err(failure) = &marker {
             tracing::warn!(error = %failure, "the backup is not protected from pruning during this restore");
         }
 
         let progress = BackupProgress { name, ..BackupProgress::default() };
         let mut download = Download { repository, options, progress, on_progress };
-        let was_found = download.restore_if_present(dir).await;
+        let was_found = download.restore_if_manifest_exists(dir).await;
         if let Ok(marker) = marker {
-            marker.release().await;
+            marker.delete_marker().await;
         }
 
         if was_found? {
@@ -76,7 +76,7 @@ pub async fn restore(
 }
 
 async fn find_newest_backup(repository: &Repository) -> Result<String, Failure> {
-    let mut catalog = Catalog::read(repository).await?;
+    let mut catalog = Catalog::read_from_repository(repository).await?;
     catalog.log_corrupt_manifests();
     let Some(newest) = catalog.backups.pop().map(|entry| entry.name) else {
         return Err(Failure::invalid(format!("{} holds no complete backup", repository.name)));
@@ -98,7 +98,7 @@ struct Download<'a, 'p> {
 }
 
 impl Download<'_, '_> {
-    async fn restore_if_present(&mut self, dir: &Path) -> Result<bool, Failure> {
+    async fn restore_if_manifest_exists(&mut self, dir: &Path) -> Result<bool, Failure> {
         match self.repository.read_manifest(&self.progress.name).await? {
             StoredManifest::Intact(manifest) => self.restore_groups(&manifest, dir).await.map(|()| true),
             StoredManifest::Corrupt { reason, .. } => Err(self.invalid_manifest_error(&reason)),
@@ -115,7 +115,7 @@ impl Download<'_, '_> {
         let RestoreOptions { part, mode, .. } = self.options;
         let mut groups: Vec<&GroupManifest> = manifest.groups.iter().collect();
         groups.retain(|group| {
-            Subject::from_number(group.group).is_none_or(|subject| part.includes_group(subject))
+            Subject::from_group_number(group.group).is_none_or(|subject| part.includes_group(subject))
         });
 
         self.progress.groups.1 = groups.len();
@@ -127,12 +127,12 @@ impl Download<'_, '_> {
 
     async fn download_group(&mut self, manifest: &GroupManifest, dir: &RestoreDir) -> Result<(), Failure> {
         let invalid = || self.invalid_manifest_error(&format!("group {} is invalid", manifest.group));
-        let subject = Subject::from_number(manifest.group).ok_or_else(invalid)?;
+        let subject = Subject::from_group_number(manifest.group).ok_or_else(invalid)?;
         let begin = BASE64_STANDARD.decode(&manifest.begin).map_err(|_| invalid())?;
         let end = BASE64_STANDARD.decode(&manifest.end).map_err(|_| invalid())?;
 
         let mut incoming = dir.open_incoming_state(subject)?;
-        incoming.restart()?;
+        incoming.restart_transfer()?;
         incoming.receive_piece(&begin)?;
         let corrupt = self.download_objects(manifest, &mut incoming).await?;
 
@@ -155,38 +155,39 @@ impl Download<'_, '_> {
         }
 
         self.progress.groups.0 += 1;
-        self.progress.day_files.1 += manifest.days.iter().filter(|day| incoming.has_file(day.0)).count();
+        self.progress.day_files.1 +=
+            manifest.days.iter().filter(|day| incoming.has_complete_day_file(day.0)).count();
         Ok(())
     }
 
-    /// Downloads and stages the objects of a group. Returns the corrupt or missing contents that
-    /// were skipped.
+    /// Downloads the objects of a Raft group and stages them in `incoming`. Returns the corrupt or
+    /// missing day files and record pieces that were skipped.
     async fn download_objects(
         &mut self,
         manifest: &GroupManifest,
         incoming: &mut IncomingState,
     ) -> Result<HashSet<Content>, Failure> {
         let mut objects = Vec::new();
-        for content in manifest.contents() {
-            if !matches!(content, Content::DayFile(_, id) if incoming.has_file(id)) {
+        for content in manifest.referenced_contents() {
+            if !matches!(content, Content::DayFile(_, id) if incoming.has_complete_day_file(id)) {
                 objects.extend(content.object_keys().into_iter().map(|(key, offset)| (content, key, offset)));
             }
         }
 
         let repository = self.repository;
         let mut objects = stream::iter(objects)
-            .map(|(content, key, offset)| async move { (content, offset, repository.get(&key).await) })
+            .map(|(content, key, offset)| async move { (content, offset, repository.get_object(&key).await) })
             .buffered(CONCURRENCY);
 
         let mut corrupt = HashSet::new();
         while let Some((content, offset, bytes)) = objects.next().await {
             let bytes = bytes?.unwrap_or_default();
-            if !corrupt.contains(&content) && !stage_if_intact(incoming, content, offset, &bytes)? {
-                self.skip_or_fail(content).await?;
+            if !corrupt.contains(&content) && !stage_object_if_intact(incoming, content, offset, &bytes)? {
+                self.skip_corrupt_object_or_fail(content).await?;
                 corrupt.insert(content);
             }
 
-            if matches!(content, Content::DayFile(_, id) if incoming.has_file(id)) {
+            if matches!(content, Content::DayFile(_, id) if incoming.has_complete_day_file(id)) {
                 self.progress.day_files.0 += 1;
             }
             self.progress.bytes += bytes.len() as u64;
@@ -195,8 +196,8 @@ impl Download<'_, '_> {
         Ok(corrupt)
     }
 
-    async fn skip_or_fail(&mut self, content: Content) -> Result<(), Failure> {
-        let reason = if self.repository.get(&manifest_key(&self.progress.name)).await?.is_none() {
+    async fn skip_corrupt_object_or_fail(&mut self, content: Content) -> Result<(), Failure> {
+        let reason = if self.repository.get_object(&manifest_key(&self.progress.name)).await?.is_none() {
             "the backup was deleted during the restore"
         } else if self.options.skip_corrupt {
             tracing::warn!(object = %content, "an object is corrupt or missing");
@@ -209,7 +210,7 @@ impl Download<'_, '_> {
     }
 }
 
-fn stage_if_intact(
+fn stage_object_if_intact(
     incoming: &mut IncomingState,
     content: Content,
     offset: u64,
@@ -219,7 +220,7 @@ fn stage_if_intact(
         Content::Records(_, hash) if is_intact_piece(bytes, hash) => {
             incoming.receive_piece(bytes).map(|_| true)
         }
-        Content::DayFile(_, id) if bytes.len() as u64 == part_size(id, offset) => {
+        Content::DayFile(_, id) if bytes.len() as u64 == day_file_part_size(id, offset) => {
             match incoming.receive_file_bytes(id, offset, bytes) {
                 Err(StorageError::Corrupt { .. }) => Ok(false),
                 staged => staged.map(|()| true),

@@ -32,7 +32,7 @@ mod verify;
 use std::fmt;
 
 pub use destination::{ChecksumAlgorithm, Destination, Encryption, S3Config};
-pub use download::{RestoreOptions, restore};
+pub use download::{RestoreOptions, restore_backup};
 pub use repository::Repository;
 pub use schedule::{BackupSchedule, BackupScheduler, LoadDestination};
 pub use upload::{CompleteBackup, back_up};
@@ -54,7 +54,7 @@ pub struct BackupProgress {
     pub bytes: u64,
     /// The number of bytes that a backup has read back and found intact.
     pub verified_bytes: u64,
-    /// The number of day files and pieces that a backup found corrupt and replaced.
+    /// The number of day files and snapshot pieces that a backup found corrupt and uploaded again.
     pub corrupt_objects: u64,
     /// Descriptions of the data that a restore skipped.
     pub skipped: Vec<String>,

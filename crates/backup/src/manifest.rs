@@ -20,15 +20,15 @@ use crate::store::ObjectInfo;
 pub(crate) const VERSION: u32 = 1;
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const GROUPS: &str = "groups";
-/// The size of one part of a day file in bytes. Parts are separate objects because, unlike a
-/// multipart upload, those can be resumed and pruned.
+/// The size in bytes of the parts into which a day file is split. The parts are separate objects
+/// because, unlike a multipart upload, separate objects can be resumed and pruned.
 pub(crate) const PART_BYTES: u64 = 16 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     version: u32,
-    /// The checksum of the manifest's text with this field empty. Earlier versions did not write
-    /// it.
+    /// The checksum of the manifest's text, computed with this field empty. Earlier Isobar versions
+    /// did not write a checksum.
     #[serde(default)]
     checksum: String,
     #[serde(flatten)]
@@ -36,8 +36,8 @@ pub(crate) struct Manifest {
     pub(crate) groups: Vec<GroupManifest>,
 }
 
-/// The fields that order a backup relative to the others. Earlier versions wrote only the cluster
-/// id.
+/// The manifest fields that order a backup relative to other backups. Earlier Isobar versions wrote
+/// only the cluster id.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) cluster_id: String,
@@ -48,10 +48,12 @@ pub(crate) struct Header {
     /// the same sequence number.
     #[serde(default)]
     pub(crate) running_predecessors: usize,
-    /// The backups without a sequence number that existed when this one began.
+    /// The names of the backups without a sequence number (written by earlier versions) that
+    /// existed when this backup began.
     #[serde(default)]
     pub(crate) unnumbered_predecessors: Vec<String>,
-    /// The position in the hash range at which the next backup resumes verification.
+    /// The position in the range of object hashes at which the next backup resumes verifying
+    /// objects.
     #[serde(default)]
     pub(crate) verify_position: u32,
 }
@@ -64,16 +66,16 @@ pub(crate) enum ManifestError {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupManifest {
     pub(crate) group: u64,
-    /// The first piece of the transfer, in base64.
+    /// The first piece of the group's snapshot stream, in base64.
     pub(crate) begin: String,
-    /// The hashes of the pieces with records, in order.
+    /// The hashes of the snapshot pieces that hold database records, in stream order.
     pub(crate) records: Vec<PieceName>,
-    /// The last piece of the transfer, in base64.
+    /// The last piece of the group's snapshot stream, in base64.
     pub(crate) end: String,
     pub(crate) days: Vec<DayName>,
 }
 
-/// The hash of a piece, serialized in hexadecimal.
+/// The hash of a snapshot piece that holds database records, serialized in hexadecimal.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct PieceName(pub(crate) u128);
@@ -116,14 +118,14 @@ impl TryFrom<String> for DayName {
 }
 
 /// Returns the name prefix of a backup started at `timestamp_ms`, such as `20260131T120000.000Z`.
-pub(crate) fn name_prefix(timestamp_ms: i64) -> String {
+pub(crate) fn backup_name_prefix(timestamp_ms: i64) -> String {
     let time: String =
         model::time::format_rfc3339(timestamp_ms).chars().take(19).filter(|c| !"-:".contains(*c)).collect();
     format!("{time}.{:03}Z", timestamp_ms.rem_euclid(1000))
 }
 
-/// Returns whether `name` starts with a timestamp in the format of [`name_prefix`].
-pub(crate) fn is_generated_name(name: &str) -> bool {
+/// Returns whether `name` starts with a timestamp in the format of [`backup_name_prefix`].
+pub(crate) fn is_generated_backup_name(name: &str) -> bool {
     name.replace(|c: char| c.is_ascii_digit(), "0").starts_with("00000000T000000.000Z")
 }
 
@@ -132,28 +134,28 @@ pub(crate) fn manifest_key(name: &str) -> String {
 }
 
 /// Extracts the backup name from a key built by [`manifest_key`].
-pub(crate) fn backup_name(key: &str) -> Option<&str> {
+pub(crate) fn backup_name_from_key(key: &str) -> Option<&str> {
     key.strip_prefix("backups/")?.strip_suffix(".json").filter(|name| !name.contains('/'))
 }
 
-pub(crate) fn record_key(group: u64, hash: u128) -> String {
+pub(crate) fn record_piece_key(group: u64, hash: u128) -> String {
     format!("{GROUPS}/{group}/records/{hash:032x}")
 }
 
-pub(crate) fn part_key(group: u64, id: FileId, offset: u64) -> String {
+pub(crate) fn day_file_part_key(group: u64, id: FileId, offset: u64) -> String {
     format!("{GROUPS}/{group}/days/{}-{offset}", String::from(DayName(id)))
 }
 
-pub(crate) fn part_offsets(id: FileId) -> impl Iterator<Item = u64> {
+pub(crate) fn day_file_part_offsets(id: FileId) -> impl Iterator<Item = u64> {
     (0..id.size).step_by(PART_BYTES as usize)
 }
 
-pub(crate) fn part_size(id: FileId, offset: u64) -> u64 {
+pub(crate) fn day_file_part_size(id: FileId, offset: u64) -> u64 {
     PART_BYTES.min(id.size - offset)
 }
 
-/// The data identified by one hash (a piece with records or a day file), with the number of its
-/// Raft group.
+/// A unit of backed-up data that one hash identifies: a snapshot piece with database records, or a
+/// day file. Each variant also has the number of its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Content {
     Records(u64, u128),
@@ -161,40 +163,40 @@ pub(crate) enum Content {
 }
 
 impl Content {
-    pub(crate) fn group(self) -> u64 {
+    pub(crate) fn raft_group(self) -> u64 {
         let (Self::Records(group, _) | Self::DayFile(group, _)) = self;
         group
     }
 
-    pub(crate) fn hash(self) -> u128 {
+    pub(crate) fn content_hash(self) -> u128 {
         let (Self::Records(_, hash) | Self::DayFile(_, FileId { hash, .. })) = self;
         hash
     }
 
-    /// Returns the key and offset of each object that stores this content.
+    /// Returns the key and byte offset of each object that stores this day file or record piece.
     pub(crate) fn object_keys(self) -> Vec<(String, u64)> {
         match self {
-            Self::Records(group, hash) => vec![(record_key(group, hash), 0)],
-            Self::DayFile(group, id) => {
-                part_offsets(id).map(|offset| (part_key(group, id, offset), offset)).collect()
-            }
+            Self::Records(group, hash) => vec![(record_piece_key(group, hash), 0)],
+            Self::DayFile(group, id) => day_file_part_offsets(id)
+                .map(|offset| (day_file_part_key(group, id, offset), offset))
+                .collect(),
         }
     }
 
-    /// Returns the offset of the content's first object that is missing from the listing or has the
-    /// wrong size.
+    /// Returns the offset of the first object of this day file or record piece that is missing from
+    /// the listing `stored` or has the wrong size.
     pub(crate) fn first_missing_offset(self, stored: &BTreeMap<String, ObjectInfo>) -> Option<u64> {
         self.object_keys().into_iter().find_map(|(key, offset)| {
             let size = stored.get(&key).map_or(0, |object| object.size);
             let is_missing = match self {
                 Self::Records(..) => size == 0,
-                Self::DayFile(_, id) => size != part_size(id, offset),
+                Self::DayFile(_, id) => size != day_file_part_size(id, offset),
             };
             is_missing.then_some(offset)
         })
     }
 
-    pub(crate) fn is_stored(self, stored: &BTreeMap<String, ObjectInfo>) -> bool {
+    pub(crate) fn is_completely_stored(self, stored: &BTreeMap<String, ObjectInfo>) -> bool {
         self.first_missing_offset(stored).is_none()
     }
 }
@@ -202,9 +204,11 @@ impl Content {
 impl fmt::Display for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Records(group, hash) => f.write_str(&record_key(group, hash)),
-            Self::DayFile(group, id) if id.size <= PART_BYTES => f.write_str(&part_key(group, id, 0)),
-            Self::DayFile(group, id) => write!(f, "{} or a later part", part_key(group, id, 0)),
+            Self::Records(group, hash) => f.write_str(&record_piece_key(group, hash)),
+            Self::DayFile(group, id) if id.size <= PART_BYTES => {
+                f.write_str(&day_file_part_key(group, id, 0))
+            }
+            Self::DayFile(group, id) => write!(f, "{} or a later part", day_file_part_key(group, id, 0)),
         }
     }
 }
@@ -216,7 +220,7 @@ pub(crate) enum ObjectKind {
 }
 
 impl ObjectKind {
-    pub(crate) fn hash(&self) -> u128 {
+    pub(crate) fn content_hash(&self) -> u128 {
         let (Self::Records(hash) | Self::Part(FileId { hash, .. }, _)) = self;
         *hash
     }
@@ -237,8 +241,8 @@ impl ObjectKind {
 }
 
 impl GroupManifest {
-    /// Returns the group's day files, followed by its pieces in order.
-    pub(crate) fn contents(&self) -> Vec<Content> {
+    /// Returns the day files of the Raft group, followed by its record pieces in order.
+    pub(crate) fn referenced_contents(&self) -> Vec<Content> {
         let days = self.days.iter().map(|day| Content::DayFile(self.group, day.0));
         days.chain(self.records.iter().map(|piece| Content::Records(self.group, piece.0))).collect()
     }
@@ -249,8 +253,8 @@ impl Manifest {
         Self { version: VERSION, checksum: String::new(), header, groups: Vec::new() }
     }
 
-    pub(crate) fn contents(&self) -> Vec<Content> {
-        self.groups.iter().flat_map(GroupManifest::contents).collect()
+    pub(crate) fn referenced_contents(&self) -> Vec<Content> {
+        self.groups.iter().flat_map(GroupManifest::referenced_contents).collect()
     }
 
     pub(crate) fn encode(mut self) -> serde_json::Result<Vec<u8>> {

@@ -5,8 +5,9 @@
 //! process that dies leaves no lock behind.
 //!
 //! Marker ages are measured with the storage's clock, which can jump. A marker that looks expired
-//! therefore first gets an expiry note, and counts as running until it has also stayed unchanged
-//! for a grace period after the note. A single clock jump cannot shorten both waits.
+//! therefore first gets an expiry note (a separate object), and counts as running until it has also
+//! stayed unchanged for a grace period after the note. A single clock jump cannot shorten both
+//! waits.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -20,24 +21,28 @@ use crate::manifest::BACKUPS;
 use crate::store::ObjectInfo;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-/// A process whose marker was not renewed for this long appears to have died.
-pub(crate) const EXPIRY: Duration = Duration::from_secs(900);
+/// How long a marker may go without renewal before it looks expired and its process is suspected to
+/// have died.
+pub(crate) const MARKER_EXPIRY: Duration = Duration::from_secs(900);
 /// A process is considered dead if its marker is not renewed for this long after the expiry note
 /// was written.
 pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(180);
 const NOTE_SUFFIX: &str = ".expired";
-/// The key of an object that is written to read the storage's clock.
+/// The key of a probe object whose modification time reveals the current time of the storage's
+/// clock.
 const CLOCK_PROBE: &str = "backups/clock-probe";
-/// The key suffix of markers. Earlier versions delete no objects while any key has this suffix.
+/// The key suffix of marker objects. Earlier Isobar versions delete no objects while any key has
+/// this suffix.
 const MARKER_SUFFIX: &str = ".running";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
-    /// A backup of the cluster with this id. Earlier versions do not record the id.
+    /// The process is backing up the cluster with this id. Earlier Isobar versions do not record
+    /// the id.
     Backup(Option<String>),
-    /// A restore of the backup with this name.
+    /// The process is restoring the backup with this name.
     Restore(String),
-    /// A deletion of objects, whose keys are listed in the marker, one per line.
+    /// The process is deleting unused objects, whose keys are listed in its marker, one per line.
     Prune,
 }
 
@@ -62,7 +67,8 @@ impl Activity {
     }
 }
 
-/// This process's marker. It is renewed until it is released or dropped.
+/// The marker object that announces this process's backup, restore or prune to other processes. It
+/// is renewed until it is released or dropped.
 pub(crate) struct Marker {
     repository: Repository,
     key: String,
@@ -71,32 +77,33 @@ pub(crate) struct Marker {
 }
 
 impl Marker {
-    pub(crate) async fn create(
+    pub(crate) async fn create_and_keep_renewed(
         repository: &Repository,
         activity: &Activity,
         lines: &[String],
     ) -> Result<Self, Failure> {
         let key = activity.new_marker_key();
         let content = (lines.join("\n") + "\n").into_bytes();
-        repository.put(&key, content.clone()).await?;
+        repository.put_object(&key, content.clone()).await?;
 
-        let renewal = tokio::spawn(renew_periodically(repository.clone(), key.clone(), content.clone()));
+        let renewal =
+            tokio::spawn(renew_marker_periodically(repository.clone(), key.clone(), content.clone()));
         Ok(Self { repository: repository.clone(), key, content, renewal })
     }
 
     /// Writes the marker again, in case it has expired while the process or the storage was stalled.
-    pub(crate) async fn renew(&self) -> Result<(), Failure> {
-        self.repository.put(&self.key, self.content.clone()).await
+    pub(crate) async fn renew_marker(&self) -> Result<(), Failure> {
+        self.repository.put_object(&self.key, self.content.clone()).await
     }
 
     /// Lists the marker keys and activities of the other running processes.
-    pub(crate) async fn list_others(&self) -> Result<Vec<(String, Activity)>, Failure> {
-        list_running(&self.repository, &self.key).await
+    pub(crate) async fn list_other_markers(&self) -> Result<Vec<(String, Activity)>, Failure> {
+        list_running_markers(&self.repository, &self.key).await
     }
 
-    pub(crate) async fn release(self) {
+    pub(crate) async fn delete_marker(self) {
         self.renewal.abort();
-        if let Err(failure) = self.repository.delete(&self.key).await {
+        if let Err(failure) = self.repository.delete_object(&self.key).await {
             tracing::warn!(error = %failure, "unused objects are kept until this marker expires");
         }
     }
@@ -108,23 +115,23 @@ impl Drop for Marker {
     }
 }
 
-async fn renew_periodically(repository: Repository, key: String, content: Vec<u8>) {
+async fn renew_marker_periodically(repository: Repository, key: String, content: Vec<u8>) {
     loop {
         tokio::time::sleep(RENEWAL_INTERVAL).await;
-        if let Err(failure) = repository.put(&key, content.clone()).await {
+        if let Err(failure) = repository.put_object(&key, content.clone()).await {
             tracing::warn!(error = %failure, "failed to renew a marker");
         }
     }
 }
 
-/// Lists the markers of running processes, and deletes those of dead ones. `recent_key` is
-/// excluded. It names a recently written object, whose modification time serves as the storage's
-/// current time.
-pub(crate) async fn list_running(
+/// Lists the markers of running processes, and deletes the markers of dead processes. `recent_key`
+/// is excluded from the result. It names a recently written object, whose modification time serves
+/// as the storage's current time.
+pub(crate) async fn list_running_markers(
     repository: &Repository,
     recent_key: &str,
 ) -> Result<Vec<(String, Activity)>, Failure> {
-    let mut objects = repository.list(BACKUPS).await?;
+    let mut objects = repository.list_objects(BACKUPS).await?;
     let recent_ms = objects.remove(recent_key).map(|object| object.modified_ms);
 
     let mut running = Vec::new();
@@ -132,7 +139,7 @@ pub(crate) async fn list_running(
     for (key, object) in &objects {
         let Some(activity) = Activity::from_marker_key(key) else { continue };
         let looks_expired = recent_ms.is_some_and(|recent_ms| is_expired_at(object, recent_ms));
-        if looks_expired && is_abandoned(repository, key, object, &objects).await? {
+        if looks_expired && is_marker_abandoned(repository, key, object, &objects).await? {
             delete_or_warn(repository, key).await;
         } else {
             current_notes.push(expiry_note_key(key, object));
@@ -149,18 +156,18 @@ pub(crate) async fn list_running(
 /// Returns whether a marker is expired at `time_ms`. Markers from the future expire too. Otherwise
 /// they would outlive their process by as much as the clock was set back.
 fn is_expired_at(marker: &ObjectInfo, time_ms: i64) -> bool {
-    Duration::from_millis(time_ms.abs_diff(marker.modified_ms)) > EXPIRY
+    Duration::from_millis(time_ms.abs_diff(marker.modified_ms)) > MARKER_EXPIRY
 }
 
-/// Returns the key of a marker's expiry note. It includes the marker's modification time, so that a
-/// renewal invalidates the note.
+/// Returns the key of the object that records that a marker looks expired (its expiry note). The
+/// key includes the marker's modification time, so that a renewal invalidates the note.
 fn expiry_note_key(key: &str, marker: &ObjectInfo) -> String {
     format!("{key}.{}{NOTE_SUFFIX}", marker.modified_ms)
 }
 
 /// Returns whether a marker that looks expired has also outlasted the grace period. The first call
 /// writes the expiry note, which starts that period.
-async fn is_abandoned(
+async fn is_marker_abandoned(
     repository: &Repository,
     key: &str,
     marker: &ObjectInfo,
@@ -168,14 +175,15 @@ async fn is_abandoned(
 ) -> Result<bool, Failure> {
     let note_key = expiry_note_key(key, marker);
     if let Some(note) = listed.get(&note_key).filter(|note| is_expired_at(marker, note.modified_ms)) {
-        // Write a new probe, because the clock may have been set back between an older object and
-        // the note.
-        repository.put(CLOCK_PROBE, b"\n".to_vec()).await?;
-        let current = repository.list(BACKUPS).await?;
+        // Read the storage's current time from a newly written probe object, because the clock may
+        // have been set back between an older object and the expiry note.
+        repository.put_object(CLOCK_PROBE, b"\n".to_vec()).await?;
+        let current = repository.list_objects(BACKUPS).await?;
         delete_or_warn(repository, CLOCK_PROBE).await;
 
         let is_renewed = current.get(key).is_some_and(|current| current.modified_ms != marker.modified_ms);
-        // Another process may have deleted the probe.
+        // Another process may have deleted the clock probe object, in which case the current time
+        // is unknown.
         let Some(probe) = current.get(CLOCK_PROBE) else { return Ok(false) };
         if let Ok(waited_ms) = u64::try_from(probe.modified_ms - note.modified_ms) {
             return Ok(!is_renewed && Duration::from_millis(waited_ms) >= GRACE_PERIOD);
@@ -186,14 +194,14 @@ async fn is_abandoned(
         marker = key,
         "a marker has expired; it is removed unless it is renewed within {GRACE_PERIOD:?}"
     );
-    repository.put(&note_key, b"\n".to_vec()).await?;
+    repository.put_object(&note_key, b"\n".to_vec()).await?;
     Ok(false)
 }
 
 /// Deletes an obsolete object, and only logs a failure, since the next run finds the object
 /// obsolete again.
 async fn delete_or_warn(repository: &Repository, key: &str) {
-    if let Err(failure) = repository.delete(key).await {
+    if let Err(failure) = repository.delete_object(key).await {
         tracing::warn!(error = %failure, "ignoring an obsolete object");
     }
 }

@@ -10,33 +10,34 @@ use futures::future::try_join_all;
 use model::Failure;
 
 use crate::catalog::Catalog;
-use crate::manifest::{BACKUPS, GROUPS, Header, ObjectKind, backup_name, manifest_key};
+use crate::manifest::{BACKUPS, GROUPS, Header, ObjectKind, backup_name_from_key, manifest_key};
 use crate::marker::{self, Activity, Marker};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
 
-/// The number of objects deleted between two checks for other processes.
+/// The number of objects that pruning deletes between two checks for concurrent backups and
+/// restores.
 const DELETE_BATCH_SIZE: usize = 64;
 
 impl Repository {
     /// Keeps the newest `keep` backups up to and including `latest` (all if `keep` is 0), and
     /// deletes the cluster's older backups. Returns the names of the deleted backups.
-    pub async fn prune(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
-        let deleted = if keep == 0 { Vec::new() } else { self.delete_manifests(latest, keep).await? };
+    pub async fn prune_backups(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
+        let deleted = if keep == 0 { Vec::new() } else { self.delete_old_manifests(latest, keep).await? };
 
         let (backups, unused) = self.find_unused_objects().await?;
         if !unused.is_empty() {
-            let marker = Marker::create(self, &Activity::Prune, &unused).await?;
-            let result = self.delete_objects(&marker, &backups, &unused).await;
-            marker.release().await;
+            let marker = Marker::create_and_keep_renewed(self, &Activity::Prune, &unused).await?;
+            let result = self.delete_unused_objects(&marker, &backups, &unused).await;
+            marker.delete_marker().await;
             result?;
         }
         Ok(deleted)
     }
 
-    async fn delete_manifests(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
-        let backups = Catalog::read(self).await?.backups;
-        // If `latest` is missing, a newer backup has already replaced it.
+    async fn delete_old_manifests(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
+        let backups = Catalog::read_from_repository(self).await?.backups;
+        // If the backup `latest` is missing, a newer backup has already pruned it.
         let Some(position) = backups.iter().position(|entry| entry.name == latest) else {
             return Ok(Vec::new());
         };
@@ -45,16 +46,17 @@ impl Repository {
         let mut old: Vec<_> =
             backups[..=position].iter().filter(|entry| entry.header.cluster_id == *cluster_id).collect();
         old.truncate(old.len().saturating_sub(keep));
-        // A backup that overlapped this one may have newer samples of some shards.
+        // Keep backups that ran concurrently with `latest`, because they may have newer samples of
+        // some shards.
         old.retain(|entry| entry.header.sequence < *sequence);
 
-        let running = marker::list_running(self, &manifest_key(latest)).await?;
+        let running = marker::list_running_markers(self, &manifest_key(latest)).await?;
         let mut deleted = Vec::new();
         for entry in old {
             if running.iter().any(|(_, activity)| *activity == Activity::Restore(entry.name.clone())) {
                 tracing::warn!(backup = entry.name, "keeping an old backup while it is being restored");
             } else {
-                self.delete(&manifest_key(&entry.name)).await?;
+                self.delete_object(&manifest_key(&entry.name)).await?;
                 deleted.push(entry.name.clone());
             }
         }
@@ -62,7 +64,13 @@ impl Repository {
     }
 
     async fn list_manifest_names(&self) -> Result<Vec<String>, Failure> {
-        Ok(self.list(BACKUPS).await?.keys().filter_map(|key| backup_name(key)).map(str::to_owned).collect())
+        Ok(self
+            .list_objects(BACKUPS)
+            .await?
+            .keys()
+            .filter_map(|key| backup_name_from_key(key))
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Returns the names of the backups, and the keys of the objects that none of them references.
@@ -72,7 +80,7 @@ impl Repository {
         for name in self.list_manifest_names().await? {
             match self.read_manifest(&name).await? {
                 StoredManifest::Intact(manifest) => {
-                    used.extend(manifest.contents().iter().map(|content| content.hash()))
+                    used.extend(manifest.referenced_contents().iter().map(|content| content.content_hash()))
                 }
                 // A corrupt manifest may reference any object. The read may also have been faulty,
                 // or an intact earlier version may exist.
@@ -90,19 +98,21 @@ impl Repository {
             backups.insert(name);
         }
 
-        let mut unused: Vec<String> = self.list(GROUPS).await?.into_keys().collect();
-        unused.retain(|key| ObjectKind::from_key(key).is_some_and(|object| !used.contains(&object.hash())));
+        let mut unused: Vec<String> = self.list_objects(GROUPS).await?.into_keys().collect();
+        unused.retain(|key| {
+            ObjectKind::from_key(key).is_some_and(|object| !used.contains(&object.content_hash()))
+        });
         Ok((backups, unused))
     }
 
-    async fn delete_objects(
+    async fn delete_unused_objects(
         &self,
         marker: &Marker,
         backups: &HashSet<String>,
         unused: &[String],
     ) -> Result<(), Failure> {
         for batch in unused.chunks(DELETE_BATCH_SIZE) {
-            if let Some(other) = self.find_concurrent_user(marker, backups).await? {
+            if let Some(other) = self.find_concurrent_backup_or_restore(marker, backups).await? {
                 tracing::warn!(
                     other,
                     "another backup or restore may need the unused objects; a later backup deletes them"
@@ -110,7 +120,7 @@ impl Repository {
                 break;
             }
             for keys in batch.chunks(CONCURRENCY) {
-                try_join_all(keys.iter().map(|key| self.delete(key))).await?;
+                try_join_all(keys.iter().map(|key| self.delete_object(key))).await?;
             }
         }
         Ok(())
@@ -118,12 +128,12 @@ impl Repository {
 
     /// Returns the marker key or name of a backup or restore that may need objects beyond those
     /// referenced by `backups`.
-    async fn find_concurrent_user(
+    async fn find_concurrent_backup_or_restore(
         &self,
         marker: &Marker,
         backups: &HashSet<String>,
     ) -> Result<Option<String>, Failure> {
-        for (key, activity) in marker.list_others().await? {
+        for (key, activity) in marker.list_other_markers().await? {
             match activity {
                 Activity::Prune => {}
                 Activity::Restore(name) if backups.contains(&name) => {}
@@ -131,8 +141,8 @@ impl Repository {
             }
         }
 
-        // A listing is not atomic, so a single one could miss both the marker and the manifest of a
-        // backup that is just finishing.
+        // List the manifests again: a listing is not atomic, so a single listing could miss both
+        // the marker and the manifest of a backup that is just finishing.
         Ok(self.list_manifest_names().await?.into_iter().find(|name| !backups.contains(name)))
     }
 }

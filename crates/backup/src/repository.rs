@@ -10,7 +10,7 @@ use model::Failure;
 
 use crate::catalog::Catalog;
 use crate::destination::Destination;
-use crate::manifest::{Manifest, ManifestError, VERSION, is_generated_name, manifest_key};
+use crate::manifest::{Manifest, ManifestError, VERSION, is_generated_backup_name, manifest_key};
 use crate::s3::S3Store;
 use crate::store::{DirectoryStore, ObjectInfo, Store};
 
@@ -28,14 +28,14 @@ pub(crate) enum StoredManifest {
         reason: String,
         cluster_id: Option<String>,
     },
-    /// A file that was not written by a backup.
+    /// The object has the key of a manifest, but was not written by a backup.
     Foreign,
     Missing,
 }
 
 impl Repository {
     /// Opens a destination for writing backups. A local directory is created if necessary.
-    pub fn create(destination: &Destination) -> Result<Self, Failure> {
+    pub fn open_or_create(destination: &Destination) -> Result<Self, Failure> {
         if let Destination::Directory(dir) = destination {
             if let Some(data_dir) = enclosing_data_dir(dir) {
                 return Err(Failure::invalid(format!(
@@ -61,7 +61,7 @@ impl Repository {
 
     /// Lists the names of the complete backups, oldest first.
     pub async fn list_backups(&self) -> Result<Vec<String>, Failure> {
-        let catalog = Catalog::read(self).await?;
+        let catalog = Catalog::read_from_repository(self).await?;
         catalog.log_corrupt_manifests();
         Ok(catalog.backups.into_iter().map(|entry| entry.name).collect())
     }
@@ -70,19 +70,22 @@ impl Repository {
         Failure::internal(format!("failed to {action} {key} in {}: {error}", self.name))
     }
 
-    pub(crate) async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, Failure> {
+    pub(crate) async fn list_objects(
+        &self,
+        directory: &str,
+    ) -> Result<BTreeMap<String, ObjectInfo>, Failure> {
         self.store.list(directory).await.map_err(|error| self.operation_error("list", directory, &error))
     }
 
-    pub(crate) async fn get(&self, key: &str) -> Result<Option<Bytes>, Failure> {
+    pub(crate) async fn get_object(&self, key: &str) -> Result<Option<Bytes>, Failure> {
         self.store.get(key).await.map_err(|error| self.operation_error("read", key, &error))
     }
 
-    pub(crate) async fn put(&self, key: &str, bytes: Vec<u8>) -> Result<(), Failure> {
+    pub(crate) async fn put_object(&self, key: &str, bytes: Vec<u8>) -> Result<(), Failure> {
         self.store.put(key, bytes.into()).await.map_err(|error| self.operation_error("write", key, &error))
     }
 
-    pub(crate) async fn delete(&self, key: &str) -> Result<(), Failure> {
+    pub(crate) async fn delete_object(&self, key: &str) -> Result<(), Failure> {
         self.store.delete(key).await.map_err(|error| self.operation_error("delete", key, &error))
     }
 
@@ -90,12 +93,12 @@ impl Repository {
     /// objects are then unknown and must not be pruned.
     pub(crate) async fn read_manifest(&self, name: &str) -> Result<StoredManifest, Failure> {
         let key = manifest_key(name);
-        let Some(bytes) = self.get(&key).await? else { return Ok(StoredManifest::Missing) };
+        let Some(bytes) = self.get_object(&key).await? else { return Ok(StoredManifest::Missing) };
         let text = String::from_utf8_lossy(&bytes);
 
         match Manifest::decode(&text) {
             Ok(manifest) => Ok(StoredManifest::Intact(manifest)),
-            Err(_) if !is_generated_name(name) && !text.contains("\"cluster_id\"") => {
+            Err(_) if !is_generated_backup_name(name) && !text.contains("\"cluster_id\"") => {
                 Ok(StoredManifest::Foreign)
             }
             Err(ManifestError::Version(version)) => Err(self.operation_error(

@@ -41,8 +41,8 @@ impl S3Store {
         Ok(Self {
             client: S3Client::new(config)?,
             prefix: segments.flat_map(|segment| [segment, "/"]).collect(),
-            get_headers: headers::for_get_requests(config)?,
-            put_headers: headers::for_put_requests(config)?,
+            get_headers: headers::build_get_headers(config)?,
+            put_headers: headers::build_put_headers(config)?,
             // Directory buckets do not support the `Content-MD5` header.
             send_content_md5: !config.omit_content_md5 && !config.is_directory_bucket,
             checksum: config.checksum,
@@ -50,13 +50,13 @@ impl S3Store {
         })
     }
 
-    fn object_request(&self, method: Method, key: &str) -> S3Request {
+    fn build_object_request(&self, method: Method, key: &str) -> S3Request {
         let path =
             format!("{}{key}", self.prefix).split('/').map(percent_encode).collect::<Vec<_>>().join("/");
         S3Request { method, target: format!("/{path}"), ..S3Request::default() }
     }
 
-    fn parse_entry(&self, entry: &Value) -> Option<(String, ObjectInfo)> {
+    fn parse_listing_entry(&self, entry: &Value) -> Option<(String, ObjectInfo)> {
         let key = entry["Key"].as_str()?.strip_prefix(&self.prefix)?;
         let size = entry["Size"].as_str()?.parse().ok()?;
         let modified_ms = model::time::parse_rfc3339(entry["LastModified"].as_str()?)?;
@@ -74,11 +74,12 @@ impl Store for S3Store {
         loop {
             let request =
                 S3Request { target: format!("?prefix={prefix}{parameters}"), ..S3Request::default() };
-            let body = self.client.send(&request).await?.ok_or("the bucket does not exist")?;
+            let body = self.client.send_with_retries(&request).await?.ok_or("the bucket does not exist")?;
             let page = xml::parse(&String::from_utf8_lossy(&body))?;
             let entries = xml::elements_at(&page, "/Contents");
             for entry in entries {
-                let (key, info) = self.parse_entry(entry).ok_or("the listing has an invalid entry")?;
+                let (key, info) =
+                    self.parse_listing_entry(entry).ok_or("the listing has an invalid entry")?;
                 objects.insert(key, info);
             }
 
@@ -96,31 +97,35 @@ impl Store for S3Store {
 
     async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
         let request =
-            S3Request { headers: self.get_headers.clone(), ..self.object_request(Method::GET, key) };
-        self.client.send(&request).await
+            S3Request { headers: self.get_headers.clone(), ..self.build_object_request(Method::GET, key) };
+        self.client.send_with_retries(&request).await
     }
 
     async fn put(&self, key: &str, body: Bytes) -> Result<(), String> {
         let mut headers = self.put_headers.clone();
         if self.send_content_md5 {
-            headers::insert(&mut headers, "content-md5", &headers::md5_base64(&body))?;
+            headers::insert_sensitive_header(&mut headers, "content-md5", &headers::md5_base64(&body))?;
         }
         if let Some(algorithm) = self.checksum {
             let (name, value) = checksum::checksum_header(algorithm, &body);
-            headers::insert(&mut headers, name, &value)?;
+            headers::insert_sensitive_header(&mut headers, name, &value)?;
         }
 
-        let request = S3Request { headers, body, ..self.object_request(Method::PUT, key) };
-        self.client.send(&request).await?.map(drop).ok_or_else(|| "the bucket does not exist".to_owned())
+        let request = S3Request { headers, body, ..self.build_object_request(Method::PUT, key) };
+        self.client
+            .send_with_retries(&request)
+            .await?
+            .map(drop)
+            .ok_or_else(|| "the bucket does not exist".to_owned())
     }
 
     async fn delete(&self, key: &str) -> Result<(), String> {
-        self.client.send(&self.object_request(Method::DELETE, key)).await.map(drop)
+        self.client.send_with_retries(&self.build_object_request(Method::DELETE, key)).await.map(drop)
     }
 }
 
-/// Returns the query parameters for the next page of a listing. A server without `ListObjectsV2`
-/// responds in version 1.
+/// Returns the query parameters for the next page of an S3 listing. A server that lacks
+/// `ListObjectsV2` responds in the version 1 format, which continues from a `marker` key.
 fn next_page_parameters(page: &Value, entries: &[Value]) -> Option<String> {
     let field = |name: &str| page[name].as_str().filter(|text| !text.is_empty());
     if let Some(token) = field("NextContinuationToken") {

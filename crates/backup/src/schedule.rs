@@ -25,10 +25,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(300);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The `isobar.backup` section.
+/// The schedule and destination of periodic backups, from the `isobar.backup` section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupSchedule {
-    /// A `file://` or `s3://` URL.
+    /// The location of the backups, as a `file://` or `s3://` URL.
     pub destination: Option<String>,
     /// The object storage configuration file. It is read for each backup, so that credentials can
     /// be rotated.
@@ -37,7 +37,7 @@ pub struct BackupSchedule {
     pub interval_ms: i64,
     /// The number of backups to keep; 0 keeps all.
     pub keep: usize,
-    /// The percentage of the stored objects that each backup reads back.
+    /// The percentage of the stored objects that each backup reads back for verification.
     pub verify_percent: u8,
 }
 
@@ -159,7 +159,8 @@ impl BackupScheduler {
                 continue;
             }
 
-            // If a backup is cancelled here, the next one resumes it.
+            // A running backup is cancelled if the schedule changes or the lease is lost; the next
+            // backup resumes it.
             let changed = async {
                 while self.poll_backup_schedule(&active_schedule).await.as_ref() == Some(&schedule)
                     && lease.borrow().is_some()
@@ -187,13 +188,17 @@ impl BackupScheduler {
     /// Returns the completion time of the last scheduled backup to `destination` in ms, or 0 if
     /// there is none.
     async fn last_backup_time(&self, destination: &Destination) -> Result<i64, Failure> {
-        let identity = destination.identity();
+        let identity = destination.stable_identifier();
         let last = self.replication.last_backup_time(BackupTrigger::Schedule)?.unwrap_or(0);
         let last = match self.replication.backup_destination()? {
             Some(recorded) if recorded == identity => return Ok(last),
             // No destination is recorded yet after an upgrade, so check whether this one has
             // backups.
-            None if last != 0 && !Repository::create(destination)?.list_backups().await?.is_empty() => last,
+            None if last != 0
+                && !Repository::open_or_create(destination)?.list_backups().await?.is_empty() =>
+            {
+                last
+            }
             _ => 0,
         };
         self.replication.record_backup_destination(&identity, last).await?;
@@ -207,21 +212,22 @@ impl BackupScheduler {
         )
         .map_err(Failure::invalid)?;
         let now = self.replication.agreed_clock().now_ms();
-        // Use the absolute difference, because a time far in the future came from a wrong clock.
+        // Use the absolute difference, because a last backup time far in the future was recorded by
+        // a wrong clock.
         if self.last_backup_time(&destination).await?.abs_diff(now) < schedule.interval_ms.unsigned_abs() {
             return Ok(());
         }
 
         let ignored_keys = (!ignored.is_empty()).then(|| ignored.join(", "));
         tracing::info!(%destination, ignored_keys, "starting a backup");
-        let repository = Repository::create(&destination)?;
+        let repository = Repository::open_or_create(&destination)?;
         let verify_share = f64::from(schedule.verify_percent) / 100.0;
         let mut on_progress = self.backup_progress_reporter();
         let done = back_up(&*self.replication, &repository, now, verify_share, &mut on_progress).await?;
         tracing::info!(backup = done.progress.name, "backup complete: {}", done.progress);
         self.replication.record_backup(BackupTrigger::Schedule).await?;
 
-        for name in repository.prune(&done.progress.name, schedule.keep).await? {
+        for name in repository.prune_backups(&done.progress.name, schedule.keep).await? {
             tracing::info!(backup = name, "deleted an old backup");
         }
 

@@ -16,21 +16,21 @@ use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::manifest::{BACKUPS, GROUPS, manifest_key};
-use crate::marker::{Activity, EXPIRY, GRACE_PERIOD, Marker};
+use crate::marker::{Activity, GRACE_PERIOD, MARKER_EXPIRY, Marker};
 use crate::repository::StoredManifest;
 use crate::store::{ObjectInfo, Store};
 use crate::{CompleteBackup, Repository, back_up};
 
 const YEAR_MS: i64 = 365 * 86_400_000;
 
-struct SlowStore {
+struct SlowMemoryStore {
     objects: Mutex<BTreeMap<String, (Bytes, ObjectInfo)>>,
     random: AtomicU64,
     started: Instant,
     clock_error_ms: Arc<AtomicI64>,
 }
 
-impl SlowStore {
+impl SlowMemoryStore {
     /// Sleeps for a pseudo-random latency. Some requests take longer than a whole backup.
     async fn simulate_latency(&self) {
         let random = xxh3_64(&self.random.fetch_add(1, Ordering::SeqCst).to_le_bytes());
@@ -40,7 +40,7 @@ impl SlowStore {
 }
 
 #[async_trait::async_trait]
-impl Store for SlowStore {
+impl Store for SlowMemoryStore {
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
         self.simulate_latency().await;
         let objects = self.objects.lock().unwrap();
@@ -69,12 +69,12 @@ impl Store for SlowStore {
     }
 }
 
-fn test_repository(seed: u64) -> Repository {
-    repository_with_clock(seed, Arc::default())
+fn new_test_repository(seed: u64) -> Repository {
+    new_repository_with_clock_error(seed, Arc::default())
 }
 
-fn repository_with_clock(seed: u64, clock_error_ms: Arc<AtomicI64>) -> Repository {
-    let store = SlowStore {
+fn new_repository_with_clock_error(seed: u64, clock_error_ms: Arc<AtomicI64>) -> Repository {
+    let store = SlowMemoryStore {
         objects: Mutex::default(),
         random: (seed << 32).into(),
         started: Instant::now(),
@@ -83,8 +83,9 @@ fn repository_with_clock(seed: u64, clock_error_ms: Arc<AtomicI64>) -> Repositor
     Repository { store: Arc::new(store), name: "memory".to_owned() }
 }
 
-/// A mock cluster that exports a single piece, whose content depends on `state`.
-struct Cluster {
+/// A mock cluster that exports a single snapshot piece with records, whose content depends on
+/// `state`.
+struct MockCluster {
     id: &'static str,
     state: u8,
 }
@@ -97,7 +98,7 @@ impl PieceStream for Pieces {
     }
 }
 
-impl BackupSource for Cluster {
+impl BackupSource for MockCluster {
     fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async { Ok(BackupPlan { cluster_id: self.id.to_owned(), groups: vec![0] }) })
     }
@@ -109,14 +110,14 @@ impl BackupSource for Cluster {
                 StoreConfig::default(),
                 &mut Default::default(),
             )?;
-            store.meta().apply(
+            store.meta_table().apply_writes(
                 LogIndex(1),
                 &[MetaWrite::Put { key: vec![1], value: vec![self.state] }],
                 b"mark",
             )?;
 
             let mut pieces = Vec::new();
-            store.meta().export(&known.into_iter().collect(), &mut |piece| {
+            store.meta_table().export_snapshot(&known.into_iter().collect(), &mut |piece| {
                 pieces.push(piece);
                 true
             })?;
@@ -130,42 +131,47 @@ impl BackupSource for Cluster {
 }
 
 async fn back_up_and_prune(repository: &Repository, state: u8, now_ms: i64, keep: usize) -> CompleteBackup {
-    let backup = back_up(&Cluster { id: "a", state }, repository, now_ms, 0.25, &mut |_| {}).await.unwrap();
-    repository.prune(&backup.progress.name, keep).await.unwrap();
+    let backup =
+        back_up(&MockCluster { id: "a", state }, repository, now_ms, 0.25, &mut |_| {}).await.unwrap();
+    repository.prune_backups(&backup.progress.name, keep).await.unwrap();
     backup
 }
 
 /// Returns the names of the backups, after checking that all their objects exist.
-async fn complete_backups(repository: &Repository) -> Vec<String> {
+async fn list_and_check_backups(repository: &Repository) -> Vec<String> {
     let names = repository.list_backups().await.unwrap();
-    let stored = repository.list(GROUPS).await.unwrap();
+    let stored = repository.list_objects(GROUPS).await.unwrap();
     for name in &names {
         let StoredManifest::Intact(manifest) = repository.read_manifest(name).await.unwrap() else {
             panic!("{name}")
         };
-        assert!(manifest.contents().iter().all(|content| content.is_stored(&stored)), "{name}");
+        assert!(
+            manifest.referenced_contents().iter().all(|content| content.is_completely_stored(&stored)),
+            "{name}"
+        );
     }
     names
 }
 
-async fn object_keys(repository: &Repository) -> Vec<String> {
-    repository.list(GROUPS).await.unwrap().into_keys().collect()
+async fn list_data_object_keys(repository: &Repository) -> Vec<String> {
+    repository.list_objects(GROUPS).await.unwrap().into_keys().collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn concurrent_runs_leave_complete_backups() {
+async fn concurrent_backups_and_prunes_leave_complete_backups() {
     let mut replaced = 0;
     for seed in 0..400 {
-        let repository = &test_repository(seed);
+        let repository = &new_test_repository(seed);
         back_up_and_prune(repository, 0, 0, 1).await;
 
-        // The last run returns to the first state, whose object the others delete.
+        // The last backup has the same cluster state as the first backup, so it needs the object
+        // that the other runs prune.
         let runs = [(1, 0), (2, 0), (0, seed * 15)].map(|(state, delay_ms)| async move {
             sleep(Duration::from_millis(delay_ms)).await;
             back_up_and_prune(repository, state, i64::from(state) + 1, 1).await.progress.corrupt_objects
         });
         replaced += join_all(runs).await.iter().sum::<u64>();
-        assert!(!complete_backups(repository).await.is_empty(), "seed {seed}");
+        assert!(!list_and_check_backups(repository).await.is_empty(), "seed {seed}");
     }
     assert!(replaced > 0, "the test never exercised reuse of a concurrently deleted object");
 }
@@ -173,9 +179,9 @@ async fn concurrent_runs_leave_complete_backups() {
 #[tokio::test(start_paused = true)]
 async fn at_most_one_of_two_clusters_can_claim_a_repository() {
     for seed in 0..50 {
-        let repository = &test_repository(seed);
+        let repository = &new_test_repository(seed);
         let runs = ["a", "b"].map(|id| async move {
-            back_up(&Cluster { id, state: 0 }, repository, 0, 0.0, &mut |_| {}).await
+            back_up(&MockCluster { id, state: 0 }, repository, 0, 0.0, &mut |_| {}).await
         });
 
         let failure = join_all(runs).await.into_iter().find_map(Result::err).unwrap();
@@ -184,14 +190,14 @@ async fn at_most_one_of_two_clusters_can_claim_a_repository() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_destination_whose_only_manifest_is_corrupt_keeps_its_owner() {
-    let repository = test_repository(0);
-    let owner = Cluster { id: "0123456789abcdef", state: 0 };
+async fn other_cluster_is_rejected_when_only_manifest_is_corrupt() {
+    let repository = new_test_repository(0);
+    let owner = MockCluster { id: "0123456789abcdef", state: 0 };
     let name = back_up(&owner, &repository, 0, 0.0, &mut |_| {}).await.unwrap().progress.name;
     let truncated = br#"{"version": 1, "cluster_id": "0123456789abcdef", "gro"#;
-    repository.put(&manifest_key(&name), truncated.to_vec()).await.unwrap();
+    repository.put_object(&manifest_key(&name), truncated.to_vec()).await.unwrap();
 
-    let other = Cluster { id: "fedcba9876543210", state: 0 };
+    let other = MockCluster { id: "fedcba9876543210", state: 0 };
     let rejected = back_up(&other, &repository, 1, 0.0, &mut |_| {}).await;
     assert!(rejected.is_err_and(|failure| failure.message.contains("another cluster")));
     back_up(&owner, &repository, 1, 0.0, &mut |_| {}).await.unwrap();
@@ -199,48 +205,50 @@ async fn a_destination_whose_only_manifest_is_corrupt_keeps_its_owner() {
 
 #[tokio::test(start_paused = true)]
 async fn backups_are_ordered_despite_wrong_clocks_and_earlier_versions() {
-    let repository = test_repository(0);
+    let repository = new_test_repository(0);
     let mut names = Vec::new();
     for (now_ms, unnumbered) in [(YEAR_MS, "20990101T000000.000Z-0"), (0, "19600101T000000.000Z-0")] {
         names.push(back_up_and_prune(&repository, 0, now_ms, 0).await.progress.name);
         let manifest = br#"{"version": 1, "cluster_id": "a", "groups": []}"#;
-        repository.put(&manifest_key(unnumbered), manifest.to_vec()).await.unwrap();
+        repository.put_object(&manifest_key(unnumbered), manifest.to_vec()).await.unwrap();
         names.push(unnumbered.to_owned());
     }
-    assert_eq!(complete_backups(&repository).await, names);
+    assert_eq!(list_and_check_backups(&repository).await, names);
 
     names.push(back_up_and_prune(&repository, 0, 1, 3).await.progress.name);
-    assert_eq!(complete_backups(&repository).await, names[2..]);
+    assert_eq!(list_and_check_backups(&repository).await, names[2..]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn backup_is_kept_until_its_last_restore_has_ended_or_died() {
-    let repository = test_repository(0);
+async fn backup_is_not_pruned_until_its_restores_finish_or_expire() {
+    let repository = new_test_repository(0);
     let name = back_up_and_prune(&repository, 0, 0, 1).await.progress.name;
     let restore = Activity::Restore(name.clone());
-    let slow = Marker::create(&repository, &restore, &[]).await.unwrap();
-    Marker::create(&repository, &restore, &[]).await.unwrap().release().await;
+    let slow_restore_marker = Marker::create_and_keep_renewed(&repository, &restore, &[]).await.unwrap();
+    Marker::create_and_keep_renewed(&repository, &restore, &[]).await.unwrap().delete_marker().await;
 
-    sleep(2 * EXPIRY).await;
+    sleep(2 * MARKER_EXPIRY).await;
     back_up_and_prune(&repository, 1, 1, 1).await;
-    assert!(complete_backups(&repository).await.contains(&name));
+    assert!(list_and_check_backups(&repository).await.contains(&name));
 
-    drop(slow);
-    sleep(2 * EXPIRY).await;
+    drop(slow_restore_marker);
+    sleep(2 * MARKER_EXPIRY).await;
     back_up_and_prune(&repository, 1, 2, 1).await;
     sleep(GRACE_PERIOD).await;
     back_up_and_prune(&repository, 1, 3, 1).await;
-    assert_eq!(complete_backups(&repository).await.len(), 1);
-    assert_eq!(object_keys(&repository).await.len(), 1);
+    assert_eq!(list_and_check_backups(&repository).await.len(), 1);
+    assert_eq!(list_data_object_keys(&repository).await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_jump_of_the_storage_clock_expires_only_abandoned_markers() {
+async fn storage_clock_jump_expires_only_abandoned_markers() {
     for seed in 0..100 {
         let clock_error_ms = Arc::new(AtomicI64::new(0));
-        let repository = repository_with_clock(seed, Arc::clone(&clock_error_ms));
+        let repository = new_repository_with_clock_error(seed, Arc::clone(&clock_error_ms));
         let name = back_up_and_prune(&repository, 0, 0, 1).await.progress.name;
-        let restore = Marker::create(&repository, &Activity::Restore(name.clone()), &[]).await.unwrap();
+        let restore = Marker::create_and_keep_renewed(&repository, &Activity::Restore(name.clone()), &[])
+            .await
+            .unwrap();
 
         // Depending on the seed, the clock jumps before, during or after a backup, and around a
         // renewal of the marker.
@@ -255,7 +263,7 @@ async fn a_jump_of_the_storage_clock_expires_only_abandoned_markers() {
             }
         };
         join(jump, backups).await;
-        assert!(complete_backups(&repository).await.contains(&name), "seed {seed}");
+        assert!(list_and_check_backups(&repository).await.contains(&name), "seed {seed}");
 
         drop(restore);
         clock_error_ms.store(-2 * YEAR_MS, Ordering::SeqCst);
@@ -263,7 +271,7 @@ async fn a_jump_of_the_storage_clock_expires_only_abandoned_markers() {
         sleep(GRACE_PERIOD).await;
         back_up_and_prune(&repository, 6, 0, 1).await;
         assert_eq!(
-            repository.list(BACKUPS).await.unwrap().len(),
+            repository.list_objects(BACKUPS).await.unwrap().len(),
             1,
             "seed {seed}: only a manifest should remain"
         );
@@ -272,19 +280,19 @@ async fn a_jump_of_the_storage_clock_expires_only_abandoned_markers() {
 
 #[tokio::test(start_paused = true)]
 async fn corrupt_manifests_and_foreign_files_are_kept_and_do_not_block_backups() {
-    let repository = test_repository(0);
+    let repository = new_test_repository(0);
     let key = manifest_key(&back_up_and_prune(&repository, 0, 0, 1).await.progress.name);
-    let text = String::from_utf8(repository.get(&key).await.unwrap().unwrap().into()).unwrap();
-    repository.put(&key, text.replace("\"a\"", "\"c\"").into()).await.unwrap();
+    let text = String::from_utf8(repository.get_object(&key).await.unwrap().unwrap().into()).unwrap();
+    repository.put_object(&key, text.replace("\"a\"", "\"c\"").into()).await.unwrap();
     for key in ["backups/20990101T000000.000Z-0.json", "backups/notes.json", "groups/notes.txt"] {
-        repository.put(key, Vec::new()).await.unwrap();
+        repository.put_object(key, Vec::new()).await.unwrap();
     }
 
     back_up_and_prune(&repository, 1, 1, 1).await;
     let backup = back_up_and_prune(&repository, 2, 2, 1).await;
-    assert_eq!(complete_backups(&repository).await.len(), 1);
+    assert_eq!(list_and_check_backups(&repository).await.len(), 1);
     assert_eq!(
-        object_keys(&repository).await.len(),
+        list_data_object_keys(&repository).await.len(),
         4,
         "the objects of all three states and notes.txt should remain"
     );
@@ -292,13 +300,13 @@ async fn corrupt_manifests_and_foreign_files_are_kept_and_do_not_block_backups()
 }
 
 #[tokio::test(start_paused = true)]
-async fn four_backups_verify_each_object_once() {
-    let repository = test_repository(0);
+async fn four_backups_verifying_a_quarter_each_cover_every_object_once() {
+    let repository = new_test_repository(0);
     for state in 0..10 {
         back_up_and_prune(&repository, state, 0, 0).await;
     }
-    for key in object_keys(&repository).await {
-        repository.put(&key, b"corrupt".to_vec()).await.unwrap();
+    for key in list_data_object_keys(&repository).await {
+        repository.put_object(&key, b"corrupt".to_vec()).await.unwrap();
     }
 
     let mut replaced = 0;
@@ -312,20 +320,20 @@ async fn four_backups_verify_each_object_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_manifest_that_is_unreadable_for_a_while_keeps_its_objects() {
-    let repository = test_repository(0);
+async fn objects_of_temporarily_corrupt_manifest_are_not_pruned() {
+    let repository = new_test_repository(0);
     let key = manifest_key(&back_up_and_prune(&repository, 0, 0, 0).await.progress.name);
-    let intact = repository.get(&key).await.unwrap().unwrap();
+    let intact = repository.get_object(&key).await.unwrap().unwrap();
 
-    repository.put(&key, Vec::new()).await.unwrap();
+    repository.put_object(&key, Vec::new()).await.unwrap();
     back_up_and_prune(&repository, 1, 1, 0).await;
-    repository.put(&key, intact.into()).await.unwrap();
+    repository.put_object(&key, intact.into()).await.unwrap();
 
-    assert_eq!(complete_backups(&repository).await.len(), 2);
+    assert_eq!(list_and_check_backups(&repository).await.len(), 2);
 }
 
 /// A mock cluster whose export takes a minute.
-struct SlowCluster(Cluster);
+struct SlowCluster(MockCluster);
 
 impl BackupSource for SlowCluster {
     fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
@@ -349,12 +357,12 @@ impl BackupSource for SlowCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_backup_with_a_clock_ahead_does_not_replace_one_that_began_later() {
-    let repository = test_repository(0);
+async fn slow_backup_with_future_timestamp_does_not_supersede_later_backup() {
+    let repository = new_test_repository(0);
     let slow = async {
-        let source = SlowCluster(Cluster { id: "a", state: 0 });
+        let source = SlowCluster(MockCluster { id: "a", state: 0 });
         let name = back_up(&source, &repository, YEAR_MS, 0.0, &mut |_| {}).await.unwrap().progress.name;
-        repository.prune(&name, 1).await.unwrap();
+        repository.prune_backups(&name, 1).await.unwrap();
     };
     let later = async {
         sleep(Duration::from_secs(20)).await;
@@ -362,5 +370,5 @@ async fn a_slow_backup_with_a_clock_ahead_does_not_replace_one_that_began_later(
     };
 
     let ((), later) = join(slow, later).await;
-    assert_eq!(complete_backups(&repository).await.last(), Some(&later));
+    assert_eq!(list_and_check_backups(&repository).await.last(), Some(&later));
 }

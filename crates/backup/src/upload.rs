@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 
 use crate::catalog::Catalog;
 use crate::manifest::{
-    self, Content, DayName, GROUPS, GroupManifest, Manifest, ObjectKind, PART_BYTES, PieceName, part_key,
+    self, Content, DayName, GROUPS, GroupManifest, Manifest, ObjectKind, PART_BYTES, PieceName,
+    day_file_part_key,
 };
 use crate::marker::{self, Activity, Marker};
 use crate::verify::Verifier;
@@ -22,8 +23,8 @@ use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
 /// The maximum number of times that corrupt or missing objects are uploaded again.
 const REPAIR_ATTEMPTS: usize = 2;
-/// The number of a group's last reused pieces that are always verified. They hold the group's
-/// state, which a restore cannot skip.
+/// How many of the last reused snapshot pieces of a Raft group are always verified. These pieces
+/// hold the group's state, which a restore cannot skip.
 const ALWAYS_VERIFIED_PIECES: usize = 64;
 const PRUNE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delays in seconds between attempts to export a group. Together they outlast the restart of a
@@ -39,9 +40,9 @@ pub struct CompleteBackup {
 }
 
 impl CompleteBackup {
-    /// Verifies the same share of the objects that only other backups reference, and returns a
-    /// description of each corrupt backup. The cluster no longer has those objects, so they cannot
-    /// be uploaded again.
+    /// Verifies the objects that only other backups reference, in the same range of hashes as this
+    /// backup verified. Returns a description of each corrupt backup. The cluster no longer has
+    /// those objects, so they cannot be uploaded again.
     pub async fn verify_other_backups(
         mut self,
         repository: &Repository,
@@ -51,33 +52,35 @@ impl CompleteBackup {
     }
 }
 
-/// Backs up `source`, reads back the fraction `verify_share` (0 to 1) of the backup, and replaces
-/// corrupt objects. The backup's name is derived from `now_ms`. After a failure, the next backup
-/// reuses the uploaded objects.
+/// Backs up `source`, reads back the fraction `verify_fraction` (0 to 1) of the backup, and
+/// replaces corrupt objects. The backup's name is derived from `now_ms`. After a failure, the next
+/// backup reuses the uploaded objects.
 pub async fn back_up(
     source: &dyn BackupSource,
     repository: &Repository,
     now_ms: i64,
-    verify_share: f64,
+    verify_fraction: f64,
     on_progress: &mut OnProgress<'_>,
 ) -> Result<CompleteBackup, Failure> {
     let BackupPlan { cluster_id, groups } = source.backup_plan().await?;
-    let name = format!("{}-{:08x}", manifest::name_prefix(now_ms), RandomState::new().hash_one(0) as u32);
+    let name =
+        format!("{}-{:08x}", manifest::backup_name_prefix(now_ms), RandomState::new().hash_one(0) as u32);
 
     // Check that the destination can be listed before writing anything to it.
-    repository.list(manifest::BACKUPS).await?;
-    let marker = Marker::create(repository, &Activity::Backup(Some(cluster_id.clone())), &[]).await?;
+    repository.list_objects(manifest::BACKUPS).await?;
+    let marker =
+        Marker::create_and_keep_renewed(repository, &Activity::Backup(Some(cluster_id.clone())), &[]).await?;
 
     let backup = Box::pin(async {
-        let running = marker.list_others().await?;
-        let catalog = Catalog::read(repository).await?;
+        let running = marker.list_other_markers().await?;
+        let catalog = Catalog::read_from_repository(repository).await?;
         catalog.log_corrupt_manifests();
-        check_owner(repository, &catalog, &running, &cluster_id)?;
+        check_repository_owner(repository, &catalog, &running, &cluster_id)?;
 
         let running_backups = running.iter().filter(|(_, activity)| matches!(activity, Activity::Backup(_)));
-        let mut header = catalog.next_header(cluster_id, running_backups.count());
-        let verifier = Verifier::new(header.verify_position, verify_share);
-        header.verify_position = verifier.next_start();
+        let mut header = catalog.header_for_next_backup(cluster_id, running_backups.count());
+        let verifier = Verifier::new(header.verify_position, verify_fraction);
+        header.verify_position = verifier.next_verify_position();
 
         let mut upload = Upload {
             source,
@@ -89,17 +92,17 @@ pub async fn back_up(
             progress: BackupProgress { name, groups: (0, groups.len()), ..BackupProgress::default() },
             on_progress,
         };
-        upload.run(Manifest::new(header), groups).await?;
+        upload.upload_groups_and_manifest(Manifest::new(header), groups).await?;
         Ok(CompleteBackup { progress: upload.progress, verifier: upload.verifier })
     });
     let result = backup.await;
-    marker.release().await;
+    marker.delete_marker().await;
     result
 }
 
 /// Fails if the repository belongs to another cluster. Otherwise the backups of an empty cluster
 /// that was set up after a disaster would supersede those needed for recovery.
-fn check_owner(
+fn check_repository_owner(
     repository: &Repository,
     catalog: &Catalog,
     running: &[(String, Activity)],
@@ -108,7 +111,7 @@ fn check_owner(
     let is_foreign = match catalog.backups.last() {
         Some(newest) => newest.header.cluster_id != cluster_id,
         None if !catalog.corrupt_cluster_ids.is_empty() => {
-            !catalog.corrupt_cluster_ids.iter().any(|owner| is_nearly_equal(owner, cluster_id))
+            !catalog.corrupt_cluster_ids.iter().any(|owner| cluster_ids_nearly_match(owner, cluster_id))
         }
         None => running
             .iter()
@@ -124,7 +127,7 @@ fn check_owner(
 
 /// Returns whether two cluster ids differ in at most two digits, to tolerate corruption in the id
 /// itself. Ids are random, so those of two clusters differ in most digits.
-fn is_nearly_equal(a: &str, b: &str) -> bool {
+fn cluster_ids_nearly_match(a: &str, b: &str) -> bool {
     a.bytes().zip(b.bytes()).filter(|(a, b)| a != b).count() <= 2
 }
 
@@ -133,7 +136,8 @@ struct Upload<'a, 'p> {
     repository: &'a Repository,
     marker: &'a Marker,
     verifier: Verifier,
-    /// The contents that were found corrupt and must not be reused.
+    /// The day files and record pieces that were found corrupt in the repository and must not be
+    /// reused.
     corrupt: HashSet<Content>,
     /// The uploads in flight. Each returns the number of bytes written.
     requests: JoinSet<Result<u64, Failure>>,
@@ -142,7 +146,11 @@ struct Upload<'a, 'p> {
 }
 
 impl Upload<'_, '_> {
-    async fn run(&mut self, mut manifest: Manifest, groups: Vec<u64>) -> Result<(), Failure> {
+    async fn upload_groups_and_manifest(
+        &mut self,
+        mut manifest: Manifest,
+        groups: Vec<u64>,
+    ) -> Result<(), Failure> {
         for group in groups {
             let uploaded = self.upload_group_with_retries(group).await?;
             self.progress.groups.0 += 1;
@@ -151,35 +159,36 @@ impl Upload<'_, '_> {
         }
 
         for attempt in 0..=REPAIR_ATTEMPTS {
-            self.corrupt = self.find_corrupt(&manifest).await?;
+            self.corrupt = self.find_corrupt_contents(&manifest).await?;
             let Some(first) = self.corrupt.iter().next() else { break };
             if attempt == REPAIR_ATTEMPTS {
                 let reason = "it is still corrupt or missing after it was uploaded again";
                 return Err(self.repository.operation_error("store", &first.to_string(), &reason));
             }
-            self.replace_corrupt(&mut manifest).await?;
+            self.reupload_corrupt_groups(&mut manifest).await?;
         }
 
         // Read the manifest back too, because older backups are deleted once it exists.
         let key = manifest::manifest_key(&self.progress.name);
         let json = manifest.encode().map_err(|error| Failure::internal(error.to_string()))?;
-        self.repository.put(&key, json.clone()).await?;
-        match self.repository.get(&key).await? {
+        self.repository.put_object(&key, json.clone()).await?;
+        match self.repository.get_object(&key).await? {
             Some(stored) if stored != json => {
                 Err(self.repository.operation_error("store", &key, &"it was read back with other content"))
             }
-            // If the manifest is missing, a newer backup has already replaced it.
+            // If the manifest is missing, a newer backup has already pruned this backup, which is
+            // not an error.
             _ => Ok(()),
         }
     }
 
-    async fn find_corrupt(&mut self, manifest: &Manifest) -> Result<HashSet<Content>, Failure> {
-        let contents = manifest.contents();
-        self.marker.renew().await?;
+    async fn find_corrupt_contents(&mut self, manifest: &Manifest) -> Result<HashSet<Content>, Failure> {
+        let contents = manifest.referenced_contents();
+        self.marker.renew_marker().await?;
         self.wait_for_pruning(&contents).await?;
 
-        let stored = self.repository.list(GROUPS).await?;
-        let corrupt = self.verifier.find_corrupt(
+        let stored = self.repository.list_objects(GROUPS).await?;
+        let corrupt = self.verifier.find_corrupt_contents(
             self.repository,
             &stored,
             contents,
@@ -189,25 +198,26 @@ impl Upload<'_, '_> {
         Ok(corrupt.await?.into_iter().collect())
     }
 
-    /// Waits for prunes that started before this backup and are deleting some of `contents`. They
-    /// stop after their current batch.
+    /// Waits for prune processes that started before this backup and are deleting objects of
+    /// `contents`. Such a process stops after its current batch of deletions.
     async fn wait_for_pruning(&mut self, contents: &[Content]) -> Result<(), Failure> {
-        let needed: HashSet<u128> = contents.iter().map(|content| content.hash()).collect();
-        let is_needed =
-            |key: &str| ObjectKind::from_key(key).is_some_and(|object| needed.contains(&object.hash()));
-        let deadline = tokio::time::Instant::now() + 2 * marker::EXPIRY;
+        let needed: HashSet<u128> = contents.iter().map(|content| content.content_hash()).collect();
+        let is_needed = |key: &str| {
+            ObjectKind::from_key(key).is_some_and(|object| needed.contains(&object.content_hash()))
+        };
+        let deadline = tokio::time::Instant::now() + 2 * marker::MARKER_EXPIRY;
 
-        for (key, activity) in self.marker.list_others().await? {
+        for (key, activity) in self.marker.list_other_markers().await? {
             if activity != Activity::Prune {
                 continue;
             }
-            let deletions = self.repository.get(&key).await?.unwrap_or_default();
+            let deletions = self.repository.get_object(&key).await?.unwrap_or_default();
             if !String::from_utf8_lossy(&deletions).lines().any(is_needed) {
                 continue;
             }
 
             tracing::warn!(marker = key, "waiting for another process that deletes objects of this backup");
-            while self.marker.list_others().await?.iter().any(|(other, _)| *other == key) {
+            while self.marker.list_other_markers().await?.iter().any(|(other, _)| *other == key) {
                 if tokio::time::Instant::now() > deadline {
                     return Err(self.repository.operation_error(
                         "wait for",
@@ -221,7 +231,7 @@ impl Upload<'_, '_> {
         Ok(())
     }
 
-    async fn replace_corrupt(&mut self, manifest: &mut Manifest) -> Result<(), Failure> {
+    async fn reupload_corrupt_groups(&mut self, manifest: &mut Manifest) -> Result<(), Failure> {
         for content in &self.corrupt {
             tracing::warn!(object = %content, "an object is corrupt or missing; exporting its group again");
             self.progress.corrupt_objects += 1;
@@ -232,7 +242,8 @@ impl Upload<'_, '_> {
         for uploaded in &mut manifest.groups {
             let group = uploaded.group;
             // The meta group is exported last, and must not be older than any shard.
-            if group == Subject::Meta.number() || self.corrupt.iter().any(|content| content.group() == group)
+            if group == Subject::Meta.group_number()
+                || self.corrupt.iter().any(|content| content.raft_group() == group)
             {
                 *uploaded = self.upload_group_with_retries(group).await?;
             }
@@ -255,10 +266,10 @@ impl Upload<'_, '_> {
         }
     }
 
-    /// Lists the hashes of the group's pieces and day files that the repository already has in
-    /// whole or in part, in the form that an export expects.
+    /// Lists the hashes of the Raft group's record pieces and day files that the repository already
+    /// has in whole or in part, in the form that `export_group` expects.
     async fn list_stored_hashes(&mut self, group: u64) -> Result<Vec<u128>, Failure> {
-        let stored = self.repository.list(&format!("{GROUPS}/{group}")).await?;
+        let stored = self.repository.list_objects(&format!("{GROUPS}/{group}")).await?;
         let hashes = stored.keys().filter_map(|key| {
             let content = match ObjectKind::from_key(key)? {
                 ObjectKind::Records(hash) => Content::Records(group, hash),
@@ -267,9 +278,9 @@ impl Upload<'_, '_> {
             };
             match content.first_missing_offset(&stored) {
                 _ if self.corrupt.contains(&content) => None,
-                None => Some(content.hash()),
+                None => Some(content.content_hash()),
                 Some(0) => None,
-                Some(offset) => Some(partial_file_hash(content.hash(), offset)),
+                Some(offset) => Some(partial_file_hash(content.content_hash(), offset)),
             }
         });
         Ok(hashes.collect())
@@ -289,7 +300,7 @@ impl Upload<'_, '_> {
                     manifest.records.push(PieceName(hash));
                 }
                 Piece::Records(hash) => {
-                    self.spawn_upload(manifest::record_key(group, hash), piece).await?;
+                    self.spawn_upload(manifest::record_piece_key(group, hash), piece).await?;
                     manifest.records.push(PieceName(hash));
                 }
                 Piece::File(id, offset, bytes) if offset % PART_BYTES == part.len() as u64 => {
@@ -298,7 +309,7 @@ impl Upload<'_, '_> {
                     if is_last || part.len() as u64 == PART_BYTES {
                         self.progress.day_files.0 += usize::from(is_last);
                         self.spawn_upload(
-                            part_key(group, id, offset - offset % PART_BYTES),
+                            day_file_part_key(group, id, offset - offset % PART_BYTES),
                             std::mem::take(&mut part),
                         )
                         .await?;
@@ -321,7 +332,7 @@ impl Upload<'_, '_> {
         self.wait_for_uploads(CONCURRENCY - 1).await?;
         let repository = self.repository.clone();
         let size = bytes.len() as u64;
-        self.requests.spawn(async move { repository.put(&key, bytes).await.map(|()| size) });
+        self.requests.spawn(async move { repository.put_object(&key, bytes).await.map(|()| size) });
         Ok(())
     }
 

@@ -7,50 +7,50 @@ use model::Failure;
 use storage::transfer::Piece;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::manifest::{BACKUPS, Content, GROUPS, backup_name, manifest_key};
+use crate::manifest::{BACKUPS, Content, GROUPS, backup_name_from_key, manifest_key};
 use crate::repository::StoredManifest;
 use crate::store::ObjectInfo;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
-/// Verifies the contents whose hashes fall in a range. Each backup continues where the previous one
-/// stopped, so every object is eventually verified.
+/// Verifies the day files and record pieces whose hashes fall in a range. Each backup continues the
+/// range where the previous backup stopped, so every object is eventually verified.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     start: u32,
     length: u64,
-    /// The contents to verify even if they are outside the range.
+    /// The day files and record pieces to verify even if their hashes are outside the range.
     required: HashSet<Content>,
-    /// For each content read so far, whether it is intact.
+    /// For each day file or record piece that was read back so far, whether it is intact.
     results: HashMap<Content, bool>,
 }
 
 impl Verifier {
-    /// Creates a verifier for the fraction `share` (0 to 1) of the hash range, beginning at
-    /// `start`.
-    pub(crate) fn new(start: u32, share: f64) -> Self {
-        let length = (share * 2f64.powi(32)).ceil() as u64;
+    /// Creates a verifier for the given `fraction` (0 to 1) of the range of object hashes,
+    /// beginning at `start`.
+    pub(crate) fn new(start: u32, fraction: f64) -> Self {
+        let length = (fraction * 2f64.powi(32)).ceil() as u64;
         Self { start, length, required: HashSet::new(), results: HashMap::new() }
     }
 
     /// Returns the position in the hash range at which the next backup starts verifying.
-    pub(crate) fn next_start(&self) -> u32 {
+    pub(crate) fn next_verify_position(&self) -> u32 {
         self.start.wrapping_add(self.length as u32)
     }
 
-    /// Forces the next check to read `content`, even if it was read before.
+    /// Makes the next verification read `content` back, even if it was verified before.
     pub(crate) fn require_verification(&mut self, content: Content) {
         self.required.insert(content);
         self.results.remove(&content);
     }
 
     fn needs_verification(&self, content: Content) -> bool {
-        let is_in_range = u64::from((content.hash() as u32).wrapping_sub(self.start)) < self.length;
+        let is_in_range = u64::from((content.content_hash() as u32).wrapping_sub(self.start)) < self.length;
         (is_in_range || self.required.contains(&content)) && !self.results.contains_key(&content)
     }
 
-    /// Returns those of `contents` that are not completely `stored`, or that are selected for
-    /// verification and corrupt.
-    pub(crate) async fn find_corrupt(
+    /// Returns the day files and record pieces in `contents` that are not completely in the listing
+    /// `stored`, or that are selected for verification and turn out to be corrupt.
+    pub(crate) async fn find_corrupt_contents(
         &mut self,
         repository: &Repository,
         stored: &BTreeMap<String, ObjectInfo>,
@@ -70,7 +70,9 @@ impl Verifier {
             on_progress(progress);
         }
 
-        contents.retain(|content| self.results.get(content) == Some(&false) || !content.is_stored(stored));
+        contents.retain(|content| {
+            self.results.get(content) == Some(&false) || !content.is_completely_stored(stored)
+        });
         Ok(contents)
     }
 
@@ -82,14 +84,16 @@ impl Verifier {
         progress: &mut BackupProgress,
         on_progress: &mut OnProgress<'_>,
     ) -> Result<Vec<String>, Failure> {
-        let manifests = repository.list(BACKUPS).await?;
-        let stored = repository.list(GROUPS).await?;
+        let manifests = repository.list_objects(BACKUPS).await?;
+        let stored = repository.list_objects(GROUPS).await?;
 
         let mut problems = Vec::new();
         for key in manifests.keys() {
-            let Some(name) = backup_name(key).filter(|name| *name != progress.name) else { continue };
+            let Some(name) = backup_name_from_key(key).filter(|name| *name != progress.name) else {
+                continue;
+            };
             let contents = match repository.read_manifest(name).await? {
-                StoredManifest::Intact(manifest) => manifest.contents(),
+                StoredManifest::Intact(manifest) => manifest.referenced_contents(),
                 StoredManifest::Corrupt { reason, .. } => {
                     problems.push(format!("the manifest {key} is corrupt: {reason}"));
                     continue;
@@ -97,10 +101,11 @@ impl Verifier {
                 StoredManifest::Foreign | StoredManifest::Missing => continue,
             };
 
-            let corrupt = self.find_corrupt(repository, &stored, contents, progress, on_progress).await?;
+            let corrupt =
+                self.find_corrupt_contents(repository, &stored, contents, progress, on_progress).await?;
             // Another process may have pruned the backup in the meantime.
             if let Some(first) = corrupt.first()
-                && repository.get(&manifest_key(name)).await?.is_some()
+                && repository.get_object(&manifest_key(name)).await?.is_some()
             {
                 let count = corrupt.len();
                 problems
@@ -120,12 +125,12 @@ async fn verify_content(repository: &Repository, content: Content) -> Result<Opt
     let mut hasher = Box::new(Xxh3::new());
     let mut size = 0;
     for (key, _) in content.object_keys() {
-        let Some(bytes) = repository.get(&key).await? else { return Ok(None) };
+        let Some(bytes) = repository.get_object(&key).await? else { return Ok(None) };
         size += bytes.len() as u64;
         match content {
             Content::Records(_, hash) => return Ok(is_intact_piece(&bytes, hash).then_some(size)),
             Content::DayFile(..) => hasher.update(&bytes),
         }
     }
-    Ok((hasher.digest128() == content.hash()).then_some(size))
+    Ok((hasher.digest128() == content.content_hash()).then_some(size))
 }

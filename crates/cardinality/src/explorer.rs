@@ -12,8 +12,8 @@ use replication::Replication;
 use replication::coordination::Responder;
 use serde::{Deserialize, Serialize};
 
-use self::tally::{Tally, TallyOptions, TallySum};
-use crate::{RETRY_AFTER, decode, encode, run_blocking, upgrade_if_running};
+use self::tally::{CardinalitySum, CountingOptions, ShardCardinality};
+use crate::{RETRY_AFTER, decode_json_message, encode_json_message, run_blocking, upgrade_if_running};
 
 const TOPIC: &str = "cardinality";
 /// The limit on concurrent requests per node, on shards queried concurrently per request, and on
@@ -24,10 +24,10 @@ const CONCURRENCY: usize = 2;
 struct ShardRequest {
     shard: u32,
     tenant: String,
-    /// The name, operator and value of each matcher.
+    /// The label name, operator and value of each label matcher of the selector.
     matchers: Vec<[String; 3]>,
     range: (i64, i64),
-    options: TallyOptions,
+    options: CountingOptions,
 }
 
 impl ShardRequest {
@@ -54,7 +54,7 @@ pub struct Explorer {
 
 impl Explorer {
     /// Creates the explorer and registers it to handle scan requests from other nodes.
-    pub fn start(replication: &Arc<Replication>) -> Arc<Self> {
+    pub fn start_explorer(replication: &Arc<Replication>) -> Arc<Self> {
         let requests = FairSemaphore::new(CONCURRENCY);
         let scans = FairSemaphore::new(CONCURRENCY);
         let explorer = Arc::new(Self { replication: Arc::downgrade(replication), requests, scans });
@@ -80,26 +80,29 @@ impl Explorer {
                 .map(|m| [m.name(), m.op().as_str(), m.value()].map(str::to_owned))
                 .collect(),
             range: (range.after, range.until),
-            options: TallyOptions { count_by, with_labels, with_bytes, focus },
+            options: CountingOptions { count_by, with_labels, with_bytes, focus },
         };
 
-        let tally_shard =
-            |shard: ShardId| self.tally_from_any_replica(ShardRequest { shard: shard.0, ..request.clone() });
-        let mut tallies = futures::stream::iter(shards).map(tally_shard).buffered(CONCURRENCY);
-        let mut sum = TallySum::default();
-        while let Some(tally) = tallies.next().await.transpose()? {
-            sum = run_blocking(move || sum.add_tally(tally)).await?;
+        let count_shard =
+            |shard: ShardId| self.count_on_any_replica(ShardRequest { shard: shard.0, ..request.clone() });
+        let mut shard_results = futures::stream::iter(shards).map(count_shard).buffered(CONCURRENCY);
+        let mut sum = CardinalitySum::default();
+        while let Some(shard_result) = shard_results.next().await.transpose()? {
+            sum = run_blocking(move || sum.add_shard(shard_result)).await?;
         }
-        run_blocking(|| sum.finish()).await
+        run_blocking(|| sum.into_report()).await
     }
 
-    async fn tally_from_any_replica(&self, request: ShardRequest) -> Result<Tally, Failure> {
+    async fn count_on_any_replica(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
         let replication = upgrade_if_running(&self.replication)?;
         let mut reason = "it has no replica that is ready".to_owned();
         for node in replication.replica_nodes(ShardId(request.shard)) {
             let remote = async {
-                let response = replication.coordinator().request_node(node, TOPIC, encode(&request)?).await?;
-                run_blocking(move || decode(&response)).await?
+                let response = replication
+                    .coordinator()
+                    .request_node(node, TOPIC, encode_json_message(&request)?)
+                    .await?;
+                run_blocking(move || decode_json_message(&response)).await?
             };
             match if node == replication.node_id() {
                 self.scan_local_shard(request.clone()).await
@@ -117,7 +120,7 @@ impl Explorer {
         ))
     }
 
-    async fn scan_local_shard(&self, request: ShardRequest) -> Result<Tally, Failure> {
+    async fn scan_local_shard(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
         let selection =
             request.to_select_request().ok_or_else(|| Failure::invalid("invalid tenant or selector"))?;
         let shard =
@@ -125,7 +128,7 @@ impl Explorer {
         let permit = self.scans.request_permit(&selection.tenant).wait_until_granted().await;
         run_blocking(move || {
             let _permit = permit;
-            Tally::from_shard(&shard, &selection, &request.options)
+            ShardCardinality::from_shard(&shard, &selection, &request.options)
         })
         .await?
     }
@@ -134,8 +137,8 @@ impl Explorer {
 impl Responder for Explorer {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            let tally = self.scan_local_shard(decode(&request)?).await?;
-            run_blocking(move || encode(&tally)).await?
+            let tally = self.scan_local_shard(decode_json_message(&request)?).await?;
+            run_blocking(move || encode_json_message(&tally)).await?
         })
     }
 }

@@ -3,14 +3,16 @@
 //!
 //! Label limits (`ingest`), limits on rules and alerts, and HTTP are handled elsewhere.
 //!
-//! Before a shard's leader plans a batch with new or returning series
-//! (`replication/src/shard/admission.rs`), it reserves capacity in a ledger on the meta group's
-//! leader (`limits.rs`) and removes the samples of the series that do not fit. The batch's origin
-//! selects the tenant's limits or a reserve (`limits/reserves.rs`). Nothing about limits is in a
-//! shard's log; the origins of its series are saved in the coordination store
-//! (`limits/origins.rs`).
+//! Before a shard's leader plans a batch with new or reactivated series
+//! (`replication/src/shard/admission.rs`), it reserves capacity in the usage ledger, a table of all
+//! tenants' usage on the meta group's leader (`limits.rs`), and removes the samples of the series
+//! that do not fit. The batch's origin (rule, scrape or external write) decides whether a series
+//! counts against the tenant's limits or against separately reserved capacity
+//! (`limits/reserves.rs`). A shard's Raft log holds no information about limits; the origins of its
+//! series are saved in the coordination store (`limits/origins.rs`).
 //!
-//! The explorer has one replica of each shard count its series, and merges label values as sets.
+//! The explorer counts the series of each shard on one of its replicas, and merges the label values
+//! of all shards as sets.
 
 mod explorer;
 mod limits;
@@ -32,11 +34,11 @@ fn upgrade_if_running<T>(component: &Weak<T>) -> Result<Arc<T>, Failure> {
 }
 
 /// Encodes a message for another node as JSON.
-fn encode(message: &impl Serialize) -> Result<Vec<u8>, Failure> {
+fn encode_json_message(message: &impl Serialize) -> Result<Vec<u8>, Failure> {
     serde_json::to_vec(message).map_err(|error| Failure::internal(error.to_string()))
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
+fn decode_json_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(bytes)
         .map_err(|error| Failure::internal(format!("invalid message from another node: {error}")))
 }

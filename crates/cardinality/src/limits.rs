@@ -1,13 +1,14 @@
 //! Enforces tenant limits across the whole cluster.
 //!
-//! The meta group's leader keeps the `ledger` of usage. During the `admission` of a batch, a
-//! shard's `leader` finds the `candidates` that would become active, sends their `claims` to the
-//! ledger, and rejects those that exceed a limit. Active series are never rejected. Rule output,
-//! alert state and scrape reports count against `reserves` instead of the tenant's limits.
+//! The meta group's leader keeps the `ledger`, the table of every tenant's usage. During the
+//! `admission` of a batch, a shard's `leader` finds the `candidates`, the series that would become
+//! active, sends their `claims` for capacity to the ledger, and rejects those that exceed a limit.
+//! Active series are never rejected. Rule output, alert state and scrape report series count
+//! against separate capacity (`reserves`) instead of the tenant's limits.
 //!
-//! Shard leaders recount their `usage` from memory. A new shard leader therefore needs only the
-//! `origins` of series from its predecessor, and a new ledger needs only the number of series
-//! created today.
+//! Shard leaders recount their `usage` from the series in memory. A new shard leader therefore
+//! needs only the `origins` of series (rule, scrape or external write) from its predecessor, and a
+//! new ledger needs only the number of series created today.
 
 mod admission;
 mod candidates;
@@ -43,7 +44,7 @@ use storage::head::DAY_MS;
 
 use self::claims::Scope;
 use self::ledger::{DailyCount, Ledger, Reservation, ShardCounts, ShardTerm};
-use crate::{RETRY_AFTER, decode, encode, upgrade_if_running};
+use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_if_running};
 
 const TOPIC: &str = "limits";
 /// The key prefix of a tenant's [`DailyCount`] in the coordination store. The tenant's name follows
@@ -51,14 +52,15 @@ const TOPIC: &str = "limits";
 const CREATED_KEY_PREFIX: &str = "limits/created/";
 /// The interval between checks of the memory usage and of the shards that this node leads.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// The timeout of requests to the ledger.
+/// The timeout of requests to the usage ledger on the meta group's leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request between the limiters of two nodes. Every response is a list of numbers.
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
     Report(ShardTerm, ShardCounts),
-    /// Reserves capacity for series. The response has the headroom of each claimed scope.
+    /// Reserves capacity for new series. The response has the remaining capacity under each limit
+    /// that the request claims.
     Reserve(Reservation),
     /// Takes samples from a tenant's token bucket. The response has the seconds to wait, if any.
     Samples(String, rate::SampleClaim),
@@ -74,15 +76,16 @@ pub struct Limiter {
     limits: ArcSwap<LimitTable>,
     memory_limit: u64,
     led_shards: Mutex<HashMap<ShardId, leader::LedShard>>,
-    allowance: Mutex<reserves::PressureAllowance>,
-    growth: Mutex<HashMap<TenantId, growth::GrowthSketch>>,
-    pressure: Mutex<HashMap<NodeId, memory::MemoryPressure>>,
+    pressure_allowance: Mutex<reserves::PressureAllowance>,
+    growth_sketches: Mutex<HashMap<TenantId, growth::GrowthSketch>>,
+    memory_pressure: Mutex<HashMap<NodeId, memory::MemoryPressure>>,
     ledger: Mutex<Ledger>,
-    /// Fallback token buckets, used while the ledger is unavailable.
+    /// Per-tenant token buckets that enforce the sample rate limit locally while the cluster-wide
+    /// usage ledger is unavailable.
     local_buckets: Mutex<HashMap<TenantId, rate::TokenBucket>>,
     rejected: Family<[(&'static str, String); 2], Counter>,
     fallbacks: (Counter, LogLimit),
-    lone_markers: Counter,
+    lone_staleness_markers: Counter,
     metadata_log: LogLimit,
     is_over_memory: Gauge,
 }
@@ -91,7 +94,7 @@ impl Limiter {
     /// Starts enforcing `limits`. New series are rejected while the process uses more than
     /// `memory_limit` bytes, excluding the `query_footprint`. Must be called within a Tokio
     /// runtime.
-    pub fn start(
+    pub fn start_limiter(
         replication: &Arc<Replication>,
         limits: Arc<LimitTable>,
         memory_limit: u64,
@@ -105,14 +108,14 @@ impl Limiter {
             limits: ArcSwap::new(limits),
             memory_limit,
             led_shards: Mutex::default(),
-            allowance: Mutex::default(),
-            growth: Mutex::default(),
-            pressure: Mutex::default(),
+            pressure_allowance: Mutex::default(),
+            growth_sketches: Mutex::default(),
+            memory_pressure: Mutex::default(),
             ledger: Mutex::default(),
             local_buckets: Mutex::default(),
             rejected: Family::default(),
             fallbacks: Default::default(),
-            lone_markers: Counter::default(),
+            lone_staleness_markers: Counter::default(),
             metadata_log: LogLimit::default(),
             is_over_memory: Gauge::default(),
         });
@@ -122,7 +125,7 @@ impl Limiter {
         let help = "Writes whose limits were checked without the usage of the whole cluster";
         registry.register("isobar_tenant_limit_fallbacks", help, limiter.fallbacks.0.clone());
         let help = "Series that were not created because they had only staleness markers";
-        registry.register("isobar_tenant_limit_lone_markers", help, limiter.lone_markers.clone());
+        registry.register("isobar_tenant_limit_lone_markers", help, limiter.lone_staleness_markers.clone());
         let help = "Whether this node is above --ingest.memory-limit";
         registry.register("isobar_ingest_memory_limit_exceeded", help, limiter.is_over_memory.clone());
         registry.register_collector(Box::new(metrics::UsageCollector(Arc::downgrade(&limiter))));
@@ -149,14 +152,14 @@ impl Limiter {
         }
     }
 
-    /// Checks the memory usage, expires old state and reports the usage of each led shard. Fails
-    /// once the node is stopping.
+    /// Checks the memory usage, expires old state, and reports the series counts of each shard that
+    /// this node leads to the usage ledger. Fails once the node is stopping.
     fn run_periodic_checks(self: &Arc<Self>) -> Result<(), Failure> {
         let replication = upgrade_if_running(&self.replication)?;
         let now = self.clock.monotonic_time();
-        self.check_memory(&replication)?;
-        self.growth.lock().retain(|_, sketch| !sketch.is_expired(now));
-        self.allowance.lock().renew_if_due(now);
+        self.check_memory_limit(&replication)?;
+        self.growth_sketches.lock().retain(|_, sketch| !sketch.is_expired(now));
+        self.pressure_allowance.lock().renew_if_due(now);
 
         let mut led_shards = self.led_shards.lock();
         let shards = replication.led_shards();
@@ -165,13 +168,14 @@ impl Limiter {
             let limiter = Arc::clone(self);
             let led = led_shards.entry(shard.id()).or_default().clone();
             tokio::spawn(async move {
-                // Later ticks try again, and must not pile up behind a slow request.
+                // Give up if the shard's counts stay locked: the next periodic check tries again,
+                // and these tasks must not pile up behind a slow request.
                 let account =
                     tokio::time::timeout(REQUEST_TIMEOUT / 2, Arc::clone(&led.account).lock_owned()).await;
                 let Ok(account) = account else { return };
-                if let Err(error) = limiter.report_usage(account, &led.known, &shard, term).await {
+                if let Err(error) = limiter.report_shard_usage(account, &led.known, &shard, term).await {
                     tracing::warn!(shard = shard.id().0, %error, "failed to count the active series");
-                } else if let Err(error) = limiter.save_origins(&led, shard.id()).await {
+                } else if let Err(error) = limiter.save_series_origins(&led, shard.id()).await {
                     tracing::info!(shard = shard.id().0, %error, "failed to save the origins of series");
                 }
             });
@@ -179,7 +183,7 @@ impl Limiter {
         Ok(())
     }
 
-    fn led_shard(&self, shard: ShardId) -> leader::LedShard {
+    fn led_shard_state(&self, shard: ShardId) -> leader::LedShard {
         self.led_shards.lock().entry(shard).or_default().clone()
     }
 
@@ -187,22 +191,22 @@ impl Limiter {
         Ok(upgrade_if_running(&self.replication)?.shard_map().load().all_shards().len().max(1))
     }
 
-    fn count_rejected(&self, tenant: &str, limit: &str, count: usize) {
+    fn record_rejections(&self, tenant: &str, limit: &str, count: usize) {
         self.rejected
             .get_or_create(&[("tenant", tenant.to_owned()), ("limit", limit.to_owned())])
             .inc_by(count as u64);
     }
 
-    fn record_fallback(&self, error: &Failure) {
+    fn record_local_fallback(&self, error: &Failure) {
         self.fallbacks.0.inc();
         if let Some(writes) =
-            self.fallbacks.1.record_and_take_if_due(1, tokio::time::Instant::now().into_std())
+            self.fallbacks.1.count_events_and_take_if_log_due(1, tokio::time::Instant::now().into_std())
         {
             tracing::warn!(writes, %error, "the cluster's usage of tenant limits is unavailable; enforcing local shares");
         }
     }
 
-    /// Sends a request to the ledger.
+    /// Sends a request to the usage ledger on the meta group's leader, and returns its response.
     async fn send_to_ledger(&self, request: Request) -> Result<Vec<u64>, Failure> {
         let replication = upgrade_if_running(&self.replication)?;
         let (node, _) = replication
@@ -213,14 +217,16 @@ impl Limiter {
             if node == replication.node_id() {
                 return self.handle_request(request).await;
             }
-            decode(&replication.coordinator().request_node(node, TOPIC, encode(&request)?).await?)
+            decode_json_message(
+                &replication.coordinator().request_node(node, TOPIC, encode_json_message(&request)?).await?,
+            )
         };
         let timed_out = |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
         tokio::time::timeout(REQUEST_TIMEOUT, response).await.map_err(timed_out)?
     }
 
-    /// Locks the ledger, and resets it if the term has changed. Fails unless this node leads the
-    /// meta group.
+    /// Locks the usage ledger, and resets it if the meta group's Raft term has changed. Fails
+    /// unless this node leads the meta group.
     fn lock_ledger(&self) -> Result<MutexGuard<'_, Ledger>, Failure> {
         let replication = upgrade_if_running(&self.replication)?;
         let local_leader = replication.meta_leader().filter(|(node, _)| *node == replication.node_id());
@@ -269,10 +275,11 @@ impl Limiter {
             (stored, ledger.reserve_capacity(request, shards, now)?, ledger.tenants[tenant].created)
         };
 
-        // Persist the count before responding, so that the next ledger misses no more than the
-        // tolerance.
+        // Persist the number of series created today before responding, so that the next meta group
+        // leader undercounts it by no more than `limit / TOLERANCE_DIVISOR`.
         if created.series - stored > limit / usage::TOLERANCE_DIVISOR {
-            let write = (format!("{CREATED_KEY_PREFIX}{tenant}").into_bytes(), Some(encode(&created)?));
+            let write =
+                (format!("{CREATED_KEY_PREFIX}{tenant}").into_bytes(), Some(encode_json_message(&created)?));
             upgrade_if_running(&self.replication)?
                 .coordinator()
                 .compare_and_set(Vec::new(), vec![write])
@@ -281,22 +288,23 @@ impl Limiter {
         Ok(headroom)
     }
 
-    /// Resets `created` if it is from another day, and raises it to at least today's stored count.
-    /// Returns the stored count.
+    /// Updates `created`, a tenant's count of series created today: resets it if it is from another
+    /// day, and raises it to at least today's count in the coordination store. Returns that stored
+    /// count.
     fn restore_daily_count(&self, tenant: &str, created: &mut DailyCount) -> Result<u64, Failure> {
         let record = upgrade_if_running(&self.replication)?
             .coordinator()
             .get(format!("{CREATED_KEY_PREFIX}{tenant}").as_bytes())?;
         let day = self.clock.now_ms().div_euclid(DAY_MS);
         let todays_series = |count: DailyCount| if count.day == day { count.series } else { 0 };
-        let stored = record.as_deref().map(decode).transpose()?.map_or(0, todays_series);
+        let stored = record.as_deref().map(decode_json_message).transpose()?.map_or(0, todays_series);
         *created = DailyCount { day, series: todays_series(*created).max(stored) };
         Ok(stored)
     }
 
-    /// Returns (tenant, usage) pairs for `only_tenant`, or for all tenants if it is `None`. Fails
-    /// unless this node keeps the ledger.
-    fn collect_usage(&self, only_tenant: Option<&str>) -> Result<Vec<(String, LimitUsage)>, Failure> {
+    /// Returns (tenant, limit usage) pairs for `only_tenant`, or for all tenants if it is `None`.
+    /// Fails unless this node leads the meta group, and so keeps the usage ledger.
+    fn collect_limit_usage(&self, only_tenant: Option<&str>) -> Result<Vec<(String, LimitUsage)>, Failure> {
         let table = self.limits.load();
         let now = self.clock.monotonic_time();
         let mut ledger = self.lock_ledger()?;
@@ -318,6 +326,8 @@ impl Limiter {
 
 impl Responder for Limiter {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(async move { encode(&self.handle_request(decode(&request)?).await?) })
+        Box::pin(
+            async move { encode_json_message(&self.handle_request(decode_json_message(&request)?).await?) },
+        )
     }
 }

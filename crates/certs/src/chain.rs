@@ -103,12 +103,15 @@ impl<'a, 'c> ChainSearch<'a, 'c> {
             return false;
         }
 
-        // As in Go. Otherwise the holder of any version 1 certificate could issue further ones.
-        for next in intermediates.iter().filter(|next| next.is_declared_ca()) {
-            if chain.iter().any(|seen| seen.der == next.der) || !self.is_valid_issuer(chain, next) {
+        // Accept only intermediates that are declared CAs, as Go does. Otherwise the holder of any
+        // version 1 certificate could issue further certificates.
+        for intermediate in intermediates.iter().filter(|intermediate| intermediate.is_declared_ca()) {
+            if chain.iter().any(|seen| seen.der == intermediate.der)
+                || !self.is_valid_issuer(chain, intermediate)
+            {
                 continue;
             }
-            chain.push(next);
+            chain.push(intermediate);
             if self.leads_to_root(chain) {
                 return true;
             }

@@ -1,4 +1,4 @@
-//! The certificate that this side presents, with its key.
+//! Loads the certificate that the local side of a TLS connection presents, with its private key.
 
 use std::sync::Arc;
 

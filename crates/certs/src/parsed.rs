@@ -69,13 +69,13 @@ impl<'a> ParsedCert<'a> {
     }
 
     /// Returns the subject name as DER.
-    pub(crate) fn subject(&self) -> &[u8] {
+    pub(crate) fn subject_der(&self) -> &[u8] {
         self.certificate.subject().as_raw()
     }
 
     /// Whether this certificate's subject is the issuer named in `child`.
     pub(crate) fn is_named_as_issuer(&self, child: &Self) -> bool {
-        self.subject() == child.certificate.issuer().as_raw()
+        self.subject_der() == child.certificate.issuer().as_raw()
     }
 
     /// Whether the basic constraints declare this certificate a CA.
@@ -91,8 +91,8 @@ impl<'a> ParsedCert<'a> {
         is_authority && usage.is_none_or(|usage| usage.value.key_cert_sign())
     }
 
-    /// Whether the path length constraint allows this number of intermediates below the
-    /// certificate.
+    /// Whether the path length constraint allows `intermediates` intermediate certificates below
+    /// this certificate.
     pub(crate) fn allows_path_length(&self, intermediates: usize) -> bool {
         let constraints = self.certificate.basic_constraints().ok().flatten();
         let max_path_len = constraints.and_then(|found| found.value.path_len_constraint);
@@ -149,7 +149,7 @@ impl<'a> ParsedCert<'a> {
 
     /// Whether `signature` is a valid signature of `message` by this certificate's key, using
     /// `algorithm`.
-    pub(crate) fn verifies_signature(
+    pub(crate) fn is_valid_signature(
         &self,
         message: &[u8],
         signature: &[u8],

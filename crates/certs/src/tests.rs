@@ -36,14 +36,14 @@ fn cert_params(name: &str, is_ca: bool) -> CertificateParams {
 
 /// Creates a self-signed certificate. With `is_ca` it is marked as a CA, as `openssl req -x509`
 /// does.
-fn self_signed(name: &str, is_ca: bool) -> CertAndKey {
+fn self_signed_cert(name: &str, is_ca: bool) -> CertAndKey {
     let key = KeyPair::generate().unwrap();
     CertAndKey { cert: cert_params(name, is_ca).self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
 }
 
-struct Authority(Issuer<'static, KeyPair>, String);
+struct CertificateAuthority(Issuer<'static, KeyPair>, String);
 
-impl Authority {
+impl CertificateAuthority {
     fn new(name: &str) -> Self {
         let key = KeyPair::generate().unwrap();
         let params = cert_params(name, true);
@@ -51,15 +51,15 @@ impl Authority {
         Self(Issuer::new(params, key), pem)
     }
 
-    fn issue(&self, params: &CertificateParams) -> CertAndKey {
+    fn issue_certificate(&self, params: &CertificateParams) -> CertAndKey {
         let key = KeyPair::generate().unwrap();
         CertAndKey { cert: params.signed_by(&key, &self.0).unwrap().pem(), key: key.serialize_pem() }
     }
 
     /// Issues a version 1 certificate without extensions, as `openssl x509 -req` does. It is valid
     /// from the start of `years[0]` to the start of `years[1]`.
-    fn issue_v1(&self, years: [&str; 2]) -> CertAndKey {
-        fn der_element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+    fn issue_v1_certificate(&self, years: [&str; 2]) -> CertAndKey {
+        fn encode_der_element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
             let content = parts.concat();
             let mut out = vec![tag];
             match content.len() {
@@ -74,25 +74,28 @@ impl Authority {
         let parsed = ParsedCert::new(&ca).unwrap();
         let key = KeyPair::generate().unwrap();
 
-        // ecdsa-with-SHA256
-        let algorithm = der_element(0x30, &[&der_element(6, &[&[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2]])]);
-        let time = |year: &str| der_element(0x18, &[format!("{year}0101000000Z").as_bytes()]);
-        let common_name =
-            der_element(0x30, &[&der_element(6, &[&[0x55, 4, 3]]), &der_element(0x0c, &[b"old"])]);
-        let body = der_element(
+        // The signature algorithm identifier, with the OID of ecdsa-with-SHA256.
+        let algorithm =
+            encode_der_element(0x30, &[&encode_der_element(6, &[&[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2]])]);
+        let time = |year: &str| encode_der_element(0x18, &[format!("{year}0101000000Z").as_bytes()]);
+        let common_name = encode_der_element(
+            0x30,
+            &[&encode_der_element(6, &[&[0x55, 4, 3]]), &encode_der_element(0x0c, &[b"old"])],
+        );
+        let body = encode_der_element(
             0x30,
             &[
-                &der_element(2, &[&[7]]),
+                &encode_der_element(2, &[&[7]]),
                 &algorithm,
-                parsed.subject(),
-                &der_element(0x30, &[&time(years[0]), &time(years[1])]),
-                &der_element(0x30, &[&der_element(0x31, &[&common_name])]),
+                parsed.subject_der(),
+                &encode_der_element(0x30, &[&time(years[0]), &time(years[1])]),
+                &encode_der_element(0x30, &[&encode_der_element(0x31, &[&common_name])]),
                 &key.subject_public_key_info(),
             ],
         );
 
         let signature = self.0.key().sign(&body).unwrap();
-        let der = der_element(0x30, &[&body, &algorithm, &der_element(3, &[&[0], &signature])]);
+        let der = encode_der_element(0x30, &[&body, &algorithm, &encode_der_element(3, &[&[0], &signature])]);
         let text = der_to_pem(&der);
         CertAndKey { cert: text, key: key.serialize_pem() }
     }
@@ -148,7 +151,7 @@ fn run_handshake(mut client: ClientConnection, mut server: ServerConnection) -> 
             return Ok(());
         }
     }
-    Err("no end".into())
+    Err("the handshake did not finish".into())
 }
 
 const TLS_VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS12, &version::TLS13];
@@ -159,7 +162,7 @@ fn handshake_with_client_cert(
     client_cert: &CertAndKey,
     verifier: &Arc<dyn ClientCertVerifier>,
 ) -> Result<(), String> {
-    let server = self_signed("server", false);
+    let server = self_signed_cert("server", false);
     for version in TLS_VERSIONS {
         let provider = crypto_provider();
         let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -185,49 +188,49 @@ fn handshake_with_client_cert(
 
 #[test]
 fn client_certificates_are_verified_as_in_go() {
-    let ca = Authority::new("ca");
-    let other = Authority::new("other");
-    let self_signed_ca = self_signed("client", true);
-    let self_signed_leaf = self_signed("client", false);
-    let pinned = other.issue(&cert_params("pinned", false));
-    let mut for_servers = cert_params("x", false);
-    for_servers.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let ca = CertificateAuthority::new("ca");
+    let other_ca = CertificateAuthority::new("other");
+    let self_signed_ca = self_signed_cert("client", true);
+    let self_signed_leaf = self_signed_cert("client", false);
+    let pinned = other_ca.issue_certificate(&cert_params("pinned", false));
+    let mut server_only_params = cert_params("x", false);
+    server_only_params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let ca_file =
         [&ca.1, &self_signed_ca.cert, &self_signed_leaf.cert, &pinned.cert].map(String::as_str).concat();
     let verifier = client_verifier(Roots::from_pem(&ca_file).unwrap(), true, &crypto_provider()).unwrap();
     let check = |cert: &CertAndKey| handshake_with_client_cert(cert, &verifier);
 
     for (good, case) in [
-        (ca.issue(&cert_params("x", false)), "signed by an authority"),
+        (ca.issue_certificate(&cert_params("x", false)), "signed by an authority"),
         (self_signed_ca.clone(), "self-signed CA"),
         (self_signed_leaf, "self-signed, not a CA"),
         (pinned, "pinned"),
-        (ca.issue_v1(["2020", "2120"]), "version 1"),
+        (ca.issue_v1_certificate(["2020", "2120"]), "version 1"),
     ] {
         assert_eq!(check(&good), Ok(()), "{case}");
     }
 
     for (bad, expected_error) in [
-        (other.issue(&cert_params("x", false)), "signed by unknown authority"),
-        (other.issue_v1(["2020", "2120"]), "signed by unknown authority"),
-        (self_signed("client", true), "signed by unknown authority"),
-        (ca.issue_v1(["2020", "2021"]), "certificate has expired"),
-        (ca.issue_v1(["2119", "2120"]), "certificate is not yet valid"),
-        (ca.issue(&for_servers), "incompatible key usage"),
+        (other_ca.issue_certificate(&cert_params("x", false)), "signed by unknown authority"),
+        (other_ca.issue_v1_certificate(["2020", "2120"]), "signed by unknown authority"),
+        (self_signed_cert("client", true), "signed by unknown authority"),
+        (ca.issue_v1_certificate(["2020", "2021"]), "certificate has expired"),
+        (ca.issue_v1_certificate(["2119", "2120"]), "certificate is not yet valid"),
+        (ca.issue_certificate(&server_only_params), "incompatible key usage"),
     ] {
         let error = check(&bad).unwrap_err();
         assert!(error.contains(expected_error), "{expected_error}: {error}");
     }
 
-    // A trusted certificate with the wrong key.
-    let stolen = CertAndKey { key: self_signed("x", false).key, ..self_signed_ca };
+    // A trusted certificate cannot be loaded with a private key that does not match it.
+    let stolen = CertAndKey { key: self_signed_cert("x", false).key, ..self_signed_ca };
     assert_eq!(
         load_cert_and_key(&stolen.cert, &stolen.key, &crypto_provider()).unwrap_err(),
         "certificate and key do not match"
     );
     assert_eq!(
         handshake_with_client_cert(
-            &self_signed("anybody", true),
+            &self_signed_cert("anybody", true),
             &accept_any_client_cert(true, &crypto_provider())
         ),
         Ok(())
@@ -235,13 +238,14 @@ fn client_certificates_are_verified_as_in_go() {
 }
 
 #[test]
-fn a_version_1_certificate_can_be_a_root_but_no_intermediate() {
-    let ca = Authority::new("ca");
-    let v1_cert = ca.issue_v1(["2020", "2120"]);
+fn a_version_1_certificate_can_be_a_root_but_not_an_intermediate() {
+    let ca = CertificateAuthority::new("ca");
+    let v1_cert = ca.issue_v1_certificate(["2020", "2120"]);
     let mut v1_params = CertificateParams::default();
     v1_params.distinguished_name.push(DnType::CommonName, "old");
     let v1_issuer = Issuer::new(v1_params, KeyPair::from_pem(&v1_cert.key).unwrap());
-    let mut leaf = Authority(v1_issuer, v1_cert.cert.clone()).issue(&cert_params("admin", false));
+    let mut leaf =
+        CertificateAuthority(v1_issuer, v1_cert.cert.clone()).issue_certificate(&cert_params("admin", false));
     leaf.cert += &v1_cert.cert;
 
     let handshake = |roots: &str| {
@@ -287,17 +291,21 @@ fn handshake_with_server_cert(
 
 #[test]
 fn server_certificates_are_verified_as_in_go() {
-    let ca = Authority::new("ca");
-    let self_signed_ca = self_signed("a.example", true);
-    let ip_cert = self_signed("127.0.0.1", true);
-    let v1_cert = ca.issue_v1(["2020", "2120"]);
-    let wildcard = self_signed("*.example", true);
+    let ca = CertificateAuthority::new("ca");
+    let self_signed_ca = self_signed_cert("a.example", true);
+    let ip_cert = self_signed_cert("127.0.0.1", true);
+    let v1_cert = ca.issue_v1_certificate(["2020", "2120"]);
+    let wildcard = self_signed_cert("*.example", true);
 
     assert_eq!(handshake_with_server_cert(&self_signed_ca, "a.example", &self_signed_ca.cert), Ok(()));
     assert_eq!(handshake_with_server_cert(&ip_cert, "127.0.0.1", &ip_cert.cert), Ok(()));
     assert_eq!(handshake_with_server_cert(&wildcard, "b.example", &wildcard.cert), Ok(()));
     assert_eq!(
-        handshake_with_server_cert(&ca.issue(&cert_params("a.example", false)), "a.example", &ca.1),
+        handshake_with_server_cert(
+            &ca.issue_certificate(&cert_params("a.example", false)),
+            "a.example",
+            &ca.1
+        ),
         Ok(())
     );
     assert_eq!(handshake_with_server_cert(&v1_cert, "whatever", ""), Ok(()));

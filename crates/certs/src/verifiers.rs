@@ -81,8 +81,8 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Send no hints: clients select their certificate by them, and the issuer of a pinned
-        // certificate is not among the roots.
+        // Send no CA name hints: clients select their certificate by them, and the issuer of a
+        // pinned certificate is not among the roots.
         &[]
     }
 
@@ -264,7 +264,7 @@ fn check_tls12_signature(
     let matching_schemes = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
     let is_valid = matching_schemes
         .flat_map(|(_, candidates)| candidates.iter())
-        .any(|algorithm| parsed.verifies_signature(message, signed.signature(), *algorithm));
+        .any(|algorithm| parsed.is_valid_signature(message, signed.signature(), *algorithm));
     if is_valid { Ok(HandshakeSignatureValid::assertion()) } else { Err(error.clone()) }
 }
 

@@ -4,10 +4,10 @@
 //! A full mini-block of width `w` is exactly `4 w` bytes. Unpacking is unrolled for each width, with constant
 //! offsets and without reading beyond those bytes.
 
-/// The number of integers in a full mini-block.
+/// The number of integers in a full mini-block, the unit that is bit-packed with one width.
 pub(crate) const BLOCK_LEN: usize = 32;
 
-/// A mini-block's integers.
+/// The unpacked integers of one bit-packed mini-block.
 pub(crate) type Block = [u64; BLOCK_LEN];
 
 /// Returns the size in bytes of `count` packed integers of `width` bits.
@@ -16,7 +16,7 @@ pub(crate) fn packed_len(count: usize, width: u32) -> usize {
 }
 
 /// Appends the low `width` (1 to 64) bits of each of `values`; other bits must be zero.
-pub(crate) fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
+pub(crate) fn pack_bits(values: &[u64], width: u32, out: &mut Vec<u8>) {
     let start = out.len();
     let end = start + packed_len(values.len(), width);
     let mut word = 0u64;
@@ -40,15 +40,15 @@ pub(crate) fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
 
 /// Unpacks `count` (at most 32) integers of `width` (1 to 64) bits; `bytes` has exactly [`packed_len`] bytes.
 /// The rest of `out` is left undefined.
-pub(crate) fn unpack(bytes: &[u8], count: usize, width: u32, out: &mut Block) {
+pub(crate) fn unpack_bits(bytes: &[u8], count: usize, width: u32, out: &mut Block) {
     debug_assert_eq!(bytes.len(), packed_len(count, width), "the caller cut the bytes");
     if count == BLOCK_LEN {
-        return unpack_full(bytes, width, out);
+        return unpack_full_block(bytes, width, out);
     }
     // A column's last mini-block may be short, so unpack it from a padded copy.
     let mut padded = [0u8; 4 * 64];
     padded[..bytes.len()].copy_from_slice(bytes);
-    unpack_full(&padded[..4 * width as usize], width, out);
+    unpack_full_block(&padded[..4 * width as usize], width, out);
 }
 
 macro_rules! each_of_32 {
@@ -58,23 +58,23 @@ macro_rules! each_of_32 {
     (@ $body:expr, $($i:literal)*) => { $( $body($i); )* };
 }
 
-/// Unpacks widths 2 to 57, where each integer can be read with one eight-byte load inside the
-/// mini-block.
+/// Unpacks a mini-block of integers that are 2 to 57 bits wide, so that each can be read with one
+/// eight-byte load inside the mini-block.
 #[inline(never)]
-fn unpack_narrow<const W: usize>(bytes: &[u8], out: &mut Block) {
+fn unpack_narrow_integers<const W: usize>(bytes: &[u8], out: &mut Block) {
     let bytes = &bytes[..4 * W];
     let mask = (1u64 << W) - 1;
-    let mut one = |i: usize| {
+    let mut unpack_one = |i: usize| {
         let offset = if i * W / 8 < 4 * W - 8 { i * W / 8 } else { 4 * W - 8 };
         let mut word = [0; 8];
         word.copy_from_slice(&bytes[offset..offset + 8]);
         out[i] = (u64::from_le_bytes(word) >> (i * W - offset * 8)) & mask;
     };
-    each_of_32!(one);
+    each_of_32!(unpack_one);
 }
 
-/// Unpacks widths 58 to 64, where an integer may span nine bytes.
-fn unpack_wide(bytes: &[u8], width: usize, out: &mut Block) {
+/// Unpacks a mini-block of integers that are 58 to 64 bits wide, so that one may span nine bytes.
+fn unpack_wide_integers(bytes: &[u8], width: usize, out: &mut Block) {
     let mut padded = [0u8; 4 * 64 + 16];
     padded[..4 * width].copy_from_slice(&bytes[..4 * width]);
     for (i, value) in out.iter_mut().enumerate() {
@@ -89,7 +89,7 @@ fn unpack_wide(bytes: &[u8], width: usize, out: &mut Block) {
     }
 }
 
-fn unpack_full(bytes: &[u8], width: u32, out: &mut Block) {
+fn unpack_full_block(bytes: &[u8], width: u32, out: &mut Block) {
     macro_rules! by_width {
         ($($w:literal)*) => {
             match width {
@@ -127,11 +127,11 @@ mod tests {
                     .collect();
 
                 let mut bytes = vec![0xaa];
-                pack(&values, width, &mut bytes);
+                pack_bits(&values, width, &mut bytes);
                 assert_eq!(bytes.len() - 1, packed_len(count, width));
 
                 let mut out = [0; BLOCK_LEN];
-                unpack(&bytes[1..], count, width, &mut out);
+                unpack_bits(&bytes[1..], count, width, &mut out);
                 assert_eq!(&out[..count], &values[..], "width {width} count {count}");
             }
         }

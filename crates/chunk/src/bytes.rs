@@ -17,7 +17,7 @@ impl<'a> Reader<'a> {
         Self { bytes, position: 0 }
     }
 
-    pub(crate) fn remaining(&self) -> usize {
+    pub(crate) fn remaining_bytes(&self) -> usize {
         self.bytes.len() - self.position
     }
 
@@ -44,7 +44,7 @@ impl<'a> Reader<'a> {
     /// Reads a little-endian integer of `len` (at most 8) bytes.
     #[inline]
     pub(crate) fn read_uint_le(&mut self, len: usize) -> Result<u64, ChunkError> {
-        let number = varint::read_sized(&self.bytes[self.position..], len)
+        let number = varint::read_le_uint(&self.bytes[self.position..], len)
             .ok_or(ChunkError::Truncated(self.position))?;
         self.position += len;
         Ok(number)
@@ -61,7 +61,11 @@ impl<'a> Reader<'a> {
 
     /// Reads a varint length or count, which must not exceed `limit`. `field` names it in the
     /// error.
-    pub(crate) fn read_len(&mut self, limit: usize, field: &'static str) -> Result<usize, ChunkError> {
+    pub(crate) fn read_bounded_len(
+        &mut self,
+        limit: usize,
+        field: &'static str,
+    ) -> Result<usize, ChunkError> {
         usize::try_from(self.read_varint()?).ok().filter(|n| *n <= limit).ok_or(ChunkError::Invalid(field))
     }
 
@@ -70,7 +74,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn expect_end(&self) -> Result<(), ChunkError> {
-        match self.remaining() {
+        match self.remaining_bytes() {
             0 => Ok(()),
             rest => Err(ChunkError::Trailing(rest)),
         }

@@ -14,8 +14,8 @@ pub(crate) const POWERS_OF_TEN: [f64; MAX_EXPONENT as usize + 1] =
 const ROUNDER: f64 = 1.5 * (1u64 << 52) as f64;
 const INTEGER_LIMIT: f64 = (1u64 << 51) as f64;
 
-/// Returns `value` times `power` as an integer, and whether that is lossless. It never is for NaN,
-/// infinities and −0.
+/// Returns `value` times `power` as an integer, and whether the conversion is lossless. It is never
+/// lossless for NaN, infinities and −0.
 #[inline(always)]
 fn to_scaled_integer(value: f64, power: f64) -> (i64, bool) {
     let shifted = value * power + ROUNDER;
@@ -36,7 +36,7 @@ pub(crate) fn integer_to_float(integer: i64) -> f64 {
 pub(crate) fn nearest_decimal(value: f64, exponent: u8) -> Option<(i64, f64)> {
     let power = POWERS_OF_TEN[usize::from(exponent)];
     let shifted = value * power;
-    // The comparison is also false for NaN.
+    // The range check also rejects NaN, for which every comparison is false.
     (shifted.abs() < INTEGER_LIMIT).then(|| {
         let (int, _) = to_scaled_integer(value, power);
         (int, integer_to_float(int) / power)
@@ -51,28 +51,29 @@ fn smallest_exact_exponent(value: f64, min_exponent: u8) -> Option<u8> {
     (min_exponent..=MAX_EXPONENT).find(|e| to_scaled_integer(value, POWERS_OF_TEN[usize::from(*e)]).1)
 }
 
-/// Whether `value` is zero or not finite. Such exceptions are expected in any column and do not
-/// count against the decimal encoding.
-fn is_special(value: f64) -> bool {
+/// Whether `value` is zero or not finite. Such values are expected in any column, and do not count
+/// against the decimal encoding if they cannot be converted.
+fn is_zero_or_non_finite(value: f64) -> bool {
     !value.is_finite() || value == 0.0
 }
 
 /// Finds a common decimal exponent for `values` and fills `ints` with the scaled integers. Values
 /// that do not convert are listed in `exception_rows` and repeat the previous integer. Returns
 /// `None` if more than a quarter of the values are ordinary numbers that do not convert.
-pub(crate) fn detect_exponent(
+pub(crate) fn detect_decimal_exponent(
     values: &[f64],
     ints: &mut Vec<i64>,
     exception_rows: &mut Vec<u32>,
 ) -> Option<u8> {
-    // A sample of eight values nearly always reveals the exponent, or that there is none.
+    // Sampling eight values nearly always reveals the column's decimal exponent, or that there is
+    // none.
     let mut exponent = 0;
     let mut failures = 0;
     for i in 0..values.len().min(8) {
         let value = values[i * values.len() / values.len().min(8)];
         match smallest_exact_exponent(value, exponent) {
             Some(found) => exponent = found,
-            None if is_special(value) => {}
+            None if is_zero_or_non_finite(value) => {}
             None => failures += 1,
         }
     }
@@ -82,14 +83,14 @@ pub(crate) fn detect_exponent(
 
     let max_inconvertible = values.len() / 4;
     loop {
-        convert_to_integers(values, exponent, ints, exception_rows);
+        convert_to_scaled_integers(values, exponent, ints, exception_rows);
         let mut higher = exponent;
         let mut inconvertible = 0;
         for &row in exception_rows.iter() {
             let value = values[row as usize];
             match smallest_exact_exponent(value, exponent) {
                 Some(found) => higher = higher.max(found),
-                None => inconvertible += usize::from(!is_special(value)),
+                None => inconvertible += usize::from(!is_zero_or_non_finite(value)),
             }
             if higher > exponent || inconvertible > max_inconvertible {
                 break;
@@ -110,7 +111,8 @@ pub(crate) fn detect_exponent(
         ints[row] = if row > 0 { ints[row - 1] } else { 0 };
     }
 
-    // Leading exceptions repeat the first regular integer.
+    // Inconvertible values at the start have no previous integer, so they repeat the first
+    // convertible one.
     let leading = exception_rows.iter().enumerate().take_while(|(i, row)| *i == **row as usize).count();
     if let Some(&first) = ints.get(leading) {
         ints[..leading].fill(first);
@@ -119,7 +121,12 @@ pub(crate) fn detect_exponent(
 }
 
 #[allow(clippy::cast_possible_truncation, reason = "columns have at most 2^16 rows")]
-fn convert_to_integers(values: &[f64], exponent: u8, ints: &mut Vec<i64>, exception_rows: &mut Vec<u32>) {
+fn convert_to_scaled_integers(
+    values: &[f64],
+    exponent: u8,
+    ints: &mut Vec<i64>,
+    exception_rows: &mut Vec<u32>,
+) {
     let power = POWERS_OF_TEN[usize::from(exponent)];
     ints.clear();
     exception_rows.clear();
@@ -151,30 +158,30 @@ fn convert_to_integers(values: &[f64], exponent: u8, ints: &mut Vec<i64>, except
 mod tests {
     use super::*;
 
-    fn assert_detected(values: &[f64], expected: Option<(u8, &[i64], &[u32])>) {
+    fn assert_decimal_detection(values: &[f64], expected: Option<(u8, &[i64], &[u32])>) {
         let mut ints = Vec::new();
         let mut exception_rows = Vec::new();
-        let found = detect_exponent(values, &mut ints, &mut exception_rows);
+        let found = detect_decimal_exponent(values, &mut ints, &mut exception_rows);
         assert_eq!(found.map(|e| (e, &ints[..], &exception_rows[..])), expected, "{values:?}");
     }
 
     #[test]
     fn decimals_are_detected_and_special_values_become_exceptions() {
-        assert_detected(&[1.0, 2.0, 0.0], Some((0, &[1, 2, 0], &[])));
-        assert_detected(&[0.1, 2.0, 0.25], Some((2, &[10, 200, 25], &[])));
-        assert_detected(
+        assert_decimal_detection(&[1.0, 2.0, 0.0], Some((0, &[1, 2, 0], &[])));
+        assert_decimal_detection(&[0.1, 2.0, 0.25], Some((2, &[10, 200, 25], &[])));
+        assert_decimal_detection(
             &[f64::NAN, -0.0, 7.0, f64::INFINITY, 8.5],
             Some((1, &[70, 70, 70, 70, 85], &[0, 1, 3])),
         );
-        assert_detected(&[1e-12, 1.0], Some((12, &[1, 1_000_000_000_000], &[])));
-        assert_detected(&[std::f64::consts::PI, std::f64::consts::E, 0.1 + 0.2], None);
-        assert_detected(&[1e300, 1e301, 5e-324], None);
-        assert_detected(&[2_251_799_813_685_247.0], Some((0, &[2_251_799_813_685_247], &[])));
-        assert_detected(&[f64::NAN, f64::NAN], Some((0, &[0, 0], &[0, 1])));
+        assert_decimal_detection(&[1e-12, 1.0], Some((12, &[1, 1_000_000_000_000], &[])));
+        assert_decimal_detection(&[std::f64::consts::PI, std::f64::consts::E, 0.1 + 0.2], None);
+        assert_decimal_detection(&[1e300, 1e301, 5e-324], None);
+        assert_decimal_detection(&[2_251_799_813_685_247.0], Some((0, &[2_251_799_813_685_247], &[])));
+        assert_decimal_detection(&[f64::NAN, f64::NAN], Some((0, &[0, 0], &[0, 1])));
     }
 
     #[test]
-    fn integers_below_the_limit_convert_back() {
+    fn integers_of_up_to_51_bits_round_trip_through_floats() {
         for integer in [0, 1, -1, 12_345, (1 << 51) - 1, -(1 << 51) + 1] {
             assert_eq!(integer_to_float(integer), integer as f64);
             assert_eq!(to_scaled_integer(integer as f64, 1.0), (integer, true));

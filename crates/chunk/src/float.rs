@@ -23,21 +23,22 @@ use crate::{ChunkError, Encoder, decimal, pack};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Tag {
-    /// One bit pattern for all rows.
+    /// All rows of the column have the same bit pattern.
     Constant = 0,
-    /// Decimals, stored as scaled integers.
+    /// The values are short decimals, stored as integers scaled by a power of ten.
     Decimal = 1,
     /// The nearest decimals as scaled integers, plus each value's small distance from its decimal.
     NearDecimal = 2,
     /// The bits of the floats, mapped to integers that sort in the same order.
     OrderedBits = 3,
-    /// Uncompressed, with eight bytes per row.
+    /// The values are stored uncompressed, with eight bytes per row.
     Raw = 6,
-    /// Plain integers, used for timestamps.
+    /// The values are plain integers, such as timestamps.
     Integers = 8,
 }
 
-/// A run of rows that have the value `bits` instead of the one derived from their integers.
+/// A run of rows whose value cannot be encoded as an integer, such as NaN. They decode to the float
+/// `bits` instead of the value derived from their integers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Exception {
     first_row: usize,
@@ -45,7 +46,8 @@ pub(crate) struct Exception {
     bits: u64,
 }
 
-/// Common exception values, which are encoded by their index. Index 0 means that the bits follow.
+/// The bits of common special floats, which are encoded by their index in this table. Index 0 means
+/// that the bits follow.
 const EXCEPTION_KINDS: [u64; 8] = [
     0,
     model::STALE_NAN_BITS,
@@ -70,9 +72,9 @@ pub(crate) fn encode(encoder: &mut Encoder, values: &[f64], out: &mut Vec<u8>) -
     let start = out.len();
     let mut exception_rows = std::mem::take(&mut encoder.exception_rows);
     let mut tag = Tag::Raw;
-    if let Some(exponent) = decimal::detect_exponent(values, &mut encoder.ints, &mut exception_rows) {
+    if let Some(exponent) = decimal::detect_decimal_exponent(values, &mut encoder.ints, &mut exception_rows) {
         tag = Tag::Decimal;
-        encoder.write_packed(values, &exception_rows, tag, exponent, out);
+        encoder.write_packed_column(values, &exception_rows, tag, exponent, out);
     }
 
     if tag == Tag::Raw || out.len() - start > 5 * values.len() || exception_rows.len() > values.len() / 8 {
@@ -92,14 +94,20 @@ pub(crate) fn encode(encoder: &mut Encoder, values: &[f64], out: &mut Vec<u8>) -
         if let Some(exponent) =
             detect_near_decimals(values, &mut encoder.ints, &mut distances, &mut exception_rows)
         {
-            encoder.write_packed(values, &exception_rows, Tag::NearDecimal, exponent, &mut candidate_bytes);
+            encoder.write_packed_column(
+                values,
+                &exception_rows,
+                Tag::NearDecimal,
+                exponent,
+                &mut candidate_bytes,
+            );
             encoder.packer.encode(&distances, Tag::Integers as u8, 0, &[], &mut candidate_bytes);
             keep_smaller(Tag::NearDecimal, &mut candidate_bytes, out);
         }
         encoder.distances = distances;
 
         convert_to_ordered_bits(values, &mut encoder.ints, &mut exception_rows);
-        encoder.write_packed(values, &exception_rows, Tag::OrderedBits, 0, &mut candidate_bytes);
+        encoder.write_packed_column(values, &exception_rows, Tag::OrderedBits, 0, &mut candidate_bytes);
         keep_smaller(Tag::OrderedBits, &mut candidate_bytes, out);
         encoder.candidate_bytes = candidate_bytes;
     }
@@ -116,7 +124,7 @@ pub(crate) fn encode(encoder: &mut Encoder, values: &[f64], out: &mut Vec<u8>) -
 
 impl Encoder {
     /// Appends `self.ints` as a packed column, with the values at `exception_rows` as exceptions.
-    fn write_packed(
+    fn write_packed_column(
         &mut self,
         values: &[f64],
         exception_rows: &[u32],
@@ -139,7 +147,8 @@ impl Encoder {
     }
 }
 
-/// The maximum distance, in ULPs, between an ordinary value and its decimal.
+/// The maximum distance, in ULPs, between a value and its nearest decimal for the near-decimal
+/// encoding to be tried.
 const MAX_DECIMAL_ULPS: u64 = 1 << 10;
 
 /// Finds a common exponent at which `values` are close to decimals. Fills `ints` with the nearest
@@ -246,15 +255,15 @@ fn write_exceptions(exceptions: &[Exception], out: &mut Vec<u8>) {
 }
 
 fn read_exceptions(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Exception>, ChunkError> {
-    let runs = reader.read_len(count.min(reader.remaining()), "number of exceptions")?;
+    let runs = reader.read_bounded_len(count.min(reader.remaining_bytes()), "number of exceptions")?;
     let mut exceptions = Vec::with_capacity(runs);
     let mut end = 0usize;
     for _ in 0..runs {
-        let first_row = end + reader.read_len(count - end, "exception position")?;
+        let first_row = end + reader.read_bounded_len(count - end, "exception position")?;
         let header = reader.read_u8()?;
         let mut len = usize::from(header >> 4) + 1;
         if len == 16 {
-            len += reader.read_len(count, "length of an exception")?;
+            len += reader.read_bounded_len(count, "length of an exception")?;
         }
 
         let bits = match header & 15 {
@@ -318,7 +327,8 @@ pub(crate) fn decode(
     let mut start = out.len();
     out.reserve(rows);
 
-    // The distances follow the last mini-block, so an empty run at `count` moves the reader there.
+    // In a near-decimal column, the ULP distances follow the last mini-block, so an extra empty row
+    // range at `count` moves the reader there.
     let runs_to_end = (header.tag == Tag::NearDecimal as u8)
         .then(|| [runs, std::slice::from_ref(&(count..count))].concat());
     let runs = runs_to_end.as_deref().unwrap_or(runs);

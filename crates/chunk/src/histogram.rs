@@ -42,7 +42,7 @@ pub(crate) fn encode<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[
     let mut layout_indices = Vec::with_capacity(borrowed.len());
     for histogram in &borrowed {
         // Search from the end, because a row nearly always has the layout of the previous row.
-        let existing = layouts.iter().rposition(|layout| same_layout(layout, histogram));
+        let existing = layouts.iter().rposition(|layout| have_same_layout(layout, histogram));
         layout_indices.push(existing.unwrap_or_else(|| {
             layouts.push(histogram);
             layouts.len() - 1
@@ -75,21 +75,21 @@ pub(crate) fn encode<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[
 
     let mut writer = PartWriter { encoder, out };
     if layouts.len() > 1 {
-        writer.write_integers(layout_indices.iter().map(|n| i64::try_from(*n).unwrap_or(i64::MAX)));
+        writer.write_integer_column(layout_indices.iter().map(|n| i64::try_from(*n).unwrap_or(i64::MAX)));
     }
-    writer.write_integers(borrowed.iter().map(|h| h.reset_hint as i64));
-    writer.write_floats(borrowed.iter().map(|h| h.zero_count));
-    writer.write_floats(borrowed.iter().map(|h| h.count));
-    writer.write_floats(borrowed.iter().map(|h| h.sum));
+    writer.write_integer_column(borrowed.iter().map(|h| h.reset_hint as i64));
+    writer.write_float_column(borrowed.iter().map(|h| h.zero_count));
+    writer.write_float_column(borrowed.iter().map(|h| h.count));
+    writer.write_float_column(borrowed.iter().map(|h| h.sum));
 
     for (layout_index, layout) in layouts.iter().enumerate() {
         let rows =
             || borrowed.iter().zip(&layout_indices).filter(|(_, n)| **n == layout_index).map(|(h, _)| *h);
         for bucket in 0..layout.positive_buckets.len() {
-            writer.write_floats(rows().map(|h| h.positive_buckets[bucket]));
+            writer.write_float_column(rows().map(|h| h.positive_buckets[bucket]));
         }
         for bucket in 0..layout.negative_buckets.len() {
-            writer.write_floats(rows().map(|h| h.negative_buckets[bucket]));
+            writer.write_float_column(rows().map(|h| h.negative_buckets[bucket]));
         }
     }
 }
@@ -100,15 +100,15 @@ struct PartWriter<'a> {
 }
 
 impl PartWriter<'_> {
-    fn write_integers(&mut self, values: impl Iterator<Item = i64>) {
+    fn write_integer_column(&mut self, values: impl Iterator<Item = i64>) {
         let values: Vec<i64> = values.collect();
         let mut part = std::mem::take(&mut self.encoder.part_bytes);
         part.clear();
         self.encoder.encode_timestamps(&values, &mut part);
-        self.write_part(part);
+        self.write_length_prefixed_column(part);
     }
 
-    fn write_floats(&mut self, values: impl Iterator<Item = f64>) {
+    fn write_float_column(&mut self, values: impl Iterator<Item = f64>) {
         let mut field_values = std::mem::take(&mut self.encoder.field_values);
         let mut part = std::mem::take(&mut self.encoder.part_bytes);
         field_values.clear();
@@ -116,10 +116,10 @@ impl PartWriter<'_> {
         part.clear();
         self.encoder.encode_values(&field_values, &mut part);
         self.encoder.field_values = field_values;
-        self.write_part(part);
+        self.write_length_prefixed_column(part);
     }
 
-    fn write_part(&mut self, part: Vec<u8>) {
+    fn write_length_prefixed_column(&mut self, part: Vec<u8>) {
         push_varint(self.out, part.len() as u64);
         self.out.extend_from_slice(&part);
         self.encoder.part_bytes = part;
@@ -144,12 +144,12 @@ pub fn decode_layout(bytes: &[u8], max_buckets: usize) -> Result<(Histogram, usi
     let mut histogram = layout.template;
     histogram.positive_buckets = vec![0.0; layout.positive];
     histogram.negative_buckets = vec![0.0; layout.negative];
-    Ok((histogram, bytes.len() - reader.remaining()))
+    Ok((histogram, bytes.len() - reader.remaining_bytes()))
 }
 
 /// Whether two histograms are equal in everything that [`encode_layout`] writes.
 pub fn is_same_layout(a: &Histogram, b: &Histogram) -> bool {
-    same_layout(a, b)
+    have_same_layout(a, b)
 }
 
 /// Returns the number of positive and negative spans.
@@ -157,14 +157,14 @@ fn span_count(histogram: &Histogram) -> usize {
     histogram.positive_spans.len() + histogram.negative_spans.len()
 }
 
-fn same_bits(a: &[f64], b: &[f64]) -> bool {
+fn are_bitwise_equal(a: &[f64], b: &[f64]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.to_bits() == b.to_bits())
 }
 
-fn same_layout(a: &Histogram, b: &Histogram) -> bool {
+fn have_same_layout(a: &Histogram, b: &Histogram) -> bool {
     let same_boundaries = match (&a.custom_values, &b.custom_values) {
         (None, None) => true,
-        (Some(a), Some(b)) => Arc::ptr_eq(a, b) || same_bits(a, b),
+        (Some(a), Some(b)) => Arc::ptr_eq(a, b) || are_bitwise_equal(a, b),
         _ => false,
     };
     same_boundaries
@@ -204,8 +204,8 @@ struct Layout {
     negative: usize,
 }
 
-/// Reads a layout, and checks that the remaining input has at least `bucket_bytes` per bucket. With
-/// 0, the caller must bound the number of buckets.
+/// Reads a histogram's bucket layout, and checks that the remaining input has at least
+/// `bucket_bytes` per bucket. If `bucket_bytes` is 0, the caller must bound the number of buckets.
 fn read_layout(reader: &mut Reader<'_>, bucket_bytes: usize) -> Result<Layout, ChunkError> {
     let flags = reader.read_u8()?;
     if flags > 3 {
@@ -216,7 +216,7 @@ fn read_layout(reader: &mut Reader<'_>, bucket_bytes: usize) -> Result<Layout, C
     template.schema = reader.read_u8()?.cast_signed();
     template.zero_threshold = f64::from_bits(reader.read_u64_le()?);
     for spans in [&mut template.positive_spans, &mut template.negative_spans] {
-        let len = reader.read_len(reader.remaining() / 2, "number of spans")?;
+        let len = reader.read_bounded_len(reader.remaining_bytes() / 2, "number of spans")?;
         spans.reserve_exact(len);
         for _ in 0..len {
             let offset = i32::try_from(reader.read_zigzag()?).map_err(|_| ChunkError::Invalid("span"))?;
@@ -226,12 +226,12 @@ fn read_layout(reader: &mut Reader<'_>, bucket_bytes: usize) -> Result<Layout, C
     }
 
     let max_buckets =
-        |reader: &Reader<'_>| reader.remaining().checked_div(bucket_bytes).unwrap_or(usize::MAX);
-    let positive = reader.read_len(max_buckets(reader), "number of buckets")?;
-    let negative = reader.read_len(max_buckets(reader), "number of buckets")?;
+        |reader: &Reader<'_>| reader.remaining_bytes().checked_div(bucket_bytes).unwrap_or(usize::MAX);
+    let positive = reader.read_bounded_len(max_buckets(reader), "number of buckets")?;
+    let negative = reader.read_bounded_len(max_buckets(reader), "number of buckets")?;
 
     if flags & 2 != 0 {
-        let len = reader.read_len(reader.remaining() / 8, "number of boundaries")?;
+        let len = reader.read_bounded_len(reader.remaining_bytes() / 8, "number of boundaries")?;
         let values = reader.read_bytes(8 * len)?.as_chunks().0;
         template.custom_values =
             Some(values.iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))).collect());
@@ -255,7 +255,7 @@ pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<Arc<Histogram>>) 
     }
     let mut reader = Reader::new(bytes);
     match reader.read_u8()? {
-        BY_COLUMNS => decode_columns(&mut reader, count, out)?,
+        BY_COLUMNS => decode_columnar_histograms(&mut reader, count, out)?,
         ONE_BY_ONE => {
             for _ in 0..count {
                 out.push(Arc::new(decode_single_histogram(&mut reader)?));
@@ -284,12 +284,12 @@ fn decode_single_histogram(reader: &mut Reader<'_>) -> Result<Histogram, ChunkEr
     Ok(histogram)
 }
 
-fn decode_columns(
+fn decode_columnar_histograms(
     reader: &mut Reader<'_>,
     count: usize,
     out: &mut Vec<Arc<Histogram>>,
 ) -> Result<(), ChunkError> {
-    let len = reader.read_len(count.min(reader.remaining()), "number of layouts")?;
+    let len = reader.read_bounded_len(count.min(reader.remaining_bytes()), "number of layouts")?;
     let mut layouts = Vec::with_capacity(len);
     for _ in 0..len {
         layouts.push(read_layout(reader, 2)?);
@@ -297,19 +297,19 @@ fn decode_columns(
 
     let mut layout_indices = Vec::new();
     if len > 1 {
-        decode_timestamps(read_part(reader)?, count, &mut layout_indices)?;
+        decode_timestamps(read_length_prefixed_column(reader)?, count, &mut layout_indices)?;
     } else {
         layout_indices.resize(count, 0);
     }
 
     let mut hints = Vec::new();
-    decode_timestamps(read_part(reader)?, count, &mut hints)?;
+    decode_timestamps(read_length_prefixed_column(reader)?, count, &mut hints)?;
     let [mut zero_counts, mut counts, mut sums] = [const { Vec::new() }; 3];
     for column in [&mut zero_counts, &mut counts, &mut sums] {
-        decode_values(read_part(reader)?, count, column)?;
+        decode_values(read_length_prefixed_column(reader)?, count, column)?;
     }
 
-    // Group the rows by layout, keeping their order.
+    // Group the histograms' rows by bucket layout, keeping their order.
     let mut rows: Vec<Vec<usize>> = vec![Vec::new(); layouts.len()];
     for (row, number) in layout_indices.iter().enumerate() {
         let number = usize::try_from(*number).ok().filter(|n| *n < layouts.len());
@@ -333,7 +333,7 @@ fn decode_columns(
         }
         for bucket in 0..layout.positive + layout.negative {
             bucket_counts.clear();
-            decode_values(read_part(reader)?, rows.len(), &mut bucket_counts)?;
+            decode_values(read_length_prefixed_column(reader)?, rows.len(), &mut bucket_counts)?;
             for (&row, &value) in rows.iter().zip(&bucket_counts) {
                 let histogram = &mut histograms[row];
                 if bucket < layout.positive {
@@ -353,7 +353,7 @@ fn decode_columns(
     Ok(())
 }
 
-fn read_part<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], ChunkError> {
-    let len = reader.read_len(reader.remaining(), "length of a part")?;
+fn read_length_prefixed_column<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], ChunkError> {
+    let len = reader.read_bounded_len(reader.remaining_bytes(), "length of a part")?;
     reader.read_bytes(len)
 }

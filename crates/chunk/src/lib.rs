@@ -50,7 +50,7 @@ pub enum ChunkError {
     /// The first byte specifies an encoding that this version does not support.
     #[error("unknown column encoding {0}")]
     UnknownTag(u8),
-    /// The named field has a value that no encoder writes.
+    /// The named field of the column has a value that no encoder writes.
     #[error("column has an invalid {0}")]
     Invalid(&'static str),
     /// The column has more rows than [`MAX_ROWS`].
@@ -86,9 +86,9 @@ impl Encoder {
 
     /// Appends an encoded column of timestamps to `out`. They may be any integers in any order;
     /// regular intervals take no space per row. An empty column takes no bytes.
-    pub fn encode_timestamps(&mut self, stamps: &[i64], out: &mut Vec<u8>) {
-        if !stamps.is_empty() {
-            self.packer.encode(stamps, Tag::Integers as u8, 0, &[], out);
+    pub fn encode_timestamps(&mut self, timestamps: &[i64], out: &mut Vec<u8>) {
+        if !timestamps.is_empty() {
+            self.packer.encode(timestamps, Tag::Integers as u8, 0, &[], out);
         }
     }
 
@@ -104,8 +104,8 @@ pub fn decode_values(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(
     decode_rows(bytes, count, 0..count, out)
 }
 
-/// Like [`decode_values`], but only for `rows`, clamped to `count`. Corruption in data that these
-/// rows do not depend on may go undetected.
+/// Decodes only the floats in `rows`, clamped to `count`, like [`decode_values`]. Corruption in
+/// data that these rows do not depend on may go undetected.
 pub fn decode_rows(
     bytes: &[u8],
     count: usize,
@@ -113,24 +113,24 @@ pub fn decode_rows(
     out: &mut Vec<f64>,
 ) -> Result<(), ChunkError> {
     let end = rows.end.min(count);
-    decode_runs(bytes, count, std::slice::from_ref(&(rows.start.min(end)..end)), out)
+    decode_row_ranges(bytes, count, std::slice::from_ref(&(rows.start.min(end)..end)), out)
 }
 
-/// Like [`decode_rows`], for several row ranges. They must be ascending, must not overlap and must
-/// end within `count`.
-pub fn decode_runs(
+/// Decodes the floats in several row ranges, like [`decode_rows`]. The ranges must be ascending,
+/// must not overlap and must end within `count`.
+pub fn decode_row_ranges(
     bytes: &[u8],
     count: usize,
     runs: &[Range<usize>],
     out: &mut Vec<f64>,
 ) -> Result<(), ChunkError> {
-    float::decode(bytes, check_count(count)?, runs, out)
+    float::decode(bytes, check_row_count(count)?, runs, out)
 }
 
 /// Decodes a column of `count` integers and appends them to `out`. After an error, `out` may hold
 /// some of them.
 pub fn decode_timestamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), ChunkError> {
-    if check_count(count)? == 0 {
+    if check_row_count(count)? == 0 {
         return bytes::expect_empty(bytes);
     }
 
@@ -157,9 +157,9 @@ pub fn decode_histograms(
     count: usize,
     out: &mut Vec<Arc<Histogram>>,
 ) -> Result<(), ChunkError> {
-    histogram::decode(bytes, check_count(count)?, out)
+    histogram::decode(bytes, check_row_count(count)?, out)
 }
 
-fn check_count(count: usize) -> Result<usize, ChunkError> {
+fn check_row_count(count: usize) -> Result<usize, ChunkError> {
     if count > MAX_ROWS { Err(ChunkError::TooManyRows(count)) } else { Ok(count) }
 }

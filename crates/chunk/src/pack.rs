@@ -26,15 +26,17 @@ use crate::bytes::{Reader, push_varint, push_zigzag, unzigzag, zigzag};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 enum DeltaKind {
-    /// The difference to the smallest value, which is the base.
+    /// Each residual is the value's difference to the column's smallest value, which is stored as
+    /// the base.
     FromMinimum = 0,
-    /// The zigzag-encoded difference to the previous value. For this and the following kinds, the
-    /// base is the first value.
+    /// Each residual is the zigzag-encoded difference to the previous value. The column's first
+    /// value is stored as the base.
     Delta = 1,
-    /// The difference to the previous value, minus the smallest such difference, which is the
-    /// parameter.
+    /// Each residual is the difference to the previous value, minus the smallest such difference.
+    /// The first value is stored as the base, and the smallest difference as the parameter.
     DeltaAboveMinimum = 2,
-    /// The zigzag-encoded difference of consecutive deltas. The parameter is the first delta.
+    /// Each residual is the zigzag-encoded difference of consecutive deltas. The first value is
+    /// stored as the base, and the first delta as the parameter.
     DeltaOfDelta = 3,
 }
 
@@ -42,8 +44,9 @@ const DELTA_KINDS: [DeltaKind; 4] =
     [DeltaKind::FromMinimum, DeltaKind::Delta, DeltaKind::DeltaAboveMinimum, DeltaKind::DeltaOfDelta];
 
 impl DeltaKind {
-    /// Returns the number of leading values that follow from base and parameter alone.
-    fn implicit_values(self) -> usize {
+    /// Returns the number of leading values that have no residual, because the base and the
+    /// parameter in the column header determine them.
+    fn implicit_value_count(self) -> usize {
         match self {
             Self::FromMinimum => 0,
             Self::Delta | Self::DeltaAboveMinimum => 1,
@@ -52,15 +55,16 @@ impl DeltaKind {
     }
 }
 
-/// The possible patch widths in bits, indexed by their 5-bit code.
+/// The possible widths in bits of a patch (the high bits of an outlier, stored separately), indexed
+/// by their 5-bit code.
 const PATCH_WIDTHS: [u8; 32] = [
     1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 28, 32, 36, 40,
     45, 50, 57, 64,
 ];
-/// The maximum number of patches in a mini-block.
+/// The maximum number of patches (outliers whose high bits are stored separately) in a mini-block.
 const MAX_PATCHES: u32 = 16;
-/// With at least this many patches, their positions are stored as a 32-bit mask instead of 5 bits
-/// each.
+/// The number of patched outliers in a mini-block from which their positions are stored as a 32-bit
+/// mask instead of 5 bits each.
 const MIN_PATCHES_FOR_MASK: u32 = 7;
 
 /// For each bit width, the code of the smallest patch width that holds it.
@@ -88,12 +92,12 @@ struct Plan {
     patch_code: u8,
 }
 
-fn positions_len(patches: u32) -> usize {
+fn patch_positions_len(patches: u32) -> usize {
     if patches >= MIN_PATCHES_FOR_MASK { 4 } else { (patches as usize * 5).div_ceil(8) }
 }
 
 /// Returns the smallest encoding of a mini-block of at most 32 `values`.
-fn plan_block(values: &[u64]) -> Plan {
+fn choose_block_encoding(values: &[u64]) -> Plan {
     if values.iter().fold(0, |bits, v| bits | *v) == 0 {
         return Plan::default();
     }
@@ -119,13 +123,15 @@ fn plan_block(values: &[u64]) -> Plan {
             break;
         }
 
-        // Try the next shorter bit length that occurs, or 0.
+        // Try the next shorter bit length that occurs among the values, or 0, as the block's width.
         let shorter = lengths & ((1u64 << (width - 1)) - 1);
         width = 64 - shorter.leading_zeros();
         let patch_code = PATCH_CODE[(longest - width) as usize];
         let patch_width = u32::from(PATCH_WIDTHS[usize::from(patch_code)]);
-        let bytes =
-            bytes_at(width) + 1 + positions_len(patches) + bits::packed_len(patches as usize, patch_width);
+        let bytes = bytes_at(width)
+            + 1
+            + patch_positions_len(patches)
+            + bits::packed_len(patches as usize, patch_width);
         if bytes < usize::from(best.bytes) {
             best = Plan { bytes: bytes as u16, width: width as u8, patches: patches as u8, patch_code };
         }
@@ -138,7 +144,7 @@ fn write_block(values: &[u64], plan: Plan, scratch: &mut Block, out: &mut Vec<u8
     let patches = u32::from(plan.patches);
     if patches == 0 {
         out.push(plan.width);
-        bits::pack(values, width, out);
+        bits::pack_bits(values, width, out);
         return;
     }
 
@@ -151,7 +157,7 @@ fn write_block(values: &[u64], plan: Plan, scratch: &mut Block, out: &mut Vec<u8
         mask |= u32::from(value > low_mask) << i;
     }
     if width > 0 {
-        bits::pack(&scratch[..values.len()], width, out);
+        bits::pack_bits(&scratch[..values.len()], width, out);
     }
 
     if patches >= MIN_PATCHES_FOR_MASK {
@@ -160,13 +166,13 @@ fn write_block(values: &[u64], plan: Plan, scratch: &mut Block, out: &mut Vec<u8
         for (position, i) in scratch.iter_mut().zip(set_bit_positions(mask)) {
             *position = u64::from(i);
         }
-        bits::pack(&scratch[..patches as usize], 5, out);
+        bits::pack_bits(&scratch[..patches as usize], 5, out);
     }
 
     for (high, i) in scratch.iter_mut().zip(set_bit_positions(mask)) {
         *high = values[i as usize] >> width;
     }
-    bits::pack(&scratch[..patches as usize], u32::from(PATCH_WIDTHS[usize::from(plan.patch_code)]), out);
+    bits::pack_bits(&scratch[..patches as usize], u32::from(PATCH_WIDTHS[usize::from(plan.patch_code)]), out);
 }
 
 /// Iterates over the positions of the set bits in ascending order.
@@ -178,8 +184,8 @@ fn set_bit_positions(mut mask: u32) -> impl Iterator<Item = u32> {
     })
 }
 
-/// The encoding of a column with one kind of deltas: the residuals and the plans of their
-/// mini-blocks.
+/// A candidate encoding of a column with one kind of deltas: the residuals, and the encoding
+/// parameters of their mini-blocks.
 #[derive(Debug, Default)]
 struct Candidate {
     residuals: Vec<u64>,
@@ -195,12 +201,13 @@ impl Candidate {
         eights.iter().map(|eight| 8 * length(eight)).sum::<u32>() + length(rest) * rest.len() as u32
     }
 
-    /// Plans every mini-block and returns their total size in bytes, including the bitmap.
-    fn plan_blocks(&mut self) -> usize {
+    /// Chooses the encoding of every mini-block and returns their total size in bytes, including
+    /// the bitmap.
+    fn choose_block_encodings(&mut self) -> usize {
         self.plans.clear();
         let mut bytes = 0;
         for block in self.residuals.chunks(BLOCK_LEN) {
-            let plan = plan_block(block);
+            let plan = choose_block_encoding(block);
             bytes += usize::from(plan.bytes);
             self.plans.push(plan);
         }
@@ -231,13 +238,13 @@ impl Packer {
         out: &mut Vec<u8>,
     ) {
         debug_assert!(tag < 16 && exponent < 16, "tag and exponent have four bits each");
-        let (first, min, divisor) = self.normalize_values(values);
+        let (first, min, divisor) = self.subtract_minimum_and_divide_by_gcd(values);
         self.compute_residuals();
 
-        // Only the two candidates with the smallest estimates are planned in full.
+        // Compute the exact size only for the two delta kinds with the smallest estimates.
         let mut estimates = [(u32::MAX, 0); 4];
         for (index, candidate) in self.candidates.iter().enumerate() {
-            if values.len() >= DELTA_KINDS[index].implicit_values() {
+            if values.len() >= DELTA_KINDS[index].implicit_value_count() {
                 estimates[index] = (candidate.estimate_bits(), index);
             }
         }
@@ -249,7 +256,7 @@ impl Packer {
                 continue;
             }
             let candidate = &mut self.candidates[index];
-            let size = candidate.plan_blocks() + usize::from(index >= 2);
+            let size = candidate.choose_block_encodings() + usize::from(index >= 2);
             if size < best.1 {
                 best = (index, size);
             }
@@ -292,7 +299,7 @@ impl Packer {
 
     /// Fills `scaled` with (value − minimum) / divisor, and returns (first value, minimum,
     /// divisor).
-    fn normalize_values(&mut self, values: &[i64]) -> (i64, i64, u64) {
+    fn subtract_minimum_and_divide_by_gcd(&mut self, values: &[i64]) -> (i64, i64, u64) {
         let first = values[0];
         let mut min = first;
         let mut max = first;
@@ -303,15 +310,16 @@ impl Packer {
 
         self.scaled.clear();
         self.scaled.extend(values.iter().map(|v| v.wrapping_sub(min)));
-        // With a wider range, deltas of deltas could wrap, which is exact only without a divisor.
-        let narrow = max.wrapping_sub(min).cast_unsigned() < 1 << 61;
+        // Use a divisor only if the values span less than 2^61. With a wider range, deltas of
+        // deltas could wrap, which is exact only without a divisor.
+        let is_narrow = max.wrapping_sub(min).cast_unsigned() < 1 << 61;
         let all_bits = self.scaled.iter().fold(0, |bits, v| bits | *v);
-        if !narrow || all_bits == 0 {
+        if !is_narrow || all_bits == 0 {
             return (first, min, 1);
         }
 
         let shift = all_bits.trailing_zeros();
-        let odd = self.odd_divisor(shift);
+        let odd = self.greatest_odd_divisor(shift);
         if shift == 0 && odd == 1 {
             return (first, min, 1);
         }
@@ -329,7 +337,7 @@ impl Packer {
 
     /// Returns the greatest odd number that divides every scaled value after a right shift by
     /// `shift`.
-    fn odd_divisor(&self, shift: u32) -> u64 {
+    fn greatest_odd_divisor(&self, shift: u32) -> u64 {
         let mut divisor = 0u64;
         for &value in &self.scaled {
             let value = (value >> shift).cast_unsigned();
@@ -344,7 +352,7 @@ impl Packer {
         divisor.max(1)
     }
 
-    /// Computes the residuals of all candidates from `scaled`.
+    /// Computes the residuals of the values in `scaled` for every kind of delta.
     fn compute_residuals(&mut self) {
         let scaled = &self.scaled[..];
         let [from_minimum, deltas, above_minimum, delta_of_deltas] = &mut self.candidates;
@@ -372,8 +380,7 @@ impl Packer {
     }
 }
 
-/// Returns the greatest common divisor of the odd `a` and of `b`, which is odd, or 0 if there is no
-/// divisor yet.
+/// Returns the greatest common divisor of `a` and `b`. `a` must be odd, and `b` odd or 0.
 fn odd_gcd(mut a: u64, mut b: u64) -> u64 {
     while b != 0 {
         (a, b) = (b, a % b);
@@ -416,7 +423,8 @@ impl Header {
     }
 }
 
-/// The sections of a stored mini-block.
+/// The still packed sections of a stored mini-block: the low bits of its integers, and the
+/// positions and high bits of its outliers.
 struct PackedBlock<'a> {
     width: u32,
     bits: &'a [u8],
@@ -442,7 +450,7 @@ impl<'a> PackedBlock<'a> {
         };
 
         let bits = reader.read_bytes(bits::packed_len(count, width))?;
-        let positions = reader.read_bytes(positions_len(patches as u32))?;
+        let positions = reader.read_bytes(patch_positions_len(patches as u32))?;
         let patch_bits = reader.read_bytes(bits::packed_len(patches, patch_width))?;
         Ok(Self { width, bits, patches, positions, patch_width, patch_bits })
     }
@@ -450,14 +458,14 @@ impl<'a> PackedBlock<'a> {
     fn unpack(&self, count: usize, out: &mut Block) -> Result<(), ChunkError> {
         match self.width {
             0 => out.fill(0),
-            width => bits::unpack(self.bits, count, width, out),
+            width => bits::unpack_bits(self.bits, count, width, out),
         }
         if self.patches == 0 {
             return Ok(());
         }
 
         let mut highs = [0u64; BLOCK_LEN];
-        bits::unpack(self.patch_bits, self.patches, self.patch_width, &mut highs);
+        bits::unpack_bits(self.patch_bits, self.patches, self.patch_width, &mut highs);
         let positions = self.positions.iter().rfold(0u32, |word, byte| word << 8 | u32::from(*byte));
         let patch = |(position, high): (u32, &u64)| out[position as usize % BLOCK_LEN] |= high << self.width;
         if (self.patches as u32) < MIN_PATCHES_FOR_MASK {
@@ -483,7 +491,7 @@ pub(crate) fn decode(
     (count, mut runs): (usize, &[Range<usize>]),
     mut sink: impl FnMut(&[i64]),
 ) -> Result<(), ChunkError> {
-    let implicit = header.kind.implicit_values();
+    let implicit = header.kind.implicit_value_count();
     let packed = count.checked_sub(implicit).ok_or(ChunkError::Invalid("number of rows"))?;
     let blocks = packed.div_ceil(BLOCK_LEN);
     let bitmap = reader.read_bytes(bitmap_len(blocks))?;
@@ -582,15 +590,15 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn assert_round_trip(values: &[i64]) -> usize {
+    fn assert_integers_round_trip(values: &[i64]) -> usize {
         let mut bytes = Vec::new();
         Packer::default().encode(values, 3, 0, &[], &mut bytes);
         let count = values.len();
         for rows in [0..count, count / 2..count, count - 1..count, count / 3..count / 2, 0..1] {
             let mut reader = Reader::new(&bytes);
-            let head = Header::read(&mut reader).unwrap();
+            let header = Header::read(&mut reader).unwrap();
             let mut out = Vec::new();
-            decode(&head, &mut reader, (count, &[rows.clone(), count..count]), |block| {
+            decode(&header, &mut reader, (count, &[rows.clone(), count..count]), |block| {
                 out.extend_from_slice(block)
             })
             .unwrap();
@@ -603,21 +611,33 @@ mod tests {
     #[test]
     fn regular_patterns_encode_compactly() {
         let ramp: Vec<i64> = (0..480).map(|i| 1_700_000_000_000 + 15_000 * i).collect();
-        assert!(assert_round_trip(&ramp) <= 14, "regular timestamps: {}", assert_round_trip(&ramp));
+        assert!(
+            assert_integers_round_trip(&ramp) <= 14,
+            "regular timestamps: {}",
+            assert_integers_round_trip(&ramp)
+        );
         let pages: Vec<i64> = (0..480).map(|i| 4096 * 77 * (i * i % 5)).collect();
-        assert!(assert_round_trip(&pages) <= 250, "multiples of one number: {}", assert_round_trip(&pages));
+        assert!(
+            assert_integers_round_trip(&pages) <= 250,
+            "multiples of one number: {}",
+            assert_integers_round_trip(&pages)
+        );
         let mut spike = vec![5; 480];
         spike[100] = 1 << 40;
-        assert!(assert_round_trip(&spike) <= 32, "one outlier: {}", assert_round_trip(&spike));
-        assert_eq!(assert_round_trip(&[i64::MIN]), 11);
+        assert!(
+            assert_integers_round_trip(&spike) <= 32,
+            "one outlier: {}",
+            assert_integers_round_trip(&spike)
+        );
+        assert_eq!(assert_integers_round_trip(&[i64::MIN]), 11);
     }
 
     #[test]
-    fn extremes_wrap_exactly() {
-        assert_round_trip(&[i64::MIN, i64::MAX, 0, -1, i64::MAX, i64::MIN]);
-        assert_round_trip(&[i64::MIN, i64::MIN + 6, i64::MAX - 1]);
-        assert_round_trip(&[0, 1 << 60, 0, -(1 << 60), 0]);
-        assert_round_trip(&[0, 6 << 58, 0, 0]);
+    fn extreme_integers_round_trip_despite_wrapping_deltas() {
+        assert_integers_round_trip(&[i64::MIN, i64::MAX, 0, -1, i64::MAX, i64::MIN]);
+        assert_integers_round_trip(&[i64::MIN, i64::MIN + 6, i64::MAX - 1]);
+        assert_integers_round_trip(&[0, 1 << 60, 0, -(1 << 60), 0]);
+        assert_integers_round_trip(&[0, 6 << 58, 0, 0]);
     }
 
     proptest! {
@@ -628,15 +648,15 @@ mod tests {
             factor in 1i64..10_000,
         ) {
             let small: Vec<i64> = values.iter().map(|v| v >> shift).collect();
-            assert_round_trip(&small);
+            assert_integers_round_trip(&small);
             let multiples: Vec<i64> = small.iter().map(|v| (v >> 16).wrapping_mul(factor)).collect();
-            assert_round_trip(&multiples);
+            assert_integers_round_trip(&multiples);
             let sums: Vec<i64> = multiples.iter().scan(0i64, |sum, v| { *sum = sum.wrapping_add(*v); Some(*sum) }).collect();
-            assert_round_trip(&sums);
+            assert_integers_round_trip(&sums);
             let rising = small.iter().scan(0i64, |sum, v| { *sum += 1000 + (v & 63) * factor; Some(*sum) });
             let rising: Vec<i64> = rising.collect();
-            assert_round_trip(&rising);
-            assert_round_trip(&rising.iter().scan(0i64, |sum, v| { *sum += v; Some(*sum) }).collect::<Vec<_>>());
+            assert_integers_round_trip(&rising);
+            assert_integers_round_trip(&rising.iter().scan(0i64, |sum, v| { *sum += v; Some(*sum) }).collect::<Vec<_>>());
         }
 
         #[test]
@@ -648,11 +668,11 @@ mod tests {
                 let position = position.index(values.len());
                 values[position] = value >> shift;
             }
-            assert_round_trip(&values);
+            assert_integers_round_trip(&values);
         }
 
         #[test]
-        fn garbage_decodes_to_an_error_or_the_expected_row_count(bytes in prop::collection::vec(any::<u8>(), 0..300), count in 1usize..500) {
+        fn arbitrary_bytes_decode_to_an_error_or_the_expected_row_count(bytes in prop::collection::vec(any::<u8>(), 0..300), count in 1usize..500) {
             let mut reader = Reader::new(&bytes);
             let mut rows = 0;
             if let Ok(head) = Header::read(&mut reader)

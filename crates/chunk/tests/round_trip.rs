@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use chunk::{
-    ChunkError, Encoder, MAX_ROWS, Tag, decode_histograms, decode_rows, decode_runs, decode_timestamps,
+    ChunkError, Encoder, MAX_ROWS, Tag, decode_histograms, decode_row_ranges, decode_rows, decode_timestamps,
     decode_values,
 };
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 use proptest::prelude::*;
 
-fn assert_round_trip(values: &[f64]) -> (Tag, usize) {
+fn assert_floats_round_trip(values: &[f64]) -> (Tag, usize) {
     let mut bytes = Vec::new();
     let tag = Encoder::new().encode_values(values, &mut bytes);
     let mut out = vec![42.0];
@@ -30,7 +30,8 @@ fn assert_round_trip(values: &[f64]) -> (Tag, usize) {
         let runs: Vec<_> =
             (1..=values.len()).step_by(step).map(|from| from..values.len().min(from + width)).collect();
         out.truncate(1);
-        decode_runs(&bytes, values.len(), &runs, &mut out).expect("row ranges of a valid column decode");
+        decode_row_ranges(&bytes, values.len(), &runs, &mut out)
+            .expect("row ranges of a valid column decode");
         assert!(
             runs.into_iter().flat_map(|run| bits(&values[run])).eq(bits(&out[1..])),
             "{width} rows of {step}"
@@ -39,8 +40,8 @@ fn assert_round_trip(values: &[f64]) -> (Tag, usize) {
 
     for cut in 0..bytes.len() {
         // A truncated constant column is still a valid column.
-        let cut = decode_values(&bytes[..cut], values.len(), &mut Vec::new());
-        assert!(tag == Tag::Constant || cut.is_err(), "a truncated column decoded");
+        let result = decode_values(&bytes[..cut], values.len(), &mut Vec::new());
+        assert!(tag == Tag::Constant || result.is_err(), "a truncated column decoded");
     }
     (tag, bytes.len())
 }
@@ -48,21 +49,21 @@ fn assert_round_trip(values: &[f64]) -> (Tag, usize) {
 #[test]
 fn the_encoding_matches_the_kind_of_values() {
     let stale = model::stale_nan();
-    assert_eq!(assert_round_trip(&[]), (Tag::Constant, 0));
-    assert_eq!(assert_round_trip(&[0.0; 480]), (Tag::Constant, 1));
-    assert_eq!(assert_round_trip(&[1.0; 480]), (Tag::Constant, 3));
-    assert_eq!(assert_round_trip(&[stale; 3]), (Tag::Constant, 9));
-    assert_eq!(assert_round_trip(&[-0.0, 0.0]).0, Tag::OrderedBits);
+    assert_eq!(assert_floats_round_trip(&[]), (Tag::Constant, 0));
+    assert_eq!(assert_floats_round_trip(&[0.0; 480]), (Tag::Constant, 1));
+    assert_eq!(assert_floats_round_trip(&[1.0; 480]), (Tag::Constant, 3));
+    assert_eq!(assert_floats_round_trip(&[stale; 3]), (Tag::Constant, 9));
+    assert_eq!(assert_floats_round_trip(&[-0.0, 0.0]).0, Tag::OrderedBits);
 
     let counter: Vec<f64> = (0..480).map(|i| f64::from(i * 7 + i % 3)).collect();
-    let (tag, len) = assert_round_trip(&counter);
+    let (tag, len) = assert_floats_round_trip(&counter);
     assert_eq!(tag, Tag::Decimal);
     assert!(len < 480 * 3 / 8 + 30, "{len}");
 
     let mut ramp: Vec<f64> = (0..480).map(|i| f64::from(i) * 0.25).collect();
-    let (_, size_without_marker) = assert_round_trip(&ramp);
+    let (_, size_without_marker) = assert_floats_round_trip(&ramp);
     ramp[479] = stale;
-    let (tag, size_with_marker) = assert_round_trip(&ramp);
+    let (tag, size_with_marker) = assert_floats_round_trip(&ramp);
     assert_eq!(tag, Tag::Decimal);
     assert!(
         size_with_marker <= size_without_marker + 15,
@@ -70,7 +71,7 @@ fn the_encoding_matches_the_kind_of_values() {
     );
 
     let random: Vec<f64> = (1..480).map(|i| (f64::from(i) * 1.7).sin()).collect();
-    let (tag, len) = assert_round_trip(&random);
+    let (tag, len) = assert_floats_round_trip(&random);
     assert_eq!(tag, Tag::OrderedBits);
     assert!(len < 8 * 480, "{len}");
 
@@ -81,14 +82,14 @@ fn the_encoding_matches_the_kind_of_values() {
             sum
         })
         .collect();
-    let (tag, len) = assert_round_trip(&drifting);
+    let (tag, len) = assert_floats_round_trip(&drifting);
     assert_eq!(tag, Tag::NearDecimal);
     assert!(len < 2 * 480, "{len}");
 
     let incompressible: Vec<f64> = (1..480u64)
         .map(|i| f64::from_bits(i.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31) ^ i << 60))
         .collect();
-    assert_eq!(assert_round_trip(&incompressible).0, Tag::Raw);
+    assert_eq!(assert_floats_round_trip(&incompressible).0, Tag::Raw);
 }
 
 #[test]
@@ -105,7 +106,7 @@ fn too_many_rows_are_rejected_before_allocation() {
     assert_eq!(decode_values(&[0; 10], 1, &mut Vec::new()), Err(ChunkError::Trailing(1)));
 }
 
-fn special_float() -> impl Strategy<Value = f64> {
+fn arbitrary_special_float() -> impl Strategy<Value = f64> {
     prop_oneof![
         Just(f64::NAN),
         Just(model::stale_nan()),
@@ -121,7 +122,7 @@ fn special_float() -> impl Strategy<Value = f64> {
 }
 
 /// Generates columns of one kind of values, with a few runs of special values.
-fn arbitrary_column() -> impl Strategy<Value = Vec<f64>> {
+fn arbitrary_float_column() -> impl Strategy<Value = Vec<f64>> {
     let ordinary = prop_oneof![
         prop::collection::vec(any::<u64>().prop_map(f64::from_bits), 1..150),
         prop::collection::vec((-1000i32..1000).prop_map(f64::from), 1..150),
@@ -153,7 +154,10 @@ fn arbitrary_column() -> impl Strategy<Value = Vec<f64>> {
             .collect()),
     ];
 
-    (ordinary, prop::collection::vec((any::<prop::sample::Index>(), 1usize..40, special_float()), 0..6))
+    (
+        ordinary,
+        prop::collection::vec((any::<prop::sample::Index>(), 1usize..40, arbitrary_special_float()), 0..6),
+    )
         .prop_map(|(mut values, specials): (Vec<f64>, _)| {
             for (start, len, value) in specials {
                 let start = start.index(values.len());
@@ -166,11 +170,12 @@ fn arbitrary_column() -> impl Strategy<Value = Vec<f64>> {
 
 fn arbitrary_histogram() -> impl Strategy<Value = Histogram> {
     let spans = || prop::collection::vec((any::<i32>(), any::<u32>()), 0..3);
-    let count = || prop_oneof![(0u32..50).prop_map(f64::from), special_float()];
+    let count = || prop_oneof![(0u32..50).prop_map(f64::from), arbitrary_special_float()];
     let buckets = move || prop::collection::vec(count(), 0..5);
-    let rest = (any::<bool>(), 0u8..4, prop::sample::select(vec![-53i8, -4, 0, 3, 8]), special_float());
-    let numbers = (count(), count(), special_float());
-    let custom = prop::option::of(prop::collection::vec(special_float(), 0..4));
+    let rest =
+        (any::<bool>(), 0u8..4, prop::sample::select(vec![-53i8, -4, 0, 3, 8]), arbitrary_special_float());
+    let numbers = (count(), count(), arbitrary_special_float());
+    let custom = prop::option::of(prop::collection::vec(arbitrary_special_float(), 0..4));
 
     (rest, numbers, spans(), buckets(), spans(), buckets(), custom).prop_map(
         |(
@@ -216,7 +221,7 @@ fn assert_histograms_round_trip(histograms: &[Histogram]) -> usize {
 }
 
 #[test]
-fn histograms_of_one_layout_are_small() {
+fn histograms_with_one_layout_encode_compactly() {
     let histograms: Vec<Histogram> = (0..120u32)
         .map(|i| Histogram {
             integer: true,
@@ -238,8 +243,8 @@ fn histograms_of_one_layout_are_small() {
 
 proptest! {
     #[test]
-    fn floats_round_trip(values in arbitrary_column()) {
-        assert_round_trip(&values);
+    fn floats_round_trip(values in arbitrary_float_column()) {
+        assert_floats_round_trip(&values);
     }
 
     #[test]
@@ -259,7 +264,7 @@ proptest! {
     #[test]
     fn histograms_with_few_layouts_round_trip(
         kinds in prop::collection::vec(arbitrary_histogram(), 1..4),
-        picks in prop::collection::vec((any::<prop::sample::Index>(), special_float()), 1..40),
+        picks in prop::collection::vec((any::<prop::sample::Index>(), arbitrary_special_float()), 1..40),
     ) {
         let rows: Vec<Histogram> = picks
             .iter()
@@ -274,7 +279,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..200), tag in 0u8..10, count in 0usize..600) {
+    fn decoding_arbitrary_bytes_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..200), tag in 0u8..10, count in 0usize..600) {
         if let Some(first) = bytes.first_mut() {
             *first = *first & 0xf0 | tag;
         }
@@ -298,7 +303,7 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_columns_never_panic(values in arbitrary_column(), position in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn corrupt_columns_never_panic(values in arbitrary_float_column(), position in any::<prop::sample::Index>(), flip in 1u8..) {
         let mut bytes = Vec::new();
         Encoder::new().encode_values(&values, &mut bytes);
         let position = position.index(bytes.len());

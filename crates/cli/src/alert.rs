@@ -149,17 +149,17 @@ enum ConfigCommand {
     Routes(routes::Routes),
 }
 
-/// Runs the command with the arguments after `alert`. Exits with 0 on success, and with 1 on a
-/// failure or usage error.
+/// Runs `isobar alert` with the arguments that follow the command name. Exits with 0 on success,
+/// and with 1 on a failure or usage error.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub fn run(args: Vec<String>) -> ExitCode {
-    let command: AlertCommand = match crate::parse("isobar alert", args, 1) {
+pub fn run_alert_command(args: Vec<String>) -> ExitCode {
+    let command: AlertCommand = match crate::parse_command_args("isobar alert", args, 1) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
 
     let mut out = String::new();
-    let result = crate::block_on(execute(command, &mut out));
+    let result = crate::block_on(execute_alert_subcommand(command, &mut out));
     print!("{out}");
 
     match result {
@@ -171,7 +171,7 @@ pub fn run(args: Vec<String>) -> ExitCode {
     }
 }
 
-async fn execute(command: AlertCommand, out: &mut String) -> Result<(), String> {
+async fn execute_alert_subcommand(command: AlertCommand, out: &mut String) -> Result<(), String> {
     let AlertCommand { common, what: subcommand } = command;
     let client = Client::new(&common)?;
     match subcommand {
@@ -182,40 +182,43 @@ async fn execute(command: AlertCommand, out: &mut String) -> Result<(), String> 
                 percent_encode(&receiver)
             );
             append_filter_params(&mut path, matchers);
-            let alerts = client.get(&path).await?;
+            let alerts = client.get_json(&path).await?;
             print::write_alerts(out, &common, alerts)?;
         }
         AlertSubcommand::Add { generator_url, start, end, annotation, labels } => {
             let alert = json!({
-                "labels": parse_pairs(expand_alert_name(labels), "labels")?,
-                "annotations": parse_pairs(annotation, "annotations")?,
+                "labels": parse_key_value_pairs(expand_alert_name(labels), "labels")?,
+                "annotations": parse_key_value_pairs(annotation, "annotations")?,
                 "startsAt": format_api_time(start.as_deref())?,
                 "endsAt": format_api_time(end.as_deref())?,
                 "generatorURL": generator_url,
             });
-            client.send(Method::POST, "/api/v2/alerts", Some(&json!([alert]))).await?;
+            client.send_json_request(Method::POST, "/api/v2/alerts", Some(&json!([alert]))).await?;
         }
-        AlertSubcommand::Silence(silences) => silences::run(silences, &client, &common, out).await?,
+        AlertSubcommand::Silence(silences) => {
+            silences::run_silence_command(silences, &client, &common, out).await?
+        }
         AlertSubcommand::Config(ConfigCommand::Show) => {
-            let status = client.get("/api/v2/status").await?;
-            print::write_config(out, common.output, &status);
+            let status = client.get_json("/api/v2/status").await?;
+            print::write_alertmanager_config(out, common.output, &status);
         }
         AlertSubcommand::Config(ConfigCommand::Routes(routes)) | AlertSubcommand::Routes(routes) => {
-            routes::run(routes, &client, out).await?;
+            routes::run_routes_command(routes, &client, out).await?;
         }
         AlertSubcommand::CheckConfig { files } => routes::check_config_files(&files, out)?,
-        AlertSubcommand::Template(command) => template::run(command, now_ms(), out)?,
+        AlertSubcommand::Template(command) => template::run_template_command(command, now_ms(), out)?,
         AlertSubcommand::Log { failed, limit, words } => {
             let search = percent_encode(&words.join(" "));
             let path = format!("/api/v1/notification_log?limit={limit}&failed={failed}&search={search}");
-            let log = client.get(&path).await?;
+            let log = client.get_json(&path).await?;
             print::write_notification_log(out, &common, &log["data"]);
         }
     }
     Ok(())
 }
 
-/// Appends `matchers` to `path` as `filter` parameters. The first may be a bare alert name.
+/// Appends `matchers` to the URL `path` as `filter` parameters. The first matcher may be a bare
+/// alert name.
 fn append_filter_params(path: &mut String, matchers: Vec<String>) {
     for matcher in expand_alert_name(matchers) {
         path.push_str("&filter=");
@@ -235,8 +238,9 @@ fn expand_alert_name(mut args: Vec<String>) -> Vec<String> {
     args
 }
 
-/// Parses arguments such as `a=b` into a JSON object. `kind` names them in the error message.
-fn parse_pairs(texts: Vec<String>, kind: &str) -> Result<Map<String, Value>, String> {
+/// Parses arguments such as `a=b` into a JSON object. `kind`, such as "labels", names the arguments
+/// in the error message.
+fn parse_key_value_pairs(texts: Vec<String>, kind: &str) -> Result<Map<String, Value>, String> {
     let mut pairs = Map::new();
     for text in texts {
         let matcher = alert::parse_matcher(&text)?;
@@ -257,7 +261,7 @@ fn format_api_time(text: Option<&str>) -> Result<String, String> {
 }
 
 /// Parses a timestamp of an API response into milliseconds. Returns 0 if it is missing or invalid.
-fn timestamp_ms(value: &Value) -> i64 {
+fn parse_api_timestamp_ms(value: &Value) -> i64 {
     value.as_str().and_then(parse_rfc3339).unwrap_or_default()
 }
 
@@ -266,8 +270,8 @@ fn now_ms() -> i64 {
 }
 
 impl CommonFlags {
-    fn format_date(&self, value: &Value) -> String {
-        Time::from_ms(timestamp_ms(value)).format(&self.date_format)
+    fn format_api_timestamp(&self, value: &Value) -> String {
+        Time::from_ms(parse_api_timestamp_ms(value)).format(&self.date_format)
     }
 }
 
@@ -310,6 +314,6 @@ mod tests {
 
         assert!(parse(&["add"]).is_err() && parse(&["silence", "nothing"]).is_err());
         assert_eq!(expand_alert_name(vec!["Down".into(), "a=b".into()]), ["alertname=\"Down\"", "a=b"]);
-        assert!(parse_pairs(vec!["a=~b".into()], "labels").is_err());
+        assert!(parse_key_value_pairs(vec!["a=~b".into()], "labels").is_err());
     }
 }

@@ -17,8 +17,8 @@ use crate::query::Server;
 /// The maximum number of evaluations of a rule per request. Servers accept queries of up to 11,000
 /// points.
 const MAX_POINTS_PER_REQUEST: i64 = 10_000;
-/// How far the default end time lies in the past, in milliseconds. Newer samples are left to the
-/// running rules.
+/// How far the default end time of a backfill lies in the past, in milliseconds. Newer samples are
+/// left to the server's regular rule evaluation.
 const DEFAULT_END_OFFSET_MS: i64 = 3 * 3_600_000;
 
 #[derive(Parser, Debug)]
@@ -72,10 +72,10 @@ pub(crate) fn parse_interval_flag(text: &str) -> Result<i64, String> {
     if ms > 0 { Ok(ms) } else { Err("must be positive".to_owned()) }
 }
 
-/// Runs the command with the arguments after `backfill rules`.
+/// Runs `isobar backfill rules` with the arguments that follow the command name.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-pub fn run(args: Vec<String>) -> ExitCode {
-    let command: Backfill = match crate::parse("isobar backfill rules", args, 2) {
+pub fn run_backfill_command(args: Vec<String>) -> ExitCode {
+    let command: Backfill = match crate::parse_command_args("isobar backfill rules", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
@@ -99,18 +99,19 @@ async fn backfill_rules(command: Backfill) -> Result<(), String> {
     for file in &command.files {
         let name = file.to_string_lossy();
         let text = std::fs::read_to_string(file).map_err(|error| format!("{name}: {error}"))?;
-        let rules = ruler::parse(&text, false, &ParseOptions::default())
+        let rules = ruler::parse_rule_file(&text, false, &ParseOptions::default())
             .map_err(|e| format!("{name}: {}", e.join("; ")))?;
 
         let intervals = rules
             .groups
             .iter()
             .map(|group| if group.interval > 0 { group.interval } else { command.interval });
-        let span = intervals.min().unwrap_or(command.interval).saturating_mul(MAX_POINTS_PER_REQUEST);
+        let max_request_range_ms =
+            intervals.min().unwrap_or(command.interval).saturating_mul(MAX_POINTS_PER_REQUEST);
 
         let mut from = command.start;
         while from <= end {
-            let until = from.saturating_add(span).min(end);
+            let until = from.saturating_add(max_request_range_ms).min(end);
             // Global rules use a separate parameter, so that an older server does not backfill them
             // as local rules.
             let rules = (if command.global { "global_rules" } else { "rules" }, text.as_str());
@@ -171,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_are_checked() {
+    fn invalid_backfill_arguments_are_rejected() {
         let parse =
             |args: &[&str]| Backfill::try_parse_from([&["x"], args].concat()).map_err(|e| e.to_string());
         let command = parse(&["--start=2026-01-01T00:00:00Z", "--eval-interval=30s", "r.yml"]).unwrap();

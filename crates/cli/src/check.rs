@@ -67,17 +67,17 @@ struct WebOptions {
     files: Vec<String>,
 }
 
-/// Runs `isobar check` with the arguments after it.
+/// Runs `isobar check` with the arguments that follow the command name.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub fn run(args: Vec<String>) -> ExitCode {
+pub fn run_check_command(args: Vec<String>) -> ExitCode {
     let mut args = args.into_iter();
     match args.next().as_deref() {
         Some("config") => {}
-        Some("metrics") => return metrics::run(args.collect()),
+        Some("metrics") => return metrics::run_check_metrics(args.collect()),
         Some("rules") => return crate::rules::check_rule_files(args.collect()),
-        Some("slos") => return slos::run(args.collect()),
+        Some("slos") => return slos::run_check_slos(args.collect()),
         Some("web-config") => return check_web_config(args.collect()),
-        Some(help) if crate::is_help(help) => {
+        Some(help) if crate::is_help_argument(help) => {
             print!("{USAGE}");
             return ExitCode::SUCCESS;
         }
@@ -87,21 +87,21 @@ pub fn run(args: Vec<String>) -> ExitCode {
         }
     }
 
-    let options: Options = match crate::parse("isobar check config", args.collect(), 2) {
+    let options: Options = match crate::parse_command_args("isobar check config", args.collect(), 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let (enabled, warnings) = features::parse_feature_names(&options.enable_feature);
+    let (enabled_features, warnings) = features::parse_feature_names(&options.enable_feature);
     for warning in warnings {
         eprintln!("isobar: {warning}");
     }
 
-    #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
+    #[allow(clippy::disallowed_methods, reason = "the server reads the environment too")]
     let env = |name: &str| std::env::var(name).ok();
     let mut all_valid = true;
     let mut has_lint_findings = false;
     for file in &options.files {
-        let report = check_config_file(file, &options, &enabled.parser, &env);
+        let report = check_config_file(file, &options, &enabled_features.parser, &env);
         print!("{}", report.stdout);
         eprint!("{}", report.stderr);
         all_valid &= report.is_valid;
@@ -118,7 +118,7 @@ pub fn run(args: Vec<String>) -> ExitCode {
 /// Runs `isobar check web-config`.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 fn check_web_config(args: Vec<String>) -> ExitCode {
-    let WebOptions { files } = match crate::parse("isobar check web-config", args, 2) {
+    let WebOptions { files } = match crate::parse_command_args("isobar check web-config", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
@@ -157,7 +157,7 @@ fn check_config_file(
         stdout: format!("Checking {}\n", path.display()),
         ..CheckReport::default()
     };
-    let loaded = match config::load_file(path, env) {
+    let loaded = match config::load_config_file(path, env) {
         Ok(loaded) => loaded,
         Err(error) => {
             report.add_failure(&error.to_string());
@@ -169,7 +169,7 @@ fn check_config_file(
     if let Some(error) = options.agent.then(|| config::check_agent_config(&loaded).err()).flatten() {
         report.add_failure(&error);
     }
-    if let Err(error) = config::flags::check_file_values(&loaded.isobar.flags) {
+    if let Err(error) = config::flags::check_config_file_flags(&loaded.isobar.flags) {
         report.add_failure(&error);
     }
 
@@ -183,7 +183,10 @@ fn check_config_file(
                 .and_then(|(config, _)| config.with_extras(extras))
             {
                 Ok(config) => {
-                    config.inactive_settings.iter().for_each(|setting| report.note_no_effect(setting));
+                    config
+                        .inactive_settings
+                        .iter()
+                        .for_each(|setting| report.report_inactive_setting(setting));
                     for warning in &config.warnings {
                         report.add_line(&format!("  WARNING: {}:{warning}", file.display()));
                     }
@@ -222,7 +225,7 @@ fn check_config_file(
     for setting in &loaded.unsupported {
         report.add_failure(setting);
     }
-    loaded.inactive_keys.iter().for_each(|setting| report.note_no_effect(setting));
+    loaded.inactive_keys.iter().for_each(|setting| report.report_inactive_setting(setting));
 
     if report.is_valid {
         report.add_line(&format!(" SUCCESS: {} is valid prometheus config file syntax", path.display()));
@@ -235,11 +238,12 @@ fn check_config_file(
     if report.is_valid && !options.syntax_only {
         match loaded.load_rules(parser) {
             Ok((_, groups)) => {
-                for warning in rule_warnings(&loaded, groups, parser) {
+                for warning in collect_rule_warnings(&loaded, groups, parser) {
                     report.add_line(&format!("  WARNING: {warning}"));
                 }
             }
-            // A server does not ignore unknown fields.
+            // The error is only a warning with `--ignore-unknown-fields`: rules are loaded here as
+            // a server loads them, and a server rejects unknown fields.
             Err(error) if options.ignore_unknown_fields => report.add_line(&format!("  WARNING: {error}")),
             Err(error) => report.add_failure(&error),
         }
@@ -249,9 +253,14 @@ fn check_config_file(
 
 /// Returns the warnings about the rule `groups` of a configuration, including its SLOs and
 /// aggregations.
-fn rule_warnings(loaded: &LoadedConfig, mut groups: Vec<ruler::Group>, parser: &ParseOptions) -> Vec<String> {
-    let mut warnings: Vec<String> = groups.iter().flat_map(ruler::Group::region_warnings).collect();
-    // An invalid SLO file has been reported already.
+fn collect_rule_warnings(
+    loaded: &LoadedConfig,
+    mut groups: Vec<ruler::Group>,
+    parser: &ParseOptions,
+) -> Vec<String> {
+    let mut warnings: Vec<String> = groups.iter().flat_map(ruler::Group::region_label_warnings).collect();
+    // The error for an invalid SLO file is dropped here, because `check_config_file` has already
+    // reported it.
     drop(loaded.load_slos(&mut groups, parser));
 
     let tenant = loaded.isobar.default_tenant.clone().unwrap_or_else(model::TenantId::anonymous);
@@ -271,12 +280,12 @@ fn rule_warnings(loaded: &LoadedConfig, mut groups: Vec<ruler::Group>, parser: &
 /// Checks a rule file, including its expressions and templates.
 fn check_rule_file(path: &Path, options: &Options, parser: &ParseOptions, report: &mut CheckReport) {
     let name = path.to_string_lossy();
-    let lint = options.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
-    let result = ruler::check_text(
+    let should_lint = options.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
+    let result = ruler::check_rule_file_text(
         &name,
         &name,
         config::read_text_file(path),
-        lint,
+        should_lint,
         options.ignore_unknown_fields,
         parser,
     );
@@ -315,9 +324,9 @@ fn check_referenced_files(
     }
 
     let mut rule_files = Vec::new();
-    for (pattern, _) in loaded.rule_patterns() {
+    for (pattern, _) in loaded.rule_file_patterns() {
         match golang::glob::glob(pattern) {
-            Ok(paths) if paths.is_empty() && !golang::glob::has_meta(pattern) => {
+            Ok(paths) if paths.is_empty() && !golang::glob::has_glob_metacharacter(pattern) => {
                 report_missing(
                     report,
                     pattern.as_ref(),
@@ -341,7 +350,7 @@ impl CheckReport {
         let _ = writeln!(self.stdout, "{line}");
     }
 
-    fn note_no_effect(&mut self, setting: &str) {
+    fn report_inactive_setting(&mut self, setting: &str) {
         self.add_line(&format!("  NOTE: {setting} is accepted but has no effect yet"));
     }
 
@@ -355,7 +364,7 @@ impl CheckReport {
 mod tests {
     use super::*;
 
-    fn run_check(dir: &Path, text: &str) -> CheckReport {
+    fn check_config_text(dir: &Path, text: &str) -> CheckReport {
         let path = dir.join("prometheus.yml");
         std::fs::write(&path, text).unwrap();
         let options = Options::try_parse_from(["check", "prometheus.yml"]).unwrap();
@@ -363,25 +372,27 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_parsed_with_their_expressions() {
+    fn rule_files_are_checked_including_their_expressions() {
         let dir = tempfile::tempdir().unwrap();
-        let rules = |text: &str| {
+        let check_rules = |text: &str| {
             std::fs::write(dir.path().join("rules.yml"), text).unwrap();
-            run_check(dir.path(), "rule_files: ['*rules.yml']\n")
+            check_config_text(dir.path(), "rule_files: ['*rules.yml']\n")
         };
-        let rule = |expr: &str| format!("groups: [{{name: g, rules: [{{record: a, expr: '{expr}'}}]}}]\n");
+        let rule_file_text =
+            |expr: &str| format!("groups: [{{name: g, rules: [{{record: a, expr: '{expr}'}}]}}]\n");
 
-        let good = rules(&rule("sum(up)"));
+        let good = check_rules(&rule_file_text("sum(up)"));
         assert!(good.is_valid && good.stdout.contains("SUCCESS: 1 rules found"), "{good:?}");
 
-        let bad = rules(&rule("sum(up"));
+        let bad = check_rules(&rule_file_text("sum(up"));
         assert!(!bad.is_valid && bad.stderr.contains("rules.yml") && bad.stderr.contains("parse"), "{bad:?}");
 
-        let unknown = rules("groups: [{name: g, rule: []}]\n");
+        let unknown = check_rules("groups: [{name: g, rule: []}]\n");
         assert!(!unknown.is_valid && unknown.stderr.contains("field rule not found"), "{unknown:?}");
 
-        let twice = rules("groups: [{name: g, rules: [{record: a, expr: up}, {record: a, expr: down}]}]\n");
-        assert!(twice.is_valid && twice.has_lint_findings, "{twice:?}");
+        let duplicate =
+            check_rules("groups: [{name: g, rules: [{record: a, expr: up}, {record: a, expr: down}]}]\n");
+        assert!(duplicate.is_valid && duplicate.has_lint_findings, "{duplicate:?}");
     }
 
     #[test]
@@ -390,7 +401,7 @@ mod tests {
         std::fs::write(dir.path().join("targets.json"), r#"[{"targets": ["a:1"]}]"#).unwrap();
         std::fs::write(dir.path().join("rules.yml"), "groups: []\n").unwrap();
         let good = "rule_files: [rules.yml]\nscrape_configs:\n- job_name: a\n  file_sd_configs:\n  - files: [targets.json, none.json]\n";
-        let report = run_check(dir.path(), good);
+        let report = check_config_text(dir.path(), good);
         assert!(report.is_valid, "{report:?}");
         for part in ["SUCCESS: 1 rule files found", "WARNING: file ", "is valid prometheus config"] {
             assert!(report.stdout.contains(part), "{part}: {}", report.stdout);
@@ -404,14 +415,14 @@ mod tests {
         ] {
             let text = format!("route: {{receiver: a}}\nreceivers: {receivers}\ntracing: {{}}\n");
             std::fs::write(dir.path().join("am.yml"), text).unwrap();
-            let report = run_check(dir.path(), alerting);
+            let report = check_config_text(dir.path(), alerting);
             assert!(!report.is_valid && report.stderr.contains(expected), "{report:?}");
         }
-        let report = run_check(dir.path(), "isobar: {alertmanager_file: am.yml}\n");
+        let report = check_config_text(dir.path(), "isobar: {alertmanager_file: am.yml}\n");
         assert!(report.is_valid && report.stdout.contains("NOTE: tracing"), "{report:?}");
 
         let missing = "scrape_configs:\n- job_name: a\n  authorization: {credentials_file: nope}\n";
-        let report = run_check(dir.path(), missing);
+        let report = check_config_text(dir.path(), missing);
         assert!(
             !report.is_valid && report.stderr.contains("error checking authorization credentials file"),
             "{report:?}"
@@ -423,12 +434,12 @@ mod tests {
             ("proxy_url: 'ftp://a'", "must be one of http, https"),
         ] {
             let unusable = format!("scrape_configs:\n- job_name: a\n  {http}\n");
-            let report = run_check(dir.path(), &unusable);
+            let report = check_config_text(dir.path(), &unusable);
             assert!(!report.is_valid && report.stderr.contains(expected), "{report:?}");
         }
 
         std::fs::write(dir.path().join("targets.json"), r#"[{"targets": ["http://a/"]}]"#).unwrap();
-        let report = run_check(dir.path(), good);
+        let report = check_config_text(dir.path(), good);
         assert!(!report.is_valid && report.stderr.contains("is not a valid hostname"), "{report:?}");
     }
 
@@ -437,7 +448,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("prometheus.yml");
         let options = Options::parse_from(["check", "--allow-missing-external-files", "prometheus.yml"]);
-        for (file, is_good) in
+        for (file, is_accepted) in
             [("/nonexistent/a.yml", true), ("../nonexistent/a.yml", true), ("a.yml", false)]
         {
             std::fs::write(&path, format!("rule_files: [{file}]\nisobar: {{alertmanager_file: {file}}}\n"))
@@ -445,7 +456,7 @@ mod tests {
             let report = check_config_file(&path, &options, &ParseOptions::default(), &|_| None);
             assert_eq!(
                 (report.is_valid, report.stdout.contains("WARNING")),
-                (is_good, is_good),
+                (is_accepted, is_accepted),
                 "{report:?}"
             );
         }
@@ -454,7 +465,7 @@ mod tests {
     #[test]
     fn errors_include_file_line_and_column() {
         let dir = tempfile::tempdir().unwrap();
-        let report = run_check(dir.path(), "scrape_configs:\n- job_name: a\n  scrap_interval: 1s\n");
+        let report = check_config_text(dir.path(), "scrape_configs:\n- job_name: a\n  scrap_interval: 1s\n");
         assert!(!report.is_valid);
         assert!(
             report.stderr.contains("prometheus.yml:3:3: field scrap_interval not found"),

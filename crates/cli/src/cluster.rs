@@ -2,8 +2,8 @@
 //! `isobar cluster recover` without `--lost` works on the data directory of a stopped node.
 //! Exit codes: 0 success, 1 failure, 2 usage error.
 //!
-//! This module has the command line and the requests. `cluster/render.rs` and `cluster/targets.rs` format responses, and
-//! `cluster/moves.rs` waits for replica moves.
+//! This module defines the command-line arguments and sends the requests. `cluster/render.rs` and
+//! `cluster/targets.rs` format responses, and `cluster/moves.rs` waits for replica moves.
 
 pub mod federation;
 mod moves;
@@ -24,7 +24,7 @@ use serde_json::Value;
 
 use crate::query::Server;
 
-/// The refresh interval of `--watch`.
+/// The refresh interval of `isobar cluster status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Parser, Debug)]
@@ -79,7 +79,7 @@ enum ClusterSubcommand {
         #[command(flatten)]
         at: ServerFlags,
         /// Settings to change, as KEY=VALUE.
-        #[arg(value_name = "KEY=VALUE", value_parser = parse_assignment)]
+        #[arg(value_name = "KEY=VALUE", value_parser = parse_key_value_argument)]
         changes: Vec<(String, String)>,
     },
     /// Transfer the leadership of a shard to a node.
@@ -173,7 +173,8 @@ enum ClusterSubcommand {
     },
 }
 
-/// Parses the duration of `maintenance` into milliseconds. `off` is 0.
+/// Parses the duration argument of `isobar cluster maintenance` into milliseconds. Returns 0 for
+/// `off`.
 fn parse_maintenance_duration(text: &str) -> Result<i64, String> {
     match text {
         "off" => Ok(0),
@@ -181,31 +182,32 @@ fn parse_maintenance_duration(text: &str) -> Result<i64, String> {
     }
 }
 
-fn parse_assignment(text: &str) -> Result<(String, String), String> {
+fn parse_key_value_argument(text: &str) -> Result<(String, String), String> {
     let (key, value) =
         text.split_once('=').ok_or_else(|| format!("{text:?} is not of the form KEY=VALUE"))?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Runs `isobar cluster` with the arguments after it.
-pub fn run(args: Vec<String>) -> ExitCode {
-    parse_and_run("isobar cluster", args, async |command: ClusterCommand| {
+/// Runs `isobar cluster` with the arguments that follow the command name.
+pub fn run_cluster_command(args: Vec<String>) -> ExitCode {
+    parse_and_run_command("isobar cluster", args, async |command: ClusterCommand| {
         execute_subcommand(&command.what).await
     })
 }
 
-/// Parses the arguments of command `name`, runs `work` and prints its output or error.
+/// Parses the arguments of the command `name`, passes them to `execute`, and prints the output or
+/// error that it returns.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-fn parse_and_run<C: Parser>(
+fn parse_and_run_command<C: Parser>(
     name: &str,
     args: Vec<String>,
-    work: impl AsyncFnOnce(C) -> Result<String, String>,
+    execute: impl AsyncFnOnce(C) -> Result<String, String>,
 ) -> ExitCode {
-    let command: C = match crate::parse(name, args, 2) {
+    let command: C = match crate::parse_command_args(name, args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    match crate::block_on(work(command)) {
+    match crate::block_on(execute(command)) {
         Ok(text) => {
             print!("{text}");
             ExitCode::SUCCESS
@@ -221,7 +223,7 @@ fn parse_and_run<C: Parser>(
 async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, String> {
     match subcommand {
         ClusterSubcommand::Status { at: server, watch: true, .. } => loop {
-            let screen = match request_data(server, &Method::GET, "cluster/status", "").await {
+            let screen = match request_api_data(server, &Method::GET, "cluster/status", "").await {
                 Ok(status) => render::render_status(&status),
                 Err(message) => format!("{message}\n"),
             };
@@ -230,12 +232,12 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             tokio::time::sleep(WATCH_INTERVAL).await;
         },
         ClusterSubcommand::Status { at: server, json, .. } => {
-            let status = request_data(server, &Method::GET, "cluster/status", "").await?;
+            let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
             Ok(if *json { format!("{status:#}\n") } else { render::render_status(&status) })
         }
         ClusterSubcommand::Targets { at: server, unhealthy, job, json } => {
             let query = format!("targets?own=true&state=active&scrapePool={}", percent_encode(job));
-            let response = request_json(server, &Method::GET, &query, "").await?;
+            let response = request_api_json(server, &Method::GET, &query, "").await?;
             Ok(if *json {
                 format!("{:#}\n", response["data"])
             } else {
@@ -243,19 +245,19 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             })
         }
         ClusterSubcommand::Settings { at: server, changes } if changes.is_empty() => {
-            let status = request_data(server, &Method::GET, "cluster/status", "").await?;
+            let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
             Ok(render::render_settings(&status))
         }
         ClusterSubcommand::Settings { at: server, changes } => {
             let form: Vec<_> =
                 changes.iter().map(|(k, v)| format!("{}={}", percent_encode(k), percent_encode(v))).collect();
-            request_data(server, &Method::POST, "cluster/settings", &form.join("&")).await?;
-            let status = request_data(server, &Method::GET, "cluster/status", "").await?;
+            request_api_data(server, &Method::POST, "cluster/settings", &form.join("&")).await?;
+            let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
             Ok(render::render_settings(&status))
         }
         ClusterSubcommand::TransferLeader { at: server, shard, node } => {
             let form = format!("shard={shard}&node={}", percent_encode(node));
-            request_data(server, &Method::POST, "cluster/transfer_leader", &form).await?;
+            request_api_data(server, &Method::POST, "cluster/transfer_leader", &form).await?;
             Ok(format!("transferred the leadership of shard {shard}\n"))
         }
         ClusterSubcommand::Move { at: server, shard, from, to } => {
@@ -265,8 +267,13 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             moves::drain_node(server, node, *fewer_zones).await
         }
         ClusterSubcommand::Undrain { at: server, node } => {
-            request_data(server, &Method::POST, "cluster/undrain", &format!("node={}", percent_encode(node)))
-                .await?;
+            request_api_data(
+                server,
+                &Method::POST,
+                "cluster/undrain",
+                &format!("node={}", percent_encode(node)),
+            )
+            .await?;
             Ok(format!("{node} accepts replicas again\n"))
         }
         ClusterSubcommand::Rebalance { at: server, dry_run } => {
@@ -277,7 +284,7 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
                 0 => "0".to_owned(),
                 ms => model::time::format_rfc3339(SystemClock::new().now_ms().saturating_add(*ms)),
             };
-            request_data(
+            request_api_data(
                 server,
                 &Method::POST,
                 "cluster/settings",
@@ -290,8 +297,13 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             })
         }
         ClusterSubcommand::Replace { at: server, node } => {
-            request_data(server, &Method::POST, "cluster/replace", &format!("node={}", percent_encode(node)))
-                .await?;
+            request_api_data(
+                server,
+                &Method::POST,
+                "cluster/replace",
+                &format!("node={}", percent_encode(node)),
+            )
+            .await?;
             Ok(format!(
                 "{node} is considered lost: a node that joins with an empty data directory and --node.name={node} replaces it\n"
             ))
@@ -306,8 +318,8 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             );
             moves::print_progress("checking the surviving replicas; a recovery can take a minute\n");
 
-            let response = request_data(server, &Method::POST, "cluster/recover", &form).await?;
-            let steps = render::array_field(&response, "steps").iter().filter_map(Value::as_str);
+            let response = request_api_data(server, &Method::POST, "cluster/recover", &form).await?;
+            let steps = render::json_array_field(&response, "steps").iter().filter_map(Value::as_str);
             Ok(steps.map(|step| format!("{step}\n")).collect())
         }
         ClusterSubcommand::CreateSecret(options) => {
@@ -327,7 +339,7 @@ async fn recover_stopped_node(data_dir: &Path, accept_data_loss: bool) -> Result
         ));
     }
 
-    crate::logging::init("warn", "logfmt");
+    crate::logging::init_logging("warn", "logfmt");
     let config = ReplicationConfig { data_dir: data_dir.to_path_buf(), ..ReplicationConfig::default() };
     let recovered = tokio::task::spawn_blocking(move || Replication::recover_offline(&config)).await;
     let steps = recovered.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
@@ -335,17 +347,22 @@ async fn recover_stopped_node(data_dir: &Path, accept_data_loss: bool) -> Result
 }
 
 /// Sends an API request and returns the `data` of the response, or the server's error message.
-async fn request_data(
+async fn request_api_data(
     server: &ServerFlags,
     method: &Method,
     path: &str,
     form: &str,
 ) -> Result<Value, String> {
-    Ok(request_json(server, method, path, form).await?["data"].take())
+    Ok(request_api_json(server, method, path, form).await?["data"].take())
 }
 
 /// Sends an API request and returns the whole JSON response, or the server's error message.
-async fn request_json(flags: &ServerFlags, method: &Method, path: &str, form: &str) -> Result<Value, String> {
+async fn request_api_json(
+    flags: &ServerFlags,
+    method: &Method,
+    path: &str,
+    form: &str,
+) -> Result<Value, String> {
     let server = Server {
         server: flags.server.clone(),
         headers: flags.headers.clone(),
@@ -368,7 +385,7 @@ async fn request_json(flags: &ServerFlags, method: &Method, path: &str, form: &s
 mod tests {
     use super::*;
 
-    fn parse(args: &[&str]) -> Result<ClusterCommand, String> {
+    fn parse_cluster_args(args: &[&str]) -> Result<ClusterCommand, String> {
         let argv = std::iter::once("isobar cluster").chain(args.iter().copied());
         ClusterCommand::try_parse_from(argv).map_err(|e| e.to_string())
     }
@@ -376,39 +393,40 @@ mod tests {
     #[test]
     fn subcommand_arguments_are_parsed_and_validated() {
         assert!(matches!(
-            parse(&["status", "--watch"]).unwrap().what,
+            parse_cluster_args(&["status", "--watch"]).unwrap().what,
             ClusterSubcommand::Status { watch: true, .. }
         ));
-        let settings = parse(&["settings", "replication-factor=3", "--server=http://x:1"]).unwrap();
+        let settings =
+            parse_cluster_args(&["settings", "replication-factor=3", "--server=http://x:1"]).unwrap();
         assert!(matches!(&settings.what, ClusterSubcommand::Settings { changes, at }
             if changes[0].1 == "3" && at.server == "http://x:1"));
-        assert!(parse(&["settings", "replication-factor"]).is_err());
+        assert!(parse_cluster_args(&["settings", "replication-factor"]).is_err());
 
         assert!(matches!(
-            parse(&["transfer-leader", "3", "b"]).unwrap().what,
+            parse_cluster_args(&["transfer-leader", "3", "b"]).unwrap().what,
             ClusterSubcommand::TransferLeader { shard: 3, .. }
         ));
-        assert!(parse(&["transfer-leader", "x", "b"]).is_err());
+        assert!(parse_cluster_args(&["transfer-leader", "x", "b"]).is_err());
 
-        let targets = parse(&["targets", "--unhealthy", "--job=node"]).unwrap().what;
+        let targets = parse_cluster_args(&["targets", "--unhealthy", "--job=node"]).unwrap().what;
         assert!(
             matches!(targets, ClusterSubcommand::Targets { unhealthy: true, json: false, job, .. } if job == "node")
         );
-        assert!(parse(&["remove"]).is_err());
+        assert!(parse_cluster_args(&["remove"]).is_err());
         assert!(matches!(
-            parse(&["move", "3", "a", "d"]).unwrap().what,
+            parse_cluster_args(&["move", "3", "a", "d"]).unwrap().what,
             ClusterSubcommand::Move { shard: 3, .. }
         ));
         assert!(matches!(
-            parse(&["drain", "b"]).unwrap().what,
+            parse_cluster_args(&["drain", "b"]).unwrap().what,
             ClusterSubcommand::Drain { fewer_zones: false, .. }
         ));
         assert!(matches!(
-            parse(&["rebalance", "--dry-run"]).unwrap().what,
+            parse_cluster_args(&["rebalance", "--dry-run"]).unwrap().what,
             ClusterSubcommand::Rebalance { dry_run: true, .. }
         ));
 
-        let maintenance_ms = |text: &str| match parse(&["maintenance", text])?.what {
+        let maintenance_ms = |text: &str| match parse_cluster_args(&["maintenance", text])?.what {
             ClusterSubcommand::Maintenance { duration, .. } => Ok(duration),
             other => Err(format!("{other:?}")),
         };
@@ -416,13 +434,14 @@ mod tests {
         assert!(maintenance_ms("soon").is_err());
 
         assert!(
-            matches!(parse(&["replace", "b"]).unwrap().what, ClusterSubcommand::Replace { node, .. } if node == "b")
+            matches!(parse_cluster_args(&["replace", "b"]).unwrap().what, ClusterSubcommand::Replace { node, .. } if node == "b")
         );
-        let recover = parse(&["recover", "--storage.tsdb.path=x", "--accept-data-loss"]).unwrap();
+        let recover =
+            parse_cluster_args(&["recover", "--storage.tsdb.path=x", "--accept-data-loss"]).unwrap();
         assert!(matches!(recover.what, ClusterSubcommand::Recover { accept_data_loss: true, .. }));
-        let online = parse(&["recover", "--lost=a,b"]).unwrap();
+        let online = parse_cluster_args(&["recover", "--lost=a,b"]).unwrap();
         assert!(matches!(online.what, ClusterSubcommand::Recover { lost, .. } if lost == ["a", "b"]));
-        assert!(parse(&["recover", "--lost=a", "--storage.tsdb.path=x"]).is_err());
-        assert!(parse(&["recover", "--server=x", "--accept-data-loss"]).is_err());
+        assert!(parse_cluster_args(&["recover", "--lost=a", "--storage.tsdb.path=x"]).is_err());
+        assert!(parse_cluster_args(&["recover", "--server=x", "--accept-data-loss"]).is_err());
     }
 }

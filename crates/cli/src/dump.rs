@@ -1,8 +1,8 @@
 //! `isobar tsdb dump`: writes the samples of a server as OpenMetrics, from which promtool creates blocks. Exit codes:
 //! 0 success, 1 failure, 2 usage error.
 //!
-//! It reads one metric at a time through remote read, in time windows that adapt to a bound on the size of a response.
-//! `dump/openmetrics.rs` writes the text.
+//! The command reads one metric at a time through remote read, in time windows that are resized to
+//! keep each response below a size limit. `dump/openmetrics.rs` writes the text.
 
 mod openmetrics;
 
@@ -27,21 +27,23 @@ use tokio::time::Instant;
 
 use crate::backfill::parse_timestamp_flag;
 use crate::query::client::{Client, Form};
-use crate::query::{Server, format_seconds};
-use openmetrics::Writer;
+use crate::query::{Server, format_ms_as_seconds};
+use openmetrics::DumpWriter;
 
-/// The default start: the year 1, the earliest that RFC 3339 can express.
-const EARLIEST: i64 = -62_135_596_800_000;
-/// The maximum size of one response, both compressed and decompressed.
+/// The default start time of a dump, in Unix milliseconds: the year 1, the earliest that RFC 3339
+/// can express.
+const EARLIEST_TIMESTAMP_MS: i64 = -62_135_596_800_000;
+/// The maximum size of one remote read response, both compressed and decompressed.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// The initial time window of each metric, in milliseconds.
-const FIRST_WINDOW: i64 = 2 * 3_600_000;
-/// The longest window, ms. It bounds the work that a server wastes where dense data follows a long gap.
-const MAX_WINDOW: i64 = 32 * 86_400_000;
-/// The factor by which a window grows and shrinks.
+/// The length of the first time window that is read of each metric, in milliseconds.
+const INITIAL_WINDOW_MS: i64 = 2 * 3_600_000;
+/// The longest time window of a remote read request, in milliseconds. It limits the work that a
+/// server wastes on an oversized request where dense data follows a long gap.
+const MAX_WINDOW_MS: i64 = 32 * 86_400_000;
+/// The factor by which the time window of remote read requests grows or shrinks.
 const WINDOW_FACTOR: i64 = 4;
-/// The number of retries of a read. With a backoff from one second, they outlast a leader election
-/// or a restart.
+/// The maximum number of retries of a remote read request. With an exponential backoff that starts
+/// at one second, the retries outlast a leader election or a restart.
 const MAX_RETRIES: u32 = 5;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -72,7 +74,7 @@ struct Dump {
     end: Option<i64>,
 }
 
-/// A `--match` selector. One without matchers selects all series.
+/// A series selector from the `--match` flag. A selector without matchers selects all series.
 #[derive(Clone, Debug, Default)]
 struct Selector {
     text: String,
@@ -88,15 +90,15 @@ fn parse_match_flag(text: &str) -> Result<Selector, String> {
     Ok(Selector { text: text.to_owned(), matchers })
 }
 
-/// Runs the command with the arguments after `tsdb dump`.
+/// Runs `isobar tsdb dump` with the arguments that follow the command name.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-pub(crate) fn run(args: Vec<String>) -> ExitCode {
-    let command: Dump = match crate::parse("isobar tsdb dump", args, 2) {
+pub(crate) fn run_dump_command(args: Vec<String>) -> ExitCode {
+    let command: Dump = match crate::parse_command_args("isobar tsdb dump", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
 
-    let start = command.start.unwrap_or(EARLIEST);
+    let start = command.start.unwrap_or(EARLIEST_TIMESTAMP_MS);
     let end = command.end.unwrap_or_else(|| SystemClock::new().now_ms());
     if start > end {
         eprintln!("isobar: the start time is after the end time");
@@ -124,26 +126,34 @@ async fn dump_samples(command: Dump, start: i64, end: i64) -> Result<(), String>
     // have only a staleness marker in a range.
     let mut metrics: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (index, selector) in selectors.iter().enumerate() {
-        for name in fetch_metric_names(&client, selector, (start.min(EARLIEST), end), None).await? {
+        for name in
+            fetch_metric_names(&client, selector, (start.min(EARLIEST_TIMESTAMP_MS), end), None).await?
+        {
             metrics.entry(name).or_default().push(index);
         }
     }
 
     let data_start = find_data_start(&client, start, end).await?;
     eprintln!("dumping {} metrics up to {}", metrics.len(), format_rfc3339(end));
-    let mut writer = Writer::new(BufWriter::with_capacity(1 << 20, std::io::stdout().lock()));
+    let mut writer = DumpWriter::new(BufWriter::with_capacity(1 << 20, std::io::stdout().lock()));
     let mut last_progress = Instant::now();
 
     for (done, (name, indexes)) in metrics.iter().enumerate() {
         for &index in indexes {
             let mut matchers = selectors[index].matchers.clone();
             matchers.push(Matcher::equal(METRIC_NAME, name));
-            let mut reader =
-                Reader { client: &client, matchers, from: start, data_start, end, window: FIRST_WINDOW };
+            let mut reader = MetricReader {
+                client: &client,
+                matchers,
+                from: start,
+                data_start,
+                end,
+                window_ms: INITIAL_WINDOW_MS,
+            };
             while let Some(batch) =
-                reader.next_batch().await.map_err(|error| format!("failed to read {name}: {error}"))?
+                reader.read_next_batch().await.map_err(|error| format!("failed to read {name}: {error}"))?
             {
-                write_batch(&mut writer, &batch, &selectors[..index])?;
+                dump_batch(&mut writer, &batch, &selectors[..index])?;
                 if last_progress.elapsed() >= PROGRESS_INTERVAL {
                     last_progress = Instant::now();
                     let name = escape_for_terminal(name);
@@ -158,19 +168,19 @@ async fn dump_samples(command: Dump, start: i64, end: i64) -> Result<(), String>
         }
     }
 
-    for line in writer.finish().map_err(|error| write_error_message(&error))? {
+    for line in writer.finish_dump().map_err(|error| format_write_error(&error))? {
         eprintln!("{}", escape_for_terminal(&line));
     }
     Ok(())
 }
 
-fn write_error_message(error: &std::io::Error) -> String {
+fn format_write_error(error: &std::io::Error) -> String {
     format!("failed to write the dump: {error}")
 }
 
 /// Writes the series of `batch`, except those that were written for one of the `earlier` selectors.
-fn write_batch(
-    writer: &mut Writer<impl Write>,
+fn dump_batch(
+    writer: &mut DumpWriter<impl Write>,
     batch: &WriteBatch,
     earlier: &[Selector],
 ) -> Result<(), String> {
@@ -185,7 +195,7 @@ fn write_batch(
         }
         let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
         let histograms = &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
-        writer.write_series(&labels, samples, histograms).map_err(|error| write_error_message(&error))?;
+        writer.write_series(&labels, samples, histograms).map_err(|error| format_write_error(&error))?;
     }
     Ok(())
 }
@@ -197,79 +207,81 @@ async fn fetch_metric_names(
     limit: Option<usize>,
 ) -> Result<Vec<String>, String> {
     let mut form = Form::default();
-    form.add("own", "true");
-    form.add("start", &format_seconds(start));
-    form.add("end", &format_seconds(end));
+    form.add_param("own", "true");
+    form.add_param("start", &format_ms_as_seconds(start));
+    form.add_param("end", &format_ms_as_seconds(end));
     if !selector.matchers.is_empty() {
-        form.add("match[]", &selector.text);
+        form.add_param("match[]", &selector.text);
     }
     if let Some(limit) = limit {
-        form.add("limit", &limit.to_string());
+        form.add_param("limit", &limit.to_string());
     }
 
-    let failed = |reason: &str| format!("failed to list the metrics: {reason}");
+    let format_error = |reason: &str| format!("failed to list the metrics: {reason}");
     let response = client
         .call_api(Method::GET, "label/__name__/values", &form)
         .await
-        .map_err(|error| failed(&error.message))?;
+        .map_err(|error| format_error(&error.message))?;
     if let (None, Some(warning)) = (limit, response["warnings"][0].as_str()) {
-        return Err(failed(&format!("the list may be incomplete: {warning}")));
+        return Err(format_error(&format!("the list may be incomplete: {warning}")));
     }
-    serde_json::from_value(response["data"].clone()).map_err(|error| failed(&error.to_string()))
+    serde_json::from_value(response["data"].clone()).map_err(|error| format_error(&error.to_string()))
 }
 
-/// Finds a time shortly before the oldest sample from `start` on, by bisection.
+/// Finds, by bisection, a time shortly before the oldest sample at or after `start`.
 async fn find_data_start(client: &Client, start: i64, end: i64) -> Result<i64, String> {
-    let mut empty = start.max(EARLIEST);
-    let mut filled = end;
-    while filled.saturating_sub(empty) > FIRST_WINDOW {
-        let middle = empty.midpoint(filled);
-        if fetch_metric_names(client, &Selector::default(), (empty, middle), Some(1)).await?.is_empty() {
-            empty = middle;
+    let mut empty_until = start.max(EARLIEST_TIMESTAMP_MS);
+    let mut has_data_by = end;
+    while has_data_by.saturating_sub(empty_until) > INITIAL_WINDOW_MS {
+        let middle = empty_until.midpoint(has_data_by);
+        if fetch_metric_names(client, &Selector::default(), (empty_until, middle), Some(1)).await?.is_empty()
+        {
+            empty_until = middle;
         } else {
-            filled = middle;
+            has_data_by = middle;
         }
     }
-    Ok(empty)
+    Ok(empty_until)
 }
 
 /// Reads the series of one metric, one time window at a time.
-struct Reader<'a> {
+struct MetricReader<'a> {
     client: &'a Client,
     matchers: Vec<Matcher>,
     /// The first timestamp that has not been read.
     from: i64,
-    /// Hardly any data is expected before this time, so earlier time does not count towards the
-    /// window.
+    /// The approximate time of the oldest sample. Hardly any data is expected before it, so the
+    /// time range before it does not count towards the window length.
     data_start: i64,
     end: i64,
-    window: i64,
+    window_ms: i64,
 }
 
 enum ReadError {
-    /// A shorter window may succeed.
+    /// The response was too large; a request for a shorter time window may succeed.
     TooLarge(String),
-    /// A retry may succeed.
+    /// The read failed temporarily; a retry may succeed.
     Transient(String),
     Permanent(String),
 }
 
-impl Reader<'_> {
+impl MetricReader<'_> {
     #[allow(clippy::print_stderr, reason = "this is the command line")]
-    async fn next_batch(&mut self) -> Result<Option<WriteBatch>, String> {
+    async fn read_next_batch(&mut self) -> Result<Option<WriteBatch>, String> {
         let mut retries = 0;
         let mut has_shrunk = false;
         while self.from <= self.end {
             let begin = self.from.max(self.data_start).min(self.end);
-            let until = begin.saturating_add(self.window - 1).min(self.end);
-            match self.read_range(TimeRange::closed(self.from, until)).await {
+            let until = begin.saturating_add(self.window_ms - 1).min(self.end);
+            match self.remote_read_range(TimeRange::closed(self.from, until)).await {
                 Ok(response) => {
                     let bytes = response.batch.buffer.len() as i64;
                     if !has_shrunk && bytes * 2 * WINDOW_FACTOR < MAX_RESPONSE_BYTES as i64 {
-                        // An end in the far future must not take a request for each month.
+                        // The window is unlimited beyond the current time, so that an end time in
+                        // the far future does not cost one request per month.
                         let max_window =
-                            if until > SystemClock::new().now_ms() { i64::MAX } else { MAX_WINDOW };
-                        self.window = self.window.saturating_mul(WINDOW_FACTOR).min(max_window);
+                            if until > SystemClock::new().now_ms() { i64::MAX } else { MAX_WINDOW_MS };
+                        self.window_ms = self.window_ms.saturating_mul(WINDOW_FACTOR).min(max_window);
                     }
                     self.from = until + 1;
                     return Ok(Some(response.batch));
@@ -290,13 +302,13 @@ impl Reader<'_> {
             }
 
             // Shrink the window after a transient failure too, because it may have been a timeout.
-            self.window = ((until - begin + 1) / WINDOW_FACTOR).max(1);
+            self.window_ms = ((until - begin + 1) / WINDOW_FACTOR).max(1);
             has_shrunk = true;
         }
         Ok(None)
     }
 
-    async fn read_range(&self, range: TimeRange) -> Result<DecodedRequest, ReadError> {
+    async fn remote_read_range(&self, range: TimeRange) -> Result<DecodedRequest, ReadError> {
         let request = remote_read::encode_request(range, &self.matchers)
             .map_err(|error| ReadError::Permanent(error.to_string()))?;
         let headers = vec![
@@ -304,12 +316,12 @@ impl Reader<'_> {
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
         ];
 
-        // With `own`, the server returns series as they are stored: without external labels, and
-        // not from other regions.
+        // With `own=true`, the server returns only the series of its own region, as they are
+        // stored, without external labels.
         let url = self.client.api_url("read?own=true");
-        let sent =
+        let result =
             self.client.send_request(&Method::POST, &url, headers, request.into(), MAX_RESPONSE_BYTES).await;
-        let (status, body) = sent.map_err(ReadError::Transient)?;
+        let (status, body) = result.map_err(ReadError::Transient)?;
 
         if !status.is_success() {
             let reason = format!(
@@ -331,7 +343,8 @@ impl Reader<'_> {
             DecodeError::TooLarge { .. } | DecodeError::Expansion { .. } => {
                 ReadError::TooLarge(error.to_string())
             }
-            // The client returns a truncated body without an error, so a retry may succeed.
+            // The HTTP client does not report a truncated body as an error, so invalid Snappy data
+            // may be transient and is retried.
             DecodeError::Snappy(_) => ReadError::Transient(error.to_string()),
             _ => ReadError::Permanent(error.to_string()),
         })

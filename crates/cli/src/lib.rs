@@ -1,9 +1,9 @@
-//! The commands of `isobar`: `serve` (the default), `query`, `alert`, `cluster`, `federation`,
+//! The commands of `isobar`: `run_serve_command` (the default), `query`, `alert`, `cluster`, `federation`,
 //! `check`, `test`, `backfill`, `tsdb`, `version`.
 //!
 //! # Import
 //!
-//! 1. `tsdb/import.rs` surveys the indexes and checks all chunks before the first write.
+//! 1. `tsdb/import.rs` reads the block indexes and checks all chunks before the first write.
 //! 2. It reads TSDB blocks or remote read in windows of two hours, oldest first, and sends each
 //!    window target by target (`formats/src/import.rs`). `formats/src/import/replicas.rs` merges
 //!    replicas.
@@ -23,7 +23,7 @@ pub mod tsdb;
 use std::process::ExitCode;
 
 use clap::Parser;
-use config::flags::{ServeFlags, normalize_prometheus_args, with_file_values};
+use config::flags::{ServeFlags, merge_flags_from_config_file, normalize_prometheus_args};
 
 /// The Prometheus version whose interfaces this release matches.
 pub const PROMETHEUS_VERSION: &str = "3.16.0";
@@ -64,7 +64,7 @@ Commands that contact a node take --server URL and --http.config.file FILE. Ever
 /// Parses the arguments of the command `name`. The error is the exit code: 0 after printing help,
 /// `usage_code` after printing a usage error.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-fn parse<T: Parser>(name: &str, args: Vec<String>, usage_code: u8) -> Result<T, ExitCode> {
+fn parse_command_args<T: Parser>(name: &str, args: Vec<String>, usage_code: u8) -> Result<T, ExitCode> {
     T::try_parse_from(std::iter::once(name.to_owned()).chain(args)).map_err(|error| {
         if error.use_stderr() {
             eprint!("{error}");
@@ -75,11 +75,11 @@ fn parse<T: Parser>(name: &str, args: Vec<String>, usage_code: u8) -> Result<T, 
     })
 }
 
-fn is_help(arg: &str) -> bool {
+fn is_help_argument(arg: &str) -> bool {
     matches!(arg, "help" | "-h" | "--help")
 }
 
-/// Runs `work` to completion on a single-threaded runtime.
+/// Runs the future `work` to completion on a single-threaded Tokio runtime.
 fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| format!("starting: {error}"))?.block_on(work)
@@ -90,24 +90,32 @@ fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, Strin
 /// Returns the exit code: 0 on success, 1 on failure, 2 on a usage error (1 for `query` and
 /// `alert`), and 3 for lint findings of `check`, as in promtool.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub fn run(args: &[String], run_node: Serve) -> ExitCode {
+pub fn run_command_line(args: &[String], run_node: Serve) -> ExitCode {
     let command = args.get(1).map_or("serve", String::as_str).to_owned();
-    let rest = |skip: usize| args.iter().skip(skip).cloned().collect::<Vec<_>>();
+    let args_from = |skip: usize| args.iter().skip(skip).cloned().collect::<Vec<_>>();
     match command.as_str() {
-        "query" => query::run(rest(2)),
-        "alert" => alert::run(rest(2)),
-        "cluster" => cluster::run(rest(2)),
-        "federation" => cluster::federation::run(rest(2)),
-        "check" => check::run(rest(2)),
-        "tsdb" if args.get(2).is_some_and(|subcommand| subcommand == "dump") => dump::run(rest(3)),
-        "tsdb" => tsdb::run(&rest(2)),
-        "test" if args.get(2).is_some_and(|subcommand| subcommand == "rules") => {
-            rules::run_rule_tests(rest(3))
+        "query" => query::run_query_command(args_from(2)),
+        "alert" => alert::run_alert_command(args_from(2)),
+        "cluster" => cluster::run_cluster_command(args_from(2)),
+        "federation" => cluster::federation::run_federation_command(args_from(2)),
+        "check" => check::run_check_command(args_from(2)),
+        "tsdb" if args.get(2).is_some_and(|subcommand| subcommand == "dump") => {
+            dump::run_dump_command(args_from(3))
         }
-        "backfill" if args.get(2).is_some_and(|subcommand| subcommand == "rules") => backfill::run(rest(3)),
-        "test" if args.get(2).is_some_and(|arg| is_help(arg)) => rules::run_rule_tests(vec!["--help".into()]),
-        "backfill" if args.get(2).is_some_and(|arg| is_help(arg)) => backfill::run(vec!["--help".into()]),
-        "version" if args.get(2).is_some_and(|arg| is_help(arg)) => {
+        "tsdb" => tsdb::run_tsdb_command(&args_from(2)),
+        "test" if args.get(2).is_some_and(|subcommand| subcommand == "rules") => {
+            rules::run_rule_tests(args_from(3))
+        }
+        "backfill" if args.get(2).is_some_and(|subcommand| subcommand == "rules") => {
+            backfill::run_backfill_command(args_from(3))
+        }
+        "test" if args.get(2).is_some_and(|arg| is_help_argument(arg)) => {
+            rules::run_rule_tests(vec!["--help".into()])
+        }
+        "backfill" if args.get(2).is_some_and(|arg| is_help_argument(arg)) => {
+            backfill::run_backfill_command(vec!["--help".into()])
+        }
+        "version" if args.get(2).is_some_and(|arg| is_help_argument(arg)) => {
             println!("Print the version\n\nUsage: isobar version");
             ExitCode::SUCCESS
         }
@@ -115,12 +123,12 @@ pub fn run(args: &[String], run_node: Serve) -> ExitCode {
             println!("{}", version_text());
             ExitCode::SUCCESS
         }
-        help if is_help(help) => {
+        help if is_help_argument(help) => {
             print!("{USAGE}");
             ExitCode::SUCCESS
         }
-        "serve" => serve(rest(2), run_node),
-        flag if flag.starts_with('-') => serve(rest(1), run_node),
+        "serve" => run_serve_command(args_from(2), run_node),
+        flag if flag.starts_with('-') => run_serve_command(args_from(1), run_node),
         other => {
             eprint!("isobar: unknown command {other:?}\n\n{USAGE}");
             ExitCode::from(2)
@@ -129,19 +137,19 @@ pub fn run(args: &[String], run_node: Serve) -> ExitCode {
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn serve(args: Vec<String>, run_node: Serve) -> ExitCode {
+fn run_serve_command(args: Vec<String>, run_node: Serve) -> ExitCode {
     let (kept_args, warnings) = normalize_prometheus_args(args);
-    let flags: ServeFlags = match parse("isobar serve", kept_args.clone(), 2) {
+    let flags: ServeFlags = match parse_command_args("isobar serve", kept_args.clone(), 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
 
-    logging::init(&flags.log_level, &flags.log_format);
+    logging::init_logging(&flags.log_level, &flags.log_format);
     for warning in warnings {
         tracing::warn!("{warning}");
     }
 
-    match with_file_values(flags, &kept_args).map_err(anyhow::Error::msg).and_then(run_node) {
+    match merge_flags_from_config_file(flags, &kept_args).map_err(anyhow::Error::msg).and_then(run_node) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("isobar: {error:#}");

@@ -1,6 +1,7 @@
 //! Logging: one line per event, in logfmt (as Prometheus 3 writes it) or JSON.
 //!
-//! Control characters in values are escaped, so that hostile labels cannot forge lines or drive a terminal.
+//! Control characters in values are escaped, so that malicious labels cannot forge log lines or
+//! inject terminal escape sequences.
 
 use std::fmt::{self, Write as _};
 
@@ -12,8 +13,8 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// Installs the process's log writer (standard error). Later calls change nothing.
-pub(crate) fn init(level: &str, format: &str) {
+/// Installs the process-wide logger, which writes to standard error. Later calls have no effect.
+pub(crate) fn init_logging(level: &str, format: &str) {
     // The Raft and HTTP libraries log routine events at "info", which is useful only for debugging.
     let library_level = if level == "debug" { "info" } else { "error" };
     let filter = format!(
@@ -41,7 +42,7 @@ where
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let mut line = Line::default();
+        let mut line = LogLine::default();
         event.record(&mut line);
         let now = model::time::format_rfc3339(model::seam::Clock::now_ms(&model::seam::SystemClock::new()));
         let level = event.metadata().level();
@@ -52,12 +53,12 @@ where
 }
 
 #[derive(Default)]
-struct Line {
+struct LogLine {
     message: String,
     fields: String,
 }
 
-impl Visit for Line {
+impl Visit for LogLine {
     fn record_str(&mut self, field: &Field, value: &str) {
         if field.name() == "message" {
             value.clone_into(&mut self.message);
@@ -74,8 +75,9 @@ impl Visit for Line {
 
 /// Formats a logfmt value: bare if it is unambiguous, otherwise quoted and escaped.
 fn quote_if_needed(value: &str) -> String {
-    let bare = !value.is_empty() && value.chars().all(|c| c.is_ascii_graphic() && !"\"=\\".contains(c));
-    if bare { value.to_owned() } else { format!("{value:?}") }
+    let is_unambiguous =
+        !value.is_empty() && value.chars().all(|c| c.is_ascii_graphic() && !"\"=\\".contains(c));
+    if is_unambiguous { value.to_owned() } else { format!("{value:?}") }
 }
 
 #[cfg(test)]
@@ -83,7 +85,7 @@ mod tests {
     use super::quote_if_needed;
 
     #[test]
-    fn values_are_quoted_when_they_could_mislead() {
+    fn ambiguous_logfmt_values_are_quoted() {
         assert_eq!(quote_if_needed("plain/path:1"), "plain/path:1");
         assert_eq!(quote_if_needed("two words"), "\"two words\"");
         assert_eq!(quote_if_needed("\u{1b}[31m\nforged=1"), "\"\\u{1b}[31m\\nforged=1\"");

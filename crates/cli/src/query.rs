@@ -1,8 +1,9 @@
 //! `isobar query instant|range|series|labels`: queries a server through its HTTP API. Arguments, output and exit codes are
 //! promtool's (`cmd/promtool/query.go`).
 //!
-//! This module has the command line; `query/client.rs` sends the requests, and `query/print.rs` prints the results.
-//! `isobar query compare`, which promtool lacks, is in `query/compare.rs`.
+//! This module defines the command-line arguments; `query/client.rs` sends the requests, and
+//! `query/print.rs` prints the results. `isobar query compare`, which promtool lacks, is in
+//! `query/compare.rs`.
 
 pub(crate) mod client;
 mod compare;
@@ -22,7 +23,8 @@ use serde_json::Value;
 
 use client::{Client, Form};
 
-/// How far `series` and `labels` look back and ahead by default: 9,999 hours.
+/// How far the default time range of `isobar query series` and `isobar query labels` extends into
+/// the past and the future: 9,999 hours.
 const DEFAULT_RANGE_OFFSET_MS: i64 = 9_999 * 3_600_000;
 
 #[derive(Parser, Debug)]
@@ -35,7 +37,8 @@ struct QueryCommand {
     #[arg(long = "http.config.file", value_name = "FILE", global = true)]
     http_config: Option<PathBuf>,
     /// URL of the server, in place of the SERVER argument.
-    // Only for the help text: `with_positional_server` moves the value.
+    // This field exists only for the help text: `move_server_flag_to_positional` removes the flag
+    // before the arguments are parsed.
     #[arg(id = "server_flag", long = "server", value_name = "URL", global = true)]
     _server: Option<String>,
     #[command(subcommand)]
@@ -134,7 +137,7 @@ struct TimeRangeFlags {
 
 /// Rewrites `--server URL` as promtool's positional argument. An optional positional before the expression would be ambiguous,
 /// because an expression may start with a hyphen.
-fn with_positional_server(mut args: Vec<String>) -> Vec<String> {
+fn move_server_flag_to_positional(mut args: Vec<String>) -> Vec<String> {
     let mut flags = args.iter().take_while(|arg| *arg != "--");
     let Some(index) = flags.position(|arg| arg == "--server" || arg.starts_with("--server=")) else {
         return args;
@@ -151,19 +154,22 @@ fn with_positional_server(mut args: Vec<String>) -> Vec<String> {
     args
 }
 
-/// Runs the command with the arguments after `query`. Exits with 0 on success, and with 1 on a
-/// failure or usage error.
+/// Runs `isobar query` with the arguments that follow the command name. Exits with 0 on success,
+/// and with 1 on a failure or usage error.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub fn run(args: Vec<String>) -> ExitCode {
-    let command: QueryCommand = match crate::parse("isobar query", with_positional_server(args), 1) {
-        Ok(parsed) => parsed,
-        Err(code) => return code,
-    };
+pub fn run_query_command(args: Vec<String>) -> ExitCode {
+    let command: QueryCommand =
+        match crate::parse_command_args("isobar query", move_server_flag_to_positional(args), 1) {
+            Ok(parsed) => parsed,
+            Err(code) => return code,
+        };
 
     let json = command.format == Format::Json;
     let mut query = match command.action {
         Action::Query(query) => query,
-        Action::Compare(compare) => return compare::run(&compare, command.http_config.as_deref(), json),
+        Action::Compare(compare) => {
+            return compare::run_compare_command(&compare, command.http_config.as_deref(), json);
+        }
     };
 
     let (QueryKind::Instant { server, .. }
@@ -197,14 +203,14 @@ async fn run_query(query: &QueryKind, json: bool, now_ms: i64) -> Result<QueryOu
     let mut form = Form::default();
     let (server, path, method) = match query {
         QueryKind::Instant { server, expr, time } => {
-            form.add("query", expr);
-            let eval_time = parse_time_or(time.as_deref(), now_ms, "evaluation time")?;
-            form.add("time", &format_seconds(eval_time));
+            form.add_param("query", expr);
+            let eval_time = parse_time_or_default(time.as_deref(), now_ms, "evaluation time")?;
+            form.add_param("time", &format_ms_as_seconds(eval_time));
             (server, "query".to_owned(), Method::POST)
         }
         QueryKind::Range { server, expr, start, end, step } => {
-            let end = parse_time_or(end.as_deref(), now_ms, "end time")?;
-            let start = parse_time_or(start.as_deref(), end - 300_000, "start time")?;
+            let end = parse_time_or_default(end.as_deref(), now_ms, "end time")?;
+            let start = parse_time_or_default(start.as_deref(), end - 300_000, "start time")?;
             if start >= end {
                 return Err("start time is not before end time".into());
             }
@@ -212,18 +218,18 @@ async fn run_query(query: &QueryKind, json: bool, now_ms: i64) -> Result<QueryOu
                 Some(text) => time::parse_duration(text).map_err(|e| format!("error parsing step: {e}"))?,
                 None => ((end - start) / 1000 / 250).max(1) * 1000,
             };
-            form.add("query", expr);
-            form.add("start", &format_seconds(start));
-            form.add("end", &format_seconds(end));
-            form.add("step", &format_seconds(step_ms));
+            form.add_param("query", expr);
+            form.add_param("start", &format_ms_as_seconds(start));
+            form.add_param("end", &format_ms_as_seconds(end));
+            form.add_param("step", &format_ms_as_seconds(step_ms));
             (server, "query_range".to_owned(), Method::POST)
         }
         QueryKind::Series { server, selectors, range } => {
-            form.add_selectors(selectors, range, now_ms)?;
+            form.add_selectors_and_time_range(selectors, range, now_ms)?;
             (server, "series".to_owned(), Method::POST)
         }
         QueryKind::Labels { server, name, selectors, range } => {
-            form.add_selectors(selectors, range, now_ms)?;
+            form.add_selectors_and_time_range(selectors, range, now_ms)?;
             (server, format!("label/{}/values", percent_encode(name)), Method::GET)
         }
     };
@@ -245,28 +251,29 @@ async fn run_query(query: &QueryKind, json: bool, now_ms: i64) -> Result<QueryOu
 }
 
 impl Form {
-    fn add_selectors(
+    fn add_selectors_and_time_range(
         &mut self,
         selectors: &[String],
         range: &TimeRangeFlags,
         now_ms: i64,
     ) -> Result<(), String> {
         for selector in selectors {
-            self.add("match[]", selector);
+            self.add_param("match[]", selector);
         }
-        let start = parse_time_or(range.start.as_deref(), now_ms - DEFAULT_RANGE_OFFSET_MS, "start time")?;
-        let end = parse_time_or(range.end.as_deref(), now_ms + DEFAULT_RANGE_OFFSET_MS, "end time")?;
-        self.add("start", &format_seconds(start));
-        self.add("end", &format_seconds(end));
+        let start =
+            parse_time_or_default(range.start.as_deref(), now_ms - DEFAULT_RANGE_OFFSET_MS, "start time")?;
+        let end = parse_time_or_default(range.end.as_deref(), now_ms + DEFAULT_RANGE_OFFSET_MS, "end time")?;
+        self.add_param("start", &format_ms_as_seconds(start));
+        self.add_param("end", &format_ms_as_seconds(end));
         Ok(())
     }
 }
 
-pub(crate) fn format_seconds(ms: i64) -> String {
+pub(crate) fn format_ms_as_seconds(ms: i64) -> String {
     number::format_float(ms as f64 / 1000.0)
 }
 
-fn parse_time_or(text: Option<&str>, default: i64, description: &str) -> Result<i64, String> {
+fn parse_time_or_default(text: Option<&str>, default: i64, description: &str) -> Result<i64, String> {
     let Some(text) = text.filter(|t| !t.is_empty()) else { return Ok(default) };
     let parsed = match number::parse_float(text) {
         Ok(seconds) if seconds.abs() < 9e15 => Some((seconds * 1000.0).round() as i64),
@@ -277,7 +284,8 @@ fn parse_time_or(text: Option<&str>, default: i64, description: &str) -> Result<
 }
 
 impl Server {
-    /// Sends a form and returns the status and the body. Errors use promtool's wording.
+    /// Sends URL-encoded parameters to `url` and returns the HTTP status and the response body.
+    /// Errors use promtool's wording.
     pub(crate) async fn send_form(
         &self,
         method: &Method,
@@ -292,48 +300,57 @@ impl Server {
 mod tests {
     use super::*;
 
-    fn parse(args: &[&str]) -> Result<QueryCommand, String> {
+    fn parse_query_args(args: &[&str]) -> Result<QueryCommand, String> {
         let argv = std::iter::once("isobar query").chain(args.iter().copied());
         QueryCommand::try_parse_from(argv).map_err(|e| e.to_string())
     }
 
     #[test]
     fn accepts_promtool_arguments() {
-        let instant = parse(&["instant", "-o", "json", "http://x:9090", "up", "--time=5"]).unwrap();
+        let instant =
+            parse_query_args(&["instant", "-o", "json", "http://x:9090", "up", "--time=5"]).unwrap();
         assert_eq!(instant.format, Format::Json);
         assert!(
             matches!(&instant.action, Action::Query(QueryKind::Instant { expr, time: Some(t), .. }) if expr == "up" && t == "5")
         );
 
-        let negative = parse(&["instant", "http://x:9090", "-up"]).unwrap();
+        let negative = parse_query_args(&["instant", "http://x:9090", "-up"]).unwrap();
         assert!(matches!(&negative.action, Action::Query(QueryKind::Instant { expr, .. }) if expr == "-up"));
         assert!(
-            parse(&["--format=json", "range", "http://x", "up", "--start=1", "--end=2", "--step=15s"])
-                .is_ok()
+            parse_query_args(&[
+                "--format=json",
+                "range",
+                "http://x",
+                "up",
+                "--start=1",
+                "--end=2",
+                "--step=15s"
+            ])
+            .is_ok()
         );
-        assert!(parse(&["series", "--match=up", "--match=down", "http://x"]).is_ok());
-        assert!(parse(&["labels", "http://x", "job", "--match=up", "--header=a=b"]).is_ok());
+        assert!(parse_query_args(&["series", "--match=up", "--match=down", "http://x"]).is_ok());
+        assert!(parse_query_args(&["labels", "http://x", "job", "--match=up", "--header=a=b"]).is_ok());
 
         for invalid in
             [&["instant", "http://x"][..], &["series", "http://x"], &["labels", "http://x"], &["nothing"]]
         {
-            assert!(parse(invalid).is_err(), "{invalid:?}");
+            assert!(parse_query_args(invalid).is_err(), "{invalid:?}");
         }
     }
 
     #[test]
     fn times_are_parsed_and_forms_are_percent_encoded() {
-        assert_eq!(parse_time_or(Some("1.5"), 0, "t"), Ok(1_500));
-        assert_eq!(parse_time_or(Some("1970-01-01T00:00:01Z"), 0, "t"), Ok(1_000));
-        assert_eq!(parse_time_or(None, 7, "t"), Ok(7));
+        assert_eq!(parse_time_or_default(Some("1.5"), 0, "t"), Ok(1_500));
+        assert_eq!(parse_time_or_default(Some("1970-01-01T00:00:01Z"), 0, "t"), Ok(1_000));
+        assert_eq!(parse_time_or_default(None, 7, "t"), Ok(7));
         assert_eq!(
-            parse_time_or(Some("x"), 0, "start time").unwrap_err(),
+            parse_time_or_default(Some("x"), 0, "start time").unwrap_err(),
             "error parsing start time: cannot parse \"x\" to a valid timestamp"
         );
 
         let mut form = Form::default();
-        form.add("match[]", "up{a=\"é\"}");
-        form.add("start", &format_seconds(1_500));
+        form.add_param("match[]", "up{a=\"é\"}");
+        form.add_param("start", &format_ms_as_seconds(1_500));
         assert_eq!(form.0, "match%5B%5D=up%7Ba%3D%22%C3%A9%22%7D&start=1.5");
     }
 }

@@ -17,7 +17,7 @@ use ruler::{CheckReport, Sample, to_instant_vector};
 
 /// The exit code for fatal lint findings.
 const LINT_EXIT_CODE: u8 = 3;
-/// The memory limit of a query in a test, in bytes.
+/// The memory limit of a query in a rule unit test, in bytes.
 const MAX_QUERY_MEMORY_BYTES: u64 = 1 << 30;
 
 #[derive(Parser, Debug)]
@@ -68,7 +68,7 @@ struct TestRulesCommand {
 /// Returns the parser options and engine features that the feature flags `names` enable, and prints
 /// any warnings about the flags.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn enable_features(names: &[String]) -> (ParseOptions, Features) {
+fn parse_feature_flags(names: &[String]) -> (ParseOptions, Features) {
     let (enabled, warnings) = features::parse_feature_names(names);
     for warning in warnings {
         eprintln!("isobar: {warning}");
@@ -76,10 +76,10 @@ fn enable_features(names: &[String]) -> (ParseOptions, Features) {
     (enabled.parser, enabled.engine)
 }
 
-/// Runs `isobar check rules` with the arguments after it.
+/// Runs `isobar check rules` with the arguments that follow the command name.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn check_rule_files(args: Vec<String>) -> ExitCode {
-    let command: CheckRulesCommand = match crate::parse("isobar check rules", args, 2) {
+    let command: CheckRulesCommand = match crate::parse_command_args("isobar check rules", args, 2) {
         Ok(command) => command,
         Err(code) => return code,
     };
@@ -89,46 +89,60 @@ pub fn check_rule_files(args: Vec<String>) -> ExitCode {
         println!("WARNING: unknown lint option: {unknown:?}");
     }
 
-    let lint = command.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
-    let (options, _) = enable_features(&command.enable_feature);
-    let lenient = command.ignore_unknown_fields;
+    let should_lint = command.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
+    let (options, _) = parse_feature_flags(&command.enable_feature);
+    let ignore_unknown_fields = command.ignore_unknown_fields;
 
-    let mut broken = false;
-    let mut linted = false;
+    let mut has_invalid_file = false;
+    let mut has_lint_findings = false;
     let mut print_report = |report: CheckReport| {
         print!("{}", report.stdout);
         eprint!("{}", report.stderr);
-        broken |= report.is_invalid;
-        linted |= report.has_lint_errors;
+        has_invalid_file |= report.is_invalid;
+        has_lint_findings |= report.has_lint_errors;
     };
 
     if command.files.is_empty() {
         let mut text = String::new();
         let text =
             std::io::stdin().read_to_string(&mut text).map(|_| text).map_err(|error| error.to_string());
-        print_report(ruler::check_text("standard input", "", text, lint, lenient, &options));
+        print_report(ruler::check_rule_file_text(
+            "standard input",
+            "",
+            text,
+            should_lint,
+            ignore_unknown_fields,
+            &options,
+        ));
     }
     for file in &command.files {
-        let text = ruler::read_text(Path::new(file));
-        print_report(ruler::check_text(file, file, text, lint, lenient, &options));
+        let text = ruler::read_rule_file_text(Path::new(file));
+        print_report(ruler::check_rule_file_text(
+            file,
+            file,
+            text,
+            should_lint,
+            ignore_unknown_fields,
+            &options,
+        ));
     }
 
-    match (broken, linted && command.lint_fatal) {
+    match (has_invalid_file, has_lint_findings && command.lint_fatal) {
         (true, _) => ExitCode::FAILURE,
         (false, true) => ExitCode::from(LINT_EXIT_CODE),
         (false, false) => ExitCode::SUCCESS,
     }
 }
 
-/// Runs `isobar test rules` with the arguments after it.
+/// Runs `isobar test rules` with the arguments that follow the command name.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn run_rule_tests(args: Vec<String>) -> ExitCode {
-    let command: TestRulesCommand = match crate::parse("isobar test rules", args, 2) {
+    let command: TestRulesCommand = match crate::parse_command_args("isobar test rules", args, 2) {
         Ok(command) => command,
         Err(code) => return code,
     };
 
-    let selected = match command.run.as_slice() {
+    let name_pattern = match command.run.as_slice() {
         [] => None,
         patterns => match model::regex::Regex::compile_unanchored(&patterns.join("|")) {
             Ok(pattern) => Some(pattern),
@@ -138,9 +152,9 @@ pub fn run_rule_tests(args: Vec<String>) -> ExitCode {
             }
         },
     };
-    let selected = |name: &str| selected.as_ref().is_none_or(|pattern| pattern.is_match(name));
+    let selected = |name: &str| name_pattern.as_ref().is_none_or(|pattern| pattern.is_match(name));
 
-    let (options, features) = enable_features(&command.enable_feature);
+    let (options, features) = parse_feature_flags(&command.enable_feature);
     let engine = LocalEngine { options, features };
     let clock = SystemClock::new();
     let print_debug = |text: String| eprintln!("DEBUG: {text}");
@@ -182,7 +196,7 @@ pub fn run_rule_tests(args: Vec<String>) -> ExitCode {
 
 /// Renders the test results of one file as a JUnit `testsuite` element.
 fn render_junit_suite(file: &str, results: &[TestGroupResult]) -> String {
-    let escaped = |text: &str| {
+    let escape_xml = |text: &str| {
         let is_allowed = |c: char| c == '\n' || c == '\t' || !c.is_control();
         let text: String = text.chars().filter(|c| is_allowed(*c)).collect();
         text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;")
@@ -190,12 +204,12 @@ fn render_junit_suite(file: &str, results: &[TestGroupResult]) -> String {
 
     let failures: usize = results.iter().map(|(_, errors)| errors.len()).sum();
     let cases = results.iter().map(|(name, errors)| {
-        let errors: String = errors.iter().map(|e| format!("<failure>{}</failure>", escaped(e))).collect();
-        format!(r#"<testcase name="{}">{errors}</testcase>"#, escaped(name))
+        let errors: String = errors.iter().map(|e| format!("<failure>{}</failure>", escape_xml(e))).collect();
+        format!(r#"<testcase name="{}">{errors}</testcase>"#, escape_xml(name))
     });
     format!(
         r#"<testsuite name="{}" tests="{}" failures="{failures}" errors="0" skipped="0" timestamp="">{}</testsuite>"#,
-        escaped(file),
+        escape_xml(file),
         results.len(),
         cases.collect::<String>()
     )
@@ -205,14 +219,14 @@ fn render_junit_suite(file: &str, results: &[TestGroupResult]) -> String {
 /// "unknown".
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngine) -> Vec<TestGroupResult> {
-    let failed = |errors: Vec<String>| vec![("unknown".to_owned(), errors)];
-    let text = match ruler::read_text(file) {
+    let file_failure = |errors: Vec<String>| vec![("unknown".to_owned(), errors)];
+    let text = match ruler::read_rule_file_text(file) {
         Ok(text) => text,
-        Err(error) => return failed(vec![format!("{}: {error}", file.display())]),
+        Err(error) => return file_failure(vec![format!("{}: {error}", file.display())]),
     };
     let tests = match unit::parse(&text) {
         Ok(tests) => tests,
-        Err(errors) => return failed(errors),
+        Err(errors) => return file_failure(errors),
     };
 
     let mut files = Vec::new();
@@ -223,7 +237,7 @@ fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngin
         let pattern = file.parent().unwrap_or(Path::new("")).join(pattern);
         let found = match golang::glob::glob(&pattern.to_string_lossy()) {
             Ok(found) => found,
-            Err(error) => return failed(vec![format!("{}: {error}", pattern.display())]),
+            Err(error) => return file_failure(vec![format!("{}: {error}", pattern.display())]),
         };
         if found.is_empty() {
             eprintln!("  WARNING: no file match pattern {}", pattern.display());
@@ -231,7 +245,7 @@ fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngin
         files.extend(found.into_iter().map(|file| (file, scope)));
     }
 
-    let read = |path: &PathBuf| ruler::read_text(path);
+    let read = |path: &PathBuf| ruler::read_rule_file_text(path);
     unit::run_tests(&tests, &files, &read, test_options, engine, &engine.options)
 }
 
@@ -253,7 +267,11 @@ impl Engine for LocalEngine {
         let context = EvalContext {
             subquery_step_ms: interval,
             features: self.features,
-            ..EvalContext::instant(TenantId::anonymous(), time, QueryBudget::new(MAX_QUERY_MEMORY_BYTES))
+            ..EvalContext::for_instant_query(
+                TenantId::anonymous(),
+                time,
+                QueryBudget::new(MAX_QUERY_MEMORY_BYTES),
+            )
         };
         let result =
             evaluate(&tree, StepGrid::instant(time), data, &context).map_err(|error| error.to_string())?;

@@ -1,5 +1,6 @@
-//! `isobar tsdb`: its usage, and `salvage DIR`, which makes a stopped node's corrupt data directory usable again. Exit codes:
-//! 0 success or no corruption, 1 failure, 2 usage error.
+//! `isobar tsdb`: dispatches the subcommands, and implements `salvage DIR`, which makes a stopped
+//! node's corrupt data directory usable again. Exit codes: 0 success or no corruption, 1 failure, 2
+//! usage error.
 
 mod analyze;
 mod backup;
@@ -33,13 +34,13 @@ Makes the data directory DIR of a stopped node usable again after corruption: re
 corrupt records, and lists the discarded data. Changes nothing if there is no corruption.
 ";
 
-/// Runs `isobar tsdb` with the arguments after it.
+/// Runs `isobar tsdb` with the arguments that follow the command name.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub fn run(args: &[String]) -> ExitCode {
+pub fn run_tsdb_command(args: &[String]) -> ExitCode {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words.first() {
-        Some(&"analyze") => return analyze::run(args[1..].to_vec()),
-        Some(&"import") => return import::run(args[1..].to_vec()),
+        Some(&"analyze") => return analyze::run_analyze_command(args[1..].to_vec()),
+        Some(&"import") => return import::run_import_command(args[1..].to_vec()),
         Some(&"backup") => return backup::run_backup(args[1..].to_vec()),
         Some(&"restore") => return backup::run_restore(args[1..].to_vec()),
         _ => {}
@@ -70,7 +71,7 @@ pub fn run(args: &[String]) -> ExitCode {
         return ExitCode::FAILURE;
     }
 
-    crate::logging::init("warn", "logfmt");
+    crate::logging::init_logging("warn", "logfmt");
     let config = ReplicationConfig { data_dir: dir.into(), ..ReplicationConfig::default() };
     match Replication::salvage(&config) {
         Ok(lines) if lines.is_empty() => {

@@ -1,4 +1,4 @@
-//! `isobar.stream_aggregation`, in the syntax of VictoriaMetrics.
+//! Reads `isobar.stream_aggregation`, which uses the stream aggregation syntax of VictoriaMetrics.
 
 pub(crate) mod retention;
 
@@ -12,7 +12,8 @@ use ruler::{Aggregation, AggregationOutput};
 use crate::isobar::RetentionRule;
 use crate::section::Section;
 
-/// The reason, for error messages, why an output must not have the name of its input.
+/// The part of an error message that explains why an aggregation's output must not have the metric
+/// name of its input.
 const SAME_NAME_REASON: &str =
     "the inputs are stored too, so a query of that name would count both inputs and outputs";
 
@@ -36,15 +37,17 @@ pub(crate) fn read_aggregations(block: &mut Section<'_>, retention: &[RetentionR
                 );
             }
             if let Some(warning) = retention::ineffective_retention_warning(&new, retention) {
-                item.reader.report_warning(item.position_of("keep_input_for"), &warning);
+                item.reader.report_warning(item.value_position("keep_input_for"), &warning);
             }
             entries.push(new);
             item.finish()
         },
     );
 
-    let ids: Vec<_> =
-        entries.iter().map(|entry| (entry.tenant.clone(), entry.name_suffix(), entry.id())).collect();
+    let ids: Vec<_> = entries
+        .iter()
+        .map(|entry| (entry.tenant.clone(), entry.name_suffix(), entry.output_settings_hash()))
+        .collect();
     for (position, entry) in entries.iter_mut().enumerate() {
         let others = ids.iter().enumerate().filter(|(other, (tenant, suffix, _))| {
             let may_share_tenant = tenant.as_ref().zip(entry.tenant.as_ref()).is_none_or(|(a, b)| a == b);
@@ -54,12 +57,14 @@ pub(crate) fn read_aggregations(block: &mut Section<'_>, retention: &[RetentionR
     }
 
     let is_upstream = |entry: &Aggregation, other: &Aggregation| {
-        // Entries that read each other must not wait for each other.
+        // Two aggregations that read each other's output must not wait for each other, so neither
+        // counts as upstream.
         entry.tenant == other.tenant && entry.reads_output_of(other) && !other.reads_output_of(entry)
     };
     for position in 0..entries.len() {
         let upstream = entries.iter().filter(|other| is_upstream(&entries[position], other));
-        entries[position].upstream = upstream.map(|other| (other.name_suffix(), other.id())).collect();
+        entries[position].upstream =
+            upstream.map(|other| (other.name_suffix(), other.output_settings_hash())).collect();
     }
     entries
 }
@@ -101,7 +106,8 @@ fn read_aggregation(item: &mut Section<'_>) -> Aggregation {
         item.report_problem("without", "at most one of by and without may be configured");
     }
 
-    // Samples always count in the interval of their timestamp.
+    // `enable_windows` is accepted and ignored: a sample is always aggregated in the interval that
+    // contains its timestamp.
     item.read_bool("enable_windows");
     if item.read_bool("keep_metric_names") == Some(true) {
         item.report_problem(
@@ -109,7 +115,7 @@ fn read_aggregation(item: &mut Section<'_>) -> Aggregation {
             format!("keep_metric_names is not supported: {SAME_NAME_REASON}"),
         );
     }
-    if aggregation.restores_input_name() {
+    if aggregation.output_reuses_input_name() {
         item.report_problem(
             "output_relabel_configs",
             format!("an output must not get the name of its input: {SAME_NAME_REASON}"),
@@ -155,7 +161,8 @@ fn read_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
 
     let options = promql::ParseOptions::default();
     let parse = |mut text: String| {
-        // PromQL rejects a selector that matches the empty label set, and every series has a name.
+        // PromQL rejects a selector that matches the empty label set, so add `__name__!=""`, which
+        // every series matches.
         if let Some(rest) =
             text.trim_start().strip_prefix('{').filter(|_| promql::parse(&text, &options).is_err())
         {
@@ -171,7 +178,8 @@ fn read_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
     texts.into_iter().filter_map(parse).collect()
 }
 
-/// Reads `outputs`. Returns the outputs and the arguments of `quantiles(…)`.
+/// Reads the `outputs` list of a stream aggregation. Returns the outputs and the arguments of
+/// `quantiles(…)`.
 fn read_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
     let mut names = item.read_texts("outputs");
     let mut quantiles = Vec::new();
@@ -209,7 +217,7 @@ fn read_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
 
 #[cfg(test)]
 mod tests {
-    fn load(entries: &str) -> Result<Vec<ruler::Aggregation>, String> {
+    fn load_aggregations(entries: &str) -> Result<Vec<ruler::Aggregation>, String> {
         let loaded = crate::load_str(
             &format!("isobar: {{stream_aggregation: [{entries}]}}"),
             "f",
@@ -220,9 +228,9 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_named_like_their_outputs_and_mistakes_are_reported() {
+    fn aggregations_get_default_names_and_invalid_entries_are_rejected() {
         let good = "{match: m, interval: 1m, without: [pod, instance], outputs: [total], keep_input_for: 1d}";
-        assert_eq!(load(good).unwrap()[0].name, "m:1m_without_instance_pod");
+        assert_eq!(load_aggregations(good).unwrap()[0].name, "m:1m_without_instance_pod");
         for (entries, expected) in [
             (format!("{good}, {good}"), "entry 1 has the same name"),
             (good.replace("total", "stddev"), "unsupported output \"stddev\""),
@@ -239,7 +247,7 @@ mod tests {
             (good.replace("match: m", "match: m, by: [a]"), "at most one of by and without"),
             (good.replace("match: m", "match: m, dedup_interval: 1s"), "field dedup_interval not found"),
         ] {
-            let error = load(&entries).unwrap_err();
+            let error = load_aggregations(&entries).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
     }
@@ -248,7 +256,8 @@ mod tests {
     fn a_selector_may_match_all_series() {
         let selector = |key: &str| {
             let entries =
-                load(&format!("{{{key} interval: 1m, outputs: [last, 'quantiles(0.9,0.5)']}}")).unwrap();
+                load_aggregations(&format!("{{{key} interval: 1m, outputs: [last, 'quantiles(0.9,0.5)']}}"))
+                    .unwrap();
             assert_eq!(entries[0].quantiles, [0.5, 0.9]);
             entries[0].to_rule_group(&model::TenantId::anonymous()).unwrap();
             entries[0].selectors[0].0.clone()

@@ -1,4 +1,5 @@
-//! `isobar.alerting`: fallbacks for unreachable receivers, and receivers that may be notified twice.
+//! Reads `isobar.alerting`: the fallbacks for unreachable receivers, and whether each receiver may
+//! get duplicate notifications.
 
 use alert::Extras;
 

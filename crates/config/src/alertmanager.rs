@@ -16,13 +16,14 @@ pub fn load_config(file: Option<&Path>, parts: &[String]) -> Result<(Config, Not
     load_config_from_sources(&ConfigSources::default(), file, parts)
 }
 
-/// Like [`load_config`], but files cached in `sources` are not read from disk.
+/// Loads the Alertmanager configuration like [`load_config`], but takes files that are cached in
+/// `sources` from there instead of from disk.
 pub fn load_config_from_sources(
     sources: &ConfigSources,
     file: Option<&Path>,
     parts: &[String],
 ) -> Result<(Config, NotificationTemplates), String> {
-    let read = |path: &Path| sources.cached_text(path, Config::read_text);
+    let read = |path: &Path| sources.cached_text(path, Config::read_config_text);
     let config = Config::load_with_fragments(file, parts, read).map_err(|error| error.to_string())?;
     config.templates.iter().try_for_each(|pattern| patterns::check_glob_pattern(pattern))?;
     check_http_configs(&config)?;
@@ -46,7 +47,7 @@ pub fn load_templates(sources: &ConfigSources, patterns: &[String]) -> Result<No
 
 fn read_template(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    // Go loads a template in any encoding.
+    // Invalid UTF-8 is not an error, because Go loads template files in any encoding.
     Ok(String::from_utf8(bytes).unwrap_or_else(|error| {
         tracing::warn!(file = %path.display(), "template file is not valid UTF-8; invalid bytes are replaced");
         String::from_utf8_lossy(error.as_bytes()).into_owned()
@@ -79,10 +80,10 @@ pub fn http_configs(config: &Config) -> impl Iterator<Item = (String, &alert::Ht
 pub fn parse_http_config(http: &alert::HttpConfigYaml) -> Result<http_client::HttpConfig, String> {
     #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
     let env = |name: &str| std::env::var(name).ok();
-    let client =
-        crate::load_http_client(http.yaml(), Path::new(""), &env).map_err(|error| error.to_string())?;
-    let Some(sigv4) = http.sigv4() else { return Ok(client) };
-    crate::load_block(sigv4, "sigv4", Path::new(""), &env, |section| {
+    let client = crate::load_http_client(http.http_config_yaml(), Path::new(""), &env)
+        .map_err(|error| error.to_string())?;
+    let Some(sigv4) = http.sigv4_yaml() else { return Ok(client) };
+    crate::load_standalone_section(sigv4, "sigv4", Path::new(""), &env, |section| {
         crate::cloud_auth::read_sns_auth(section, client)
     })
     .map_err(|error| error.to_string())

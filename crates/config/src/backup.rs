@@ -27,7 +27,8 @@ pub(crate) fn read_backup_schedule(block: &mut Section<'_>) -> Option<BackupSche
         section.report_problem("interval", "the interval of backups must be at least 1s");
     }
 
-    // The file may exist on storage nodes only; `check config` reports a missing one.
+    // A missing object storage configuration file is not an error here, because it may exist on
+    // storage nodes only. `check config` reports it.
     let file = schedule.objstore_config_file.as_deref();
     if file.is_none_or(Path::is_file)
         && let Err(error) = load_destination(schedule.destination.as_deref(), file)
@@ -81,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_and_thanos_files_name_destinations() {
+    fn destinations_are_parsed_from_urls_and_thanos_files() {
         let s3 = "{type: s3, prefix: p, config: {bucket: b, endpoint: 'h:1', part_size: 5, sse_config: {type: ''}}}";
         assert_eq!(parse_destination(None, s3), Ok(("s3://b/p".into(), vec!["config.part_size".into()])));
         assert_eq!(parse_destination(Some("s3://c/d/e"), s3).unwrap().0, "s3://c/d/e");

@@ -1,4 +1,5 @@
-//! The keys `sigv4`, `read_azuread` and `read_google_iam`, which authenticate requests with cloud credentials.
+//! Reads the keys `sigv4`, `azuread` and `google_iam`, which authenticate requests with cloud
+//! credentials.
 
 use std::path::PathBuf;
 
@@ -10,7 +11,7 @@ use http_client::{Auth, HttpConfig, Pem};
 
 use crate::section::Section;
 
-/// Name, authority and Azure Monitor scope of each cloud.
+/// The name, login URL and Azure Monitor scope of each Azure cloud.
 const AZURE_CLOUDS: [(&str, &str, &str); 3] = [
     ("AzurePublic", "https://login.microsoftonline.com", "https://monitor.azure.com//.default"),
     ("AzureChina", "https://login.chinacloudapi.cn", "https://monitor.azure.cn//.default"),
@@ -72,20 +73,20 @@ fn read_sigv4(item: &mut Section<'_>) -> Option<Provider> {
 pub(crate) fn read_sns_auth(section: &mut Section<'_>, mut http: HttpConfig) -> HttpConfig {
     let sigv4 = read_sigv4_keys(section);
     let sigv4 = Sigv4 { service: "sns".into(), fips_sts: sigv4.fips_sts.filter(|fips| *fips), ..sigv4 };
-    http.tls.ca = http.tls.ca.or_else(|| sigv4.ca_bundle().map(Pem::File));
+    http.tls.ca = http.tls.ca.or_else(|| sigv4.ca_bundle_path().map(Pem::File));
     http.auth = Auth::Cloud(Box::new(CloudAuth { provider: Provider::Aws(sigv4), http: http.clone() }));
     http
 }
 
 fn read_sigv4_keys(section: &mut Section<'_>) -> Sigv4 {
     let region = section.read_text("region").unwrap_or_default();
-    let id = section.read_text("access_key");
-    let secret = section.read_secret("secret_key");
-    if id.is_some() != secret.is_some() {
+    let access_key = section.read_text("access_key");
+    let secret_key = section.read_secret("secret_key");
+    if access_key.is_some() != secret_key.is_some() {
         let message = "must provide a AWS SigV4 Access key and Secret Key if credentials are specified in the SigV4 config";
         section.report_problem("", message);
     }
-    let keys = id.map(http_client::Secret::new).zip(secret);
+    let keys = access_key.map(http_client::Secret::new).zip(secret_key);
 
     let [profile, role_arn, external_id] =
         ["profile", "role_arn", "external_id"].map(|key| section.read_text(key).unwrap_or_default());
@@ -95,8 +96,8 @@ fn read_sigv4_keys(section: &mut Section<'_>) -> Sigv4 {
 
     Sigv4 {
         account: Account { region, keys, profile, role_arn, external_id, ..Account::new(section.reader.env) },
-        fips_sts: Some(section.read_flag("use_fips_sts_endpoint")),
-        // Amazon Managed Service for Prometheus.
+        fips_sts: Some(section.read_bool_or_false("use_fips_sts_endpoint")),
+        // The default service, `aps`, is Amazon Managed Service for Prometheus.
         service: section.read_text("service_name").unwrap_or_else(|| "aps".into()),
     }
 }
@@ -140,12 +141,12 @@ fn read_azuread(item: &mut Section<'_>) -> Option<Provider> {
     let scope = section.read_text("scope");
     item.put_effective("azuread", section.finish());
 
-    let (_, login, monitor) = cloud?;
+    let (_, login_url, monitor_scope) = cloud?;
     let (client_id, tenant_id, credential) = methods.pop()?;
-    let scope = scope.unwrap_or_else(|| monitor.into());
+    let scope = scope.unwrap_or_else(|| monitor_scope.into());
     let environment = azure::read_environment(item.reader.env);
     Some(Provider::Azure(AzureAd {
-        login: login.into(),
+        login: login_url.into(),
         scope,
         tenant_id,
         client_id,
@@ -166,11 +167,12 @@ fn read_azure_credential(key: &str, method: &mut Section<'_>) -> Credential {
             let password_key = "certificate_password";
             let has_password = method.read_secret(password_key).is_some();
             if has_password {
-                let message = format!("{}: {}", method.path_of(password_key), azure::NO_PKCS12);
-                method.reader.report_unsupported(method.position_of(password_key), &message);
+                let message = format!("{}: {}", method.key_path(password_key), azure::NO_PKCS12);
+                method.reader.report_unsupported(method.value_position(password_key), &message);
             }
+
             let files = files.into_iter().flatten().collect();
-            let send_chain = method.read_flag("send_certificate_chain");
+            let send_chain = method.read_bool_or_false("send_certificate_chain");
             Credential::Certificate(Certificate { files, has_password, send_chain })
         }
     }

@@ -4,20 +4,21 @@
 use http_client::{MASK, is_secret_label, is_secret_parameter, redact_replacement, redact_urls};
 use serde::ser::{Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 
-/// A value of the effective configuration.
+/// A node in the tree of the effective configuration, which is the loaded configuration as the API
+/// shows it.
 #[derive(Clone, PartialEq)]
 pub(crate) enum EffectiveValue {
-    /// A string.
+    /// A YAML string. Secrets in URLs are masked when it is serialised.
     Text(String),
-    /// A boolean.
+    /// A YAML boolean, such as the value of `honor_labels`.
     Bool(bool),
-    /// A non-negative integer.
+    /// A non-negative YAML integer, such as the value of `sample_limit`.
     Number(u64),
-    /// A floating-point number.
+    /// A YAML floating-point number, such as the retention `percentage`.
     Float(f64),
-    /// A mapping that keeps the order of its keys.
+    /// A YAML mapping that keeps the order of its keys.
     Map(Vec<(String, EffectiveValue)>),
-    /// A sequence of values.
+    /// A YAML sequence, such as the list of `scrape_configs`.
     List(Vec<EffectiveValue>),
 }
 
@@ -41,12 +42,12 @@ impl EffectiveValue {
         }
     }
 
-    /// Builds a list of strings.
+    /// Builds a YAML sequence with one string item for each of `texts`.
     pub(crate) fn from_texts<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> Self {
         Self::List(texts.into_iter().map(|t| Self::Text(t.as_ref().to_owned())).collect())
     }
 
-    /// Renders the tree as YAML.
+    /// Renders the effective configuration as YAML.
     pub(crate) fn to_yaml(&self) -> String {
         // Serialising strings, numbers, lists and maps cannot fail.
         serde_saphyr::to_string(self).unwrap_or_default()

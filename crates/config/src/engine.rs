@@ -1,4 +1,4 @@
-//! Sections about the server itself: `runtime`, `storage`, `otlp`.
+//! Reads the configuration sections about the server itself: `runtime`, `storage` and `otlp`.
 
 use std::collections::BTreeSet;
 
@@ -22,20 +22,20 @@ pub struct FileRetention {
 }
 
 /// Validates the `runtime` section, none of whose keys has an effect in Isobar.
-pub(crate) fn read_runtime(top: &mut Section<'_>) {
+pub(crate) fn read_runtime_section(top: &mut Section<'_>) {
     let Some(mut runtime) = top.subsection("runtime") else { return };
-    runtime.mark_inactive("gogc");
-    runtime.mark_inactive("log_level");
-    runtime.read_opaque("gogc");
+    runtime.mark_key_inactive("gogc");
+    runtime.mark_key_inactive("log_level");
+    runtime.read_unvalidated_value("gogc");
     runtime.read_one_of("log_level", &["debug", "info", "warn", "error"]);
-    let out = runtime.finish();
-    top.put_effective("runtime", out);
+    let effective = runtime.finish();
+    top.put_effective("runtime", effective);
 }
 
 /// The keys of the `storage` section that have an effect.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Storage {
-    /// The retention, if the file sets it.
+    /// The `tsdb.retention` settings, or `None` if the configuration file has none.
     pub retention: Option<FileRetention>,
     /// The maximum number of exemplars that a node keeps for queries; 0 = none.
     pub max_exemplars: usize,
@@ -45,22 +45,22 @@ pub struct Storage {
 
 impl Default for Storage {
     fn default() -> Self {
-        // Upstream's default.
+        // The default of `max_exemplars` is the same as in Prometheus.
         Self { retention: None, max_exemplars: 100_000, out_of_order_window_ms: None }
     }
 }
 
-pub(crate) fn read_storage(top: &mut Section<'_>) -> Storage {
+pub(crate) fn read_storage_section(top: &mut Section<'_>) -> Storage {
     let mut settings = Storage::default();
     let Some(mut storage) = top.subsection("storage") else { return settings };
 
     if let Some(mut tsdb) = storage.subsection("tsdb") {
         for key in ["stale_series_compaction_threshold", "chunk_encoding"] {
-            tsdb.mark_inactive(key);
+            tsdb.mark_key_inactive(key);
         }
 
-        // Unlike in Prometheus, 0 differs from unset, so 0 is also recorded in the effective
-        // configuration.
+        // Unlike in Prometheus, an out-of-order window of 0 differs from an unset one, so 0 is also
+        // recorded in the effective configuration.
         let key = "out_of_order_time_window";
         let window = tsdb.read_raw_duration(key).unwrap_or(0);
         if tsdb.has_value(key) {
@@ -71,20 +71,21 @@ pub(crate) fn read_storage(top: &mut Section<'_>) -> Storage {
         tsdb.read_float("stale_series_compaction_threshold");
         if let Some(mut encoding) = tsdb.subsection("chunk_encoding") {
             encoding.read_one_of("floats", &["xor", "xor2"]);
-            let out = encoding.finish();
-            tsdb.put_effective("chunk_encoding", out);
+            let effective = encoding.finish();
+            tsdb.put_effective("chunk_encoding", effective);
         }
 
         if let Some(retention) = tsdb.subsection("retention") {
-            let out = read_retention(retention, &mut settings.retention);
-            tsdb.put_effective("retention", out);
+            let effective = read_retention(retention, &mut settings.retention);
+            tsdb.put_effective("retention", effective);
         }
-        let out = tsdb.finish();
-        storage.put_effective("tsdb", out);
+        let effective = tsdb.finish();
+        storage.put_effective("tsdb", effective);
     }
 
     if let Some(mut exemplars) = storage.subsection("exemplars") {
-        // As in Prometheus, a negative value means 0, and so does a section without the key.
+        // As in Prometheus, `max_exemplars` is 0 if it is negative or missing from the `exemplars`
+        // section.
         let max = exemplars.read_raw_text("max_exemplars").filter(|text| !text.is_empty());
         let max = max.map_or(Ok(0), |text| text.parse::<i64>()).unwrap_or_else(|_| {
             exemplars.report_problem("max_exemplars", "storage.exemplars.max_exemplars must be an integer");
@@ -94,12 +95,12 @@ pub(crate) fn read_storage(top: &mut Section<'_>) -> Storage {
         if max > 0 {
             exemplars.put_effective("max_exemplars", EffectiveValue::Number(max.unsigned_abs()));
         }
-        let out = exemplars.finish();
-        storage.put_effective("exemplars", out);
+        let effective = exemplars.finish();
+        storage.put_effective("exemplars", effective);
     }
 
-    let out = storage.finish();
-    top.put_effective("storage", out);
+    let effective = storage.finish();
+    top.put_effective("storage", effective);
     settings
 }
 
@@ -118,11 +119,11 @@ fn read_retention(mut retention: Section<'_>, file_retention: &mut Option<FileRe
     retention.finish()
 }
 
-pub(crate) fn read_otlp(top: &mut Section<'_>, scheme: NameScheme) -> OtlpSettings {
+pub(crate) fn read_otlp_section(top: &mut Section<'_>, scheme: NameScheme) -> OtlpSettings {
     let mut settings = OtlpSettings::default();
     let Some(mut otlp) = top.subsection("otlp") else { return settings };
 
-    let promote_all = otlp.read_flag("promote_all_resource_attributes");
+    let promote_all = otlp.read_bool_or_false("promote_all_resource_attributes");
     let promoted = otlp.read_texts("promote_resource_attributes");
     let ignored = otlp.read_texts("ignore_resource_attributes");
     for (key, names) in [("promote_resource_attributes", &promoted), ("ignore_resource_attributes", &ignored)]
@@ -163,15 +164,15 @@ pub(crate) fn read_otlp(top: &mut Section<'_>, scheme: NameScheme) -> OtlpSettin
         }
     }
 
-    settings.keep_identifying = otlp.read_flag("keep_identifying_resource_attributes");
-    settings.convert_histograms = otlp.read_flag("convert_histograms_to_nhcb");
-    settings.promote_scope = otlp.read_flag("promote_scope_metadata");
+    settings.keep_identifying = otlp.read_bool_or_false("keep_identifying_resource_attributes");
+    settings.convert_histograms = otlp.read_bool_or_false("convert_histograms_to_nhcb");
+    settings.promote_scope = otlp.read_bool_or_false("promote_scope_metadata");
     settings.sanitize_underscore =
         otlp.read_bool_omitting_default("label_name_underscore_sanitization", true);
     settings.keep_underscores =
         otlp.read_bool_omitting_default("label_name_preserve_multiple_underscores", true);
 
-    let out = otlp.finish();
-    top.put_effective("otlp", out);
+    let effective = otlp.finish();
+    top.put_effective("otlp", effective);
     settings
 }

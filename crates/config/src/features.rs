@@ -12,16 +12,17 @@ pub struct EnabledFeatures {
     pub engine: engine::Features,
     /// Whether the configuration is reloaded when it changes.
     pub auto_reload: bool,
-    /// `otlp-deltatocumulative`, which is the default on a node that stores samples.
+    /// Whether `otlp-deltatocumulative` was given, which converts OTLP deltas to cumulative values.
+    /// A node that stores samples does so by default.
     pub otlp_accumulate: bool,
-    /// `otlp-native-delta-ingestion`.
+    /// Whether `otlp-native-delta-ingestion` was given, which ingests OTLP deltas unconverted.
     pub otlp_native_delta: bool,
 }
 
 impl EnabledFeatures {
     /// Returns how a node or an agent handles OTLP deltas. Fails if both delta features are
     /// enabled, as Prometheus does.
-    pub fn delta_mode(&self, is_agent: bool) -> Result<OtlpDeltaMode, &'static str> {
+    pub fn otlp_delta_mode(&self, is_agent: bool) -> Result<OtlpDeltaMode, &'static str> {
         match (self.otlp_accumulate, self.otlp_native_delta) {
             (true, true) => Err(
                 "cannot enable otlp-deltatocumulative and otlp-native-delta-ingestion features at the same time",
@@ -41,8 +42,8 @@ const ALWAYS_ON: &[&str] = &[
     "native-histograms",
 ];
 
-/// Features that are accepted without effect, because Isobar implements those components
-/// differently.
+/// Prometheus feature names that are accepted without effect, because Isobar implements the
+/// affected components differently.
 const WITHOUT_EFFECT: &[&str] = &[
     "delayed-compaction",
     "exemplar-storage",
@@ -101,12 +102,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_delta_mode_follows_the_features() {
+    fn feature_flags_select_the_otlp_delta_mode() {
         let modes = |names: &str| {
             let (enabled, warnings) =
                 parse_feature_names(&names.split(',').map(str::to_owned).collect::<Vec<_>>());
             assert!(warnings.is_empty(), "{warnings:?}");
-            [false, true].map(|is_agent| enabled.delta_mode(is_agent).ok())
+            [false, true].map(|is_agent| enabled.otlp_delta_mode(is_agent).ok())
         };
         for names in ["", "otlp-deltatocumulative"] {
             assert_eq!(modes(names), [Some(OtlpDeltaMode::Accumulate), Some(OtlpDeltaMode::Reject)]);
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn known_names_enable_features_and_others_warn() {
+    fn known_feature_names_are_enabled_and_others_cause_warnings() {
         let names = |list: &[&str]| list.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
         let (enabled, warnings) = parse_feature_names(&names(&[
             "promql-experimental-functions",

@@ -15,19 +15,20 @@ use crate::section::Section;
 /// The timeout of a region whose `timeout` is unset or zero.
 const DEFAULT_TIMEOUT_MS: i64 = 30_000;
 
-/// Reads the regions, and the patterns of global rule and SLO files.
+/// Reads `isobar.federation` into `isobar`: the regions, and the patterns of global rule and SLO
+/// files.
 pub(crate) fn read_federation(block: &mut Section<'_>, isobar: &mut crate::Isobar) {
     let mut regions: Vec<RegionConfig> = Vec::new();
     let Some(mut federation) = block.subsection("federation") else { return };
     let region_label = federation.read_text_or("region_label", query::REGION_LABEL);
     if !["", query::REGION_LABEL].contains(&region_label.as_str()) {
-        // Only the default is supported: any other label name could collide with a label of stored
-        // series.
-        federation.mark_inactive("region_label");
+        // Only the default `region_label` is supported: any other label name could collide with a
+        // label of stored series.
+        federation.mark_key_inactive("region_label");
     }
 
     federation.read_subsections("regions", "empty or null section in regions", |mut region| {
-        region.mark_inactive("policy");
+        region.mark_key_inactive("policy");
         let name = region.read_text("name").unwrap_or_default();
         if name.is_empty() {
             region.report_problem("name", "a region requires a name");
@@ -83,7 +84,7 @@ pub(crate) fn read_federation(block: &mut Section<'_>, isobar: &mut crate::Isoba
         regions.push(RegionConfig {
             name,
             kind,
-            pushdown: read_pushdown(&mut region, kind),
+            pushdown: read_pushdown_mode(&mut region, kind),
             endpoints,
             http,
             timeout,
@@ -100,19 +101,19 @@ pub(crate) fn read_federation(block: &mut Section<'_>, isobar: &mut crate::Isoba
     for (key, patterns) in
         [("rule_files", &mut isobar.global_rule_files), ("slo_files", &mut isobar.slo_files)]
     {
-        let files = read_global_files(&mut federation, key);
+        let files = read_global_rule_patterns(&mut federation, key);
         if regions.is_empty() && !files.is_empty() {
             federation.report_problem(key, "global rules require isobar.federation.regions");
         }
         patterns.extend(files);
     }
 
-    let out = federation.finish();
-    block.put_effective("federation", out);
+    let effective = federation.finish();
+    block.put_effective("federation", effective);
     isobar.regions = regions;
 }
 
-fn read_pushdown(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
+fn read_pushdown_mode(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
     if kind.is_isobar() && region.has_value("pushdown") {
         region.report_problem("pushdown", "pushdown applies only to stores other than Isobar");
     }
@@ -125,15 +126,15 @@ fn read_pushdown(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
 
 /// Reads a list of global rule or SLO files. Each entry is a pattern, or a mapping with `path` and
 /// `partial_response`.
-pub(crate) fn read_global_files(federation: &mut Section<'_>, key: &str) -> Vec<(String, RuleScope)> {
+pub(crate) fn read_global_rule_patterns(federation: &mut Section<'_>, key: &str) -> Vec<(String, RuleScope)> {
     let mut files = Vec::new();
     let mut effective = Vec::new();
     for (index, item) in federation.read_list_items(key).into_iter().enumerate() {
-        let mut entry = match item.text() {
+        let mut entry = match item.scalar_text() {
             Some(_) => federation.empty_subsection(key),
-            None => Section::new(federation.reader, item, format!("{}[{index}]", federation.path_of(key))),
+            None => Section::new(federation.reader, item, format!("{}[{index}]", federation.key_path(key))),
         };
-        let path = entry.read_text_or("path", item.text().unwrap_or_default());
+        let path = entry.read_text_or("path", item.scalar_text().unwrap_or_default());
         if path.is_empty() || path.find('*').is_some_and(|star| path[star..].contains('/')) {
             federation.reader.report_problem(item, format!("invalid rule file path {path:?}"));
         }
@@ -153,7 +154,8 @@ pub(crate) fn read_global_files(federation: &mut Section<'_>, key: &str) -> Vec<
     files
 }
 
-/// Requires at least one region, and rejects settings that a standalone frontend does not support.
+/// Validates the configuration of a standalone query frontend: it must have at least one region,
+/// and no setting that a frontend does not support.
 pub fn check_frontend_config(loaded: &crate::LoadedConfig) -> Result<(), String> {
     let isobar = &loaded.isobar;
     if isobar.regions.is_empty() {
@@ -192,10 +194,10 @@ fn read_copies_of_label(
     earlier_regions: &[RegionConfig],
 ) -> Option<String> {
     let names = region.read_texts("copies_of");
-    let named = earlier_regions.iter().find(|other| names == [other.name.as_str()]);
-    let named = named.filter(|other| ![kind, other.kind].contains(&StoreKind::Federation));
-    if named.is_none() && !names.is_empty() {
-        region.mark_inactive("copies_of");
+    let source_region = earlier_regions.iter().find(|other| names == [other.name.as_str()]);
+    let source_region = source_region.filter(|other| ![kind, other.kind].contains(&StoreKind::Federation));
+    if source_region.is_none() && !names.is_empty() {
+        region.mark_key_inactive("copies_of");
     }
-    named?.label.clone()
+    source_region?.label.clone()
 }

@@ -12,7 +12,7 @@ use clap::Parser;
 
 pub use cluster::{ClusterFlags, ReplicationFactorFlag};
 pub(crate) use from_file::check_flag_value;
-pub use from_file::{check_file_values, with_file_values};
+pub use from_file::{check_config_file_flags, merge_flags_from_config_file};
 pub use sizes::{NodeSizes, SizeFlags};
 pub use upstream::normalize_prometheus_args;
 
@@ -186,11 +186,11 @@ impl ServeFlags {
     }
 }
 
-/// A duration in milliseconds.
+/// The value of a duration flag, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Millis(pub i64);
 
-/// A size in bytes.
+/// The value of a size flag, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bytes(pub u64);
 
@@ -241,14 +241,14 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
 mod tests {
     use super::*;
 
-    fn parse(args: &[&str]) -> Result<ServeFlags, String> {
+    fn parse_serve_flags(args: &[&str]) -> Result<ServeFlags, String> {
         let argv = std::iter::once("isobar").chain(args.iter().copied());
         ServeFlags::try_parse_from(argv).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn defaults_match_prometheus() {
-        let flags = parse(&[]).unwrap();
+    fn flag_defaults_match_prometheus() {
+        let flags = parse_serve_flags(&[]).unwrap();
         assert_eq!(flags.listen, ["0.0.0.0:9090".parse().unwrap()]);
         assert_eq!(
             (flags.retention, flags.retention_size),
@@ -282,7 +282,7 @@ mod tests {
 
     #[test]
     fn addresses_sizes_and_lists_are_parsed() {
-        let flags = parse(&[
+        let flags = parse_serve_flags(&[
             "--web.listen-address=:9091",
             "--web.listen-address=localhost:9092",
             "--storage.min-free=5GiB",
@@ -295,19 +295,23 @@ mod tests {
         assert_eq!(flags.min_free, Bytes(5 << 30));
         assert_eq!(flags.features, ["a", "b", "c"]);
         assert_eq!(
-            parse(&["--storage.tsdb.retention.size=1.5GB"]).unwrap().retention_size,
+            parse_serve_flags(&["--storage.tsdb.retention.size=1.5GB"]).unwrap().retention_size,
             Some(Bytes(3 << 29))
         );
 
-        assert!(parse(&["--storage.min-free=5X"]).unwrap_err().contains("unknown unit"));
-        assert!(parse(&["--web.listen-address=nowhere"]).unwrap_err().contains("HOST:PORT"));
-        assert!(parse(&["--web.max-write-request-size=0"]).unwrap_err().contains("between 1KiB and 1GiB"));
-        assert!(parse(&["--no.such.flag"]).is_err());
+        assert!(parse_serve_flags(&["--storage.min-free=5X"]).unwrap_err().contains("unknown unit"));
+        assert!(parse_serve_flags(&["--web.listen-address=nowhere"]).unwrap_err().contains("HOST:PORT"));
+        assert!(
+            parse_serve_flags(&["--web.max-write-request-size=0"])
+                .unwrap_err()
+                .contains("between 1KiB and 1GiB")
+        );
+        assert!(parse_serve_flags(&["--no.such.flag"]).is_err());
     }
 
     #[test]
     fn cluster_flags_are_parsed_and_validated() {
-        let flags = parse(&[
+        let flags = parse_serve_flags(&[
             "--cluster.join=a:1,dns+b:2",
             "--cluster.join=[::1]:3",
             "--cluster.replication-factor=3",
@@ -315,7 +319,7 @@ mod tests {
         let cluster = flags.unwrap().cluster;
         assert_eq!(cluster.join, ["a:1", "dns+b:2", "[::1]:3"]);
         assert_eq!(cluster.replication_factor, ReplicationFactorFlag(Some(3)));
-        assert_eq!(parse(&[]).unwrap().cluster.replication_factor, ReplicationFactorFlag(None));
+        assert_eq!(parse_serve_flags(&[]).unwrap().cluster.replication_factor, ReplicationFactorFlag(None));
 
         for bad in [
             "--cluster.join=nowhere",
@@ -324,7 +328,7 @@ mod tests {
             "--cluster.bootstrap-expect=0",
             "--cluster.tls.cert-file=a",
         ] {
-            assert!(parse(&[bad]).is_err(), "{bad}");
+            assert!(parse_serve_flags(&[bad]).is_err(), "{bad}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The keys of an HTTP client, which upstream allows in scrape configs, discovery, remote write and alerting alike.
+//! Reads the HTTP client settings, which Prometheus allows in scrape configs, discovery, remote
+//! write and alerting alike.
 //!
 //! Source: `common/config/http_config.go` (`HTTPClientConfig.Validate`).
 
@@ -33,13 +34,14 @@ pub(crate) const RESERVED_HEADERS: [&str; 18] = [
     "x-prometheus-scrape-timeout-seconds",
 ];
 
-/// Reads the keys of an HTTP client from `section`.
+/// Reads the HTTP client settings from `section`: authentication, TLS, redirects, HTTP/2, proxy and
+/// headers.
 pub(crate) fn read_client_config(section: &mut Section<'_>, http2_by_default: bool) -> HttpConfig {
-    let auth = read_auth(section);
+    let auth = read_http_auth(section);
     let tls = read_tls_config(section);
     let follow_redirects = section.read_bool_or("follow_redirects", true);
     let enable_http2 = section.read_bool_or("enable_http2", http2_by_default);
-    let proxy = read_proxy(section);
+    let proxy = read_proxy_config(section);
     let headers = read_http_headers(section);
     HttpConfig { auth, tls, follow_redirects, enable_http2, headers, proxy, any_address: false }
 }
@@ -48,7 +50,7 @@ pub(crate) fn read_client_config(section: &mut Section<'_>, http2_by_default: bo
 pub(crate) const AUTH_KEYS: [&str; 5] =
     ["basic_auth", "authorization", "oauth2", "bearer_token", "bearer_token_file"];
 
-fn read_auth(section: &mut Section<'_>) -> Auth {
+fn read_http_auth(section: &mut Section<'_>) -> Auth {
     let present: Vec<&str> = AUTH_KEYS.into_iter().filter(|key| section.has_value(key)).collect();
     if let [.., last] = present.as_slice()
         && present.len() > 1
@@ -68,7 +70,8 @@ fn read_auth(section: &mut Section<'_>) -> Auth {
     let oauth2 = read_oauth2(section);
     let token = section.read_raw_text("bearer_token").filter(|token| !token.is_empty()).map(Secret::new);
     let file = section.read_raw_text("bearer_token_file").filter(|file| !file.is_empty());
-    // Every key is read, so that an empty one is not reported as unknown.
+    // Read every authentication key before returning, so that an empty one is not reported as
+    // unknown.
     let basic = section.subsection("basic_auth");
     let authorization = section.subsection("authorization");
     if let Some(basic) = basic {
@@ -100,8 +103,8 @@ fn read_auth(section: &mut Section<'_>) -> Auth {
 }
 
 fn read_basic_auth(section: &mut Section<'_>, mut basic: Section<'_>) -> Auth {
-    check_at_most_one(&basic, &["username", "username_file", "username_ref"]);
-    check_at_most_one(&basic, &["password", "password_file", "password_ref"]);
+    check_mutually_exclusive_keys(&basic, &["username", "username_file", "username_ref"]);
+    check_mutually_exclusive_keys(&basic, &["password", "password_file", "password_ref"]);
 
     let name = basic.read_text("username").map(|name| Source::Inline(Secret::new(name)));
     let username = name.or(basic.read_file_path("username_file", "basic auth username").map(Source::File));
@@ -113,7 +116,7 @@ fn read_basic_auth(section: &mut Section<'_>, mut basic: Section<'_>) -> Auth {
 }
 
 fn read_authorization(section: &mut Section<'_>, mut authorization: Section<'_>) -> Auth {
-    check_at_most_one(&authorization, &["credentials", "credentials_file", "credentials_ref"]);
+    check_mutually_exclusive_keys(&authorization, &["credentials", "credentials_file", "credentials_ref"]);
     let kind = authorization
         .read_raw_text("type")
         .map(|kind| kind.trim().to_owned())
@@ -138,7 +141,7 @@ fn read_authorization(section: &mut Section<'_>, mut authorization: Section<'_>)
     Auth::Header { kind, credentials: credentials.unwrap_or_else(|| Source::Inline(Secret::default())) }
 }
 
-/// Keys that only the JWT bearer grant uses.
+/// The `oauth2` keys that only the JWT bearer grant uses.
 const JWT_KEYS: [&str; 7] = [
     "client_certificate_key_id",
     "client_certificate_key",
@@ -151,7 +154,7 @@ const JWT_KEYS: [&str; 7] = [
 
 fn read_oauth2(section: &mut Section<'_>) -> Option<OAuth2> {
     let mut oauth2 = section.subsection("oauth2")?;
-    check_at_most_one(&oauth2, &["client_secret", "client_secret_file", "client_secret_ref"]);
+    check_mutually_exclusive_keys(&oauth2, &["client_secret", "client_secret_file", "client_secret_ref"]);
     for key in ["client_id", "token_url"] {
         if !oauth2.has_value(key) {
             oauth2.report_problem("", format!("oauth2 {key} must be configured"));
@@ -167,7 +170,7 @@ fn read_oauth2(section: &mut Section<'_>) -> Option<OAuth2> {
     let endpoint_params = read_endpoint_params(&mut oauth2);
     reject_secret_refs(&mut oauth2, &["client_secret_ref", "client_certificate_key_ref"]);
     let tls = read_tls_config(&mut oauth2);
-    let proxy = read_proxy(&mut oauth2);
+    let proxy = read_proxy_config(&mut oauth2);
     section.put_effective("oauth2", oauth2.finish());
 
     let client_secret = secret.unwrap_or_else(|| Source::Inline(Secret::default()));
@@ -183,19 +186,19 @@ fn read_jwt_grant(oauth2: &mut Section<'_>) -> Option<JwtGrant> {
     let key = read_secret_or_file(oauth2, inline, file, "oauth2 client certificate key");
     let algorithm = oauth2.read_text("signature_algorithm").unwrap_or_else(|| "RS256".into());
     let [issuer, audience] = ["iss", "audience"].map(|key| oauth2.read_text(key).unwrap_or_default());
-    oauth2.read_opaque("claims");
+    oauth2.read_unvalidated_value("claims");
 
     if grant_type.as_deref() != Some(JWT_BEARER) {
-        JWT_KEYS.iter().for_each(|key| oauth2.mark_inactive(key));
+        JWT_KEYS.iter().for_each(|key| oauth2.mark_key_inactive(key));
         if grant_type.is_some_and(|grant_type| grant_type != "client_credentials") {
-            oauth2.mark_inactive("grant_type");
+            oauth2.mark_key_inactive("grant_type");
         }
         return None;
     }
 
-    oauth2.mark_inactive("client_secret");
-    oauth2.mark_inactive("client_secret_file");
-    check_at_most_one(oauth2, &[inline, file, "client_certificate_key_ref"]);
+    oauth2.mark_key_inactive("client_secret");
+    oauth2.mark_key_inactive("client_secret_file");
+    check_mutually_exclusive_keys(oauth2, &[inline, file, "client_certificate_key_ref"]);
     if !["RS256", "RS384", "RS512"].contains(&algorithm.as_str()) {
         oauth2.report_problem("signature_algorithm", "valid signature algorithms are RS256, RS384 and RS512");
     }
@@ -218,17 +221,18 @@ fn read_endpoint_params(oauth2: &mut Section<'_>) -> BTreeMap<String, Secret> {
             params.insert(name.to_owned(), Secret::new(section.read_raw_text(name).unwrap_or_default()));
         }
     }
-    // Masked, because some servers expect a password among these parameters.
-    oauth2.read_opaque("endpoint_params");
+    // Mask `endpoint_params` in the effective configuration, because some servers expect a password
+    // among them.
+    oauth2.read_unvalidated_value("endpoint_params");
     params
 }
 
 /// Reads the `tls_config` block of `section`.
 pub(crate) fn read_tls_config(section: &mut Section<'_>) -> TlsConfig {
     let Some(mut tls) = section.nullable_subsection("tls_config") else { return TlsConfig::default() };
-    check_at_most_one(&tls, &["ca", "ca_file", "ca_ref"]);
-    check_at_most_one(&tls, &["cert", "cert_file", "cert_ref"]);
-    check_at_most_one(&tls, &["key", "key_file", "key_ref"]);
+    check_mutually_exclusive_keys(&tls, &["ca", "ca_file", "ca_ref"]);
+    check_mutually_exclusive_keys(&tls, &["cert", "cert_file", "cert_ref"]);
+    check_mutually_exclusive_keys(&tls, &["key", "key_file", "key_ref"]);
 
     let ca = tls.read_text("ca").map(Pem::Inline).or(tls.read_file_path("ca_file", "CA cert").map(Pem::File));
     let cert = tls
@@ -273,10 +277,10 @@ fn read_tls_version(tls: &mut Section<'_>, key: &str) -> Option<TlsVersion> {
     Some(version)
 }
 
-fn read_proxy(section: &mut Section<'_>) -> Option<ProxyConfig> {
+fn read_proxy_config(section: &mut Section<'_>) -> Option<ProxyConfig> {
     let url = section.read_url("proxy_url");
     let no_proxy = section.read_text("no_proxy").unwrap_or_default();
-    let from_environment = section.read_flag("proxy_from_environment");
+    let from_environment = section.read_bool_or_false("proxy_from_environment");
     let mut connect_headers = BTreeMap::new();
     if let Some(mut headers) = section.subsection("proxy_connect_header") {
         for name in headers.keys_matching(|_| true) {
@@ -311,8 +315,8 @@ fn read_proxy(section: &mut Section<'_>) -> Option<ProxyConfig> {
         return ProxyConfig::from_environment(section.reader.env)
             .map(|proxy| ProxyConfig { connect_headers, ..proxy });
     }
-    let both = |url: Secret| (Some(url.clone()), Some(url));
-    url.map(both).map(|(http, https)| ProxyConfig {
+    let for_http_and_https = |url: Secret| (Some(url.clone()), Some(url));
+    url.map(for_http_and_https).map(|(http, https)| ProxyConfig {
         http,
         https,
         no_proxy,
@@ -374,7 +378,7 @@ fn read_secret_or_file(
     inline.or(file)
 }
 
-fn check_at_most_one(section: &Section<'_>, keys: &[&str]) {
+fn check_mutually_exclusive_keys(section: &Section<'_>, keys: &[&str]) {
     let present: Vec<&&str> = keys.iter().filter(|key| section.has_value(key)).collect();
     if let [_, second, ..] = present.as_slice() {
         let names = keys.join(", ");

@@ -17,7 +17,7 @@ use crate::section::Section;
 /// default applies.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Isobar {
-    /// The region name of this cluster.
+    /// The name of the region that this cluster serves, from `isobar.region`.
     pub region: Option<String>,
     /// The values of the `cluster` and `query` keys, by the name of the corresponding flag.
     pub flags: BTreeMap<&'static str, String>,
@@ -25,31 +25,31 @@ pub struct Isobar {
     pub tenancy_enabled: Option<bool>,
     /// The tenant of requests that do not specify one.
     pub default_tenant: Option<TenantId>,
-    /// The limits of tenants.
+    /// The default tenant limits and the per-tenant overrides.
     pub limits: Arc<LimitTable>,
-    /// Deduplication of HA pairs.
+    /// The settings for deduplicating samples from HA pairs of Prometheus servers.
     pub ha: HaConfig,
-    /// Configuration of the built-in alertmanager.
+    /// The path of the built-in Alertmanager's configuration file.
     pub alertmanager_file: Option<PathBuf>,
     /// Alerting settings that the Alertmanager file format lacks.
     pub alerting: alert::Extras,
-    /// The regions that this node queries.
+    /// The regions that this node sends federated queries to.
     pub regions: Vec<RegionConfig>,
     /// The patterns of the rule files that are evaluated across regions.
     pub global_rule_files: Vec<(String, ruler::RuleScope)>,
     /// The patterns of local and global SLO files.
     pub slo_files: Vec<(String, ruler::RuleScope)>,
-    /// The default period of SLOs.
+    /// The period of SLOs that do not specify their own.
     pub slo_period: ruler::SloPeriod,
-    /// The dashboards and services of the web UI.
+    /// The `isobar.ui` settings: the dashboards and services that the web UI shows.
     pub ui: crate::UiConfig,
     /// The Prometheus Operator objects that add jobs, rules and routes.
     pub operator: Option<OperatorConfig>,
     /// The retention rules. The first rule that matches a series sets its retention.
     pub retention: Vec<RetentionRule>,
-    /// Stream aggregation.
+    /// The rules of `isobar.stream_aggregation`, which aggregate samples as they are ingested.
     pub aggregations: Vec<ruler::Aggregation>,
-    /// Scheduled backups.
+    /// The schedule of automatic backups, or `None` if `isobar.backup` is absent.
     pub backup: Option<BackupSchedule>,
 }
 
@@ -64,16 +64,17 @@ impl Isobar {
     }
 }
 
-/// An entry of `isobar.retention`.
+/// An entry of `isobar.retention`, which sets the retention of the series that it matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetentionRule {
     /// The tenant that the rule applies to; `None` matches every tenant.
     pub tenant: Option<TenantId>,
     /// The series that the rule applies to; an empty list matches every series.
     pub matchers: Vec<Matcher>,
-    /// How long samples are kept, ms.
+    /// How long the samples of matching series are kept, in milliseconds.
     pub time_ms: i64,
-    /// The watermarks of the aggregations that have to pass a sample before it expires; see [`ruler::Aggregation::watermark_key`].
+    /// The keys of the stream aggregation watermarks that must advance past a sample before the
+    /// sample may expire; see [`ruler::Aggregation::watermark_key`].
     pub waits_for: Vec<String>,
 }
 
@@ -101,18 +102,18 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
     let Some(mut block) = top.subsection("isobar") else { return isobar };
 
     isobar.region = block.read_text("region");
-    read_cluster(&mut block, &mut isobar);
-    read_tenancy(&mut block, &mut isobar);
+    read_cluster_section(&mut block, &mut isobar);
+    read_tenancy_section(&mut block, &mut isobar);
 
     block.read_subsections("retention", "empty or null section in retention", |mut item| {
         let rule = read_retention_rule(&mut item);
-        let covers = |earlier: &RetentionRule| {
+        let shadows_rule = |earlier: &RetentionRule| {
             (earlier.tenant.is_none() || earlier.tenant == rule.tenant)
                 && earlier.matchers.iter().all(|matcher| rule.matchers.contains(matcher))
         };
-        if let Some(index) = isobar.retention.iter().position(covers) {
+        if let Some(index) = isobar.retention.iter().position(shadows_rule) {
             item.reader.report_warning(
-                item.position_of("time"),
+                item.value_position("time"),
                 &format!(
                     "this retention rule has no effect: rule {} comes first and matches all its series",
                     index + 1
@@ -125,8 +126,8 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
 
     isobar.aggregations = crate::aggregation::read_aggregations(&mut block, &isobar.retention);
     isobar.backup = crate::backup::read_backup_schedule(&mut block);
-    isobar.ha = read_ha(&mut block);
-    read_query(&mut block, &mut isobar);
+    isobar.ha = read_ha_section(&mut block);
+    read_query_section(&mut block, &mut isobar);
 
     let slo_files = crate::read_file_patterns(&mut block, "slo_files", "SLO").into_iter();
     isobar.slo_files = slo_files.map(|pattern| (pattern, ruler::RuleScope::Local)).collect();
@@ -137,8 +138,8 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
     isobar.alertmanager_file = block.read_file_path("alertmanager_file", "alertmanager configuration");
     isobar.alerting = crate::alerting::read_alerting_extras(&mut block);
 
-    let out = block.finish();
-    top.put_effective("isobar", out);
+    let effective = block.finish();
+    top.put_effective("isobar", effective);
     isobar
 }
 
@@ -169,7 +170,7 @@ fn read_retention_rule(item: &mut Section<'_>) -> RetentionRule {
     }
 }
 
-fn read_ha(block: &mut Section<'_>) -> HaConfig {
+fn read_ha_section(block: &mut Section<'_>) -> HaConfig {
     let Some(mut section) = block.subsection("ha") else { return HaConfig::default() };
     let ha = HaConfig {
         enabled: section.read_bool_or("enabled", false),
@@ -193,12 +194,12 @@ fn read_ha(block: &mut Section<'_>) -> HaConfig {
         _ => {}
     }
 
-    let out = section.finish();
-    block.put_effective("ha", out);
+    let effective = section.finish();
+    block.put_effective("ha", effective);
     ha
 }
 
-fn read_cluster(block: &mut Section<'_>, isobar: &mut Isobar) {
+fn read_cluster_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     let Some(mut cluster) = block.subsection("cluster") else { return };
     let join = match cluster.get("join").map(|node| &node.kind) {
         Some(golang::yaml::Kind::List(_)) => Some(cluster.read_texts("join").join(",")),
@@ -221,11 +222,11 @@ fn read_cluster(block: &mut Section<'_>, isobar: &mut Isobar) {
         isobar.flags.insert("cluster.insecure", true.to_string());
     }
 
-    let out = cluster.finish();
-    block.put_effective("cluster", out);
+    let effective = cluster.finish();
+    block.put_effective("cluster", effective);
 }
 
-fn read_tenancy(block: &mut Section<'_>, isobar: &mut Isobar) {
+fn read_tenancy_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     let Some(mut tenancy) = block.subsection("tenancy") else { return };
 
     isobar.tenancy_enabled = tenancy.read_bool("enabled");
@@ -236,11 +237,11 @@ fn read_tenancy(block: &mut Section<'_>, isobar: &mut Isobar) {
         }
     }
     isobar.limits = Arc::new(crate::limits::read_limit_table(&mut tenancy));
-    let out = tenancy.finish();
-    block.put_effective("tenancy", out);
+    let effective = tenancy.finish();
+    block.put_effective("tenancy", effective);
 }
 
-fn read_query(block: &mut Section<'_>, isobar: &mut Isobar) {
+fn read_query_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     let Some(mut query) = block.subsection("query") else { return };
     let flags = [
         ("query.timeout", format_duration(query.read_duration_or("timeout", 0))),
@@ -249,11 +250,11 @@ fn read_query(block: &mut Section<'_>, isobar: &mut Isobar) {
         ("query.max-concurrency", query.read_number_or("max_concurrency", 0).to_string()),
         ("query.max-length", query.read_number_or("max_text_bytes", 0).to_string()),
     ];
-    // As elsewhere in the file, zero selects the default.
+    // As elsewhere in the configuration file, zero selects the default, so it sets no flag.
     isobar.flags.extend(flags.into_iter().filter(|(_, value)| value != "0" && value != "0s"));
 
     for key in ["split_interval", "cache_max_freshness", "cache_size", "max_series", "partial_response"] {
-        query.mark_inactive(key);
+        query.mark_key_inactive(key);
     }
     query.read_duration_or("split_interval", 0);
     query.read_duration_or("cache_max_freshness", 0);
@@ -261,6 +262,6 @@ fn read_query(block: &mut Section<'_>, isobar: &mut Isobar) {
     query.read_number_or("max_series", 0);
     query.read_bool("partial_response");
 
-    let out = query.finish();
-    block.put_effective("query", out);
+    let effective = query.finish();
+    block.put_effective("query", effective);
 }

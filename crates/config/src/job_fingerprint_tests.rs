@@ -5,7 +5,8 @@
 
 use std::path::Path;
 
-/// Uses every type within a job.
+/// A configuration whose scrape jobs together use every type that appears in a job's `Debug`
+/// output.
 const JOBS: &str = r#"
 scrape_configs:
 - job_name: relabeling
@@ -70,7 +71,7 @@ scrape_configs:
 "#;
 
 #[test]
-fn the_fingerprinted_text_of_jobs_is_stable() {
+fn debug_output_used_for_job_fingerprints_is_stable() {
     let loaded = crate::load_str(JOBS, "p.yml", Path::new("/etc/p"), &|_| None).unwrap();
     let mut lines = Vec::new();
     for mut job in loaded.scrape.jobs {

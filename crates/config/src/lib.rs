@@ -1,8 +1,8 @@
 //! The configuration file: upstream's `prometheus.yml`, unchanged, plus the `isobar:` block.
 //!
-//! [`load_file`] parses the text into a tree with positions (`golang::yaml`), reads it in typed
-//! sections (`section`), and applies defaults and inheritance. It returns plain values for the
-//! other crates, and the effective configuration as YAML with secrets masked. Unknown keys are
+//! [`load_config_file`] parses the text into a tree with positions (`golang::yaml`), reads it in
+//! typed sections (`section`), and applies defaults and inheritance. It returns plain values for
+//! the other crates, and the effective configuration as YAML with secrets masked. Unknown keys are
 //! errors; known keys that have no effect are listed as inactive.
 //!
 //! [`flags`] defines the flags of a node, and [`alertmanager`] loads `alertmanager.yml`. This crate
@@ -57,7 +57,7 @@ pub use section::Problem;
 pub use slo_files::slo_file_warnings;
 pub use sources::ConfigSources;
 pub use ui::{DashboardConfigMaps, UiConfig};
-pub use watch::{fingerprint, reload_on_change};
+pub use watch::{config_fingerprint, reload_on_change};
 pub use web::{load_web_config, web_config_files};
 
 use effective::EffectiveValue;
@@ -71,7 +71,8 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 pub struct ConfigError {
     /// The path of the file, as the caller specified it.
     pub file: String,
-    /// The problems, in file order where they have a position. Never empty.
+    /// The problems found in the configuration file, in file order where they have a position.
+    /// Never empty.
     pub problems: Vec<Problem>,
 }
 
@@ -104,24 +105,25 @@ impl std::error::Error for ConfigError {}
 pub struct LoadedConfig {
     /// The configuration of the scraper.
     pub scrape: scrape::Config,
-    /// The `global` section.
+    /// The settings of the configuration file's `global` section.
     pub global: Global,
-    /// Patterns of rule files.
+    /// The glob patterns under `rule_files`, resolved against the configuration file's directory.
     pub rule_files: Vec<String>,
     /// Rule files that do not exist on disk, as (title, text) pairs.
     pub rule_texts: Vec<(String, String)>,
     /// Configuration fragments whose routes, receivers and other entries are added to the
     /// Alertmanager configuration.
     pub alerting_parts: Vec<String>,
-    /// The `alerting` section.
+    /// The settings of the configuration file's `alerting` section.
     pub alerting: AlertingSection,
-    /// The `remote_write` section.
+    /// The endpoints in the configuration file's `remote_write` section.
     pub remote_write: Vec<RemoteWrite>,
-    /// The `storage` section.
+    /// The settings of the configuration file's `storage` section.
     pub storage: Storage,
-    /// The `otlp` section. The OTLP lookback is set by a flag instead.
+    /// The settings of the configuration file's `otlp` section. The OTLP lookback is set by a flag
+    /// instead.
     pub otlp: api::OtlpSettings,
-    /// The `isobar` block.
+    /// The Isobar-specific settings in the configuration file's `isobar` block.
     pub isobar: Isobar,
     /// Keys that were accepted but have no effect, in file order and without duplicates.
     pub inactive_keys: Vec<String>,
@@ -137,7 +139,7 @@ pub struct LoadedConfig {
     /// The rule groups of the SLOs defined by Kubernetes objects, by SLO id.
     slo_objects: BTreeMap<String, ruler::Group>,
     effective: EffectiveValue,
-    /// `effective` as YAML, rendered on first use.
+    /// The effective configuration as YAML, rendered on first use.
     yaml: OnceLock<String>,
     /// The effective configuration of each job, secrets masked.
     job_yaml: BTreeMap<String, String>,
@@ -164,8 +166,8 @@ impl LoadedConfig {
         read_scrape_configs(&mut top, &self.global, &mut jobs, &mut job_yaml, title);
         let added = top.finish();
 
-        let mut errors = reader.take_unsupported();
-        let (problems, ..) = reader.finish();
+        let mut errors = reader.take_unsupported_messages();
+        let (problems, ..) = reader.into_diagnostics_and_files();
         errors.extend(problems.into_iter().map(|problem| problem.message));
         let duplicates = job_yaml.keys().filter(|name| self.job_yaml.contains_key(*name));
         errors.extend(duplicates.map(|name| format!("another job is already named {name:?}")));
@@ -198,11 +200,12 @@ impl LoadedConfig {
 pub type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Loads the configuration file `path` and the files listed in its `scrape_config_files`.
-pub fn load_file(path: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
+pub fn load_config_file(path: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
     load_from_sources(ConfigSources::default(), path, env)
 }
 
-/// Like [`load_file`], but files cached in `sources` are not read from disk.
+/// Loads the configuration like [`load_config_file`], but takes files that are cached in `sources`
+/// from there instead of from disk.
 pub fn load_from_sources(
     sources: ConfigSources,
     path: &Path,
@@ -234,11 +237,12 @@ pub fn load_str(text: &str, file: &str, dir: &Path, env: Env<'_>) -> Result<Load
 /// Loads a standalone HTTP client configuration (`http_config` of alertmanager.yml). Relative paths
 /// are resolved against `dir`.
 pub fn load_http_client(text: &str, dir: &Path, env: Env<'_>) -> Result<HttpConfig, ConfigError> {
-    load_block(text, "http_config", dir, env, |section| http::read_client_config(section, true))
+    load_standalone_section(text, "http_config", dir, env, |section| http::read_client_config(section, true))
 }
 
-/// Loads a mapping that is not part of `prometheus.yml`. `name` identifies it in messages.
-fn load_block<T>(
+/// Parses a standalone YAML mapping that is not part of `prometheus.yml`, and reads it with `read`.
+/// `name` identifies the mapping in messages.
+fn load_standalone_section<T>(
     text: &str,
     name: &str,
     dir: &Path,
@@ -252,7 +256,7 @@ fn load_block<T>(
     let value = read(&mut section);
     section.finish();
 
-    let (problems, inactive_keys, _) = reader.finish();
+    let (problems, inactive_keys, _) = reader.into_diagnostics_and_files();
     for key in inactive_keys {
         tracing::warn!(block = name, key, "this key has no effect");
     }
@@ -284,7 +288,8 @@ pub fn builtin_config(scheme: &str, port: u16) -> Result<LoadedConfig, ConfigErr
     Ok(loaded)
 }
 
-/// Reads and decodes an operator-written text file. Fails if it exceeds the size limit.
+/// Reads and decodes a user-written text file, such as a configuration file. Fails if it exceeds
+/// `MAX_FILE_BYTES`.
 pub fn read_text_file(path: &Path) -> Result<String, String> {
     let size = std::fs::metadata(path).map_err(|e| e.to_string())?.len();
     if size > MAX_FILE_BYTES {
@@ -305,25 +310,26 @@ fn load_main_file(
     let reader = Reader::new(dir, env);
     let mut top = Section::new(&reader, &tree, "");
 
-    let global = scrape_job::read_global(&mut top, env);
-    engine::read_runtime(&mut top);
+    let global = scrape_job::read_global_section(&mut top, env);
+    engine::read_runtime_section(&mut top);
     let rule_files = read_file_patterns(&mut top, "rule_files", "rule");
     let scrape_config_patterns = read_file_patterns(&mut top, "scrape_config_files", "scrape config");
     let mut jobs = Vec::new();
     let mut job_yaml = BTreeMap::new();
     read_scrape_configs(&mut top, &global, &mut jobs, &mut job_yaml, file);
 
-    let storage = engine::read_storage(&mut top);
-    let alerting = outgoing::read_outgoing_sections(&mut top, global.name_scheme());
+    let storage = engine::read_storage_section(&mut top);
+    let alerting = outgoing::read_alerting_remote_read_and_tracing(&mut top, global.name_validation_scheme());
     let remote_write = remote_write::read_remote_write(&mut top, &global);
-    let otlp = engine::read_otlp(&mut top, global.name_scheme());
+    let otlp = engine::read_otlp_section(&mut top, global.name_validation_scheme());
     let mut isobar = isobar::read_isobar_block(&mut top);
     isobar.ui.scrape_interval = global.scrape_interval;
     let effective = top.finish();
 
     let warnings = reader.take_warnings();
-    let unsupported = reader.take_unsupported().iter().map(|entry| format!("{file}:{entry}")).collect();
-    let (mut problems, mut inactive_keys, files) = reader.finish();
+    let unsupported =
+        reader.take_unsupported_messages().iter().map(|entry| format!("{file}:{entry}")).collect();
+    let (mut problems, mut inactive_keys, files) = reader.into_diagnostics_and_files();
     if !problems.is_empty() {
         problems.sort_by_key(|p| (p.line, p.column));
         return Err(error(problems));
@@ -332,7 +338,7 @@ fn load_main_file(
     let mut seen = std::collections::BTreeSet::new();
     inactive_keys.retain(|entry| seen.insert(entry.clone()));
     let scrape = scrape::Config { jobs };
-    let second_document = golang::yaml::first_document(text).1;
+    let second_document = golang::yaml::first_document_text(text).1;
     let second_document = second_document
         .map(|line| format!("line {line}: another document begins; only the first one is read"));
     let warnings: Vec<String> =
@@ -371,7 +377,7 @@ fn read_scrape_configs(
 ) {
     let reader = top.reader;
     top.read_subsections("scrape_configs", "empty or null scrape config section", |section| {
-        let position = section.position_of("job_name");
+        let position = section.value_position("job_name");
         let (job, effective) = scrape_job::read_scrape_job(section, global);
         let Some(job) = job else { return effective };
         if jobs.iter().any(|other| other.job_name == job.job_name) {
@@ -431,8 +437,8 @@ fn load_scrape_config_files(
         top.finish();
 
         let warnings = reader.take_warnings();
-        let unsupported = reader.take_unsupported();
-        let (problems, inactive_keys, files) = reader.finish();
+        let unsupported = reader.take_unsupported_messages();
+        let (problems, inactive_keys, files) = reader.into_diagnostics_and_files();
         if !problems.is_empty() {
             return Err(error(problems));
         }

@@ -1,4 +1,5 @@
-//! `isobar.tenancy.limits` and `isobar.tenancy.overrides`.
+//! Reads the tenant limits: the defaults in `isobar.tenancy.limits` and the per-tenant
+//! `isobar.tenancy.overrides`.
 
 use model::seam::HaConfig;
 use model::time::format_duration;
@@ -7,7 +8,8 @@ use model::{Labels, LimitTable, TenantId, TenantLimits};
 use crate::effective::EffectiveValue;
 use crate::section::Section;
 
-/// Limits of Mimir that Isobar has under another name, and with a slightly different meaning.
+/// Mimir's limit keys whose Isobar equivalent has another name and a slightly different meaning,
+/// each with that equivalent.
 const MIMIR_KEYS: [(&str, &str); 13] = [
     ("ingestion_rate", "max_samples_per_second"),
     ("ingestion_burst_size", "max_samples_burst"),
@@ -67,7 +69,7 @@ fn read_size_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
     Some(bytes)
 }
 
-/// Returns `limits` with the overrides under `key` applied.
+/// Returns the tenant `limits`, updated with the values in the subsection `key`.
 fn read_tenant_limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> TenantLimits {
     let Some(mut section) = parent.subsection(key) else { return limits };
 
@@ -155,7 +157,8 @@ fn read_ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
 
 fn reject_mimir_keys(section: &mut Section<'_>) {
     for (key, replacement) in MIMIR_KEYS {
-        // Reading an absent key would make it a "did you mean" suggestion for mistyped keys.
+        // Check for the Mimir key without reading it: reading an absent key would make it a "did
+        // you mean" suggestion for mistyped keys.
         if !section.keys_matching(|name| name == key).is_empty() {
             section.get(key);
             section.report_problem(
@@ -201,14 +204,14 @@ fn read_label_set_limits(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
 
 #[cfg(test)]
 mod tests {
-    fn load(tenancy: &str) -> Result<crate::LoadedConfig, String> {
+    fn load_tenancy_section(tenancy: &str) -> Result<crate::LoadedConfig, String> {
         crate::load_str(&format!("isobar: {{tenancy: {tenancy}}}"), "f", "".as_ref(), &|_| None)
             .map_err(|e| e.to_string())
     }
 
     #[test]
     fn overrides_inherit_limits_and_zero_disables_a_limit() {
-        let loaded = load("{limits: {max_global_series_per_user: 5, max_alerts: 7}, overrides: {a: {max_series: 0, min_rule_interval: 0}}}").unwrap();
+        let loaded = load_tenancy_section("{limits: {max_global_series_per_user: 5, max_alerts: 7}, overrides: {a: {max_series: 0, min_rule_interval: 0}}}").unwrap();
         let limits_of = |tenant| loaded.isobar.limits.for_tenant(tenant);
         assert_eq!(
             (limits_of("a").max_series, limits_of("a").max_alerts, limits_of("a").min_rule_interval),
@@ -222,7 +225,8 @@ mod tests {
     fn query_limits_are_inherited() {
         let limits = "{query_timeout: 30s, max_query_samples: 7, max_query_memory: 1MiB}";
         let loaded =
-            load(&format!("{{limits: {limits}, overrides: {{a: {{max_query_memory: 0}}}}}}")).unwrap();
+            load_tenancy_section(&format!("{{limits: {limits}, overrides: {{a: {{max_query_memory: 0}}}}}}"))
+                .unwrap();
         let a = loaded.isobar.limits.for_tenant("a");
         let b = loaded.isobar.limits.for_tenant("b");
         assert_eq!((a.query_timeout_ms, a.max_query_samples, a.max_query_memory), (30_000, 7, 0));
@@ -244,7 +248,7 @@ mod tests {
             ("ha_replica_label: cluster", "both the pair and the replica"),
             ("max_serie: 1", "did you mean max_series?"),
         ] {
-            let error = load(&format!("{{limits: {{{limits}}}}}")).unwrap_err();
+            let error = load_tenancy_section(&format!("{{limits: {{{limits}}}}}")).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -4,11 +4,11 @@ use discovery::kubernetes::Access;
 use operator::{ConvertedObject, OperatorConfig};
 use promql::ParseOptions;
 
-use crate::sd_configs::kubernetes::{check_label_selector, read_api_access};
+use crate::sd_configs::kubernetes::{check_label_selector, read_kubernetes_api_access};
 use crate::section::Section;
 use crate::{Env, LoadedConfig, http};
 
-/// Splits `NAMESPACE/NAME`.
+/// Splits a Kubernetes `NAMESPACE/NAME` into its two parts, and validates their characters.
 pub(crate) fn parse_namespaced_name(text: &str) -> Result<(String, String), String> {
     let is_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
@@ -25,7 +25,7 @@ pub(crate) fn parse_namespaced_name(text: &str) -> Result<(String, String), Stri
 pub(crate) fn read_operator_config(block: &mut Section<'_>) -> Option<OperatorConfig> {
     let mut section = block.subsection("prometheus_operator")?;
     let client = http::read_client_config(&mut section, true);
-    let access = read_api_access(&mut section, client, false);
+    let access = read_kubernetes_api_access(&mut section, client, false);
 
     let namespaces = section.read_texts("namespaces");
     let selector = section.read_text("selector").unwrap_or_default();
@@ -39,8 +39,8 @@ pub(crate) fn read_operator_config(block: &mut Section<'_>) -> Option<OperatorCo
             .ok()
     });
 
-    let out = section.finish();
-    block.put_effective("prometheus_operator", out);
+    let effective = section.finish();
+    block.put_effective("prometheus_operator", effective);
     Some(OperatorConfig { access: access?, namespaces, selector, allow_files, kubelet_service })
 }
 
@@ -58,11 +58,11 @@ impl LoadedConfig {
         match converted {
             ConvertedObject::Jobs(text) => self.add_jobs(title, &text, access, env),
             ConvertedObject::Rules(text) => {
-                ruler::parse(&text, false, options).map_err(|errors| errors.join("; "))?;
+                ruler::parse_rule_file(&text, false, options).map_err(|errors| errors.join("; "))?;
                 self.rule_texts.push((title.to_owned(), text));
                 Ok(())
             }
-            ConvertedObject::Slos(text) => self.add_slos(title, &text, options),
+            ConvertedObject::Slos(text) => self.add_kubernetes_slos(title, &text, options),
             ConvertedObject::Alerting(text) => {
                 let file = self.isobar.alertmanager_file.as_deref();
                 crate::alertmanager::load_config_from_sources(

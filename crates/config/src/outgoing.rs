@@ -1,5 +1,6 @@
-//! The sections `alerting`, `validate_remote_read` and `tracing`. The last two are inactive: they are only validated and kept for the
-//! effective configuration. Remote write is in `remote_write`.
+//! Reads the sections `alerting`, `remote_read` and `tracing`. The last two are inactive: they are
+//! only validated and kept for the effective configuration. Remote write is in the `remote_write`
+//! module.
 
 use http_client::Secret;
 use model::relabel::NameScheme;
@@ -12,17 +13,20 @@ use crate::section::Section;
 use crate::{cloud_auth, http};
 
 /// Reads the `alerting`, `remote_read` and `tracing` sections, and returns `alerting`.
-pub(crate) fn read_outgoing_sections(top: &mut Section<'_>, scheme: NameScheme) -> AlertingSection {
+pub(crate) fn read_alerting_remote_read_and_tracing(
+    top: &mut Section<'_>,
+    scheme: NameScheme,
+) -> AlertingSection {
     for key in ["remote_read", "tracing"] {
-        top.mark_inactive(key);
+        top.mark_key_inactive(key);
     }
-    let config = read_alerting(top, scheme);
+    let config = read_alerting_section(top, scheme);
     validate_remote_read(top);
     validate_tracing(top);
     config
 }
 
-fn read_alerting(top: &mut Section<'_>, scheme: NameScheme) -> AlertingSection {
+fn read_alerting_section(top: &mut Section<'_>, scheme: NameScheme) -> AlertingSection {
     let mut config = AlertingSection::default();
     let Some(mut alerting) = top.subsection("alerting") else { return config };
     config.relabel =
@@ -68,8 +72,8 @@ fn read_alerting(top: &mut Section<'_>, scheme: NameScheme) -> AlertingSection {
         item.finish()
     });
 
-    let out = alerting.finish();
-    top.put_effective("alerting", out);
+    let effective = alerting.finish();
+    top.put_effective("alerting", effective);
     config
 }
 
@@ -80,7 +84,7 @@ fn validate_remote_read(top: &mut Section<'_>) {
         item.read_duration_or("remote_timeout", 60_000);
         item.read_number_or("chunked_read_limit", 50_000_000);
         read_secret_headers(&mut item);
-        item.read_flag("read_recent");
+        item.read_bool_or_false("read_recent");
         read_unique_name(&mut item, &mut names, "remote read");
         http::read_client_config(&mut item, true);
         item.read_text_map("required_matchers");
@@ -110,8 +114,8 @@ pub(crate) fn read_unique_name(
     Some(name)
 }
 
-/// Reads `headers`, a map of plain strings in these sections. The values often hold API keys, so
-/// they are always masked.
+/// Reads the `headers` map of a remote write, remote read or tracing section. The values are plain
+/// strings but often hold API keys, so they are always masked.
 pub(crate) fn read_secret_headers(item: &mut Section<'_>) -> Vec<(String, Secret)> {
     let mut pairs = Vec::new();
     let Some(mut headers) = item.subsection("headers") else { return pairs };
@@ -126,8 +130,8 @@ pub(crate) fn read_secret_headers(item: &mut Section<'_>) -> Vec<(String, Secret
         pairs.extend(headers.read_secret(name).map(|value| (name.to_owned(), value)));
     }
 
-    let out = headers.finish();
-    item.put_effective("headers", out);
+    let effective = headers.finish();
+    item.put_effective("headers", effective);
     pairs
 }
 
@@ -141,11 +145,11 @@ fn validate_tracing(top: &mut Section<'_>) {
     }
 
     tracing.read_float("sampling_fraction");
-    tracing.read_flag("insecure");
+    tracing.read_bool_or_false("insecure");
     http::read_tls_config(&mut tracing);
     read_secret_headers(&mut tracing);
     tracing.read_one_of("compression", &["gzip"]);
     tracing.read_duration_or("timeout", 0);
-    let out = tracing.finish();
-    top.put_effective("tracing", out);
+    let effective = tracing.finish();
+    top.put_effective("tracing", effective);
 }

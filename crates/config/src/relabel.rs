@@ -1,4 +1,4 @@
-//! `*_relabel_configs`.
+//! Reads the lists of relabelling rules, such as `relabel_configs` and `metric_relabel_configs`.
 
 use model::relabel::{Action, DEFAULT_REGEX, NameScheme, RelabelConfig, Rule};
 

@@ -17,22 +17,23 @@ use crate::{cloud_auth, http};
 /// A remote write endpoint and its connection settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RemoteWrite {
-    /// The settings that decide which data is sent, and how it is queued.
+    /// The settings that decide which data is sent to the remote write endpoint, and how it is
+    /// queued.
     pub settings: Settings,
-    /// The URL of the endpoint.
+    /// The URL of the remote write endpoint. It is a secret because it may contain credentials.
     pub url: Secret,
-    /// How to connect and authenticate.
+    /// The HTTP client settings for the remote write endpoint: authentication, TLS and proxy.
     pub http: HttpConfig,
-    /// Additional request headers.
+    /// Additional headers that are sent with every remote write request.
     pub headers: Vec<(String, Secret)>,
-    /// The timeout of a request.
+    /// The timeout of each remote write request (`remote_timeout`).
     pub timeout: Duration,
 }
 
 pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<RemoteWrite> {
     let mut names: Vec<String> = Vec::new();
     let mut endpoints: Vec<RemoteWrite> = Vec::new();
-    let external = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
+    let external_labels = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
 
     top.read_subsections("remote_write", "empty or null remote write config section", |mut item| {
         let url = read_required_url(&mut item, "remote_write");
@@ -42,13 +43,13 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
             &mut item,
             "write_relabel_configs",
             "relabeling rule in remote write config",
-            global.name_scheme(),
+            global.name_validation_scheme(),
         );
         let name = read_unique_name(&mut item, &mut names, "remote write");
-        let exemplars = item.read_flag("send_exemplars");
-        let histograms = item.read_flag("send_native_histograms");
-        let any_address = item.read_flag("round_robin_dns");
-        let classic = item.read_flag("convert_nhcb_to_classic");
+        let send_exemplars = item.read_bool_or_false("send_exemplars");
+        let send_native_histograms = item.read_bool_or_false("send_native_histograms");
+        let any_address = item.read_bool_or_false("round_robin_dns");
+        let convert_nhcb_to_classic = item.read_bool_or_false("convert_nhcb_to_classic");
 
         let versions = [Version::V1, Version::V2];
         let message = item.read_one_of("protobuf_message", &versions.map(Version::message_name));
@@ -56,18 +57,18 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
         if message.is_none() {
             item.put_effective("protobuf_message", EffectiveValue::Text(Version::V1.message_name().into()));
         }
-        let log_failed = item.read_flag("failed_request_logging");
+        let log_failed = item.read_bool_or_false("failed_request_logging");
 
         let mut http = HttpConfig { any_address, ..http::read_client_config(&mut item, false) };
         let mut settings = Settings {
             name: name.unwrap_or_default(),
             url: String::new(),
             version: version.unwrap_or_default(),
-            external_labels: external.clone(),
+            external_labels: external_labels.clone(),
             relabel,
-            send_exemplars: exemplars,
-            send_native_histograms: histograms,
-            convert_nhcb_to_classic: classic,
+            send_exemplars,
+            send_native_histograms,
+            convert_nhcb_to_classic,
             log_failed,
             ..Settings::default()
         };
@@ -120,31 +121,31 @@ fn read_queue_config(item: &mut Section<'_>, settings: &mut Settings) {
     }
 
     settings.batch_send_deadline = duration_from_ms(queue.read_duration_or("batch_send_deadline", 5000));
-    let min = queue.read_duration_or("min_backoff", 30);
-    let max = queue.read_duration_or("max_backoff", 5000);
-    if max < min {
+    let min_backoff = queue.read_duration_or("min_backoff", 30);
+    let max_backoff = queue.read_duration_or("max_backoff", 5000);
+    if max_backoff < min_backoff {
         queue.report_problem(
             "max_backoff",
             "remote write queue max_backoff must not be less than min_backoff",
         );
     }
-    settings.backoff = (duration_from_ms(min), duration_from_ms(max));
-    settings.retry_on_429 = queue.read_flag("retry_on_http_429");
+    settings.backoff = (duration_from_ms(min_backoff), duration_from_ms(max_backoff));
+    settings.retry_on_429 = queue.read_bool_or_false("retry_on_http_429");
     settings.max_age = queue.read_duration_or("sample_age_limit", 0);
 
-    let out = queue.finish();
-    item.put_effective("queue_config", out);
+    let effective = queue.finish();
+    item.put_effective("queue_config", effective);
 }
 
 fn read_metadata_config(item: &mut Section<'_>, settings: &mut Settings) {
     let Some(mut metadata) = item.nullable_subsection("metadata_config") else { return };
-    // `null` zeroes the defaults.
+    // `metadata_config: null` zeroes the defaults, so `send` is then false.
     let send = metadata.read_bool_or("send", item.has_value("metadata_config"));
     let interval = duration_from_ms(metadata.read_duration_or("send_interval", 60_000));
     let max_per_send = metadata.read_number_or("max_samples_per_send", 2000);
     settings.metadata = send.then(|| (interval, usize::try_from(max_per_send).unwrap_or(usize::MAX)));
-    let out = metadata.finish();
-    item.put_effective("metadata_config", out);
+    let effective = metadata.finish();
+    item.put_effective("metadata_config", effective);
 }
 
 #[cfg(test)]
@@ -154,22 +155,23 @@ mod tests {
     use super::super::{LoadedConfig, load_str};
     use super::*;
 
-    fn load(text: &str) -> LoadedConfig {
+    fn load_config_text(text: &str) -> LoadedConfig {
         load_str(text, "prometheus.yml", Path::new(""), &|_| None).unwrap()
     }
 
     #[test]
     fn a_null_metadata_config_sends_no_metadata() {
         let sends = |value: &str| {
-            let loaded = load(&format!("remote_write: [{{url: 'http://h/', metadata_config: {value}}}]"));
+            let loaded =
+                load_config_text(&format!("remote_write: [{{url: 'http://h/', metadata_config: {value}}}]"));
             loaded.to_yaml().contains("send: true")
         };
         assert_eq!(["null", "{}"].map(sends), [false, true]);
     }
 
     #[test]
-    fn every_key_sets_its_endpoint_setting() {
-        let loaded = load(
+    fn every_remote_write_key_sets_its_endpoint_setting() {
+        let loaded = load_config_text(
             "global: {external_labels: {site: north}}
 remote_write:
 - url: http://u:geheim@h/w
@@ -230,9 +232,13 @@ remote_write:
     }
 
     #[test]
-    fn default_names_are_stable_and_unique() {
+    fn default_endpoint_names_are_stable_and_unique() {
         let names = |text: &str| -> Vec<String> {
-            load(text).remote_write.iter().map(|endpoint| endpoint.settings.name.clone()).collect()
+            load_config_text(text)
+                .remote_write
+                .iter()
+                .map(|endpoint| endpoint.settings.name.clone())
+                .collect()
         };
         let before = names("remote_write: [{url: 'http://h/'}, {url: 'http://h/'}]");
         assert_ne!(before[0], before[1]);

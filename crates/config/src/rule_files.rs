@@ -10,13 +10,13 @@ use crate::LoadedConfig;
 
 impl LoadedConfig {
     /// Returns the patterns of all rule files, with their scopes.
-    pub fn rule_patterns(&self) -> impl Iterator<Item = (&String, RuleScope)> {
+    pub fn rule_file_patterns(&self) -> impl Iterator<Item = (&String, RuleScope)> {
         let local = self.rule_files.iter().map(|pattern| (pattern, RuleScope::Local));
         local.chain(self.isobar.global_rule_files.iter().map(|(pattern, scope)| (pattern, *scope)))
     }
 
     /// Returns the default interval and query offset of rule groups.
-    pub fn rule_defaults(&self) -> Defaults {
+    pub fn rule_group_defaults(&self) -> Defaults {
         Defaults { interval: self.global.evaluation_interval, query_offset: self.global.rule_query_offset }
     }
 
@@ -24,7 +24,7 @@ impl LoadedConfig {
     /// blocking I/O.
     pub fn load_rules(&self, options: &ParseOptions) -> Result<(Vec<PathBuf>, Vec<Group>), String> {
         let mut matched = Vec::new();
-        for (pattern, scope) in self.rule_patterns() {
+        for (pattern, scope) in self.rule_file_patterns() {
             let files = self
                 .sources
                 .cached_glob(pattern)
@@ -33,7 +33,8 @@ impl LoadedConfig {
         }
         matched.sort_by(|a, b| a.0.cmp(&b.0));
 
-        // Different patterns may reach the same file by different paths.
+        // Deduplicate rule files by canonical path, because different patterns may reach the same
+        // file by different paths.
         let mut seen = BTreeMap::new();
         let mut files = Vec::new();
         let mut scopes = BTreeMap::new();
@@ -51,10 +52,10 @@ impl LoadedConfig {
             }
         }
 
-        let groups = ruler::Manager::load_files(
+        let groups = ruler::Manager::load_rule_files(
             &files,
-            |path| self.sources.cached_text(path, ruler::read_text),
-            self.rule_defaults(),
+            |path| self.sources.cached_text(path, ruler::read_rule_file_text),
+            self.rule_group_defaults(),
             options,
         );
 
@@ -63,7 +64,7 @@ impl LoadedConfig {
             group.with_scope(scope)
         };
         let groups: Vec<Group> = groups.map_err(|error| error.to_string())?.into_iter().map(scoped).collect();
-        ruler::check_global_names(&groups)?;
+        ruler::check_global_rule_names(&groups)?;
         Ok((files, groups))
     }
 }

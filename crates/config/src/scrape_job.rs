@@ -16,19 +16,20 @@ use crate::{http, sd_configs as sd};
 /// The `global` section, including the defaults that scrape jobs inherit.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Global {
-    /// Time between scrapes, ms.
+    /// The default interval between scrapes of a target, in milliseconds.
     pub scrape_interval: i64,
-    /// The timeout of a scrape, ms.
+    /// The default scrape timeout, in milliseconds.
     pub scrape_timeout: i64,
-    /// The exposition formats to request, if configured.
+    /// The exposition formats that scrapes request, or `None` if `scrape_protocols` is not
+    /// configured.
     pub scrape_protocols: Option<Vec<ScrapeProtocol>>,
-    /// Time between evaluations of rules, ms.
+    /// The default interval between evaluations of a rule group, in milliseconds.
     pub evaluation_interval: i64,
-    /// How far rule evaluation times are shifted into the past, ms.
+    /// How far rule evaluation times are shifted into the past by default, in milliseconds.
     pub rule_query_offset: i64,
     /// The labels added to series and alerts that are sent to external systems.
     pub external_labels: BTreeMap<String, String>,
-    /// File of the query log.
+    /// The file that PromQL queries are logged to (`query_log_file`), if one is configured.
     pub query_log: Option<std::path::PathBuf>,
     pub(crate) body_size_limit: u64,
     pub(crate) sample_limit: u64,
@@ -45,8 +46,9 @@ pub struct Global {
     pub(crate) extra_metrics: bool,
 }
 
-/// Reads `global`, using defaults if it is absent, and records its effective values in `top`.
-pub(crate) fn read_global(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<String>) -> Global {
+/// Reads the `global` section, using defaults if it is absent, and records its effective values in
+/// `top`.
+pub(crate) fn read_global_section(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<String>) -> Global {
     let mut section = top.nullable_subsection("global").unwrap_or_else(|| top.empty_subsection("global"));
     let defaults = Global::default();
 
@@ -62,7 +64,7 @@ pub(crate) fn read_global(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<St
 
     for key in ["scrape_failure_log_file", "query_max_series", "query_max_samples_read", "query_max_duration"]
     {
-        section.mark_inactive(key);
+        section.mark_key_inactive(key);
     }
     section.read_number_or("query_max_series", 0);
     section.read_number_or("query_max_samples_read", 0);
@@ -76,15 +78,17 @@ pub(crate) fn read_global(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<St
     }
     section.read_text("scrape_failure_log_file");
 
-    let name_scheme = read_name_scheme(&mut section);
+    let name_scheme = read_name_validation_scheme(&mut section);
     let external_labels = read_external_labels(&mut section, name_scheme.unwrap_or_default(), env);
-    let limits = Limits::read(&mut section, &defaults);
+    let limits = ScrapeLimits::from_section(&mut section, &defaults);
     if let Some(scheme) = name_scheme {
-        section
-            .put_effective("metric_name_validation_scheme", EffectiveValue::Text(scheme_name(scheme).into()));
+        section.put_effective(
+            "metric_name_validation_scheme",
+            EffectiveValue::Text(validation_scheme_name(scheme).into()),
+        );
     }
     let escaping = read_escaping_scheme(&mut section);
-    let histograms = HistogramOptions::read(&mut section);
+    let histograms = HistogramOptions::from_section(&mut section);
     let extra_metrics = section.read_bool("extra_scrape_metrics").unwrap_or(false);
     top.put_effective("global", section.finish());
 
@@ -102,7 +106,7 @@ pub(crate) fn read_global(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<St
         label_limit: limits.labels,
         label_name_length_limit: limits.name_length,
         label_value_length_limit: limits.value_length,
-        keep_dropped_targets: limits.dropped,
+        keep_dropped_targets: limits.dropped_targets,
         name_scheme: name_scheme.unwrap_or_default(),
         escaping,
         native_histograms: histograms.native.unwrap_or(false),
@@ -114,13 +118,13 @@ pub(crate) fn read_global(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<St
 
 impl Global {
     /// Returns the default validation scheme for metric and label names.
-    pub(crate) fn name_scheme(&self) -> NameScheme {
+    pub(crate) fn name_validation_scheme(&self) -> NameScheme {
         self.name_scheme
     }
 }
 
 impl Default for Global {
-    /// Upstream's defaults.
+    /// Returns Prometheus's defaults for the `global` section.
     fn default() -> Self {
         Self {
             scrape_interval: 60_000,
@@ -147,18 +151,18 @@ impl Default for Global {
     }
 }
 
-struct Limits {
+struct ScrapeLimits {
     body_size: u64,
     samples: u64,
     targets: u64,
     labels: u64,
     name_length: u64,
     value_length: u64,
-    dropped: u64,
+    dropped_targets: u64,
 }
 
-impl Limits {
-    fn read(section: &mut Section<'_>, global: &Global) -> Self {
+impl ScrapeLimits {
+    fn from_section(section: &mut Section<'_>, global: &Global) -> Self {
         Self {
             body_size: section.read_size_or("body_size_limit", global.body_size_limit),
             samples: section.read_number_or("sample_limit", global.sample_limit),
@@ -166,12 +170,12 @@ impl Limits {
             labels: section.read_number_or("label_limit", global.label_limit),
             name_length: section.read_number_or("label_name_length_limit", global.label_name_length_limit),
             value_length: section.read_number_or("label_value_length_limit", global.label_value_length_limit),
-            dropped: section.read_number_or("keep_dropped_targets", global.keep_dropped_targets),
+            dropped_targets: section.read_number_or("keep_dropped_targets", global.keep_dropped_targets),
         }
     }
 }
 
-/// The keys for native histograms that `global` and jobs have in common.
+/// The native histogram settings that both `global` and a scrape job can have; `None` means unset.
 struct HistogramOptions {
     native: Option<bool>,
     convert: Option<bool>,
@@ -179,7 +183,7 @@ struct HistogramOptions {
 }
 
 impl HistogramOptions {
-    fn read(section: &mut Section<'_>) -> Self {
+    fn from_section(section: &mut Section<'_>) -> Self {
         Self {
             native: section.read_bool("scrape_native_histograms"),
             convert: section.read_bool("convert_classic_histograms_to_nhcb"),
@@ -221,7 +225,7 @@ fn unknown_protocol_message(name: &str) -> String {
     format!("unknown scrape protocol {name}, supported: [{}]", names.join(" "))
 }
 
-fn read_name_scheme(section: &mut Section<'_>) -> Option<NameScheme> {
+fn read_name_validation_scheme(section: &mut Section<'_>) -> Option<NameScheme> {
     let key = "metric_name_validation_scheme";
     match section.read_raw_text(key).as_deref() {
         None | Some("") => None,
@@ -235,7 +239,7 @@ fn read_name_scheme(section: &mut Section<'_>) -> Option<NameScheme> {
     }
 }
 
-fn scheme_name(scheme: NameScheme) -> &'static str {
+fn validation_scheme_name(scheme: NameScheme) -> &'static str {
     match scheme {
         NameScheme::Utf8 => "utf8",
         NameScheme::Legacy => "legacy",
@@ -274,7 +278,7 @@ fn read_external_labels(
             let message = format!(
                 "external label {name:?}: the environment variable {variable:?} is not set; it expands to an empty string"
             );
-            configured.reader.report_warning(configured.position_of(name), &message);
+            configured.reader.report_warning(configured.value_position(name), &message);
         }
         labels.insert(name.to_owned(), value);
     }
@@ -291,9 +295,9 @@ fn expand_env_variables(text: &str, env: &dyn Fn(&str) -> Option<String>) -> (St
     let mut out = String::new();
     let mut unset = Vec::new();
     let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(dollar_index) = rest.find('$') {
+        out.push_str(&rest[..dollar_index]);
+        rest = &rest[dollar_index + 1..];
         let (name, after) = match rest.strip_prefix('{') {
             Some(inner) => inner.split_once('}').unwrap_or(("", inner)),
             None if rest.starts_with('$') => ("$", &rest[1..]),
@@ -330,13 +334,13 @@ pub(crate) fn read_scrape_job(
         section.path = format!("scrape_configs[job_name={name:?}]");
     }
 
-    job.honor_labels = section.read_flag("honor_labels");
+    job.honor_labels = section.read_bool_or_false("honor_labels");
     job.honor_timestamps = section.read_bool_or("honor_timestamps", true);
     job.track_timestamps_staleness = section.read_bool_or("track_timestamps_staleness", false);
-    read_params(&mut section, &mut job);
+    read_scrape_url_params(&mut section, &mut job);
     read_interval_and_timeout(&mut section, &mut job, global);
 
-    let histograms = HistogramOptions::read(&mut section);
+    let histograms = HistogramOptions::from_section(&mut section);
     let mut inherit = |key: &str, job_value: Option<bool>, global: bool| {
         if job_value.is_none() {
             section.put_effective(key, EffectiveValue::Bool(global));
@@ -351,7 +355,7 @@ pub(crate) fn read_scrape_job(
         inherit("always_scrape_classic_histograms", histograms.always_classic, global.always_classic);
 
     job.protocols = read_scrape_protocols(&mut section).unwrap_or_else(|| {
-        // Only protobuf carries native histograms.
+        // Prefer protobuf if native histograms are scraped, because only protobuf carries them.
         let default: &[ScrapeProtocol] = match job.scrape_native_histograms {
             true => &ScrapeProtocol::PROTOBUF_FIRST,
             false => &ScrapeProtocol::DEFAULT,
@@ -370,26 +374,26 @@ pub(crate) fn read_scrape_job(
         }
     }
 
-    section.mark_inactive("scrape_failure_log_file");
+    section.mark_key_inactive("scrape_failure_log_file");
     section.read_text("scrape_failure_log_file");
     job.metrics_path = section.read_text_or("metrics_path", "/metrics");
     job.scheme = section.read_text_or("scheme", "http");
     job.enable_compression = section.read_bool_or("enable_compression", true);
 
-    let limits = Limits::read(&mut section, global);
+    let limits = ScrapeLimits::from_section(&mut section, global);
     job.body_size_limit = limits.body_size;
     job.sample_limit = limits.samples;
     job.target_limit = limits.targets;
     job.label_limit = limits.labels;
     job.label_name_length_limit = limits.name_length;
     job.label_value_length_limit = limits.value_length;
-    job.keep_dropped_targets = limits.dropped;
+    job.keep_dropped_targets = limits.dropped_targets;
     job.native_histogram_bucket_limit = section.read_number_or("native_histogram_bucket_limit", 0);
     job.native_histogram_min_bucket_factor =
         section.read_float("native_histogram_min_bucket_factor").unwrap_or(0.0);
 
-    read_name_schemes(&mut section, &mut job, global);
-    // A null inherits the global setting.
+    read_validation_and_escaping_schemes(&mut section, &mut job, global);
+    // If `extra_scrape_metrics` is absent or null, the job inherits the global setting.
     job.extra_scrape_metrics = section.read_bool("extra_scrape_metrics").unwrap_or_else(|| {
         section.put_effective("extra_scrape_metrics", EffectiveValue::Bool(global.extra_metrics));
         global.extra_metrics
@@ -413,7 +417,7 @@ pub(crate) fn read_scrape_job(
     (name.map(|_| job), section.finish())
 }
 
-fn read_params(section: &mut Section<'_>, job: &mut JobConfig) {
+fn read_scrape_url_params(section: &mut Section<'_>, job: &mut JobConfig) {
     let Some(mut params) = section.subsection("params") else { return };
     for name in params.keys_matching(|_| true) {
         let values = params.read_raw_texts(name);
@@ -440,12 +444,12 @@ fn read_interval_and_timeout(section: &mut Section<'_>, job: &mut JobConfig, glo
 
 /// Reads the name validation scheme and the escaping scheme, whose default depends on the
 /// validation scheme.
-fn read_name_schemes(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
-    let job_scheme = read_name_scheme(section);
+fn read_validation_and_escaping_schemes(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
+    let job_scheme = read_name_validation_scheme(section);
     job.name_scheme = job_scheme.unwrap_or(global.name_scheme);
     section.put_effective(
         "metric_name_validation_scheme",
-        EffectiveValue::Text(scheme_name(job.name_scheme).into()),
+        EffectiveValue::Text(validation_scheme_name(job.name_scheme).into()),
     );
 
     let default_escaping = |scheme| match scheme {
@@ -496,6 +500,7 @@ mod tests {
         ] {
             assert_eq!(expand_env_variables(text, &env).0, want, "{text}");
         }
+
         assert_eq!(expand_env_variables("${NONE} $HOST ${}", &env).1, ["NONE", ""]);
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use discovery::{Discovery, Filter, Kind, Refreshed, TargetGroup};
 use http_client::{HttpConfig, Secret};
-use model::text::without_passwords;
+use model::text::mask_url_passwords;
 
 use crate::effective::EffectiveValue;
 use crate::http;
@@ -20,8 +20,8 @@ use crate::section::Section;
 const UNSUPPORTED_MECHANISMS: [&str; 9] =
     ["ecs", "elasticache", "msk", "nerve", "oci", "outscale", "rds", "serverset", "stackit"];
 
-/// Reads all discovery keys of `section`. With `check_addresses`, static targets that are URLs are
-/// rejected.
+/// Reads `static_configs` and all `*_sd_configs` of `section`. With `check_addresses`, static
+/// targets that are URLs are rejected.
 pub(crate) fn read_discovery_configs(section: &mut Section<'_>, check_addresses: bool) -> Vec<Discovery> {
     let mut sources = Vec::new();
     let groups = read_static_groups(section, check_addresses);
@@ -45,13 +45,13 @@ fn read_static_groups(section: &mut Section<'_>, check_addresses: bool) -> Vec<T
         let targets = item.read_raw_texts("targets");
         item.put_effective(
             "targets",
-            EffectiveValue::from_texts(targets.iter().map(|target| without_passwords(target))),
+            EffectiveValue::from_texts(targets.iter().map(|target| mask_url_passwords(target))),
         );
 
         // Relabelling can turn any string into an address, so targets are validated only if they
         // are not relabelled.
         let problem = targets.iter().filter(|t| check_addresses && !t.is_empty());
-        let problem = problem.into_iter().find_map(|t| discovery::check_address(t).err());
+        let problem = problem.into_iter().find_map(|t| discovery::check_target_address(t).err());
         if let Some(problem) = problem {
             item.report_problem("targets", problem);
         }
@@ -128,26 +128,26 @@ fn report_unsupported_mechanisms(section: &mut Section<'_>) {
     for kind in UNSUPPORTED_MECHANISMS {
         let key = format!("{kind}_sd_configs");
         if section.has_value(&key) {
-            section.mark_inactive(&key);
-            let message = format!("{} is not supported: it discovers no targets", section.path_of(&key));
-            section.reader.report_unsupported(section.position_of(&key), &message);
+            section.mark_key_inactive(&key);
+            let message = format!("{} is not supported: it discovers no targets", section.key_path(&key));
+            section.reader.report_unsupported(section.value_position(&key), &message);
         }
-        section.read_opaque(&key);
+        section.read_unvalidated_value(&key);
     }
 }
 
-/// Reads the items of a mechanism that is polled for its targets. `refresh` is the default refresh
-/// interval in ms.
+/// Reads `<name>_sd_configs` for a discovery mechanism that is polled for its targets.
+/// `default_refresh_ms` is the refresh interval of items that set none.
 fn read_polled_sd(
     section: &mut Section<'_>,
     sources: &mut Vec<Discovery>,
-    (name, refresh): (&str, i64),
+    (name, default_refresh_ms): (&str, i64),
     read: impl Fn(&mut Section<'_>, &mut HttpConfig) -> Option<Kind>,
 ) {
     let key = format!("{name}_sd_configs");
     section.read_subsections(&key, &format!("empty or null section in {key}"), |mut item| {
         let mut http = http::read_client_config(&mut item, true);
-        let refresh = duration_from_ms(item.read_duration_or("refresh_interval", refresh));
+        let refresh = duration_from_ms(item.read_duration_or("refresh_interval", default_refresh_ms));
         if let Some(kind) = read(&mut item, &mut http) {
             sources.push(Discovery::Refreshed(Box::new(Refreshed { kind, refresh, http })));
         }
@@ -155,16 +155,17 @@ fn read_polled_sd(
     });
 }
 
-/// Like [`read_polled_sd`], for mechanisms that take no HTTP client keys.
+/// Reads `<name>_sd_configs` like [`read_polled_sd`], for discovery mechanisms that take no HTTP
+/// client keys.
 fn read_polled_sd_without_client(
     section: &mut Section<'_>,
     sources: &mut Vec<Discovery>,
-    (name, refresh): (&str, i64),
+    (name, default_refresh_ms): (&str, i64),
     read: impl Fn(&mut Section<'_>) -> Option<Kind>,
 ) {
     let key = format!("{name}_sd_configs");
     section.read_subsections(&key, &format!("empty or null section in {key}"), |mut item| {
-        let refresh = duration_from_ms(item.read_duration_or("refresh_interval", refresh));
+        let refresh = duration_from_ms(item.read_duration_or("refresh_interval", default_refresh_ms));
         if let Some(kind) = read(&mut item) {
             sources.push(Discovery::Refreshed(Box::new(Refreshed {
                 kind,
@@ -194,8 +195,9 @@ fn read_required_secret(item: &mut Section<'_>, key: &str, message: &str) -> Sec
     secret.unwrap_or_default()
 }
 
-/// Reads `role`, which must be one of `roles`. Uses `default` if the key is absent.
-fn read_role<T: Copy>(item: &mut Section<'_>, roles: &[(&str, T)], default: Option<&str>) -> Option<T> {
+/// Reads the `role` of a discovery configuration, which must be one of `roles`. Uses `default` if
+/// the key is absent.
+fn read_sd_role<T: Copy>(item: &mut Section<'_>, roles: &[(&str, T)], default: Option<&str>) -> Option<T> {
     let names: Vec<&str> = roles.iter().map(|(name, _)| *name).collect();
     let name = item.read_raw_text("role").or(default.map(str::to_owned)).filter(|name| !name.is_empty());
     let Some(name) = name else {
@@ -211,7 +213,7 @@ fn read_role<T: Copy>(item: &mut Section<'_>, roles: &[(&str, T)], default: Opti
     matched.map(|(_, role)| *role)
 }
 
-fn read_filters(item: &mut Section<'_>) -> Vec<Filter> {
+fn read_sd_filters(item: &mut Section<'_>) -> Vec<Filter> {
     let mut filters = Vec::new();
     item.read_subsections("filters", "empty or null section in filters", |mut filter| {
         let name = filter.read_text("name").unwrap_or_default();
@@ -229,7 +231,7 @@ fn read_port(item: &mut Section<'_>, default: u16) -> u16 {
     })
 }
 
-/// Reads a required URL.
+/// Reads the URL of a discovery server from `key`, and reports an error if it is missing.
 fn read_server_url(item: &mut Section<'_>, key: &str) -> Option<Secret> {
     let url = item.read_url(key);
     if url.is_none() {
@@ -243,7 +245,7 @@ pub(crate) fn check_target_groups(groups: &[TargetGroup], job: &scrape::JobConfi
     for group in groups {
         for target in &group.targets {
             scrape::populate_labels(target, &group.labels, job).map_err(|error| {
-                format!("target {:?} in group {}: {error}", without_passwords(target), group.source)
+                format!("target {:?} in group {}: {error}", mask_url_passwords(target), group.source)
             })?;
         }
     }

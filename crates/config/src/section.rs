@@ -18,17 +18,17 @@ use model::time::{format_duration, parse_duration};
 use crate::Env;
 use crate::effective::EffectiveValue;
 
-/// The maximum number of problems that are collected for one file.
+/// The maximum number of validation errors that are collected for one configuration file.
 const MAX_PROBLEMS: usize = 50;
 
 /// An error at a position in a configuration file. Line 0 refers to the whole file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The line number, starting at 1.
+    /// The line of the error in the configuration file, starting at 1.
     pub line: u64,
-    /// The column number, starting at 1.
+    /// The column of the error in its line, starting at 1.
     pub column: u64,
-    /// The error message.
+    /// The description of the configuration error, without its position.
     pub message: String,
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn parse_yaml(text: &str) -> Result<Node, Problem> {
     yaml::parse(text).map_err(|yaml::YamlError { line, column, message }| Problem { line, column, message })
 }
 
-/// A position in a configuration file.
+/// A line and column in a configuration file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConfigPosition {
     line: u64,
@@ -50,11 +50,12 @@ impl From<&Node> for ConfigPosition {
     }
 }
 
-/// The state that all sections of one file share: its context and the collected diagnostics.
+/// The state that all sections of one configuration file share: its directory, the environment and
+/// the collected diagnostics.
 pub(crate) struct Reader<'a> {
     /// The directory against which relative paths are resolved.
     pub(crate) dir: &'a Path,
-    /// Looks up environment variables.
+    /// The function that looks up an environment variable by name.
     pub(crate) env: Env<'a>,
     problems: RefCell<Vec<Problem>>,
     inactive_keys: RefCell<Vec<String>>,
@@ -86,8 +87,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Records that an accepted key has no effect.
-    pub(crate) fn mark_inactive(&self, key: impl Into<String>) {
+    /// Records that a configuration key is accepted but has no effect.
+    pub(crate) fn mark_key_inactive(&self, key: impl Into<String>) {
         self.inactive_keys.borrow_mut().push(key.into());
     }
 
@@ -112,43 +113,47 @@ impl<'a> Reader<'a> {
         if path.is_empty() { PathBuf::new() } else { self.dir.join(path) }
     }
 
-    /// Removes and returns the recorded warnings.
+    /// Removes and returns the warnings that were recorded about the configuration file.
     pub(crate) fn take_warnings(&self) -> Vec<String> {
         self.warnings.take()
     }
 
     /// Removes and returns the messages about unsupported settings, each with its position.
-    pub(crate) fn take_unsupported(&self) -> Vec<String> {
+    pub(crate) fn take_unsupported_messages(&self) -> Vec<String> {
         self.unsupported.take()
     }
 
-    /// Returns the problems, the inactive keys and the referenced files.
+    /// Consumes the reader and returns the validation errors, the keys without effect, and the
+    /// files that the configuration refers to.
     #[allow(clippy::type_complexity, reason = "callers destructure the three lists immediately")]
-    pub(crate) fn finish(self) -> (Vec<Problem>, Vec<String>, Vec<(&'static str, PathBuf)>) {
+    pub(crate) fn into_diagnostics_and_files(
+        self,
+    ) -> (Vec<Problem>, Vec<String>, Vec<(&'static str, PathBuf)>) {
         (self.problems.into_inner(), self.inactive_keys.into_inner(), self.files.into_inner())
     }
 }
 
-/// A key of a mapping with its value.
+/// A key-value pair of a YAML mapping.
 struct Entry<'a> {
     name: &'a str,
     key: &'a Node,
     value: &'a Node,
-    /// Whether a method has consumed this key.
+    /// Whether the key has been read. Keys that are never read are reported as unknown.
     is_consumed: bool,
 }
 
-/// One mapping that is being read.
+/// A reader for one YAML mapping of the configuration file. It tracks which keys were read and
+/// collects their effective values.
 pub(crate) struct Section<'a> {
-    /// The state shared by all sections of the file.
+    /// The context and diagnostics that all sections of the configuration file share.
     pub(crate) reader: &'a Reader<'a>,
     /// The path of the mapping in the configuration, for messages: `scrape_configs[0].tls_config`.
     pub(crate) path: String,
-    /// The position of the mapping in the file.
+    /// The line and column of the YAML mapping in the configuration file.
     pub(crate) position: ConfigPosition,
     entries: Vec<Entry<'a>>,
     /// Keys that were looked up but are absent: the candidates to suggest for a mistyped key.
-    missing: Vec<String>,
+    absent_keys: Vec<String>,
     effective: Vec<(String, EffectiveValue)>,
 }
 
@@ -157,7 +162,7 @@ impl<'a> Section<'a> {
     pub(crate) fn new(reader: &'a Reader<'a>, node: &'a Node, path: impl Into<String>) -> Self {
         let path = path.into();
         let entry = |(key, value): &'a (Node, Node)| {
-            let name = key.text().unwrap_or_default();
+            let name = key.scalar_text().unwrap_or_default();
             Entry { name, key, value, is_consumed: false }
         };
 
@@ -169,13 +174,14 @@ impl<'a> Section<'a> {
                 Vec::new()
             }
         };
-        Self { reader, path, position: node.into(), entries, missing: Vec::new(), effective: Vec::new() }
+        Self { reader, path, position: node.into(), entries, absent_keys: Vec::new(), effective: Vec::new() }
     }
 
-    /// Reports the unconsumed keys as unknown, and returns the effective values.
+    /// Reports the keys that were never read as unknown, and returns the section's part of the
+    /// effective configuration.
     pub(crate) fn finish(self) -> EffectiveValue {
         for Entry { name, key, .. } in self.entries.iter().filter(|entry| !entry.is_consumed) {
-            let hint = match self.suggest_key(name) {
+            let hint = match self.suggest_similar_key(name) {
                 Some(suggestion) => format!(", did you mean {suggestion}?"),
                 None => String::new(),
             };
@@ -189,9 +195,9 @@ impl<'a> Section<'a> {
 
     /// Returns the absent known key that is closest to `key`, within an edit distance of two (one
     /// for short keys).
-    fn suggest_key(&self, key: &str) -> Option<&str> {
+    fn suggest_similar_key(&self, key: &str) -> Option<&str> {
         let distance = |known: &&String| strsim::damerau_levenshtein(key, known);
-        let closest = self.missing.iter().min_by_key(distance)?;
+        let closest = self.absent_keys.iter().min_by_key(distance)?;
         (distance(&closest) <= (key.len() / 3).clamp(1, 2)).then_some(closest.as_str())
     }
 
@@ -199,44 +205,45 @@ impl<'a> Section<'a> {
     /// null.
     fn consume_key(&mut self, key: &str) -> Option<Option<&'a Node>> {
         let Some(entry) = self.entries.iter_mut().find(|entry| entry.name == key) else {
-            self.missing.push(key.to_owned());
+            self.absent_keys.push(key.to_owned());
             return None;
         };
         entry.is_consumed = true;
         Some(Some(entry.value).filter(|node| node.kind != Kind::Null))
     }
 
-    /// Consumes `key` and returns its value, unless it is absent or null.
+    /// Marks `key` as consumed and returns its YAML value. Returns `None` if the value is absent or
+    /// null.
     pub(crate) fn get(&mut self, key: &str) -> Option<&'a Node> {
         self.consume_key(key).flatten()
     }
 
-    /// Returns the keys that satisfy `predicate`, in file order.
+    /// Returns the section's keys that satisfy `predicate`, in file order.
     pub(crate) fn keys_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<&'a str> {
         self.entries.iter().map(|entry| entry.name).filter(|key| predicate(key)).collect()
     }
 
     /// Whether `key` is present with a value that is neither null nor the empty string.
     pub(crate) fn has_value(&self, key: &str) -> bool {
-        let is_set = |node: &Node| node.kind != Kind::Null && node.text() != Some("");
+        let is_set = |node: &Node| node.kind != Kind::Null && node.scalar_text() != Some("");
         self.entries.iter().any(|entry| entry.name == key && is_set(entry.value))
     }
 
     /// Returns the position of the value of `key`, or of the section if the key is absent.
-    pub(crate) fn position_of(&self, key: &str) -> ConfigPosition {
+    pub(crate) fn value_position(&self, key: &str) -> ConfigPosition {
         self.entries.iter().find(|entry| entry.name == key).map_or(self.position, |entry| entry.value.into())
     }
 
     /// Records a validation error at the value of `key`, or at the section if the key is absent.
     pub(crate) fn report_problem(&self, key: &str, message: impl Into<String>) {
-        self.reader.report_problem(self.position_of(key), message);
+        self.reader.report_problem(self.value_position(key), message);
     }
 
-    /// Records that `key` has no effect, if it has a value.
-    pub(crate) fn mark_inactive(&self, key: &str) {
+    /// Records that the configuration key `key` is accepted but has no effect, if it has a value.
+    pub(crate) fn mark_key_inactive(&self, key: &str) {
         if self.has_value(key) {
             let dot = if self.path.is_empty() { "" } else { "." };
-            self.reader.mark_inactive(format!("{}{dot}{key}", self.path));
+            self.reader.mark_key_inactive(format!("{}{dot}{key}", self.path));
         }
     }
 
@@ -245,8 +252,8 @@ impl<'a> Section<'a> {
         self.effective.push((key.to_owned(), value));
     }
 
-    /// Returns the full path of `key`, for messages.
-    pub(crate) fn path_of(&self, key: &str) -> String {
+    /// Returns the dotted path of `key` from the root of the configuration, for error messages.
+    pub(crate) fn key_path(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
@@ -254,10 +261,10 @@ impl<'a> Section<'a> {
     /// `None` if the key is absent.
     pub(crate) fn read_raw_text(&mut self, key: &str) -> Option<String> {
         let Some(node) = self.consume_key(key)? else { return Some(String::new()) };
-        if node.text().is_none() {
-            self.reader.report_problem(node, format!("{} must be a string", self.path_of(key)));
+        if node.scalar_text().is_none() {
+            self.reader.report_problem(node, format!("{} must be a string", self.key_path(key)));
         }
-        node.text().map(str::to_owned)
+        node.scalar_text().map(str::to_owned)
     }
 
     /// Reads a string and records it in the effective configuration. Returns `None` if it is absent
@@ -340,7 +347,7 @@ impl<'a> Section<'a> {
 
     /// Reads a boolean that defaults to false, and records it in the effective configuration if it
     /// is true.
-    pub(crate) fn read_flag(&mut self, key: &str) -> bool {
+    pub(crate) fn read_bool_or_false(&mut self, key: &str) -> bool {
         let value = self.read_raw_bool(key).flatten().unwrap_or(false);
         if value {
             self.put_effective(key, EffectiveValue::Bool(true));
@@ -348,14 +355,14 @@ impl<'a> Section<'a> {
         value
     }
 
-    /// Reads a boolean without recording it. Returns `None` if it is absent or invalid, and
-    /// `Some(None)` if it is null.
+    /// Reads a boolean without recording it in the effective configuration. Returns `None` if it is
+    /// absent or invalid, and `Some(None)` if it is null.
     fn read_raw_bool(&mut self, key: &str) -> Option<Option<bool>> {
         let Some(node) = self.consume_key(key)? else { return Some(None) };
         match &node.kind {
             Kind::Bool(value, _) => Some(Some(*value)),
             _ => {
-                self.reader.report_problem(node, format!("{} must be true or false", self.path_of(key)));
+                self.reader.report_problem(node, format!("{} must be true or false", self.key_path(key)));
                 None
             }
         }
@@ -376,7 +383,8 @@ impl<'a> Section<'a> {
         let Some(node) = self.consume_key(key)? else { return Some(0) };
         let value = node.as_integer();
         if value.is_none() {
-            self.reader.report_problem(node, format!("{} must be a non-negative integer", self.path_of(key)));
+            self.reader
+                .report_problem(node, format!("{} must be a non-negative integer", self.key_path(key)));
         }
         value
     }
@@ -387,7 +395,7 @@ impl<'a> Section<'a> {
         let value = node.as_float().filter(|value| value.is_finite());
         match value {
             Some(value) => self.put_effective(key, EffectiveValue::Float(value)),
-            None => self.reader.report_problem(node, format!("{} must be a number", self.path_of(key))),
+            None => self.reader.report_problem(node, format!("{} must be a number", self.key_path(key))),
         }
         value
     }
@@ -441,13 +449,13 @@ impl<'a> Section<'a> {
         bytes
     }
 
-    /// Returns the items of the list under `key`.
+    /// Returns the items of the YAML list under `key`. Reports an error if the value is not a list.
     pub(crate) fn read_list_items(&mut self, key: &str) -> Vec<&'a Node> {
         let Some(node) = self.get(key) else { return Vec::new() };
         match &node.kind {
             Kind::List(items) => items.iter().collect(),
             _ => {
-                self.reader.report_problem(node, format!("{} must be a list", self.path_of(key)));
+                self.reader.report_problem(node, format!("{} must be a list", self.key_path(key)));
                 Vec::new()
             }
         }
@@ -457,11 +465,11 @@ impl<'a> Section<'a> {
     pub(crate) fn read_raw_texts(&mut self, key: &str) -> Vec<String> {
         let mut texts = Vec::new();
         for item in self.read_list_items(key) {
-            match item.text() {
+            match item.scalar_text() {
                 Some(text) => texts.push(text.to_owned()),
                 None => self
                     .reader
-                    .report_problem(item, format!("{} must be a list of strings", self.path_of(key))),
+                    .report_problem(item, format!("{} must be a list of strings", self.key_path(key))),
             }
         }
         texts
@@ -492,29 +500,29 @@ impl<'a> Section<'a> {
         map
     }
 
-    /// Returns the mapping under `key`, unless it is absent or null.
+    /// Returns a reader for the YAML mapping under `key`, or `None` if the key is absent or null.
     pub(crate) fn subsection(&mut self, key: &str) -> Option<Self> {
-        let path = self.path_of(key);
+        let path = self.key_path(key);
         self.get(key).map(|node| Self::new(self.reader, node, path))
     }
 
-    /// Returns the mapping under `key`, treating a null as an empty mapping.
+    /// Returns a reader for the YAML mapping under `key`, treating a null as an empty mapping.
     pub(crate) fn nullable_subsection(&mut self, key: &str) -> Option<Self> {
-        let path = self.path_of(key);
+        let path = self.key_path(key);
         self.consume_key(key);
         let entry = self.entries.iter().find(|entry| entry.name == key)?;
         Some(Self::new(self.reader, entry.value, path))
     }
 
-    /// Returns an empty mapping to use when `key` is absent.
+    /// Returns a reader for an empty mapping, so that defaults can be read when `key` is absent.
     pub(crate) fn empty_subsection(&self, key: &str) -> Self {
-        let path = self.path_of(key);
+        let path = self.key_path(key);
         Self {
             reader: self.reader,
             path,
             position: self.position,
             entries: Vec::new(),
-            missing: Vec::new(),
+            absent_keys: Vec::new(),
             effective: Vec::new(),
         }
     }
@@ -533,7 +541,7 @@ impl<'a> Section<'a> {
                 self.reader.report_problem(item, null_message);
                 continue;
             }
-            effective_items.push(read(Self::new(self.reader, item, format!("{}[{i}]", self.path_of(key)))));
+            effective_items.push(read(Self::new(self.reader, item, format!("{}[{i}]", self.key_path(key)))));
         }
         if !effective_items.is_empty() {
             self.put_effective(key, EffectiveValue::List(effective_items));
@@ -542,10 +550,10 @@ impl<'a> Section<'a> {
 
     /// Accepts the value of `key` without validation, and records it in the effective configuration
     /// with possible secrets masked.
-    pub(crate) fn read_opaque(&mut self, key: &str) {
+    pub(crate) fn read_unvalidated_value(&mut self, key: &str) {
         if let Some(node) = self.get(key) {
-            let out = mask_secrets(node, key);
-            self.put_effective(key, out);
+            let masked = mask_secrets(node, key);
+            self.put_effective(key, masked);
         }
     }
 }
@@ -556,12 +564,12 @@ fn display_path(path: &str) -> &str {
 
 /// Converts `node` to an effective value, masking scalars whose key suggests a secret.
 fn mask_secrets(node: &Node, key: &str) -> EffectiveValue {
-    let pair = |(key, value): &(Node, Node)| {
-        let key = key.text().unwrap_or_default();
+    let mask_pair = |(key, value): &(Node, Node)| {
+        let key = key.scalar_text().unwrap_or_default();
         (key.to_owned(), mask_secrets(value, key))
     };
     match &node.kind {
-        Kind::Map(pairs) => EffectiveValue::Map(pairs.iter().map(pair).collect()),
+        Kind::Map(pairs) => EffectiveValue::Map(pairs.iter().map(mask_pair).collect()),
         Kind::List(items) => EffectiveValue::List(items.iter().map(|item| mask_secrets(item, key)).collect()),
         Kind::Null => EffectiveValue::Map(Vec::new()),
         _ if is_secret_key(key) => EffectiveValue::Text(REDACTED.into()),

@@ -27,7 +27,7 @@ pub(crate) fn read_default_slo_period(block: &mut Section<'_>) -> SloPeriod {
     }
 }
 
-/// Returns the warnings about the `slos` of one file.
+/// Returns the lint warnings about the `slos` of one file, or a warning that the file defines none.
 pub fn slo_file_warnings(slos: &[Slo], options: &ParseOptions) -> Vec<String> {
     if slos.is_empty() {
         return vec!["the file defines no SLO".to_owned()];
@@ -37,7 +37,7 @@ pub fn slo_file_warnings(slos: &[Slo], options: &ParseOptions) -> Vec<String> {
 
 impl LoadedConfig {
     /// Parses the SLOs of one file or Kubernetes object into rule groups.
-    fn read_slos(
+    fn parse_slo_groups(
         &self,
         file: &str,
         text: &str,
@@ -49,7 +49,9 @@ impl LoadedConfig {
 
         let mut parsed = SloFiles::default();
         for slo in &slos {
-            parsed.groups.insert(slo.id(), slo.to_rule_group(file, scope, self.rule_defaults(), options)?);
+            parsed
+                .groups
+                .insert(slo.id(), slo.to_rule_group(file, scope, self.rule_group_defaults(), options)?);
         }
         parsed
             .warnings
@@ -58,8 +60,14 @@ impl LoadedConfig {
     }
 
     /// Adds the SLOs of the Kubernetes object `title`, or none of them if any is invalid.
-    pub fn add_slos(&mut self, title: &str, text: &str, options: &ParseOptions) -> Result<(), String> {
-        let SloFiles { groups, warnings, .. } = self.read_slos(title, text, RuleScope::Local, options)?;
+    pub fn add_kubernetes_slos(
+        &mut self,
+        title: &str,
+        text: &str,
+        options: &ParseOptions,
+    ) -> Result<(), String> {
+        let SloFiles { groups, warnings, .. } =
+            self.parse_slo_groups(title, text, RuleScope::Local, options)?;
         if let Some((id, other)) = groups.keys().find_map(|id| self.slo_objects.get_key_value(id)) {
             return Err(format!("the SLO {id} is also defined in {}", other.file));
         }
@@ -68,7 +76,7 @@ impl LoadedConfig {
         Ok(())
     }
 
-    /// Whether the configuration has SLO files or SLO objects.
+    /// Whether the configuration has SLO files, or SLOs from Kubernetes objects.
     pub fn has_slos(&self) -> bool {
         !(self.isobar.slo_files.is_empty() && self.slo_objects.is_empty())
     }
@@ -86,7 +94,7 @@ impl LoadedConfig {
                 .cached_glob(pattern)
                 .map_err(|error| format!("error retrieving SLO files for {pattern}: {error}"))?;
             if paths.is_empty() {
-                if !golang::glob::has_meta(pattern) {
+                if !golang::glob::has_glob_metacharacter(pattern) {
                     return Err(format!("the SLO file {pattern} does not exist"));
                 }
                 loaded.warnings.push(format!("no SLO file matches {pattern}"));
@@ -97,7 +105,7 @@ impl LoadedConfig {
                 let parsed = self
                     .sources
                     .cached_text(&path, crate::read_text_file)
-                    .and_then(|text| self.read_slos(&file, &text, *scope, options))
+                    .and_then(|text| self.parse_slo_groups(&file, &text, *scope, options))
                     .map_err(|error| format!("{file}: {error}"))?;
 
                 for (id, group) in parsed.groups {
@@ -123,12 +131,13 @@ impl LoadedConfig {
         let SloFiles { paths: files, groups: slos, warnings } = self.read_slo_files(options)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
 
+        // Find the SLOs whose series a loaded rule group already records, so that they are skipped:
         // Sloth's controller may still generate rules from the same objects.
-        let mut recorded_in = BTreeMap::new();
+        let mut recording_file_by_slo = BTreeMap::new();
         for group in &*groups {
             let labels =
                 group.rules.iter().filter(|rule| rule.name == "sloth_slo_info").flat_map(|rule| &rule.labels);
-            recorded_in.extend(
+            recording_file_by_slo.extend(
                 labels
                     .filter(|(name, _)| name == SLO_ID_LABEL)
                     .map(|(_, id)| (id.as_str().to_owned(), group.file.clone())),
@@ -136,7 +145,7 @@ impl LoadedConfig {
         }
 
         for (slo, group) in slos.into_iter().chain(self.slo_objects.clone()) {
-            match recorded_in.insert(slo.clone(), group.file.clone()) {
+            match recording_file_by_slo.insert(slo.clone(), group.file.clone()) {
                 Some(other) => tracing::warn!(
                     slo,
                     file = group.file,

@@ -18,16 +18,17 @@ use serde::{Deserialize, Serialize};
 const LAST_GOOD_FILE: &str = "last-good-config.json";
 
 #[derive(Default, Deserialize, Serialize)]
-struct Contents {
+struct CachedSources {
     files: BTreeMap<PathBuf, String>,
     patterns: BTreeMap<String, Vec<PathBuf>>,
 }
 
 /// A cache of configuration files and glob results. Clones share the cache.
 #[derive(Clone, Default)]
-pub struct ConfigSources(Arc<Mutex<Contents>>);
+pub struct ConfigSources(Arc<Mutex<CachedSources>>);
 
-/// Shows only the paths, because the files may hold secrets.
+/// Formats only the paths of the cached configuration files, because their contents may hold
+/// secrets.
 impl std::fmt::Debug for ConfigSources {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_list().entries(self.0.lock().files.keys()).finish()
@@ -35,7 +36,7 @@ impl std::fmt::Debug for ConfigSources {
 }
 
 impl ConfigSources {
-    /// Returns the cached text of `path`, calling `read` on the first access.
+    /// Returns the cached text of the file at `path`, calling `read` on the first access.
     pub fn cached_text<E>(
         &self,
         path: &Path,
@@ -49,7 +50,7 @@ impl ConfigSources {
         Ok(text)
     }
 
-    /// Returns the paths that `pattern` matched on the first access.
+    /// Returns the paths that the glob `pattern` matches. The result of the first call is cached.
     pub fn cached_glob(&self, pattern: &str) -> io::Result<Vec<PathBuf>> {
         if let Some(paths) = self.0.lock().patterns.get(pattern) {
             return Ok(paths.clone());
@@ -60,7 +61,7 @@ impl ConfigSources {
     }
 
     /// Atomically saves the cached files as the last good configuration, unless that is unchanged.
-    pub fn save_last_good(&self, data_dir: &Path) -> io::Result<()> {
+    pub fn save_last_good_config(&self, data_dir: &Path) -> io::Result<()> {
         let path = data_dir.join(LAST_GOOD_FILE);
         let bytes = serde_json::to_vec(&*self.0.lock())?;
         if std::fs::read(&path).is_ok_and(|saved| saved == bytes) {
@@ -77,9 +78,9 @@ impl ConfigSources {
     }
 
     /// Loads the last good configuration from `data_dir`, if it came from `config_file`.
-    pub fn load_last_good(data_dir: &Path, config_file: &Path) -> Option<Self> {
+    pub fn load_last_good_config(data_dir: &Path, config_file: &Path) -> Option<Self> {
         let path = data_dir.join(LAST_GOOD_FILE);
-        match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Contents>(&bytes)?)) {
+        match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<CachedSources>(&bytes)?)) {
             Ok(saved) => saved.files.contains_key(config_file).then(|| Self(Arc::new(Mutex::new(saved)))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {

@@ -1,4 +1,5 @@
-//! Tests from configuration text to the effective YAML, the jobs, or errors with their positions.
+//! Tests that load configuration text and check the effective YAML, the scrape jobs, or the errors
+//! and their positions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,22 +9,23 @@ use scrape::{Escaping, ScrapeProtocol};
 
 use crate::*;
 
-fn load(text: &str) -> Result<LoadedConfig, ConfigError> {
+fn load_config_text(text: &str) -> Result<LoadedConfig, ConfigError> {
     load_str(text, "p.yml", Path::new("/etc/p"), &|name| (name == "ZONE").then(|| "z1".to_owned()))
 }
 
-fn load_valid(text: &str) -> LoadedConfig {
-    load(text).unwrap_or_else(|error| panic!("{error}"))
+fn load_valid_config(text: &str) -> LoadedConfig {
+    load_config_text(text).unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn load_job(keys: &str) -> JobConfig {
+fn load_scrape_job(keys: &str) -> JobConfig {
     let indented = keys.lines().map(|line| format!("  {line}\n")).collect::<String>();
-    load_valid(&format!("scrape_configs:\n- job_name: j\n{indented}")).scrape.jobs.remove(0)
+    load_valid_config(&format!("scrape_configs:\n- job_name: j\n{indented}")).scrape.jobs.remove(0)
 }
 
-/// Asserts that the first problem of `text`, formatted as `line:column: message`, is `want`.
+/// Asserts that loading `text` fails and that its first error, formatted as `line:column: message`,
+/// is `want`.
 fn assert_first_problem(text: &str, want: &str) {
-    let error = load(text).expect_err(text);
+    let error = load_config_text(text).expect_err(text);
     let problem = &error.problems[0];
     let got = format!("{}:{}: {}", problem.line, problem.column, problem.message);
     assert_eq!(got, want, "{text}\nall: {error}");
@@ -31,7 +33,7 @@ fn assert_first_problem(text: &str, want: &str) {
 
 #[test]
 fn jobs_inherit_global_settings_and_defaults() {
-    let loaded = load_valid(
+    let loaded = load_valid_config(
         "global:\n  scrape_interval: 5s\n  sample_limit: 10\n  keep_dropped_targets: 3\nscrape_configs:\n- job_name: a\n- job_name: b\n  scrape_interval: 1m\n  scrape_timeout: 20s\n  sample_limit: 5\n",
     );
 
@@ -51,7 +53,7 @@ fn jobs_inherit_global_settings_and_defaults() {
     );
 
     for empty in ["", "global:\n", "scrape_configs:\n", "# nothing\n"] {
-        let loaded = load_valid(empty);
+        let loaded = load_valid_config(empty);
         assert!(loaded.scrape.jobs.is_empty() && loaded.global == Global::default(), "{empty:?}");
         assert_eq!(
             loaded.to_yaml(),
@@ -62,7 +64,7 @@ fn jobs_inherit_global_settings_and_defaults() {
 
 #[test]
 fn every_key_of_a_job_is_read() {
-    let got = load_job(
+    let got = load_scrape_job(
         "honor_labels: yes
 honor_timestamps: false
 track_timestamps_staleness: true
@@ -164,7 +166,7 @@ http_sd_configs:
 }
 
 #[test]
-fn errors_have_line_and_column() {
+fn config_errors_report_line_and_column() {
     assert_first_problem("globl:\n", "1:1: field globl not found in the configuration, did you mean global?");
     assert_first_problem(
         "global:\n  scrape_intervall: 1s\n",
@@ -196,7 +198,7 @@ fn errors_have_line_and_column() {
     );
     assert_first_problem(
         "scrape_configs:\n- job_name: a\n  relabel_configs:\n  - regex: '('\n    target_label: b\n",
-        &format!("4:12: {}", model::regex::Regex::anchored("(").unwrap_err()),
+        &format!("4:12: {}", model::regex::Regex::compile_anchored("(").unwrap_err()),
     );
     assert_first_problem(
         "scrape_configs:\n- job_name: a\n  scrape_interval: 5s\n  scrape_timeout: 10s\n",
@@ -225,7 +227,7 @@ fn errors_have_line_and_column() {
     );
     assert_first_problem("remote_write:\n- name: x\n", "2:3: url for remote_write is empty");
 
-    let several = load("globl: 1\nscrape_configs:\n- job_name: a\n  nope: 1\n").unwrap_err();
+    let several = load_config_text("globl: 1\nscrape_configs:\n- job_name: a\n  nope: 1\n").unwrap_err();
     assert_eq!(several.problems.len(), 2);
     assert!(several.to_string().starts_with("p.yml:1:1: field globl"));
 }
@@ -250,10 +252,10 @@ fn conflicting_or_invalid_http_client_keys_are_rejected() {
         ),
     ] {
         assert_first_problem(&job_with(keys), &format!("{want}: {conflict_message}"));
-        assert_eq!(load(&job_with(keys)).unwrap_err().problems.len(), 1, "{keys}");
+        assert_eq!(load_config_text(&job_with(keys)).unwrap_err().problems.len(), 1, "{keys}");
     }
 
-    load_valid(&job_with("basic_auth: {username: a}\n  bearer_token: ''\n  authorization:"));
+    load_valid_config(&job_with("basic_auth: {username: a}\n  bearer_token: ''\n  authorization:"));
     assert_first_problem(
         &job_with("authorization: {type: Basic}"),
         "3:25: authorization type cannot be set to \"basic\", use \"basic_auth\" instead",
@@ -276,17 +278,17 @@ fn conflicting_or_invalid_http_client_keys_are_rejected() {
         "1:51: Host is a reserved header. It must not be changed",
     );
 
-    let Auth::Header { kind, credentials } = load_job("bearer_token_file: t").http.auth else {
+    let Auth::Header { kind, credentials } = load_scrape_job("bearer_token_file: t").http.auth else {
         panic!("header")
     };
     assert_eq!((kind.as_str(), credentials), ("Bearer", Source::File("/etc/p/t".into())));
 }
 
 #[test]
-fn null_inherits_extra_scrape_metrics_and_disables_otlp_defaults() {
+fn null_extra_scrape_metrics_is_inherited_but_null_otlp_option_is_false() {
     let text = "global: {extra_scrape_metrics: true}\nscrape_configs: [{job_name: j, extra_scrape_metrics: }]\n\
                 otlp: {label_name_underscore_sanitization: }\n";
-    let loaded = load(text).unwrap();
+    let loaded = load_config_text(text).unwrap();
     assert!(loaded.scrape.jobs[0].extra_scrape_metrics);
     assert!(!loaded.otlp.sanitize_underscore && loaded.otlp.keep_underscores);
 }
@@ -294,8 +296,8 @@ fn null_inherits_extra_scrape_metrics_and_disables_otlp_defaults() {
 /// The expected meaning of a key without a value is taken from `/api/v1/status/config` of
 /// Prometheus 3.16.
 #[test]
-fn null_is_empty_zero_or_false() {
-    let got = load_job(
+fn null_values_mean_empty_zero_or_false() {
+    let got = load_scrape_job(
         "honor_timestamps:
 follow_redirects: ~
 enable_http2: null
@@ -360,7 +362,7 @@ fn numbers_and_strings_parse_as_in_go_yaml() {
     for (written, want) in
         [("1e3", 1_000), ("1.5", 1), ("10_000", 10_000), ("0x10", 16), ("010", 8), ("0b11", 3), ("+5", 5)]
     {
-        assert_eq!(load_job(&format!("sample_limit: {written}")).sample_limit, want, "{written}");
+        assert_eq!(load_scrape_job(&format!("sample_limit: {written}")).sample_limit, want, "{written}");
     }
 
     for written in ["'100'", "1,000", "-1", "true", "''"] {
@@ -372,7 +374,7 @@ fn numbers_and_strings_parse_as_in_go_yaml() {
     }
 
     for written in ["1.10", "010", "1_000", "12e4567", ".inf", "yes", "2020-01-01", "1:30"] {
-        let got = load_job(&format!("static_configs: [{{labels: {{v: {written}}}}}]"));
+        let got = load_scrape_job(&format!("static_configs: [{{labels: {{v: {written}}}}}]"));
         let Discovery::Static(groups) = &got.discovery[0] else { panic!("static") };
         assert_eq!(&groups[0].labels["v"], written);
     }
@@ -387,14 +389,14 @@ fn large_realistic_files_hit_no_parser_limit() {
         "scrape_configs:\n- job_name: a\n  static_configs:\n    - targets:\n{comments}      - new:9100\n      labels: &l {{team: shop}}\n{}",
         hosts(25_000)
     );
-    let loaded = load_valid(&text);
+    let loaded = load_valid_config(&text);
     let Discovery::Static(groups) = &loaded.scrape.jobs[0].discovery[0] else { panic!("static") };
     assert_eq!((groups.len(), &groups[25_000].labels["team"]), (25_001, "shop"));
 }
 
 #[test]
 fn unset_environment_variables_cause_a_warning() {
-    let loaded = load_valid("global:\n  external_labels:\n    zone: ${ZONE}\n    host: x$HOSTNAME\n");
+    let loaded = load_valid_config("global:\n  external_labels:\n    zone: ${ZONE}\n    host: x$HOSTNAME\n");
     assert_eq!(loaded.global.external_labels["host"], "x");
     assert_eq!(
         loaded.warnings,
@@ -412,20 +414,20 @@ fn passwords_in_addresses_are_rejected_and_masked() {
             "scrape_configs:\n- job_name: a\n{extra_keys}  static_configs: [{{targets: ['u:geheim@h:1']}}]\n"
         )
     };
-    let error = load(&job_with("")).unwrap_err().to_string();
+    let error = load_config_text(&job_with("")).unwrap_err().to_string();
     assert!(
         error.contains("\"xxxxx@h:1\" contains a user or password") && !error.contains("geheim"),
         "{error}"
     );
 
     let probed = job_with("  relabel_configs: [{target_label: __address__, replacement: 'prober:1'}]\n");
-    let yaml = load_valid(&probed.replace("u:geheim@h:1", "https://u:geheim@h/")).to_yaml().to_owned();
+    let yaml = load_valid_config(&probed.replace("u:geheim@h:1", "https://u:geheim@h/")).to_yaml().to_owned();
     assert!(yaml.contains("https://u:xxxxx@h/") && !yaml.contains("geheim"), "{yaml}");
 }
 
 #[test]
-fn inactive_keys_are_listed() {
-    let loaded = load_valid(
+fn keys_without_effect_are_listed_as_inactive() {
+    let loaded = load_valid_config(
         "global: {external_labels: {zone: $ZONE}, scrape_protocols: [PrometheusProto, PrometheusText0.0.4]}
 rule_files: [r.yml]
 alerting: {alertmanagers: [{static_configs: [{targets: [a]}]}]}
@@ -468,7 +470,7 @@ scrape_configs:
 
 #[test]
 fn the_effective_configuration_round_trips() {
-    let loaded = load_valid(
+    let loaded = load_valid_config(
         "scrape_configs:\n- job_name: a\n  static_configs: [{targets: ['h:1'], labels: {a: b}}]\n  relabel_configs: [{target_label: x, replacement: 'yes'}]\n",
     );
     let want = "global:
@@ -510,13 +512,13 @@ scrape_configs:
 ";
 
     assert_eq!(loaded.to_yaml(), want);
-    let reloaded = load_valid(loaded.to_yaml());
+    let reloaded = load_valid_config(loaded.to_yaml());
     assert_eq!(reloaded.scrape, loaded.scrape);
     assert_eq!(reloaded.to_yaml(), loaded.to_yaml());
 }
 
 #[test]
-fn secrets_are_never_shown() {
+fn secrets_never_appear_in_yaml_debug_output_or_errors() {
     let text = "
 global: {external_labels: {a: b}}
 alerting:
@@ -557,19 +559,20 @@ scrape_configs:
   stackit_sd_configs: [{private_key: CANARY28, service_account_key: CANARY29}]
 ";
 
-    let loaded = load_valid(text);
+    let loaded = load_valid_config(text);
     let shown = format!("{}\n{loaded:?}\n{:?}", loaded.to_yaml(), loaded.scrape);
-    let leaked: Vec<&str> = shown.match_indices("CANARY").map(|(at, _)| &shown[at..at + 8]).collect();
+    let leaked: Vec<&str> =
+        shown.match_indices("CANARY").map(|(offset, _)| &shown[offset..offset + 8]).collect();
     assert!(leaked.is_empty(), "{leaked:?}\n{}", loaded.to_yaml());
     assert!(loaded.to_yaml().matches("<secret>").count() >= 20);
 
-    // Errors about the text around a secret must not leak it either.
+    // Syntax and type errors next to a secret must not leak the secret either.
     for text in [
         "scrape_configs:\n- job_name: a\n  bearer_token: CANARY01\n  x: [\n",
         "scrape_configs:\n- job_name: a\n  basic_auth: {password: [CANARY01]}\n",
         "scrape_configs:\n- job_name: a\n  basic_auth: CANARY01\n",
     ] {
-        let error = load(text).unwrap_err();
+        let error = load_config_text(text).unwrap_err();
         assert!(!format!("{error} {error:?}").contains("CANARY"), "{error}");
     }
 }
@@ -585,7 +588,7 @@ fn scrape_config_files_add_jobs() {
     std::fs::create_dir(dir.path().join("more")).unwrap();
     write("more/1.yml", "scrape_configs:\n- job_name: b\n  bearer_token_file: tok\n");
 
-    let load = || load_file(&dir.path().join("p.yml"), &|_| None);
+    let load = || load_config_file(&dir.path().join("p.yml"), &|_| None);
     let loaded = load().unwrap();
     assert_eq!(loaded.scrape.jobs[1].interval, Duration::from_secs(7));
     assert_eq!(loaded.files, [("bearer token", dir.path().join("more/tok"))]);
@@ -594,7 +597,10 @@ fn scrape_config_files_add_jobs() {
     let error = load().unwrap_err().to_string();
     assert!(error.contains("more/2.yml:2:13: found multiple scrape configs with job name \"a\""), "{error}");
     assert!(
-        load_file(&dir.path().join("none.yml"), &|_| None).unwrap_err().to_string().contains("none.yml: ")
+        load_config_file(&dir.path().join("none.yml"), &|_| None)
+            .unwrap_err()
+            .to_string()
+            .contains("none.yml: ")
     );
 }
 
@@ -611,18 +617,18 @@ fn the_builtin_configuration_scrapes_the_node_itself() {
 fn alias_bombs_and_deep_nesting_are_rejected() {
     let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
     for i in 1..12 {
-        let before = format!("*a{}", i - 1);
-        bomb.push_str(&format!("a{i}: &a{i} [{}]\n", vec![before; 10].join(", ")));
+        let previous_alias = format!("*a{}", i - 1);
+        bomb.push_str(&format!("a{i}: &a{i} [{}]\n", vec![previous_alias; 10].join(", ")));
     }
-    assert!(load(&bomb).is_err());
-    assert!(load(&format!("a: {}{}\n", "[".repeat(10_000), "]".repeat(10_000))).is_err());
+    assert!(load_config_text(&bomb).is_err());
+    assert!(load_config_text(&format!("a: {}{}\n", "[".repeat(10_000), "]".repeat(10_000))).is_err());
 }
 
 #[test]
 fn oauth2_is_read_and_its_secrets_are_masked() {
     let text = "scrape_configs:\n- job_name: j\n  oauth2: {client_id: me, client_secret_file: cs, scopes: [a, b], token_url: 'http://u:p@t/x', \
                 endpoint_params: {audience: api, password: canary}, tls_config: {server_name: s}, proxy_url: 'http://proxy:1'}\n";
-    let loaded = load_valid(text);
+    let loaded = load_valid_config(text);
     let Auth::OAuth2(got) = loaded.scrape.jobs[0].http.auth.clone() else { panic!("oauth2") };
     assert_eq!((got.client_id.as_str(), got.client_secret), ("me", Source::File("/etc/p/cs".into())));
     assert_eq!((got.scopes.join(","), got.token_url.expose()), ("a,b".into(), "http://u:p@t/x"));
@@ -675,18 +681,18 @@ fn proxy_from_environment_reads_the_proxy_variables() {
 }
 
 #[test]
-fn native_histograms_prefer_the_protobuf_protocol() {
-    let got = load_job(
+fn scraping_native_histograms_prefers_the_protobuf_protocol() {
+    let got = load_scrape_job(
         "scrape_native_histograms: true\nnative_histogram_bucket_limit: 100\nnative_histogram_min_bucket_factor: 1.1",
     );
     assert!(got.scrape_native_histograms);
     assert_eq!(got.protocols, ScrapeProtocol::PROTOBUF_FIRST);
     assert_eq!((got.native_histogram_bucket_limit, got.native_histogram_min_bucket_factor), (100, 1.1));
 
-    let got = load_job("scrape_native_histograms: true\nscrape_protocols: [PrometheusText1.0.0]");
+    let got = load_scrape_job("scrape_native_histograms: true\nscrape_protocols: [PrometheusText1.0.0]");
     assert_eq!(got.protocols, [ScrapeProtocol::PrometheusText1_0_0]);
 
-    let loaded = load_valid(
+    let loaded = load_valid_config(
         "global: {scrape_native_histograms: true, convert_classic_histograms_to_nhcb: true, always_scrape_classic_histograms: true}\nscrape_configs:\n- job_name: a\n- job_name: b\n  scrape_native_histograms: false\n",
     );
     let [a, b] = loaded.scrape.jobs.as_slice() else { panic!("two jobs") };
@@ -698,9 +704,9 @@ fn native_histograms_prefer_the_protobuf_protocol() {
 #[test]
 fn every_otlp_key_is_read() {
     use api::{OtlpPromote, OtlpSettings, OtlpStrategy};
-    assert_eq!(load_valid("").otlp, OtlpSettings::default());
+    assert_eq!(load_valid_config("").otlp, OtlpSettings::default());
 
-    let otlp = |keys: &str| load_valid(&format!("otlp: {{{keys}}}\n")).otlp;
+    let otlp = |keys: &str| load_valid_config(&format!("otlp: {{{keys}}}\n")).otlp;
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     let got = otlp(
         "translation_strategy: NoTranslation, promote_resource_attributes: [a.b, ' c '], \
@@ -735,7 +741,7 @@ fn every_otlp_key_is_read() {
 #[test]
 fn fallback_receivers_and_delivery_modes_are_read() {
     let text = "isobar: {alerting: {fallback: {pager: [mail, hook], after: 90s}, delivery: {hook: no_duplicate, mail: fail_open}}}";
-    let extras = load_valid(text).isobar.alerting;
+    let extras = load_valid_config(text).isobar.alerting;
     assert_eq!(
         (extras.fallback["pager"].as_slice(), extras.fallback_after),
         (&["mail".into(), "hook".into()][..], 90_000)
@@ -749,7 +755,7 @@ fn fallback_receivers_and_delivery_modes_are_read() {
 
 #[test]
 fn unsupported_region_settings_load_and_are_listed_as_inactive() {
-    let loaded = load_valid(
+    let loaded = load_valid_config(
         "isobar:
   federation:
     region_label: site

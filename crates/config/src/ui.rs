@@ -5,22 +5,22 @@ use discovery::kubernetes::Access;
 use promql::ParseOptions;
 use serde::Serialize;
 
-use crate::sd_configs::kubernetes::{check_label_selector, read_api_access};
+use crate::sd_configs::kubernetes::{check_label_selector, read_kubernetes_api_access};
 use crate::section::Section;
 
 /// The settings of the web UI. The serialized fields are sent to the browser.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UiConfig {
-    /// Patterns of dashboard files.
+    /// The glob patterns of the dashboard files that the web UI shows.
     #[serde(skip)]
     dashboards: Vec<String>,
-    /// The ConfigMaps that hold additional dashboards.
+    /// Selects the Kubernetes ConfigMaps that hold additional dashboards.
     #[serde(skip)]
     pub config_maps: Option<DashboardConfigMaps>,
     services: Vec<ServiceMetrics>,
     trace_url: Option<String>,
-    /// `global.scrape_interval`, ms.
+    /// The value of `global.scrape_interval`, in milliseconds.
     pub(crate) scrape_interval: i64,
 }
 
@@ -41,24 +41,26 @@ impl UiConfig {
     }
 }
 
-/// `isobar.dashboard_configmaps`.
+/// The `isobar.dashboard_configmaps` section, which selects the Kubernetes ConfigMaps that hold
+/// dashboards.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DashboardConfigMaps {
-    /// How the API server is reached.
+    /// The address of the Kubernetes API server and the credentials for it.
     pub access: Access,
-    /// The namespaces to search; empty = all.
+    /// The Kubernetes namespaces to search for dashboard ConfigMaps; empty means all namespaces.
     pub namespaces: Vec<String>,
-    /// The label selector for the ConfigMaps.
+    /// The Kubernetes label selector that dashboard ConfigMaps must match.
     pub selector: String,
 }
 
-/// An entry of `isobar.services`.
+/// An entry of `isobar.services`: the metrics that describe a service's requests, duration,
+/// saturation and errors in the web UI.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 struct ServiceMetrics {
     requests: Option<String>,
     duration: Option<String>,
     saturation: Option<String>,
-    /// A selector in braces that matches failed requests.
+    /// A PromQL label selector, in braces, that matches the service's failed requests.
     errors: Option<String>,
     unit: Option<String>,
 }
@@ -83,7 +85,7 @@ pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
 
     let mut services = Vec::new();
     block.read_subsections("services", "empty or null section in services", |mut entry| {
-        services.push(read_service(&mut entry));
+        services.push(read_service_metrics(&mut entry));
         entry.finish()
     });
     UiConfig {
@@ -95,7 +97,7 @@ pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
     }
 }
 
-fn read_service(entry: &mut Section<'_>) -> ServiceMetrics {
+fn read_service_metrics(entry: &mut Section<'_>) -> ServiceMetrics {
     let [requests, duration, saturation] = ["requests", "duration", "saturation"].map(|key| {
         let name = entry.read_text(key)?;
         if name.is_empty() || name.contains(['{', '(', ' ']) {
@@ -124,13 +126,13 @@ fn read_service(entry: &mut Section<'_>) -> ServiceMetrics {
 fn read_dashboard_config_maps(block: &mut Section<'_>) -> Option<DashboardConfigMaps> {
     let mut section = block.subsection("dashboard_configmaps")?;
     let client = crate::http::read_client_config(&mut section, true);
-    let access = read_api_access(&mut section, client, false);
+    let access = read_kubernetes_api_access(&mut section, client, false);
     let namespaces = section.read_texts("namespaces");
     let selector = section.read_text_or("selector", "grafana_dashboard");
     if let Err(problem) = check_label_selector(&selector) {
         section.report_problem("selector", problem);
     }
-    let out = section.finish();
-    block.put_effective("dashboard_configmaps", out);
+    let effective = section.finish();
+    block.put_effective("dashboard_configmaps", effective);
     Some(DashboardConfigMaps { access: access?, namespaces, selector })
 }

@@ -11,7 +11,8 @@ use crate::section::{Reader, Section, parse_yaml};
 
 /// Calls `reload` after each change of the configuration file `path`, or of the rule, scrape and
 /// Alertmanager files that it refers to. Checks every `interval` and never returns.
-/// `last_fingerprint` is the [`fingerprint`] of the active configuration, taken before it was read.
+/// `last_fingerprint` is the [`config_fingerprint`] of the active configuration, taken before it
+/// was read.
 pub async fn reload_on_change<F: Future<Output = Result<(), String>>>(
     path: PathBuf,
     mut last_fingerprint: Option<u64>,
@@ -22,7 +23,7 @@ pub async fn reload_on_change<F: Future<Output = Result<(), String>>>(
     loop {
         ticks.tick().await;
         let file = path.clone();
-        let result = tokio::task::spawn_blocking(move || fingerprint(&file)).await;
+        let result = tokio::task::spawn_blocking(move || config_fingerprint(&file)).await;
         let current = match result.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(current) => current,
             Err(error) => {
@@ -34,7 +35,7 @@ pub async fn reload_on_change<F: Future<Output = Result<(), String>>>(
 
         if last_fingerprint != Some(current) {
             tracing::info!(file = %path.display(), "the configuration changed; reloading");
-            // The reload function logs its own outcome.
+            // Ignore the result: the reload function logs its own outcome.
             let _ = reload().await;
         }
         last_fingerprint = Some(current);
@@ -43,12 +44,13 @@ pub async fn reload_on_change<F: Future<Output = Result<(), String>>>(
 
 /// Returns a hash of the configuration file and of the rule, SLO, scrape and Alertmanager files
 /// that it refers to.
-pub fn fingerprint(path: &Path) -> Result<u64, String> {
+pub fn config_fingerprint(path: &Path) -> Result<u64, String> {
     let text = crate::read_text_file(path)?;
     let mut hasher = DefaultHasher::new();
     hasher.write(text.as_bytes());
 
-    // A syntax error is a change too: the reload reports it.
+    // A file with a syntax error still gets a fingerprint, so that it triggers a reload, which
+    // reports the error.
     let Ok(tree) = parse_yaml(&text) else { return Ok(hasher.finish()) };
     let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
     let mut top = Section::new(&reader, &tree, "");
@@ -62,7 +64,10 @@ pub fn fingerprint(path: &Path) -> Result<u64, String> {
     {
         let file = reader.resolve_path(&name);
         patterns.extend(
-            alert::Config::load(&file).into_iter().flat_map(|config| config.templates).map(PathBuf::from),
+            alert::Config::load_file(&file)
+                .into_iter()
+                .flat_map(|config| config.templates)
+                .map(PathBuf::from),
         );
         patterns.push(file);
     }
@@ -70,8 +75,8 @@ pub fn fingerprint(path: &Path) -> Result<u64, String> {
     if let Some(mut federation) =
         top.subsection("isobar").and_then(|mut block| block.subsection("federation"))
     {
-        let files =
-            ["rule_files", "slo_files"].map(|key| crate::federation::read_global_files(&mut federation, key));
+        let files = ["rule_files", "slo_files"]
+            .map(|key| crate::federation::read_global_rule_patterns(&mut federation, key));
         patterns.extend(files.into_iter().flatten().map(|(pattern, _)| pattern.into()));
     }
     if let Some(mut block) = top.subsection("isobar") {
@@ -103,7 +108,7 @@ mod tests {
             "rule_files: [r.yml]\nscrape_config_files: ['more*.yml']\nisobar: {alertmanager_file: am.yml}\n",
         );
 
-        let current_fingerprint = || fingerprint(&dir.path().join("p.yml")).unwrap();
+        let current_fingerprint = || config_fingerprint(&dir.path().join("p.yml")).unwrap();
         let mut seen = vec![current_fingerprint()];
         for (name, text) in [
             ("r.yml", "groups: []\n"),
@@ -123,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_change_triggers_one_reload() {
+    async fn each_config_change_triggers_one_reload() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("p.yml");
         std::fs::write(&path, "global:\n").unwrap();
@@ -133,7 +138,7 @@ mod tests {
             std::future::ready(Err("no matter".to_owned()))
         };
 
-        let initial_fingerprint = fingerprint(&path).ok();
+        let initial_fingerprint = config_fingerprint(&path).ok();
         std::fs::write(&path, "global:\n# changed before anybody looked\n").unwrap();
         let task = tokio::spawn(reload_on_change(
             path.clone(),

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::web::{
-    ClientAuth, Role, TlsServerSettings, TlsVersion, Web, WebSettings, check_hash, check_header,
-    is_known_cipher_suite,
+    ClientAuth, Role, TlsServerSettings, TlsVersion, Web, WebSettings, is_known_cipher_suite,
+    validate_bcrypt_hash, validate_response_header,
 };
 use model::TenantId;
 
@@ -50,7 +50,7 @@ fn parse_web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings,
     if let Some(mut users) = top.subsection("basic_auth_users") {
         for user in users.keys_matching(|_| true) {
             let hash = users.read_secret(user).map(|hash| hash.expose().to_owned()).unwrap_or_default();
-            if let Err(reason) = check_hash(&hash) {
+            if let Err(reason) = validate_bcrypt_hash(&hash) {
                 users.report_problem(user, format!("basic_auth_users: user {user:?}: {reason}"));
             }
             settings.users.insert(user.to_owned(), hash);
@@ -81,7 +81,7 @@ fn parse_web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings,
     }
 
     top.finish();
-    let (mut problems, ..) = reader.finish();
+    let (mut problems, ..) = reader.into_diagnostics_and_files();
     if !problems.is_empty() {
         problems.sort_by_key(|p| (p.line, p.column));
         return Err(error(problems));
@@ -99,9 +99,9 @@ fn read_tls_server_config(top: &mut Section<'_>) -> Option<TlsServerSettings> {
             .iter()
             .any(|key| section.has_value(key));
 
-    settings.cert = read_pem(&mut section, "cert", "cert_file", "certificate");
-    settings.key = read_pem(&mut section, "key", "key_file", "key");
-    settings.client_ca = read_pem(&mut section, "client_ca", "client_ca_file", "client CA");
+    settings.cert = read_inline_or_file_pem(&mut section, "cert", "cert_file", "certificate");
+    settings.key = read_inline_or_file_pem(&mut section, "key", "key_file", "key");
+    settings.client_ca = read_inline_or_file_pem(&mut section, "client_ca", "client_ca_file", "client CA");
     if is_enabled && settings.cert.is_empty() && !section.has_value("cert_file") {
         section.report_problem("", "missing one of cert or cert_file");
     }
@@ -143,7 +143,12 @@ fn read_tls_version(section: &mut Section<'_>, key: &str) -> Option<TlsVersion> 
 }
 
 /// Returns the PEM text under `key`, or the content of the file that `file_key` names.
-fn read_pem(section: &mut Section<'_>, key: &str, file_key: &str, purpose: &'static str) -> String {
+fn read_inline_or_file_pem(
+    section: &mut Section<'_>,
+    key: &str,
+    file_key: &str,
+    purpose: &'static str,
+) -> String {
     let inline = section.read_secret(key).map(|text| text.expose().to_owned());
     let file = section.read_file_path(file_key, purpose);
     match (inline, file) {
@@ -171,7 +176,8 @@ fn read_bearer_tokens(isobar_block: &mut Section<'_>, settings: &mut WebSettings
     let Some(mut section) = isobar_block.subsection("bearer_tokens") else { return };
     for name in section.keys_matching(|_| true) {
         let text = section.read_raw_text(name).unwrap_or_default().to_ascii_lowercase();
-        // The prefix keeps a hexadecimal token from being pasted in place of its hash.
+        // Requiring the `sha256:` prefix keeps a hexadecimal token from being pasted in place of
+        // its hash.
         let hash = text
             .strip_prefix("sha256:")
             .filter(|hash| hash.len() == 64 && hash.bytes().all(|b| b.is_ascii_hexdigit()));
@@ -250,7 +256,7 @@ fn read_http_server_config(top: &mut Section<'_>, settings: &mut WebSettings) {
             if value.is_empty() {
                 continue;
             }
-            if let Err(reason) = check_header(name, &value) {
+            if let Err(reason) = validate_response_header(name, &value) {
                 headers.report_problem(name, reason);
             }
             settings.headers.push((name.to_owned(), value));
@@ -282,7 +288,7 @@ pub fn web_config_files(path: &Path) -> Vec<PathBuf> {
 mod tests {
     use super::*;
 
-    fn parse_settings(text: &str) -> Result<WebSettings, String> {
+    fn parse_test_web_settings(text: &str) -> Result<WebSettings, String> {
         parse_web_settings(text, "web.yml", Path::new("/nowhere")).map_err(|error| error.to_string())
     }
 
@@ -299,7 +305,7 @@ mod tests {
              isobar:\n  user_tenants:\n    alice: [team-a, team-b]\n"
         );
 
-        let settings = parse_settings(&text).unwrap();
+        let settings = parse_test_web_settings(&text).unwrap();
         let tls = settings.tls.as_ref().unwrap();
         assert_eq!((tls.cert.as_str(), tls.key.as_str(), tls.client_ca.as_str()), ("CERT", "KEY", "CA"));
         assert_eq!(tls.client_auth, ClientAuth::RequireAndVerifyClientCert);
@@ -312,14 +318,14 @@ mod tests {
         assert_eq!(tenants, ["team-a", "team-b"]);
         assert_eq!(settings.rate_limit, Some((Duration::from_millis(10), 5)));
 
-        assert_eq!(parse_settings("").unwrap(), WebSettings::default());
-        assert!(parse_settings("tls_server_config: {min_version: TLS12}").unwrap().tls.is_none());
+        assert_eq!(parse_test_web_settings("").unwrap(), WebSettings::default());
+        assert!(parse_test_web_settings("tls_server_config: {min_version: TLS12}").unwrap().tls.is_none());
         let debug = format!("{settings:?}");
         assert!(!debug.contains("KEY") && !debug.contains(HASH), "{debug}");
     }
 
     #[test]
-    fn errors_have_a_position_and_leak_no_secret() {
+    fn web_config_errors_have_a_position_and_leak_no_secret() {
         for (text, expected) in [
             ("tls_server_config: {cert: x}", "web.yml:1:20: missing one of key or key_file"),
             ("tls_server_config: {cert_file: no.pem, key: k}", "failed to read cert_file (/nowhere/no.pem)"),
@@ -337,13 +343,14 @@ mod tests {
             ("isobar: {user_tenants: {bob: [a/b]}}", "tenant \"a/b\" of user \"bob\""),
             ("isobar: {tenants: {}}", "field tenants not found"),
         ] {
-            let error = parse_settings(text).unwrap_err();
+            let error = parse_test_web_settings(text).unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");
             assert!(!error.contains("hunter2"), "{error}");
         }
 
         let rejection =
-            Web::new(parse_settings("tls_server_config: {cert: x, key: hunter2}").unwrap()).unwrap_err();
+            Web::new(parse_test_web_settings("tls_server_config: {cert: x, key: hunter2}").unwrap())
+                .unwrap_err();
         assert!(rejection.contains("no certificate in PEM") && !rejection.contains("hunter2"), "{rejection}");
     }
 

@@ -3,18 +3,18 @@
 use http_client::redacted_address;
 
 /// Whether `host` is one of the usual spellings of the loopback host.
-pub fn is_loopback(host: &str) -> bool {
+pub fn is_loopback_host(host: &str) -> bool {
     ["127.0.0.1", "localhost", "::1", "[::1]"].contains(&host)
 }
 
 /// Whether `address`, with or without a port, is a loopback address.
 pub fn is_loopback_address(address: &str) -> bool {
-    is_loopback(address) || address.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host))
+    is_loopback_host(address) || address.rsplit_once(':').is_some_and(|(host, _)| is_loopback_host(host))
 }
 
 /// Validates a target address. Like Prometheus, rejects addresses with a slash, which are usually
 /// pasted URLs. Also rejects a user or password, because addresses are displayed and become labels.
-pub fn check_address(address: &str) -> Result<(), String> {
+pub fn check_target_address(address: &str) -> Result<(), String> {
     if address.is_empty() {
         return Err("no address".into());
     }

@@ -1,4 +1,4 @@
-//! AWS discovery: signed requests, and the individual services.
+//! The request signing shared by the AWS discovery mechanisms (EC2 and Lightsail).
 
 pub mod ec2;
 pub mod lightsail;
@@ -18,19 +18,20 @@ struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    async fn open(api: &'a Api, account: &Account, service: &'static str) -> Result<Self, ApiError> {
-        Ok(Self { api, service, credentials: account.credentials(api, service).await? })
+    async fn authenticate(api: &'a Api, account: &Account, service: &'static str) -> Result<Self, ApiError> {
+        Ok(Self { api, service, credentials: account.discovery_credentials(api, service).await? })
     }
 
-    /// Queries a service that takes forms and responds with XML.
+    /// Posts `fields` as a signed form to the AWS service and parses its XML response.
     async fn post_form(&self, fields: &[(&str, &str)]) -> Result<Value, ApiError> {
         let form = encode_query(fields.iter().copied());
-        let body = self.send_signed("application/x-www-form-urlencoded; charset=utf-8", None, form).await?;
+        let body =
+            self.send_signed_request("application/x-www-form-urlencoded; charset=utf-8", None, form).await?;
         xml::parse(&String::from_utf8_lossy(&body))
-            .map_err(|reason| ApiError::other(format!("{}: {reason}", self.credentials.endpoint)))
+            .map_err(|reason| ApiError::from_message(format!("{}: {reason}", self.credentials.endpoint)))
     }
 
-    async fn send_signed(
+    async fn send_signed_request(
         &self,
         content_type: &'static str,
         target: Option<&str>,
@@ -38,7 +39,7 @@ impl<'a> Session<'a> {
     ) -> Result<Vec<u8>, ApiError> {
         let mut request = Request::post(format!("{}/", self.credentials.endpoint), content_type, body);
         if let Some(target) = target {
-            request = request.header("x-amz-target", target)?;
+            request = request.with_header("x-amz-target", target)?;
         }
         let request = request.with_aws_signature(&self.credentials, self.service, self.api.now_ms())?;
         Ok(retry::send_with_retries(self.api, request).await?.body)

@@ -2,7 +2,7 @@
 //! `discovery/azure/azure.go`.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use http_client::api::{Api, ApiError, Request, parse, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string, parse_json_response, percent_encode};
 use http_client::auth::azure::{AzureAd, Cloud, Credential};
 use http_client::auth::environment::Environment;
 use http_client::{Secret, Url};
@@ -20,17 +20,17 @@ const EXPAND_PUBLIC_IP: &str = "$expand=IPConfigurations/PublicIPAddress";
 /// The values of the `authentication_method` setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
-    /// A client secret.
+    /// Authenticates with a client secret.
     OAuth,
-    /// The host's managed identity.
+    /// Authenticates with the host's managed identity.
     ManagedIdentity,
-    /// A Kubernetes service account token.
+    /// Authenticates with a Kubernetes service account token.
     WorkloadIdentity,
-    /// The first credential that is configured in the environment.
+    /// Authenticates with the first credential that is configured in the environment.
     Sdk,
 }
 
-/// One item of `azure_sd_configs`.
+/// The settings of one `azure_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Azure {
     /// The Azure cloud to query.
@@ -43,11 +43,11 @@ pub struct Azure {
     pub client_id: String,
     /// The secret of the Azure AD client; may be empty.
     pub client_secret: Secret,
-    /// How to authenticate.
+    /// The method of authenticating to Azure.
     pub method: Method,
     /// Restricts discovery to this resource group, unless empty.
     pub resource_group: String,
-    /// The port of targets.
+    /// The port to scrape on each discovered VM.
     pub port: u16,
     /// The environment variables that configure Azure authentication.
     pub environment: Environment,
@@ -88,9 +88,9 @@ impl Azure {
             )
             .await?
         {
-            let path = format!("{}/virtualMachines?{COMPUTE_API_VERSION}", scalar_text(&set["id"]));
+            let path = format!("{}/virtualMachines?{COMPUTE_API_VERSION}", json_scalar_to_string(&set["id"]));
             for value in self.list_all_pages(api, &token, &path).await? {
-                machines.push(Machine { value, scale_set: scalar_text(&set["name"]) });
+                machines.push(Machine { value, scale_set: json_scalar_to_string(&set["name"]) });
             }
         }
 
@@ -102,8 +102,8 @@ impl Azure {
     }
 
     async fn get_json(&self, api: &Api, token: &str, url: &str) -> Result<Value, ApiError> {
-        let request = Request::get(url).header("authorization", &format!("Bearer {token}"))?;
-        parse(url, &retry::send_with_retries(api, request).await?.body)
+        let request = Request::get(url).with_header("authorization", &format!("Bearer {token}"))?;
+        parse_json_response(url, &retry::send_with_retries(api, request).await?.body)
     }
 
     async fn list_all_pages(&self, api: &Api, token: &str, path: &str) -> Result<Vec<Value>, ApiError> {
@@ -114,11 +114,11 @@ impl Azure {
             if let Value::Array(more) = page["value"].take() {
                 items.extend(more);
             }
-            url = scalar_text(&page["nextLink"]);
-            // The token must not be sent to another server. Azure's links sometimes include the
-            // default port.
+            url = json_scalar_to_string(&page["nextLink"]);
+            // The access token must not be sent to another server. Compare origins, because Azure's
+            // next-page links sometimes include the default port.
             if !url.is_empty() && !Url::same_origin(&url, &self.cloud.manager) {
-                return Err(ApiError::other("the next page is on another server"));
+                return Err(ApiError::from_message("the next page is on another server"));
             }
         }
         Ok(items)
@@ -135,10 +135,10 @@ impl Azure {
         let value = &machine.value;
         let interfaces = value["properties"]["networkProfile"]["networkInterfaces"].as_array();
         for interface in interfaces.into_iter().flatten() {
-            // The interfaces of a scale set are its sub-resources, which support only the older API
-            // version.
+            // The network interfaces of a scale set are its sub-resources, which support only the
+            // older API version.
             let version = if machine.scale_set.is_empty() { "2024-05-01" } else { "2018-10-01" };
-            let id = scalar_text(&interface["id"]);
+            let id = json_scalar_to_string(&interface["id"]);
             let url = format!("{}{id}?api-version={version}&{EXPAND_PUBLIC_IP}", self.cloud.manager);
             let interface = match self.get_json(api, token, &url).await {
                 Err(error) if error.status() == Some(404) => return Ok(None),
@@ -147,15 +147,17 @@ impl Azure {
 
             let properties = &interface["properties"];
             match properties["primary"].as_bool() {
-                // The machine has been deallocated.
+                // An interface without the `primary` field means that the VM has been deallocated.
                 None if properties.is_object() => return Ok(None),
                 Some(true) => {
                     let ip = &properties["ipConfigurations"][0]["properties"];
-                    let private = scalar_text(&ip["privateIPAddress"]);
-                    let public = scalar_text(&ip["publicIPAddress"]["properties"]["ipAddress"]);
+                    let private = json_scalar_to_string(&ip["privateIPAddress"]);
+                    let public = json_scalar_to_string(&ip["publicIPAddress"]["properties"]["ipAddress"]);
                     if private.is_empty() {
-                        let name = scalar_text(&value["name"]);
-                        return Err(ApiError::other(format!("unable to find a private IP for VM {name}")));
+                        let name = json_scalar_to_string(&value["name"]);
+                        return Err(ApiError::from_message(format!(
+                            "unable to find a private IP for VM {name}"
+                        )));
                     }
 
                     let mut labels = self.machine_labels(machine);
@@ -170,7 +172,7 @@ impl Azure {
 
     fn machine_labels(&self, machine: &Machine) -> MetaLabels {
         let Machine { value, scale_set } = machine;
-        let id = scalar_text(&value["id"]);
+        let id = json_scalar_to_string(&value["id"]);
         let mut parts = id.split('/').skip_while(|part| !part.eq_ignore_ascii_case("resourceGroups"));
 
         let mut labels = MetaLabels::new("__meta_azure_");

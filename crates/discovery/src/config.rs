@@ -8,7 +8,7 @@ use crate::kubernetes::{Access, Kubernetes};
 use crate::labels::GroupLabels;
 use crate::refresh::Refreshed;
 
-/// Where targets come from.
+/// The configuration of one source of scrape targets.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Discovery {
     /// Targets listed in the configuration.
@@ -25,12 +25,12 @@ pub enum Discovery {
     Http {
         /// The URL of the server, which may contain a user and a password.
         url: Secret,
-        /// The polling interval.
+        /// The interval at which the HTTP server is polled.
         refresh: Duration,
-        /// The HTTP client settings.
+        /// The settings of the HTTP client that polls the server.
         http: Box<HttpConfig>,
     },
-    /// A Kubernetes cluster.
+    /// Targets discovered by watching a Kubernetes cluster.
     Kubernetes(Box<Kubernetes>),
     /// A service that is polled for all its targets at each refresh interval.
     Refreshed(Box<Refreshed>),
@@ -51,10 +51,10 @@ impl Discovery {
     }
 }
 
-/// Targets with labels in common.
+/// A group of scrape targets that share a set of labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TargetGroup {
-    /// Values of `__address__`.
+    /// The target addresses, which become the `__address__` label.
     pub targets: Vec<String>,
     /// The labels shared by all targets of the group.
     pub labels: GroupLabels,

@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, stream};
-use http_client::api::{Api, ApiError, encode_query, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, encode_query, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
 use crate::refresh::TargetsByQuery;
 
 /// The number of Consul services that are queried concurrently.
@@ -18,15 +18,15 @@ const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// The settings of one `consul_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Consul {
-    /// `http://host:port/prefix` of an agent or server.
+    /// The URL of a Consul agent or server: `http://host:port/prefix`.
     pub server: String,
-    /// Parameters of every request: `dc`, `ns`, `partition`, `stale`.
+    /// The query parameters of every request to Consul: `dc`, `ns`, `partition`, `stale`.
     pub options: Vec<(String, String)>,
     /// The separator placed between and around tags in the tags label.
     pub tag_separator: String,
     /// The services to discover; empty means all.
     pub services: Vec<String>,
-    /// Tags that a service instance must all have.
+    /// The tags that a service instance must have; all of them are required.
     pub tags: Vec<String>,
     /// Metadata key/value pairs that a Consul node must have.
     pub node_meta: BTreeMap<String, String>,
@@ -57,7 +57,7 @@ impl Consul {
 
         let url =
             format!("{}/v1/catalog/services?{}", self.server, self.build_query_string(&[], &self.filter));
-        let catalog: BTreeMap<String, Option<Vec<String>>> = api.get(&url).await?;
+        let catalog: BTreeMap<String, Option<Vec<String>>> = api.get_json(&url).await?;
         let select = |(name, tags): (String, Option<Vec<String>>)| {
             let tags = tags.unwrap_or_default();
             let is_listed = self.services.is_empty() || self.services.contains(&name);
@@ -69,7 +69,7 @@ impl Consul {
     async fn fetch_instances(&self, api: &Api, name: &str) -> Result<Vec<TargetGroup>, ApiError> {
         let query = self.build_query_string(&self.tags, &self.health_filter);
         let url = format!("{}/v1/health/service/{}?{query}", self.server, percent_encode(name));
-        let instances: Vec<Value> = api.get(&url).await?;
+        let instances: Vec<Value> = api.get_json(&url).await?;
         Ok(instances.iter().map(|instance| self.build_target(name, instance)).collect())
     }
 
@@ -104,24 +104,27 @@ impl Consul {
 
         labels
             .set("service", name)
-            .set("tags", join_enclosed(&json_strings(&service["Tags"]), &self.tag_separator))
+            .set("tags", join_with_enclosing_separators(&json_strings(&service["Tags"]), &self.tag_separator))
             .set("health", aggregate_health(&instance["Checks"]))
             .set_from_map("metadata_", &node["Meta"])
             .set_from_map("service_metadata_", &service["Meta"])
             .set_from_map("tagged_address_", &node["TaggedAddresses"]);
 
-        let service_address = scalar_text(&service["Address"]);
-        let address =
-            if service_address.is_empty() { scalar_text(&node["Address"]) } else { service_address };
-        labels.into_target(join_host_port(&address, scalar_text(&service["Port"])), name)
+        let service_address = json_scalar_to_string(&service["Address"]);
+        let address = if service_address.is_empty() {
+            json_scalar_to_string(&node["Address"])
+        } else {
+            service_address
+        };
+        labels.into_target(join_host_port(&address, json_scalar_to_string(&service["Port"])), name)
     }
 }
 
 /// Returns the worst status among an instance's health checks. Maintenance ranks worst.
 fn aggregate_health(checks: &Value) -> &'static str {
     let rank = |check: &Value| {
-        let id = scalar_text(&check["CheckID"]);
-        match scalar_text(&check["Status"]).as_str() {
+        let id = json_scalar_to_string(&check["CheckID"]);
+        match json_scalar_to_string(&check["Status"]).as_str() {
             _ if id == "_node_maintenance" || id.starts_with("_service_maintenance:") => 3,
             "critical" => 2,
             "warning" => 1,
@@ -187,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn filters_restrict_the_requests() {
+    async fn configured_filters_are_applied_to_consul_requests() {
         let server = start_mock_service(&[
             (
                 "/v1/catalog/services?dc=dc1&stale=&node-meta=rack%3A7&filter=a%20%3D%3D%20b",

@@ -1,4 +1,4 @@
-//! The state that all sources of a process share.
+//! The state that all discovery sources of a process share.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use prometheus_client::registry::Registry;
 use crate::kubernetes::Clusters;
 use crate::metrics::Metrics;
 
-/// HTTP resources, metrics and Kubernetes watches of all sources; cloning shares them.
+/// The HTTP resources, metrics and Kubernetes watches that all discovery sources use. Clones share
+/// them.
 #[derive(Clone)]
 pub struct Context {
     pub(crate) client: ClientContext,
@@ -17,7 +18,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Registers the metrics of discovery.
+    /// Creates the context and registers the discovery metrics in `registry`.
     pub fn new(client: ClientContext, registry: &mut Registry) -> Self {
         Self { client, metrics: Metrics::new(registry), clusters: Arc::default() }
     }

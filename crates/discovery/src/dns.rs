@@ -29,13 +29,13 @@ pub struct Dns {
     pub names: Vec<String>,
     /// The record type to query.
     pub kind: RecordType,
-    /// The port of targets; SRV records have their own.
+    /// The port to scrape on each target, except for SRV records, which include a port.
     pub port: u16,
 }
 
 impl Dns {
     pub(crate) async fn fetch_targets_by_name(&self) -> Result<TargetsByQuery, ApiError> {
-        // Read the file at each refresh, because it changes with the network.
+        // Read `resolv.conf` at each refresh, because it changes with the network.
         let resolver = Resolver::from_file(Path::new(RESOLV_CONF)).await?;
         Ok(self.resolve_names(&resolver).await)
     }
@@ -44,7 +44,7 @@ impl Dns {
         let resolve = |name: &String| {
             let name = name.clone();
             async move {
-                let records = resolver.look_up(&name, self.kind).await;
+                let records = resolver.look_up_records(&name, self.kind).await;
                 let targets = records.map(|records| {
                     records.iter().filter_map(|record| self.build_target(&name, record)).collect()
                 });
@@ -74,7 +74,8 @@ impl Dns {
                 labels.set("ns_record_target", target);
                 join_host_port(&host(target), self.port)
             }
-            // CNAME records precede the addresses that they resolve to.
+            // Skip other records, such as the CNAME records that precede the addresses that they
+            // resolve to.
             Record::Other => return None,
         };
         Some(labels.into_target(address, name))

@@ -9,7 +9,7 @@ pub mod swarm;
 use std::collections::BTreeMap;
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
@@ -19,11 +19,11 @@ use crate::refresh::Filter;
 /// The settings of one `docker_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Docker {
-    /// The daemon: `http(s)://…`, `tcp://…` or `unix:///path`.
+    /// The address of the Docker daemon: `http(s)://…`, `tcp://…` or `unix:///path`.
     pub host: Secret,
     /// The port to scrape on containers that expose no port.
     pub port: u16,
-    /// Filters that a container must all satisfy.
+    /// The filters that a container must match; all of them apply.
     pub filters: Vec<Filter>,
     /// The target address of containers that use host networking.
     pub host_networking_host: String,
@@ -44,7 +44,7 @@ impl Default for Docker {
 }
 
 /// Fetches the list at `path` from the Docker daemon at `host`.
-async fn fetch_list(
+async fn fetch_docker_objects(
     api: &Api,
     host: &Secret,
     path: &str,
@@ -63,8 +63,8 @@ async fn fetch_list(
 
     let host = host.expose().trim_end_matches('/');
     match host.strip_prefix("unix://") {
-        Some(file) => socket::get(file, &path).await,
-        None => api.get(&format!("{}{path}", host.replacen("tcp://", "http://", 1))).await,
+        Some(file) => socket::get_json(file, &path).await,
+        None => api.get_json(&format!("{}{path}", host.replacen("tcp://", "http://", 1))).await,
     }
 }
 
@@ -74,7 +74,7 @@ async fn fetch_network_labels(
     host: &Secret,
     prefix: &'static str,
 ) -> Result<BTreeMap<String, MetaLabels>, ApiError> {
-    let networks = fetch_list(api, host, "/networks", &[]).await?;
+    let networks = fetch_docker_objects(api, host, "/networks", &[]).await?;
     let labels = |network: &Value| {
         let mut labels = MetaLabels::new(prefix);
         let flag = |name: &str| network[name].as_bool().unwrap_or(false).to_string();
@@ -86,17 +86,17 @@ async fn fetch_network_labels(
             .set("network_internal", flag("Internal"))
             .set("network_ingress", flag("Ingress"))
             .set_from_map("network_label_", &network["Labels"]);
-        (scalar_text(&network["Id"]), labels)
+        (json_scalar_to_string(&network["Id"]), labels)
     };
     Ok(networks.iter().map(labels).collect())
 }
 
 impl Docker {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let containers = fetch_list(api, &self.host, "/containers/json", &self.filters).await?;
+        let containers = fetch_docker_objects(api, &self.host, "/containers/json", &self.filters).await?;
         let networks = fetch_network_labels(api, &self.host, "__meta_docker_").await?;
         let by_id: BTreeMap<String, &Value> =
-            containers.iter().map(|container| (scalar_text(&container["Id"]), container)).collect();
+            containers.iter().map(|container| (json_scalar_to_string(&container["Id"]), container)).collect();
         let mut targets = Vec::new();
         for container in containers.iter().filter(|container| !container["Names"][0].is_null()) {
             for network in self.attached_networks(container, &by_id) {
@@ -115,12 +115,12 @@ impl Docker {
         let mut owner = container;
         let mut hops = 0;
         while owner["NetworkSettings"]["Networks"].as_object().is_none_or(Map::is_empty) {
-            let mode = scalar_text(&owner["HostConfig"]["NetworkMode"]);
+            let mode = json_scalar_to_string(&owner["HostConfig"]["NetworkMode"]);
             let next = mode.strip_prefix("container:").and_then(|id| by_id.get(id));
             hops += 1;
             match next {
-                // The referenced container is missing or the references form a cycle, so there is
-                // no network.
+                // Follow the reference to the other container. If that container is missing or the
+                // references form a cycle, there is no network.
                 Some(next) if hops <= by_id.len() => owner = next,
                 _ => return Vec::new(),
             }
@@ -157,11 +157,11 @@ impl Docker {
             )
             .set_from_map("container_label_", &container["Labels"]);
 
-        let v4 = scalar_text(&attachment["IPAddress"]);
-        let ip = if v4.is_empty() { scalar_text(&attachment["GlobalIPv6Address"]) } else { v4 };
+        let v4 = json_scalar_to_string(&attachment["IPAddress"]);
+        let ip = if v4.is_empty() { json_scalar_to_string(&attachment["GlobalIPv6Address"]) } else { v4 };
         common.set("network_ip", &*ip);
-        if let Some(network) = networks.get(&scalar_text(&attachment["NetworkID"])) {
-            common.merge(network);
+        if let Some(network) = networks.get(&json_scalar_to_string(&attachment["NetworkID"])) {
+            common.merge_labels_from(network);
         }
 
         let count_before = targets.len();
@@ -172,8 +172,10 @@ impl Docker {
             if port["PublicPort"].as_u64().is_some_and(|port| port > 0) {
                 labels.set_from_json(port, &[("port_public", "/PublicPort"), ("port_public_ip", "/IP")]);
             }
-            targets
-                .push(labels.into_target(join_host_port(&ip, scalar_text(&port["PrivatePort"])), "Docker"));
+            targets.push(
+                labels
+                    .into_target(join_host_port(&ip, json_scalar_to_string(&port["PrivatePort"])), "Docker"),
+            );
         }
 
         if targets.len() == count_before {
@@ -214,7 +216,7 @@ mod tests {
     #[tokio::test]
     async fn containers_yield_a_target_per_port_and_network() {
         let server = start_mock_service(PAGES).await;
-        let host = Secret::new(format!("tcp://{}", server.host()));
+        let host = Secret::new(format!("tcp://{}", server.host_and_port()));
         let docker = Docker { host, ..Docker::default() };
 
         let network = "docker_network_id=n1 docker_network_ingress=false docker_network_internal=true \

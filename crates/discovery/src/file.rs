@@ -1,4 +1,5 @@
-//! Target groups in files (`file_sd_configs`): polled for changes, read again after the refresh interval anyway.
+//! Reads target groups from files (`file_sd_configs`). The files are polled for changes, and also
+//! read again at each refresh interval.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::Sender;
 use crate::config::TargetGroup;
-use crate::groups::{read_groups, with_origin};
+use crate::groups::{read_groups, with_origin_label};
 
 /// How often the modification times of the files are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -31,7 +32,8 @@ impl FileSource {
         Self { patterns, refresh_interval, files: BTreeMap::new(), errors }
     }
 
-    /// Sends the groups immediately and then after each change. Runs until it is cancelled.
+    /// Sends the target groups immediately and then after each change of the files. Runs until it
+    /// is cancelled.
     pub(crate) async fn run(mut self, sender: &Sender) {
         let mut poll =
             tokio::time::interval(POLL_INTERVAL.min(self.refresh_interval.max(Duration::from_millis(100))));
@@ -54,7 +56,7 @@ impl FileSource {
             self = source;
 
             if changed || is_first {
-                sender.send(self.all_groups()).await;
+                sender.send_groups(self.all_groups()).await;
             }
             is_first = false;
         }
@@ -88,7 +90,7 @@ impl FileSource {
 
             match read_groups(&path) {
                 Ok(groups) => {
-                    let groups = with_origin(groups, "__meta_filepath", &path.to_string_lossy());
+                    let groups = with_origin_label(groups, "__meta_filepath", &path.to_string_lossy());
                     changed |= cached.is_none_or(|(_, old)| *old != groups);
                     self.files.insert(path, (version, groups));
                 }

@@ -1,12 +1,12 @@
 //! Virtual machines of Google Compute Engine (`gce_sd_configs`). Source: upstream `discovery/gce/gce.go`.
 
-use http_client::api::{Api, ApiError, Request, encode_query, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, Request, encode_query, json_scalar_to_string, percent_encode};
 use http_client::auth::environment::Environment;
 use http_client::auth::google::{self, GoogleIam};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_enclosed, json_strings};
+use crate::meta_labels::{MetaLabels, join_with_enclosing_separators, json_strings};
 
 /// The base URL of the Compute Engine API.
 const SERVER: &str = "https://compute.googleapis.com";
@@ -21,7 +21,7 @@ pub struct Gce {
     pub zone: String,
     /// A filter expression for instances; may be empty.
     pub filter: String,
-    /// The port of targets.
+    /// The port to scrape on each discovered instance.
     pub port: u16,
     /// The separator placed between and around tags in the tags label.
     pub tag_separator: String,
@@ -63,14 +63,14 @@ impl Gce {
             let options = encode_query(options.into_iter().filter(|(_, value)| !value.is_empty()));
             let mut request = Request::get(format!("{url}?{options}"));
             if !quota_project.is_empty() {
-                request = request.header("x-goog-user-project", &quota_project)?;
+                request = request.with_header("x-goog-user-project", &quota_project)?;
             }
-            let request = request.header("authorization", &format!("Bearer {}", token.expose()))?;
+            let request = request.with_header("authorization", &format!("Bearer {}", token.expose()))?;
 
             let page: Value = api.send_for_json(request).await?;
             let instances = page["items"].as_array().into_iter().flatten();
             targets.extend(instances.filter_map(|instance| self.build_target(instance)));
-            next_token = scalar_text(&page["nextPageToken"]);
+            next_token = json_scalar_to_string(&page["nextPageToken"]);
             if next_token.is_empty() {
                 return Ok(targets);
             }
@@ -97,16 +97,20 @@ impl Gce {
         for interface in interfaces {
             labels.set_sanitized(
                 "interface_ipv4_",
-                &scalar_text(&interface["name"]),
-                scalar_text(&interface["networkIP"]),
+                &json_scalar_to_string(&interface["name"]),
+                json_scalar_to_string(&interface["networkIP"]),
             );
         }
         let tags = json_strings(&instance["tags"]["items"]);
         if !tags.is_empty() {
-            labels.set("tags", join_enclosed(&tags, &self.tag_separator));
+            labels.set("tags", join_with_enclosing_separators(&tags, &self.tag_separator));
         }
         for entry in instance["metadata"]["items"].as_array().into_iter().flatten() {
-            labels.set_sanitized("metadata_", &scalar_text(&entry["key"]), scalar_text(&entry["value"]));
+            labels.set_sanitized(
+                "metadata_",
+                &json_scalar_to_string(&entry["key"]),
+                json_scalar_to_string(&entry["value"]),
+            );
         }
         labels.set_from_map("label_", &instance["labels"]);
 
@@ -114,7 +118,7 @@ impl Gce {
         if access["type"] == "ONE_TO_ONE_NAT" {
             labels.set_from_json(access, &[("public_ip", "/natIP")]);
         }
-        let address = format!("{}:{}", scalar_text(&interfaces[0]["networkIP"]), self.port);
+        let address = format!("{}:{}", json_scalar_to_string(&interfaces[0]["networkIP"]), self.port);
         Some(labels.into_target(address, format!("GCE_{}_{}", self.project, self.zone)))
     }
 }

@@ -13,10 +13,10 @@ use crate::config::TargetGroup;
 /// The maximum size in bytes of a file or response with target groups.
 pub(crate) const MAX_BYTES: u64 = 64 << 20;
 
-/// Why target groups cannot be read.
+/// An error from reading or parsing target groups.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupsError {
-    /// The file cannot be read.
+    /// The file with the target groups cannot be read.
     #[error("{0}")]
     Io(#[from] std::io::Error),
     /// The content is not text in a supported encoding.
@@ -28,16 +28,16 @@ pub enum GroupsError {
     /// The content is not a YAML list of target groups.
     #[error("{0}")]
     Yaml(String),
-    /// A list item is null.
+    /// An item in the list of target groups is null.
     #[error("nil target group item found")]
     Null,
-    /// A label name is invalid.
+    /// A target group has an invalid label name.
     #[error("{0:?} is not a valid label name")]
     LabelName(String),
     /// The file extension is neither JSON nor YAML.
     #[error("invalid file extension: {0:?}")]
     Extension(String),
-    /// The file exceeds the size limit.
+    /// The file with the target groups exceeds the size limit.
     #[error("larger than {MAX_BYTES} bytes")]
     TooLarge,
 }
@@ -83,13 +83,13 @@ impl<'de> Visitor<'de> for GroupVisitor {
     }
 }
 
-/// Parses a JSON list of groups.
+/// Parses a JSON list of target groups.
 pub fn parse_groups_json(text: &[u8]) -> Result<Vec<TargetGroup>, GroupsError> {
     let groups: Option<Vec<Option<RawGroup>>> = serde_json::from_str(&decode(text)?)?;
     validate_groups(groups)
 }
 
-/// Parses a YAML list of groups.
+/// Parses a YAML list of target groups.
 pub fn parse_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsError> {
     let root = yaml::parse(text).map_err(|error| GroupsError::Yaml(error.to_string()))?;
     let mut decoder = Decoder::default();
@@ -98,7 +98,7 @@ pub fn parse_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsError> {
         .iter()
         .map(|item| (item.kind != yaml::Kind::Null).then(|| decode_yaml_group(&mut decoder, item)))
         .collect();
-    match decoder.finish().pop() {
+    match decoder.into_errors().pop() {
         Some(error) => Err(GroupsError::Yaml(error)),
         None => validate_groups(Some(groups)),
     }
@@ -108,9 +108,9 @@ fn decode_yaml_group(decoder: &mut Decoder, node: &yaml::Node) -> RawGroup {
     const TYPE: &str = "targetgroup.Group";
     let mut group = RawGroup { targets: Vec::new(), labels: BTreeMap::new() };
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
-        match key.text() {
-            Some("targets") => group.targets = decoder.string_list(value),
-            Some("labels") => group.labels = decoder.string_map(value),
+        match key.scalar_text() {
+            Some("targets") => group.targets = decoder.decode_string_list(value),
+            Some("labels") => group.labels = decoder.decode_string_map(value),
             _ => decoder.record_unknown_field(key, TYPE),
         }
     }
@@ -145,7 +145,7 @@ fn validate_groups(groups: Option<Vec<Option<RawGroup>>>) -> Result<Vec<TargetGr
 }
 
 /// Sets `label` to `origin` in each group and prefixes the group's source with `origin`.
-pub(crate) fn with_origin(mut groups: Vec<TargetGroup>, label: &str, origin: &str) -> Vec<TargetGroup> {
+pub(crate) fn with_origin_label(mut groups: Vec<TargetGroup>, label: &str, origin: &str) -> Vec<TargetGroup> {
     for group in &mut groups {
         group.labels.insert(label, origin);
         group.source = format!("{origin}:{}", group.source);
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_formats_give_the_same_groups() {
+    fn json_and_yaml_give_the_same_target_groups() {
         let json = br#"[{"targets": ["a:1", "b"], "labels": {"env": "prod"}}, {"targets": null}]"#;
         let yaml = "- targets: ['a:1', b]\n  labels:\n    env: prod\n- targets:\n";
         let got = parse_groups_json(json).unwrap();

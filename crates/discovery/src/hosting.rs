@@ -11,10 +11,10 @@ pub mod vultr;
 use http_client::api::{Api, ApiError};
 use serde_json::Value;
 
-use crate::meta_labels::{MetaLabels, join_enclosed, json_strings};
+use crate::meta_labels::{MetaLabels, join_with_enclosing_separators, json_strings};
 
 /// Removes the array `name` from a response page and returns its items.
-fn take_items(page: &mut Value, name: &str) -> Vec<Value> {
+fn take_page_items(page: &mut Value, name: &str) -> Vec<Value> {
     match page[name].take() {
         Value::Array(items) => items,
         _ => Vec::new(),
@@ -31,8 +31,8 @@ async fn fetch_all_pages(
 ) -> Result<Vec<Value>, ApiError> {
     let mut items = Vec::new();
     for number in 1_u32.. {
-        let mut page: Value = api.get(&format!("{url}{number}")).await?;
-        let page_items = take_items(&mut page, name);
+        let mut page: Value = api.get_json(&format!("{url}{number}")).await?;
+        let page_items = take_page_items(&mut page, name);
         let count = page_items.len();
         items.extend(page_items);
         if count == 0 || !has_next_page(&page, count) {
@@ -47,6 +47,6 @@ async fn fetch_all_pages(
 pub(crate) fn set_list_label(labels: &mut MetaLabels, name: &str, list: &Value) {
     let values = json_strings(list);
     if !values.is_empty() {
-        labels.set(name, join_enclosed(&values, ","));
+        labels.set(name, join_with_enclosing_separators(&values, ","));
     }
 }

@@ -10,7 +10,7 @@ use http_client::{ClientError, FetchRequest, HttpClient, Secret, Url};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::config::TargetGroup;
-use crate::groups::{MAX_BYTES, parse_groups_json, with_origin};
+use crate::groups::{MAX_BYTES, parse_groups_json, with_origin_label};
 use crate::{Sender, SourceHealth};
 
 /// A source that polls an HTTP server for target groups.
@@ -57,14 +57,14 @@ impl HttpSource {
                 Ok(groups) if last.as_ref() == Some(&groups) => {}
                 Ok(groups) => {
                     last = Some(groups.clone());
-                    sender.send(groups).await;
+                    sender.send_groups(groups).await;
                 }
                 Err(error) => {
                     self.failures.inc();
                     let url = http_client::redact_url(self.url.expose());
                     let error =
                         http_client::Redactor::new([self.url.expose()], &http_client::HttpConfig::default())
-                            .redact(&error);
+                            .redact_secrets(&error);
                     tracing::error!(%url, %error, "unable to refresh target groups");
                 }
             }
@@ -98,6 +98,6 @@ impl HttpSource {
         }
 
         let groups = parse_groups_json(&response.body).map_err(|e| e.to_string())?;
-        Ok(with_origin(groups, "__meta_url", &url.redacted()))
+        Ok(with_origin_label(groups, "__meta_url", &url.redacted()))
     }
 }

@@ -39,9 +39,10 @@ use labels::{View, Views};
 use objects::{EndpointSlice, Endpoints, Ingress, MetadataOnly, Node, Object, Pod, Service};
 pub use requests::ApiClient;
 
-/// The delay before retrying when the cluster's credentials cannot be used.
+/// The delay before another connection attempt when the Kubernetes credentials cannot be used.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The minimum and maximum time for which changes are batched.
+/// The minimum and maximum time for which object changes are batched before the targets are
+/// rebuilt.
 const DEBOUNCE_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 /// The delay between two target lists, as a multiple of the time that it took to build one.
 const DEBOUNCE_FACTOR: u32 = 50;
@@ -49,22 +50,23 @@ const DEBOUNCE_FACTOR: u32 = 50;
 /// The kind of Kubernetes object to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The kubelet of each node.
+    /// Discovers one target for the kubelet of each node.
     Node,
-    /// Each port of each container.
+    /// Discovers one target for each port of each container.
     Pod,
-    /// Each port of each service.
+    /// Discovers one target for each port of each service.
     Service,
-    /// Each path of each ingress.
+    /// Discovers one target for each path of each ingress.
     Ingress,
-    /// Each address behind a service.
+    /// Discovers the addresses behind each service from its `Endpoints` object.
     Endpoints,
-    /// Each address in the endpoint slices of a service, which works for services of any size.
+    /// Discovers the addresses behind each service from its endpoint slices, which works for
+    /// services of any size.
     EndpointSlice,
 }
 
 impl Role {
-    /// All roles.
+    /// All roles of Kubernetes discovery.
     pub const ALL: [Self; 6] =
         [Self::Node, Self::Pod, Self::Service, Self::Ingress, Self::Endpoints, Self::EndpointSlice];
 
@@ -96,19 +98,19 @@ pub struct Selector {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools, reason = "five switches of the configuration")]
 pub struct Attach {
-    /// Labels and annotations of the node.
+    /// Whether to attach the labels and annotations of the target's node.
     pub node: bool,
-    /// Labels and annotations of the namespace.
+    /// Whether to attach the labels and annotations of the target's namespace.
     pub namespace: bool,
-    /// The name of the pod's deployment.
+    /// Whether to attach the name of the pod's deployment.
     pub deployment: bool,
-    /// The name of the pod's job.
+    /// Whether to attach the name of the pod's job.
     pub job: bool,
-    /// The name of the pod's cron job.
+    /// Whether to attach the name of the pod's cron job.
     pub cronjob: bool,
 }
 
-/// One item of `kubernetes_sd_configs`.
+/// The settings of one `kubernetes_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Kubernetes {
     /// How the API server is reached.
@@ -132,16 +134,17 @@ pub(crate) struct KubernetesSource {
     pub(crate) health: SourceHealth,
 }
 
-/// The objects of a kind, by namespace (`None` = not restricted to one). Empty if the role does not need the kind.
+/// The watches of one kind of Kubernetes object, by namespace (`None` means all namespaces). Empty
+/// if the role does not need the kind.
 struct Cache<T>(Vec<(Option<String>, Arc<WatchedObjects<T>>)>);
 
-/// A watch of any kind, with its namespace.
+/// A watch of any kind of Kubernetes object, with the namespace that it covers.
 type NamespacedWatch<'a> = (&'a Option<String>, &'a dyn AnyWatch);
 
 impl<T: Object> Cache<T> {
-    fn snapshot(&self, skipped: &BTreeSet<Option<String>>) -> View<T> {
+    fn snapshot_objects(&self, skipped: &BTreeSet<Option<String>>) -> View<T> {
         let used = self.0.iter().filter(|(namespace, _)| !skipped.contains(namespace));
-        View(used.map(|(_, watch)| watch.objects()).collect())
+        View(used.map(|(_, watch)| watch.snapshot_objects()).collect())
     }
 
     fn append_watches_to<'a>(&'a self, watches: &mut Vec<NamespacedWatch<'a>>) {
@@ -171,23 +174,23 @@ impl KubernetesSource {
 
     /// Sends the targets once the objects are listed, and then after changes. Never returns.
     pub(crate) async fn run(self, sender: &Sender) {
-        let cluster = self.connect().await;
-        let caches = Arc::new(Caches::open(&cluster, &self.config));
-        self.health.set_dependencies(caches.watch_healths(&BTreeSet::new()));
+        let cluster = self.connect_with_retries().await;
+        let caches = Arc::new(Caches::start_watches(&cluster, &self.config));
+        self.health.set_dependencies(caches.health_of_watches(&BTreeSet::new()));
 
         let mut states: Vec<_> = caches.all_watches().iter().map(|(_, watch)| watch.subscribe()).collect();
         for state in &mut states {
-            // Cannot fail: the sender lives as long as the cache.
-            let _ = state.wait_for(ListState::is_settled).await;
+            // The wait cannot fail, because the channel's sender lives as long as the cache.
+            let _ = state.wait_for(ListState::is_listed_or_failing).await;
         }
 
         let mut last_hash = None;
         loop {
             states.iter_mut().for_each(watch::Receiver::mark_unchanged);
             if let Some(skipped) = caches.unlisted_namespaces() {
-                // Skipped namespaces do not count against the source's health, because other nodes
-                // could not list them either.
-                self.health.set_dependencies(caches.watch_healths(&skipped));
+                // Namespaces that cannot be listed do not count against the source's health,
+                // because other nodes could not list them either.
+                self.health.set_dependencies(caches.health_of_watches(&skipped));
                 let started_at = Instant::now();
                 let current = Arc::clone(&caches);
                 let Ok(groups) = tokio::task::spawn_blocking(move || current.build_targets(&skipped)).await
@@ -201,25 +204,26 @@ impl KubernetesSource {
                 let hash = hash_groups(&groups);
                 if last_hash != Some(hash) {
                     last_hash = Some(hash);
-                    sender.send(groups).await;
+                    sender.send_groups(groups).await;
                 }
-                // Changes accumulate meanwhile.
+                // Sleep so that further object changes are batched into the next target list.
                 tokio::time::sleep(delay).await;
             }
 
             let (changed, ..) = select_all(states.iter_mut().map(|state| state.changed().boxed())).await;
-            // The senders live in `caches`, which outlives this loop.
+            // The channels cannot close, because their senders live in `caches`, which outlives
+            // this loop.
             debug_assert!(changed.is_ok());
         }
     }
 
-    async fn connect(&self) -> Arc<Cluster> {
+    async fn connect_with_retries(&self) -> Arc<Cluster> {
         let Context { client, clusters, metrics } = &self.context;
         loop {
             let outcome = clusters.get_or_create(&self.config.access, &client.connection, metrics).await;
             let error = match outcome {
                 Ok(cluster) if self.config.own_namespace && cluster.own_namespace().is_none() => {
-                    ApiError::other("own_namespace is known only inside a cluster")
+                    ApiError::from_message("own_namespace is known only inside a cluster")
                 }
                 Ok(cluster) => return cluster,
                 Err(error) => error,
@@ -250,7 +254,7 @@ struct CacheOpener<'a> {
 impl CacheOpener<'_> {
     /// Watches the resource `plural` in each of `namespaces`, or returns an empty cache unless
     /// `is_needed`. `name` is the role name used in selectors and metrics.
-    fn open<T: Object + DeserializeOwned>(
+    fn open_cache<T: Object + DeserializeOwned>(
         &self,
         is_needed: bool,
         namespaces: &[Option<String>],
@@ -272,7 +276,7 @@ impl CacheOpener<'_> {
 }
 
 impl Caches {
-    fn open(cluster: &Cluster, config: &Kubernetes) -> Self {
+    fn start_watches(cluster: &Cluster, config: &Kubernetes) -> Self {
         let own_namespace = cluster.own_namespace().filter(|_| config.own_namespace);
         let scopes =
             client::namespaces_to_watch(config.namespaces.iter().map(String::as_str).chain(own_namespace));
@@ -290,36 +294,36 @@ impl Caches {
         Self {
             role,
             attach,
-            pods: opener.open(needs_pods, &scopes, ("v1", "pods", "pod")),
-            services: opener.open(
+            pods: opener.open_cache(needs_pods, &scopes, ("v1", "pods", "pod")),
+            services: opener.open_cache(
                 is_endpoint_role || role == Role::Service,
                 &scopes,
                 ("v1", "services", "service"),
             ),
-            ingresses: opener.open(
+            ingresses: opener.open_cache(
                 role == Role::Ingress,
                 &scopes,
                 ("networking.k8s.io/v1", "ingresses", "ingress"),
             ),
-            endpoints: opener.open(role == Role::Endpoints, &scopes, ("v1", "endpoints", "endpoints")),
-            slices: opener.open(
+            endpoints: opener.open_cache(role == Role::Endpoints, &scopes, ("v1", "endpoints", "endpoints")),
+            slices: opener.open_cache(
                 is_slice,
                 &scopes,
                 ("discovery.k8s.io/v1", "endpointslices", "endpointslice"),
             ),
-            nodes: opener.open(needs_nodes, &cluster_wide, ("v1", "nodes", "node")),
-            namespaces: opener.open(needs_namespaces, &cluster_wide, ("v1", "namespaces", "namespace")),
-            replica_sets: opener.open(
+            nodes: opener.open_cache(needs_nodes, &cluster_wide, ("v1", "nodes", "node")),
+            namespaces: opener.open_cache(needs_namespaces, &cluster_wide, ("v1", "namespaces", "namespace")),
+            replica_sets: opener.open_cache(
                 needs_pods && attach.deployment,
                 &scopes,
                 ("apps/v1", "replicasets", "replicaset"),
             ),
-            jobs: opener.open(needs_pods && attach.cronjob, &scopes, ("batch/v1", "jobs", "job")),
+            jobs: opener.open_cache(needs_pods && attach.cronjob, &scopes, ("batch/v1", "jobs", "job")),
         }
     }
 
-    /// Returns the namespaces in which some kind is not listed yet, and which therefore yield no
-    /// targets. Returns `None` if no usable namespace remains.
+    /// Returns the namespaces in which some kind of object has not been listed yet, and which
+    /// therefore yield no targets. Returns `None` if no usable namespace remains.
     fn unlisted_namespaces(&self) -> Option<BTreeSet<Option<String>>> {
         let watches = self.all_watches();
         let unlisted = watches.iter().filter(|(_, watch)| !watch.is_listed());
@@ -330,7 +334,7 @@ impl Caches {
         has_targets.then_some(unlisted)
     }
 
-    fn watch_healths(&self, skipped: &BTreeSet<Option<String>>) -> Vec<SourceHealth> {
+    fn health_of_watches(&self, skipped: &BTreeSet<Option<String>>) -> Vec<SourceHealth> {
         let used = self.all_watches().into_iter().filter(|(namespace, _)| !skipped.contains(*namespace));
         used.map(|(_, watch)| watch.health()).collect()
     }
@@ -351,15 +355,15 @@ impl Caches {
 
     fn build_targets(&self, skipped: &BTreeSet<Option<String>>) -> Vec<TargetGroup> {
         let views = Views {
-            pods: self.pods.snapshot(skipped),
-            services: self.services.snapshot(skipped),
-            ingresses: self.ingresses.snapshot(skipped),
-            endpoints: self.endpoints.snapshot(skipped),
-            slices: self.slices.snapshot(skipped),
-            nodes: self.nodes.snapshot(skipped),
-            namespaces: self.namespaces.snapshot(skipped),
-            replica_sets: self.replica_sets.snapshot(skipped),
-            jobs: self.jobs.snapshot(skipped),
+            pods: self.pods.snapshot_objects(skipped),
+            services: self.services.snapshot_objects(skipped),
+            ingresses: self.ingresses.snapshot_objects(skipped),
+            endpoints: self.endpoints.snapshot_objects(skipped),
+            slices: self.slices.snapshot_objects(skipped),
+            nodes: self.nodes.snapshot_objects(skipped),
+            namespaces: self.namespaces.snapshot_objects(skipped),
+            replica_sets: self.replica_sets.snapshot_objects(skipped),
+            jobs: self.jobs.snapshot_objects(skipped),
             attach: self.attach,
             interner: Arc::default(),
         };

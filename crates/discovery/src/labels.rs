@@ -23,11 +23,11 @@ pub struct GroupLabels {
 
 impl GroupLabels {
     /// Creates a label set from shared `common` labels and the group's `own` labels.
-    pub(crate) fn with_common(common: &Arc<[Pair]>, own: BTreeMap<Arc<str>, Arc<str>>) -> Self {
+    pub(crate) fn with_common_labels(common: &Arc<[Pair]>, own: BTreeMap<Arc<str>, Arc<str>>) -> Self {
         Self { common: Arc::clone(common), own: own.into_iter().collect() }
     }
 
-    /// Sets a label.
+    /// Sets the label `name` to `value` for this group only.
     pub fn insert(&mut self, name: &str, value: &str) {
         let pair = (Arc::from(name), Arc::from(value));
         match self.own.binary_search_by(|(key, _)| (**key).cmp(name)) {
@@ -36,7 +36,7 @@ impl GroupLabels {
         }
     }
 
-    /// The value of `name`.
+    /// Returns the value of the label `name`.
     pub fn get(&self, name: &str) -> Option<&str> {
         let find = |pairs: &'_ [Pair]| pairs.binary_search_by(|(key, _)| (**key).cmp(name)).ok();
         let own = find(&self.own).map(|index| &*self.own[index].1);
@@ -49,7 +49,7 @@ impl GroupLabels {
     }
 }
 
-/// Labels in the order of their names.
+/// An iterator over the labels of a target group, in name order.
 #[derive(Debug)]
 pub struct Iter<'a> {
     common: Peekable<slice::Iter<'a, Pair>>,
@@ -102,7 +102,7 @@ impl From<BTreeMap<String, String>> for GroupLabels {
 impl Index<&str> for GroupLabels {
     type Output = str;
 
-    /// Panics if the label does not exist.
+    /// Returns the value of the label `name`. Panics if the label does not exist.
     fn index(&self, name: &str) -> &str {
         self.get(name).unwrap_or_else(|| panic!("no label {name:?}"))
     }
@@ -133,12 +133,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_labels_win_over_common_ones() {
+    fn a_groups_own_labels_override_common_labels() {
         let pairs = |names: &[(&str, &str)]| -> BTreeMap<Arc<str>, Arc<str>> {
             names.iter().map(|(name, value)| (Arc::from(*name), Arc::from(*value))).collect()
         };
         let common: Arc<[Pair]> = pairs(&[("a", "1"), ("c", "1"), ("d", "1")]).into_iter().collect();
-        let mut labels = GroupLabels::with_common(&common, pairs(&[("b", "2"), ("c", "2")]));
+        let mut labels = GroupLabels::with_common_labels(&common, pairs(&[("b", "2"), ("c", "2")]));
         let want = [("a", "1"), ("b", "2"), ("c", "2"), ("d", "1")];
         assert!(labels.iter().eq(want));
         assert_eq!(labels, want.into_iter().collect());

@@ -30,7 +30,7 @@ mod source;
 mod source_health;
 mod subscription;
 
-pub use address::{check_address, is_loopback, is_loopback_address};
+pub use address::{check_target_address, is_loopback_address, is_loopback_host};
 pub use config::{Discovery, TargetGroup};
 pub use context::Context;
 pub use groups::{GroupsError, parse_groups_json, parse_groups_yaml, read_groups};

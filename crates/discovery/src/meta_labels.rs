@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use http_client::api::scalar_text;
+use http_client::api::json_scalar_to_string;
 use parking_lot::Mutex;
 use serde_json::Value;
 
@@ -88,7 +88,7 @@ impl MetaLabels {
     /// its value.
     pub(crate) fn set_from_json(&mut self, object: &Value, table: &[(&str, &str)]) -> &mut Self {
         for (name, path) in table {
-            self.set(name, object.pointer(path).map(scalar_text).unwrap_or_default());
+            self.set(name, object.pointer(path).map(json_scalar_to_string).unwrap_or_default());
         }
         self
     }
@@ -96,13 +96,13 @@ impl MetaLabels {
     /// Sets a label for each entry of a JSON object with user-defined keys.
     pub(crate) fn set_from_map(&mut self, name_prefix: &str, object: &Value) -> &mut Self {
         for (key, value) in object.as_object().into_iter().flatten() {
-            self.set_sanitized(name_prefix, key, scalar_text(value));
+            self.set_sanitized(name_prefix, key, json_scalar_to_string(value));
         }
         self
     }
 
     /// Copies the labels of `other`, overriding labels with the same name.
-    pub(crate) fn merge(&mut self, other: &Self) -> &mut Self {
+    pub(crate) fn merge_labels_from(&mut self, other: &Self) -> &mut Self {
         let pairs = other.common.iter().map(|(name, value)| (name, value)).chain(&other.labels);
         self.labels.extend(pairs.map(|(name, value)| (Arc::clone(name), Arc::clone(value))));
         self
@@ -111,14 +111,14 @@ impl MetaLabels {
     /// Builds a group with the single target `address` and these labels. `source` names its origin
     /// in messages.
     pub(crate) fn into_target(self, address: impl Into<String>, source: impl Into<String>) -> TargetGroup {
-        let labels = GroupLabels::with_common(&self.common, self.labels);
+        let labels = GroupLabels::with_common_labels(&self.common, self.labels);
         TargetGroup { targets: vec![address.into()], labels, source: source.into() }
     }
 }
 
 /// Converts a JSON array of scalars to strings.
 pub(crate) fn json_strings(value: &Value) -> Vec<String> {
-    value.as_array().into_iter().flatten().map(scalar_text).collect()
+    value.as_array().into_iter().flatten().map(json_scalar_to_string).collect()
 }
 
 /// Replaces each character that is invalid in a legacy label name with `_`, like upstream's
@@ -127,14 +127,14 @@ pub(crate) fn sanitize_label_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
 }
 
-/// `host:port`, with brackets around an IPv6 address.
+/// Formats `host:port`, with brackets around an IPv6 address.
 pub(crate) fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Joins `values` with the separator between and around them, so that a regex can match the first
 /// and last value like any other.
-pub(crate) fn join_enclosed(values: &[String], separator: &str) -> String {
+pub(crate) fn join_with_enclosing_separators(values: &[String], separator: &str) -> String {
     format!("{separator}{}{separator}", values.join(separator))
 }
 

@@ -15,9 +15,9 @@ pub(crate) struct MechanismLabel {
 /// The labels of the counter of Kubernetes watch events.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct EventLabel {
-    /// The kind of object.
+    /// The kind of Kubernetes object that the event is about.
     pub(crate) role: &'static str,
-    /// `add`, `update` or `delete`.
+    /// The type of the event: `add`, `update` or `delete`.
     pub(crate) event: &'static str,
 }
 
@@ -35,6 +35,7 @@ impl Metrics {
     /// Creates the metrics and registers them.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
+
         registry.register(
             "prometheus_sd_refresh_failures",
             "Number of refresh failures for the given SD mechanism",
@@ -60,6 +61,7 @@ impl Metrics {
             "The number of File-SD read errors",
             metrics.file_errors.clone(),
         );
+
         metrics
     }
 }

@@ -1,22 +1,22 @@
 //! Services of a Nomad cluster (`nomad_sd_configs`). Source: upstream `discovery/nomad/nomad.go`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, encode_query, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, encode_query, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
 
 /// The settings of one `nomad_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Nomad {
-    /// The URL of a server.
+    /// The URL of a Nomad server.
     pub server: Secret,
     /// The Nomad region to query.
     pub region: String,
     /// The Nomad namespace to query.
     pub namespace: String,
-    /// Whether servers other than the leader may respond.
+    /// Whether Nomad servers other than the leader may respond.
     pub allow_stale: bool,
     /// The separator placed between and around tags in the tags label.
     pub tag_separator: String,
@@ -30,14 +30,15 @@ impl Nomad {
         }
 
         let server = self.server.expose().trim_end_matches('/');
-        let namespaces: Vec<Value> = api.get(&format!("{server}/v1/services?{options}")).await?;
+        let namespaces: Vec<Value> = api.get_json(&format!("{server}/v1/services?{options}")).await?;
         let services = namespaces.iter().flat_map(|namespace| namespace["Services"].as_array()).flatten();
         let names: Vec<String> =
-            services.map(|service| percent_encode(&scalar_text(&service["ServiceName"]))).collect();
+            services.map(|service| percent_encode(&json_scalar_to_string(&service["ServiceName"]))).collect();
 
         let mut targets = Vec::new();
         for name in names {
-            let instances: Vec<Value> = api.get(&format!("{server}/v1/service/{name}?{options}")).await?;
+            let instances: Vec<Value> =
+                api.get_json(&format!("{server}/v1/service/{name}?{options}")).await?;
             targets.extend(instances.iter().map(|instance| self.build_target(instance)));
         }
         Ok(targets)
@@ -61,10 +62,13 @@ impl Nomad {
 
         let tags = json_strings(&instance["Tags"]);
         if !tags.is_empty() {
-            labels.set("tags", join_enclosed(&tags, &self.tag_separator));
+            labels.set("tags", join_with_enclosing_separators(&tags, &self.tag_separator));
         }
         labels.into_target(
-            join_host_port(&scalar_text(&instance["Address"]), scalar_text(&instance["Port"])),
+            join_host_port(
+                &json_scalar_to_string(&instance["Address"]),
+                json_scalar_to_string(&instance["Port"]),
+            ),
             "Nomad",
         )
     }
@@ -77,7 +81,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn services_are_found_with_their_instances() {
+    async fn services_are_discovered_with_their_instances() {
         let server = start_mock_service(&[
             (
                 "/v1/services?namespace=default&region=global&stale=",

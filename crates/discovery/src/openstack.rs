@@ -6,7 +6,7 @@ mod identity;
 use std::collections::{BTreeMap, BTreeSet};
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
@@ -18,11 +18,11 @@ const PREFIX: &str = "__meta_openstack_";
 /// The kind of OpenStack resource to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Each address of each machine.
+    /// Discovers one target for each address of each virtual machine.
     Instance,
-    /// Each hypervisor host.
+    /// Discovers one target for each hypervisor host.
     Hypervisor,
-    /// Each load balancer with a listener for Prometheus.
+    /// Discovers one target for each load balancer that has a Prometheus listener.
     LoadBalancer,
 }
 
@@ -53,7 +53,7 @@ pub struct OpenStack {
     pub role: Role,
     /// The OpenStack region to query.
     pub region: String,
-    /// The port of targets.
+    /// The port to scrape on each discovered instance or hypervisor.
     pub port: u16,
     /// Whether to also discover the instances of other projects.
     pub all_tenants: bool,
@@ -75,7 +75,7 @@ impl OpenStack {
         }
     }
 
-    fn group_source(&self) -> String {
+    fn target_group_source(&self) -> String {
         format!("OS_{}", self.region)
     }
 
@@ -92,8 +92,10 @@ impl OpenStack {
                 ("hypervisor_type", "/hypervisor_type"),
             ],
         );
-        labels
-            .into_target(join_host_port(&scalar_text(&hypervisor["host_ip"]), self.port), self.group_source())
+        labels.into_target(
+            join_host_port(&json_scalar_to_string(&hypervisor["host_ip"]), self.port),
+            self.target_group_source(),
+        )
     }
 
     async fn fetch_instance_targets(
@@ -103,16 +105,18 @@ impl OpenStack {
     ) -> Result<Vec<TargetGroup>, ApiError> {
         let network = network_api_url(project)?;
         let ports = list_all_pages(api, project, &format!("{network}ports"), "ports").await?;
-        let devices: BTreeMap<String, String> =
-            ports.iter().map(|port| (scalar_text(&port["id"]), scalar_text(&port["device_id"]))).collect();
+        let devices: BTreeMap<String, String> = ports
+            .iter()
+            .map(|port| (json_scalar_to_string(&port["id"]), json_scalar_to_string(&port["device_id"])))
+            .collect();
 
         // Floating IPs, keyed by instance ID and fixed IP.
         let mut floating_by_fixed = BTreeMap::new();
         let mut floating_ips = BTreeSet::new();
         for ip in list_all_pages(api, project, &format!("{network}floatingips"), "floatingips").await? {
-            let port = scalar_text(&ip["port_id"]);
-            let fixed = scalar_text(&ip["fixed_ip_address"]);
-            let public = scalar_text(&ip["floating_ip_address"]);
+            let port = json_scalar_to_string(&ip["port_id"]);
+            let fixed = json_scalar_to_string(&ip["fixed_ip_address"]);
+            let public = json_scalar_to_string(&ip["floating_ip_address"]);
             if let Some(device) = devices.get(&port).filter(|_| !fixed.is_empty()) {
                 floating_ips.insert(public.clone());
                 floating_by_fixed.insert((device.clone(), fixed), public);
@@ -126,18 +130,20 @@ impl OpenStack {
             let Some(common) = instance_labels(&server) else { continue };
             for (pool, addresses) in server["addresses"].as_object().into_iter().flatten() {
                 for address in addresses.as_array().into_iter().flatten() {
-                    let address = scalar_text(&address["addr"]);
+                    let address = json_scalar_to_string(&address["addr"]);
                     if address.is_empty() || floating_ips.contains(&address) {
                         continue;
                     }
                     let mut labels = common.clone();
-                    let public = floating_by_fixed.get(&(scalar_text(&server["id"]), address.clone()));
+                    let public =
+                        floating_by_fixed.get(&(json_scalar_to_string(&server["id"]), address.clone()));
                     labels
                         .set("address_pool", &**pool)
                         .set("private_ip", &*address)
                         .set("public_ip", public.map_or("", String::as_str));
-                    targets
-                        .push(labels.into_target(join_host_port(&address, self.port), self.group_source()));
+                    targets.push(
+                        labels.into_target(join_host_port(&address, self.port), self.target_group_source()),
+                    );
                 }
             }
         }
@@ -183,17 +189,17 @@ impl OpenStack {
             );
             labels.set("loadbalancer_tags", json_strings(&balancer["tags"]).join(","));
 
-            let port = scalar_text(&balancer["vip_port_id"]);
+            let port = json_scalar_to_string(&balancer["vip_port_id"]);
             if let Some(ip) =
-                floating.iter().find(|ip| !port.is_empty() && scalar_text(&ip["port_id"]) == port)
+                floating.iter().find(|ip| !port.is_empty() && json_scalar_to_string(&ip["port_id"]) == port)
             {
                 labels.set_from_json(ip, &[("loadbalancer_floating_ip", "/floating_ip_address")]);
             }
             let address = join_host_port(
-                &scalar_text(&balancer["vip_address"]),
-                scalar_text(&listener["protocol_port"]),
+                &json_scalar_to_string(&balancer["vip_address"]),
+                json_scalar_to_string(&listener["protocol_port"]),
             );
-            Some(labels.into_target(address, self.group_source()))
+            Some(labels.into_target(address, self.target_group_source()))
         };
         Ok(balancers.iter().filter_map(target).collect())
     }
@@ -226,23 +232,25 @@ fn instance_labels(server: &Value) -> Option<MetaLabels> {
     Some(labels)
 }
 
-/// Fetches all pages and returns the items of their array `name`.
+/// Fetches all pages of the OpenStack list at `url` and returns the items of their array `name`.
 async fn list_all_pages(api: &Api, project: &Project, url: &str, name: &str) -> Result<Vec<Value>, ApiError> {
     let mut items = Vec::new();
     let mut url = url.to_owned();
     loop {
         let mut page: Value =
-            api.send_for_json(Request::get(&url).header("x-auth-token", &project.token)?).await?;
+            api.send_for_json(Request::get(&url).with_header("x-auth-token", &project.token)?).await?;
         if let Value::Array(more) = page[name].take() {
             items.extend(more);
         }
         let links = page[format!("{name}_links")].as_array().into_iter().flatten();
         match links.into_iter().find(|link| link["rel"] == "next") {
             // Send the token only to servers in the service catalogue.
-            Some(next) if project.is_catalog_origin(&scalar_text(&next["href"])) => {
-                url = scalar_text(&next["href"])
+            Some(next) if project.is_catalog_origin(&json_scalar_to_string(&next["href"])) => {
+                url = json_scalar_to_string(&next["href"])
             }
-            Some(_) => return Err(ApiError::other(format!("the next page of {name} is on another server"))),
+            Some(_) => {
+                return Err(ApiError::from_message(format!("the next page of {name} is on another server")));
+            }
             None => return Ok(items),
         }
     }

@@ -21,11 +21,11 @@ use crate::{
 /// The settings of a discovery mechanism that is polled for its targets.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Refreshed {
-    /// The mechanism and its specific settings.
+    /// The discovery mechanism, with the settings that are specific to it.
     pub kind: Kind,
-    /// The polling interval.
+    /// The interval between two polls of the discovery service.
     pub refresh: Duration,
-    /// The HTTP client settings.
+    /// The settings of the HTTP client that queries the discovery service.
     pub http: HttpConfig,
 }
 
@@ -63,7 +63,7 @@ pub enum Kind {
 pub struct Filter {
     /// The name of the field to filter on.
     pub name: String,
-    /// The accepted values.
+    /// The field values that pass the filter.
     pub values: Vec<String>,
 }
 
@@ -117,7 +117,8 @@ impl Kind {
         )
     }
 
-    /// Fetches the current targets of the mechanism.
+    /// Fetches the current targets, with one result per Consul service or DNS name, and a single
+    /// result for the other mechanisms.
     async fn fetch_targets_by_query(&self, api: &Api) -> Result<TargetsByQuery, ApiError> {
         let fetch: BoxFuture<'_, _> = match self {
             Self::Consul(kind) => return kind.fetch_targets_by_service(api).await,
@@ -165,7 +166,8 @@ impl RefreshedSource {
         let follow_redirects = config.http.follow_redirects && !config.kind.adds_own_credentials();
         let mut http = HttpConfig { follow_redirects, ..config.http.clone() };
         if matches!(config.kind, Kind::Azure(_) | Kind::Ec2(_) | Kind::Lightsail(_)) {
-            // These set `Authorization` themselves. The configuration lists the client's credentials as inactive.
+            // These mechanisms set `Authorization` themselves, so the HTTP client's credentials are
+            // dropped. The configuration lists them as inactive.
             http.auth = http_client::Auth::None;
         }
 
@@ -190,7 +192,7 @@ impl RefreshedSource {
                 Ok(results) => results,
                 Err(error) => {
                     self.health.record_failure();
-                    self.handle_failure(&error).await;
+                    self.handle_refresh_failure(&error).await;
                     continue;
                 }
             };
@@ -203,7 +205,7 @@ impl RefreshedSource {
                         current.insert(name, groups);
                     }
                     Err(error) => {
-                        self.handle_failure(&error).await;
+                        self.handle_refresh_failure(&error).await;
                         let last = previous.as_ref().and_then(|previous| previous.get(&name));
                         current.extend(last.map(|groups| (name, groups.clone())));
                     }
@@ -211,18 +213,18 @@ impl RefreshedSource {
             }
 
             if previous.as_ref() != Some(&current) {
-                sender.send(current.values().flatten().cloned().collect()).await;
+                sender.send_groups(current.values().flatten().cloned().collect()).await;
                 previous = Some(current);
             }
         }
     }
 
-    async fn handle_failure(&self, error: &ApiError) {
+    async fn handle_refresh_failure(&self, error: &ApiError) {
         self.api.clear_credentials().await;
         let mechanism = self.config.kind.name();
         self.context.metrics.refresh_failures.get_or_create(&MechanismLabel { mechanism }).inc();
         let error = http_client::Redactor::new(self.config.kind.server_urls(), &self.config.http)
-            .redact(&error.to_string());
+            .redact_secrets(&error.to_string());
         tracing::error!(%mechanism, %error, "unable to refresh target groups; keeping the known targets");
     }
 }
@@ -275,12 +277,13 @@ pub(crate) mod tests {
         let status = Arc::new(AtomicU16::new(200));
         let server_status = Arc::clone(&status);
         let server = Server::start(move |_| {
-            let mut reply = ok_response(
+            let mut response = ok_response(
                 "application/json",
                 r#"[{"ID": "1", "Names": ["/a"], "HostConfig": {"NetworkMode": "host"}}]"#,
             );
-            *reply.status_mut() = http::StatusCode::from_u16(server_status.load(Ordering::SeqCst)).unwrap();
-            reply
+            *response.status_mut() =
+                http::StatusCode::from_u16(server_status.load(Ordering::SeqCst)).unwrap();
+            response
         })
         .await;
 

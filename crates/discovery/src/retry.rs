@@ -1,17 +1,19 @@
-//! Retries of throttled requests, as in the SDKs of AWS and Azure. A refresh takes many requests, and fails if one does.
+//! Retries throttled requests, as the SDKs of AWS and Azure do. A discovery refresh makes many
+//! requests, and fails if any of them fails.
 
 use std::time::Duration;
 
-use http_client::api::{Api, ApiError, Page, Request};
+use http_client::api::{Api, ApiError, ApiResponse, Request};
 
-const RETRIES: u32 = 3;
+const MAX_RETRIES: u32 = 3;
 const FIRST_BACKOFF: Duration = Duration::from_millis(800);
-/// A longer `Retry-After` fails the refresh.
+/// The maximum delay before a retry. A `Retry-After` header that asks for a longer delay fails the
+/// refresh.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Sends `request`, and retries with backoff if the response has a transient error status.
-pub(crate) async fn send_with_retries(api: &Api, request: Request) -> Result<Page, ApiError> {
-    for attempt in 0..RETRIES {
+pub(crate) async fn send_with_retries(api: &Api, request: Request) -> Result<ApiResponse, ApiError> {
+    for attempt in 0..MAX_RETRIES {
         let outcome = api.send(request.clone()).await;
         let Err(ApiError::Status { status, retry_after, .. }) = &outcome else { return outcome };
         let backoff =

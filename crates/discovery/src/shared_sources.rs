@@ -1,4 +1,5 @@
-//! Identifies sources that return the same targets to every node and are costly to query. One node queries these for all.
+//! Identifies discovery sources that return the same targets to every node and are costly to query.
+//! One node queries such a source for the whole cluster.
 
 use crate::address::is_loopback_address;
 use crate::config::Discovery;
@@ -26,9 +27,11 @@ impl Discovery {
             Self::Static(_) | Self::File { .. } => false,
             Self::Http { .. } | Self::Kubernetes(_) => true,
             Self::Refreshed(service) => match &service.kind {
-                // DNS queries are cheap, and nodes may use different resolvers.
+                // DNS discovery is not shared between nodes: its queries are cheap, and nodes may
+                // use different resolvers.
                 Kind::Dns(_) => false,
-                // Without a configured region, each node uses the region of its own machine.
+                // Without a configured AWS region, each node uses the region of its own machine, so
+                // nodes may discover different targets.
                 Kind::Ec2(kind) => !kind.account.region.is_empty(),
                 Kind::Lightsail(kind) => !kind.account.region.is_empty(),
                 _ => true,

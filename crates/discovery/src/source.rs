@@ -1,4 +1,4 @@
-//! One source of targets, as a task that sends its groups whenever they change.
+//! Runs a discovery source as a task that sends its target groups whenever they change.
 
 use http_client::{ClientError, HttpClient};
 use tokio::sync::mpsc;
@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::source_health::SourceHealth;
 use crate::{file, http, kubernetes, refresh};
 
-/// The groups of one source of a job.
+/// The current target groups of one discovery source of a scrape job.
 #[derive(Debug)]
 pub struct Update {
     /// The index of the source within its job.
@@ -18,7 +18,7 @@ pub struct Update {
     pub groups: Vec<TargetGroup>,
 }
 
-/// A source ready to run.
+/// A discovery source with its clients, ready to run.
 pub struct Source(Kind);
 
 enum Kind {
@@ -30,7 +30,7 @@ enum Kind {
 }
 
 impl Source {
-    /// Builds the clients that `config` needs.
+    /// Creates the discovery source that `config` describes, with the clients that it needs.
     pub fn new(config: &Discovery, context: &Context) -> Self {
         Self(match config {
             Discovery::Static(groups) => Kind::Static(groups.clone()),
@@ -69,12 +69,13 @@ impl Source {
         }
     }
 
-    /// Sends updates, tagged with the index `source`, until `stop` is cancelled.
+    /// Runs the discovery source and sends its target groups, tagged with the index `source`, until
+    /// `stop` is cancelled.
     pub async fn run(self, source: usize, updates: mpsc::Sender<Update>, stop: CancellationToken) {
         let sender = Sender { source, updates };
         let work = async {
             match self.0 {
-                Kind::Static(groups) => sender.send(groups).await,
+                Kind::Static(groups) => sender.send_groups(groups).await,
                 Kind::File(file) => file.run(&sender).await,
                 Kind::Http(http) => http.run(&sender).await,
                 Kind::Kubernetes(cluster) => cluster.run(&sender).await,
@@ -89,15 +90,15 @@ impl Source {
     }
 }
 
-/// Sends the groups of one source.
+/// Sends the target groups of one discovery source, tagged with the index of the source.
 pub(crate) struct Sender {
     source: usize,
     updates: mpsc::Sender<Update>,
 }
 
 impl Sender {
-    pub(crate) async fn send(&self, groups: Vec<TargetGroup>) {
-        // The receiver is gone only when the job has been stopped.
+    pub(crate) async fn send_groups(&self, groups: Vec<TargetGroup>) {
+        // A send error is ignored: the channel closes only when the scrape job has been stopped.
         let _ = self.updates.send(Update { source: self.source, groups }).await;
     }
 }

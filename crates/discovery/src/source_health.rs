@@ -13,7 +13,7 @@ pub struct SourceHealth(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     bad_since: Option<Instant>,
-    /// The source also counts as failing when any of these is failing.
+    /// The sources that this source depends on. It counts as failing when any of them is failing.
     others: Vec<SourceHealth>,
 }
 
@@ -28,9 +28,10 @@ impl SourceHealth {
         self.0.lock().bad_since.get_or_insert_with(Instant::now);
     }
 
-    /// Replaces the other sources whose failures count as failures of this source.
-    pub(crate) fn set_dependencies(&self, others: Vec<Self>) {
-        self.0.lock().others = others;
+    /// Replaces the dependencies of this source. A failure of a dependency counts as a failure of
+    /// this source.
+    pub(crate) fn set_dependencies(&self, dependencies: Vec<Self>) {
+        self.0.lock().others = dependencies;
     }
 
     /// Whether the source or one of its dependencies has been failing for at least `duration`.

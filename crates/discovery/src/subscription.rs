@@ -12,7 +12,7 @@ const UPDATE_CHANNEL_CAPACITY: usize = 16;
 impl Context {
     /// Runs the sources in `discovery` until `stop` is cancelled, and publishes their combined
     /// groups after every change. Must be called inside a Tokio runtime.
-    pub fn discover(
+    pub fn subscribe_to_targets(
         &self,
         discovery: &[Discovery],
         stop: CancellationToken,
@@ -25,7 +25,7 @@ impl Context {
 
         let (publisher, subscriber) = watch::channel(Vec::new());
         let mut groups_by_source = vec![Vec::new(); discovery.len()];
-        // Drop this sender so that the channel closes when the last source ends.
+        // Drop the original sender, so that the update channel closes when the last source ends.
         drop(updates);
         tokio::spawn(async move {
             while let Some(update) = received.recv().await {
@@ -48,9 +48,9 @@ mod tests {
         let group = |target: &str| TargetGroup { targets: vec![target.to_owned()], ..TargetGroup::default() };
         let sources = ["a:1", "b:1"].map(|target| Discovery::Static(vec![group(target)]));
         let stop = CancellationToken::new();
-        let mut found = Context::for_tests().discover(&sources, stop.clone());
-        found.wait_for(|groups| groups.len() == 2).await.unwrap();
-        assert_eq!(*found.borrow(), [group("a:1"), group("b:1")]);
+        let mut subscriber = Context::for_tests().subscribe_to_targets(&sources, stop.clone());
+        subscriber.wait_for(|groups| groups.len() == 2).await.unwrap();
+        assert_eq!(*subscriber.borrow(), [group("a:1"), group("b:1")]);
         stop.cancel();
     }
 }

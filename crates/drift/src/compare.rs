@@ -8,7 +8,8 @@ use model::NodeId;
 use replication::ConfigMismatches;
 use serde::{Deserialize, Serialize};
 
-/// The roles that have work only if it is configured, each with a description of that work.
+/// The roles that are idle unless the configuration gives them work, each with a description of
+/// that work.
 pub(super) const WORK_ROLES: [(&str, &str); 3] =
     [("scrape", "scrape jobs"), ("rule", "rule groups"), ("alert", "an Alertmanager configuration")];
 
@@ -23,16 +24,18 @@ pub(super) struct NodeSettings {
     pub(super) default_tenant: String,
     /// The time since which the node has had this default tenant, in ms.
     pub(super) default_tenant_since: i64,
-    /// The node's roles among [`WORK_ROLES`].
+    /// The node's roles, limited to `scrape`, `rule` and `alert` ([`WORK_ROLES`]).
     pub(super) roles: BTreeSet<String>,
-    /// The roles among [`WORK_ROLES`] for which the node's configuration has work.
+    /// The roles among [`WORK_ROLES`] for which the node has something configured, such as scrape
+    /// jobs for `scrape`.
     pub(super) work: BTreeSet<String>,
-    /// The other settings that must agree. A node publishes only those that its roles use.
+    /// The remaining settings that must be equal on all nodes, by name. A node publishes only the
+    /// settings that its roles use.
     pub(super) values: BTreeMap<String, String>,
 }
 
 impl NodeSettings {
-    fn has_role_and_work(&self, role: &str) -> bool {
+    fn has_role_with_configured_work(&self, role: &str) -> bool {
         self.roles.contains(role) && self.work.contains(role)
     }
 }
@@ -42,19 +45,20 @@ impl NodeSettings {
 pub(super) struct Member {
     pub(super) node: NodeId,
     pub(super) name: String,
-    pub(super) stores: bool,
+    pub(super) is_storage_node: bool,
     pub(super) is_up: bool,
     pub(super) settings: NodeSettings,
 }
 
 /// The result of a settings comparison for one node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Verdict {
+pub(super) struct ComparisonResult {
     /// The mismatches to report in the cluster status.
     pub(super) findings: ConfigMismatches,
     /// The banners to show at the top of the web UI.
     pub(super) banners: BTreeSet<String>,
-    /// The requests that this node must reject.
+    /// The requests that this node must reject because its tenancy settings differ from the
+    /// cluster's.
     pub(super) conflict: TenancyConflict,
     /// The roles that have configured work but no running node to do it.
     pub(super) unassigned: Vec<&'static str>,
@@ -67,11 +71,11 @@ pub(super) struct Verdict {
 ///
 /// Nodes that are down still count for the checks that protect data and notifications, because they
 /// return with the same settings. Drift is reported only for nodes that are up.
-pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: bool) -> Verdict {
+pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: bool) -> ComparisonResult {
     let up = || members.iter().filter(|member| member.is_up);
     let with_tenancy = members.iter().find(|member| member.settings.tenancy);
     let default_tenant = cluster_default_tenant(members).unwrap_or(&me.settings.default_tenant);
-    let mut verdict = Verdict::default();
+    let mut verdict = ComparisonResult::default();
 
     let enabled_text = |on: bool| if on { "enabled" } else { "disabled" };
     let mut common =
@@ -79,7 +83,7 @@ pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: boo
     for key in up().flat_map(|member| member.settings.values.keys()).collect::<BTreeSet<_>>() {
         let values =
             up().filter_map(|member| Some((member.settings.values.get(key)?.as_str(), &member.name)));
-        common.extend(most_common(values).map(|value| (key.as_str(), value)));
+        common.extend(most_common_value(values).map(|value| (key.as_str(), value)));
     }
 
     let mut drifting: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -107,9 +111,9 @@ pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: boo
         let names = |wanted: &dyn Fn(&Member) -> bool| {
             members.iter().filter(|m| wanted(m)).map(|m| &*m.name).collect::<Vec<_>>()
         };
-        let capable = names(&|m| m.settings.has_role_and_work(role));
+        let capable = names(&|m| m.settings.has_role_with_configured_work(role));
         let configured = names(&|m| m.is_up && m.settings.work.contains(role));
-        let detail = if up().any(|member| member.settings.has_role_and_work(role)) {
+        let detail = if up().any(|member| member.settings.has_role_with_configured_work(role)) {
             continue;
         } else if !capable.is_empty() {
             format!("down: {}", format_node_names(capable))
@@ -127,10 +131,11 @@ pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: boo
         verdict.unassigned.push(role);
     }
 
-    // Without any configuration a node still keeps alerts and silences.
-    let has_alerting = members.iter().any(|member| member.settings.has_role_and_work("alert"));
-    verdict.may_alert =
-        me.settings.has_role_and_work("alert") || me.settings.roles.contains("alert") && !has_alerting;
+    // If no node has an Alertmanager configuration, any node with the `alert` role may hold the
+    // lease, so that alerts and silences are still kept.
+    let has_alerting = members.iter().any(|member| member.settings.has_role_with_configured_work("alert"));
+    verdict.may_alert = me.settings.has_role_with_configured_work("alert")
+        || me.settings.roles.contains("alert") && !has_alerting;
 
     let local = &me.settings;
     verdict.conflict = TenancyConflict {
@@ -154,14 +159,15 @@ pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: boo
 /// Returns the most common default tenant among the storage nodes, so that no number of stateless
 /// nodes can change it. On a tie, the one that was set first wins.
 fn cluster_default_tenant(members: &[Member]) -> Option<&str> {
-    let storage_settings = members.iter().filter(|member| member.stores).map(|member| &member.settings);
-    most_common(
+    let storage_settings =
+        members.iter().filter(|member| member.is_storage_node).map(|member| &member.settings);
+    most_common_value(
         storage_settings.map(|settings| (settings.default_tenant.as_str(), settings.default_tenant_since)),
     )
 }
 
 /// Returns the most frequent value. On a tie, the value with the lowest rank wins.
-fn most_common<'v, R: Ord + Copy>(values: impl Iterator<Item = (&'v str, R)>) -> Option<&'v str> {
+fn most_common_value<'v, R: Ord + Copy>(values: impl Iterator<Item = (&'v str, R)>) -> Option<&'v str> {
     let mut counts: BTreeMap<&str, (usize, Reverse<R>)> = BTreeMap::new();
     for (value, rank) in values {
         let (count, lowest) = counts.entry(value).or_insert((0, Reverse(rank)));
@@ -185,7 +191,7 @@ fn format_node_names(mut names: Vec<&str>) -> String {
 mod tests {
     use super::*;
 
-    fn compare_complete(me: &Member, members: &[Member]) -> Verdict {
+    fn compare_with_all_members(me: &Member, members: &[Member]) -> ComparisonResult {
         compare_settings(me, members, true)
     }
 
@@ -194,7 +200,7 @@ mod tests {
         let member = |n: u8| Member {
             node: NodeId(n.into()),
             name: char::from(b'a' + n).to_string(),
-            stores: true,
+            is_storage_node: true,
             is_up: true,
             settings: NodeSettings {
                 default_tenant: "anonymous".into(),
@@ -205,22 +211,22 @@ mod tests {
         (0..count).map(member).collect()
     }
 
-    fn map_verdicts<T>(members: &[Member], extract: impl Fn(Verdict) -> T) -> Vec<T> {
-        members.iter().map(|me| extract(compare_complete(me, members))).collect()
+    fn map_result_of_each_member<T>(members: &[Member], extract: impl Fn(ComparisonResult) -> T) -> Vec<T> {
+        members.iter().map(|me| extract(compare_with_all_members(me, members))).collect()
     }
 
     #[test]
     fn outlier_node_reports_drift_only_while_up() {
         let mut members = test_members(4);
         assert_eq!(
-            compare_complete(&members[0], &members),
-            Verdict { may_alert: true, ..Verdict::default() }
+            compare_with_all_members(&members[0], &members),
+            ComparisonResult { may_alert: true, ..ComparisonResult::default() }
         );
 
         for (member, value) in members.iter_mut().zip(["x", "y", "y"]) {
             member.settings.values.insert("external-labels".into(), value.into());
         }
-        let verdict = compare_complete(&members[3], &members);
+        let verdict = compare_with_all_members(&members[3], &members);
         let drift = ("external-labels".to_owned(), "x".to_owned(), "y".to_owned());
         assert_eq!(verdict.findings.drift, BTreeMap::from([(NodeId(0), vec![drift])]));
         assert!(
@@ -231,15 +237,15 @@ mod tests {
         );
 
         members[0].is_up = false;
-        assert!(compare_complete(&members[3], &members).findings.drift.is_empty());
+        assert!(compare_with_all_members(&members[3], &members).findings.drift.is_empty());
     }
 
     #[test]
     fn nodes_without_tenancy_reject_tenants_even_if_the_node_with_tenancy_is_down() {
         let mut members = test_members(3);
         (members[0].settings.tenancy, members[0].is_up) = (true, false);
-        assert_eq!(map_verdicts(&members, |v| v.conflict.named.is_some()), [false, true, true]);
-        assert_eq!(map_verdicts(&members, |v| v.conflict.default.is_some()), [false; 3]);
+        assert_eq!(map_result_of_each_member(&members, |v| v.conflict.named.is_some()), [false, true, true]);
+        assert_eq!(map_result_of_each_member(&members, |v| v.conflict.default.is_some()), [false; 3]);
     }
 
     #[test]
@@ -247,13 +253,16 @@ mod tests {
         let mut members = test_members(5);
         for member in &mut members[1..] {
             (member.settings.default_tenant, member.settings.default_tenant_since) = ("house".into(), 5);
-            member.stores = member.name == "b";
+            member.is_storage_node = member.name == "b";
         }
-        assert_eq!(map_verdicts(&members, |v| v.conflict.default.is_some()), [false, true, true, true, true]);
-
-        members[2].stores = true;
         assert_eq!(
-            map_verdicts(&members, |v| v.conflict.default.is_some()),
+            map_result_of_each_member(&members, |v| v.conflict.default.is_some()),
+            [false, true, true, true, true]
+        );
+
+        members[2].is_storage_node = true;
+        assert_eq!(
+            map_result_of_each_member(&members, |v| v.conflict.default.is_some()),
             [true, false, false, false, false]
         );
     }
@@ -262,23 +271,23 @@ mod tests {
     fn only_nodes_with_the_configuration_may_hold_the_alerting_lease() {
         let mut members = test_members(3);
         members[1].settings.work.insert("alert".into());
-        assert_eq!(map_verdicts(&members, |v| v.may_alert), [false, true, false]);
+        assert_eq!(map_result_of_each_member(&members, |v| v.may_alert), [false, true, false]);
 
         members[1].is_up = false;
-        assert_eq!(map_verdicts(&members, |v| v.may_alert), [false, true, false]);
-        assert_eq!(compare_complete(&members[0], &members).unassigned, ["alert"]);
+        assert_eq!(map_result_of_each_member(&members, |v| v.may_alert), [false, true, false]);
+        assert_eq!(compare_with_all_members(&members[0], &members).unassigned, ["alert"]);
     }
 
     #[test]
-    fn work_needs_a_node_with_both_the_role_and_the_configuration() {
+    fn role_is_unassigned_unless_a_node_has_both_role_and_config() {
         for (role, _) in WORK_ROLES {
             let mut members = test_members(2);
             members[0].settings.work.insert(role.into());
-            assert!(compare_complete(&members[1], &members).unassigned.is_empty());
+            assert!(compare_with_all_members(&members[1], &members).unassigned.is_empty());
 
             members[0].settings.roles.remove(role);
             assert!(compare_settings(&members[1], &members, false).unassigned.is_empty());
-            let verdict = compare_complete(&members[1], &members);
+            let verdict = compare_with_all_members(&members[1], &members);
             assert_eq!(
                 (verdict.unassigned, verdict.findings.notes.len(), verdict.banners.len()),
                 (vec![role], 1, 1)

@@ -12,7 +12,8 @@ use model::{METRIC_NAME, MatchOp, Matcher, TenantId};
 use replication::{SelectorTable, SeriesSelector};
 use ruler::Aggregation;
 
-/// Matches the names of the aggregation outputs that earlier versions know.
+/// A regex that matches the names of the stream aggregation outputs that earlier Isobar versions
+/// support.
 const EARLIER_OUTPUT_NAMES: &str = ".+:[0-9][0-9a-z]*(_(by|without)_.+)?_(total|total_prometheus|increase|increase_prometheus|rate_sum|rate_avg|sum_samples|count_samples|count_series|min|max|avg)(:settled)?";
 
 pub(super) fn encode_delta_mode(mode: OtlpDeltaMode) -> &'static str {
@@ -23,8 +24,13 @@ pub(super) fn encode_delta_mode(mode: OtlpDeltaMode) -> &'static str {
     }
 }
 
-/// `files` are the contents of the configuration and its templates; `parts` come from Kubernetes objects.
-pub(super) fn encode_alertmanager(files: &[String], parts: &[String], extras: &alert::Extras) -> String {
+/// Encodes an Alertmanager configuration for comparison between nodes. `files` are the contents of
+/// the configuration and its templates; `parts` come from Kubernetes objects.
+pub(super) fn encode_alertmanager_config(
+    files: &[String],
+    parts: &[String],
+    extras: &alert::Extras,
+) -> String {
     let alert::Extras { fallback, fallback_after, no_duplicate } = extras;
     format!(
         "({files:?}, {parts:?}, Extras {{ fallback: {fallback:?}, fallback_after: {fallback_after}, \
@@ -32,17 +38,19 @@ pub(super) fn encode_alertmanager(files: &[String], parts: &[String], extras: &a
     )
 }
 
-/// The settings of aggregations that `rule-files` and `retention-rules` omit for the sake of earlier versions.
+/// Encodes the stream aggregation settings that the compared keys `rule-files` and
+/// `retention-rules` omit to stay compatible with earlier versions.
 pub(super) fn encode_aggregations(aggregations: &[Aggregation], default_tenant: &TenantId) -> String {
     let encode_entry = |entry: &Aggregation| {
         let tenant = entry.tenant.as_ref().unwrap_or(default_tenant);
-        format!("{tenant} {} {}\n", entry.id(), entry.settle)
+        format!("{tenant} {} {}\n", entry.output_settings_hash(), entry.settle)
     };
     let lines: BTreeSet<String> = aggregations.iter().map(encode_entry).collect();
     lines.into_iter().collect()
 }
 
-/// The retention rules as earlier versions derive them from the configuration. They are only compared, never applied.
+/// Returns the retention rules as earlier Isobar versions derive them from the configuration. They
+/// are only compared between nodes, never applied.
 pub(super) fn comparable_retention(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
     let mut rows = Vec::new();
     for entry in loaded.isobar.aggregations.iter().filter(|entry| entry.keep_input_for > 0) {
@@ -69,7 +77,7 @@ pub(super) fn comparable_retention(loaded: &LoadedConfig, default_tenant: &Tenan
 mod tests {
     use super::*;
 
-    fn load(text: &str) -> LoadedConfig {
+    fn load_test_config(text: &str) -> LoadedConfig {
         config::load_str(text, "p.yml", "/".as_ref(), &|_| None).unwrap()
     }
 
@@ -80,19 +88,19 @@ mod tests {
     }
 
     #[test]
-    fn the_alertmanager_text_is_stable() {
+    fn alertmanager_config_encoding_is_stable() {
         let extras = alert::Extras {
             fallback: [("a".to_owned(), vec!["b".to_owned(), "c".to_owned()])].into(),
             fallback_after: 5,
             no_duplicate: ["d".to_owned()].into(),
         };
         let expected = r#"(["x\n"], ["y"], Extras { fallback: {"a": ["b", "c"]}, fallback_after: 5, no_duplicate: {"d"} })"#;
-        assert_eq!(encode_alertmanager(&["x\n".to_owned()], &["y".to_owned()], &extras), expected);
+        assert_eq!(encode_alertmanager_config(&["x\n".to_owned()], &["y".to_owned()], &extras), expected);
     }
 
     #[test]
-    fn the_retention_fingerprint_is_that_of_earlier_versions() {
-        let loaded = load(
+    fn retention_fingerprint_matches_earlier_versions() {
+        let loaded = load_test_config(
             r#"
 isobar:
   retention:
@@ -111,12 +119,12 @@ isobar:
     }
 
     #[test]
-    fn aggregations_differ_by_the_settings_that_other_keys_omit() {
+    fn aggregation_encoding_changes_with_each_aggregation_setting() {
         let encode = |keys: &str| {
             let text = format!(
                 "isobar: {{stream_aggregation: [{{match: m, interval: 1m, outputs: [total], {keys}}}]}}"
             );
-            encode_aggregations(&load(&text).isobar.aggregations, &TenantId::anonymous())
+            encode_aggregations(&load_test_config(&text).isobar.aggregations, &TenantId::anonymous())
         };
         assert_eq!(encode(""), "anonymous c0b3c184776ffe87744f321c0e47ed23 10800000\n");
         for keys in ["settle: 15m", "max_initial_value: 1", "drop_input_labels: [a]"] {

@@ -30,13 +30,13 @@ use ruler::Group;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use self::compare::{Member, NodeSettings, Verdict, WORK_ROLES, compare_settings};
+use self::compare::{ComparisonResult, Member, NodeSettings, WORK_ROLES, compare_settings};
 
-/// The lease name that participating nodes offer, so that the meta group records which of them are
-/// up.
-const NAME: &str = "settings";
+/// The name of a lease that every participating node applies for, so that the meta group records
+/// which of the nodes are up.
+const LEASE_NAME: &str = "settings";
 const PREFIX: &str = "settings/";
-/// The interval between two comparisons of the settings.
+/// The interval at which this node compares its settings with those of the other nodes.
 const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a starting node waits for the quorum to commit its settings, and then for other nodes
 /// to acknowledge them.
@@ -58,9 +58,9 @@ pub struct Roles {
 /// A summary of the active rule and alerting configuration, which nodes compare.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigSummary {
-    /// Whether there are rule groups, in files or stored.
+    /// Whether there are any rule groups, either in rule files or stored through the HTTP API.
     pub has_groups: bool,
-    /// A digest of the groups in files, if there are any.
+    /// A digest of the rule groups from rule files, if there are any.
     pub rule_files: Option<String>,
     /// A digest of the Alertmanager configuration, if there is one.
     pub alertmanager: Option<String>,
@@ -76,9 +76,9 @@ pub struct ConfigComparison {
     delta_mode: api::OtlpDeltaMode,
     external_url: String,
     local_settings: Mutex<NodeSettings>,
-    /// The last verdict, the members that were compared, and whether every member had published its
-    /// settings.
-    last_comparison: Mutex<(Verdict, Vec<Member>, bool)>,
+    /// The last comparison: its result, the members that were compared, and whether every member
+    /// had published its settings.
+    last_comparison: Mutex<(ComparisonResult, Vec<Member>, bool)>,
     may_alert: watch::Sender<bool>,
     suspended: watch::Sender<bool>,
     rules_unassigned: watch::Sender<bool>,
@@ -121,7 +121,7 @@ pub fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Optio
         .chain(templates)
         .map(|path| loaded.sources.cached_text(&path, config::read_text_file).unwrap_or_default())
         .collect();
-    Some(config_digest(&encoding::encode_alertmanager(
+    Some(config_digest(&encoding::encode_alertmanager_config(
         &texts,
         &loaded.alerting_parts,
         &loaded.isobar.alerting,
@@ -129,8 +129,8 @@ pub fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Optio
 }
 
 impl ConfigComparison {
-    /// Creates the comparison without publishing anything yet. Tenancy conflicts are reported to
-    /// `readiness`, and banners to `notifications`.
+    /// Creates the settings comparison without publishing anything yet. Tenancy conflicts are
+    /// reported to `readiness`, and web UI banners to `notifications`.
     pub fn new(
         replication: &Arc<Replication>,
         external_url: &str,
@@ -146,7 +146,7 @@ impl ConfigComparison {
         registry.register("isobar_cluster_role_unassigned", help, unassigned.clone());
 
         let local_settings = NodeSettings {
-            tenancy: settings.tenancy,
+            tenancy: settings.tenancy_enabled,
             default_tenant: settings.default_tenant.to_string(),
             default_tenant_since: clock.now_ms(),
             roles: selected_role_names([roles.scrape, roles.rule, roles.alert]),
@@ -156,7 +156,7 @@ impl ConfigComparison {
         Arc::new(Self {
             replication: Arc::downgrade(replication),
             node: replication.node_id(),
-            participants: coordinator.watch_participants(NAME),
+            participants: coordinator.watch_participants(LEASE_NAME),
             coordinator,
             roles,
             delta_mode: settings.delta_mode,
@@ -174,18 +174,18 @@ impl ConfigComparison {
     }
 
     /// Subscribes to whether this node may hold the alerting lease.
-    pub fn may_alert(&self) -> watch::Receiver<bool> {
+    pub fn watch_alerting_eligibility(&self) -> watch::Receiver<bool> {
         self.may_alert.subscribe()
     }
 
     /// Subscribes to whether this node must suspend scrapes and rule files, because its default
     /// tenant differs from the cluster's.
-    pub fn suspended(&self) -> watch::Receiver<bool> {
+    pub fn watch_suspended(&self) -> watch::Receiver<bool> {
         self.suspended.subscribe()
     }
 
     /// Subscribes to whether the cluster has rule groups but no running node that evaluates them.
-    pub fn rules_unassigned(&self) -> watch::Receiver<bool> {
+    pub fn watch_rules_unassigned(&self) -> watch::Receiver<bool> {
         self.rules_unassigned.subscribe()
     }
 
@@ -203,9 +203,10 @@ impl ConfigComparison {
             }
         }
 
-        self.coordinator.register_handler(NAME, Arc::new(SettingsResponder(Arc::downgrade(self))));
-        // The offer only registers this node as a participant; the lease itself is unused.
-        drop(self.coordinator.offer_lease(NAME));
+        self.coordinator.register_handler(LEASE_NAME, Arc::new(SettingsResponder(Arc::downgrade(self))));
+        // Applying for the lease only registers this node as a participant; the lease itself is
+        // unused.
+        drop(self.coordinator.offer_lease(LEASE_NAME));
 
         // Once this node's record is in the local replica, so is every record that was committed
         // before it.
@@ -217,7 +218,7 @@ impl ConfigComparison {
         if timeout(START_TIMEOUT, published).await.is_err() {
             tracing::warn!("this node's settings are not published yet: the meta group accepts no writes");
         }
-        self.refresh_verdict();
+        self.refresh_comparison_result();
 
         let local = self.local_settings.lock().clone();
         let differs = |other: &NodeSettings| {
@@ -228,7 +229,7 @@ impl ConfigComparison {
 
         let request = serde_json::to_vec(&(self.node.0, &local)).unwrap_or_default();
         let acknowledgements = others.iter().map(|other| async {
-            let response = timeout(START_TIMEOUT, self.coordinator.request_node(other.node, NAME, request.clone())).await;
+            let response = timeout(START_TIMEOUT, self.coordinator.request_node(other.node, LEASE_NAME, request.clone())).await;
             if !matches!(response, Ok(Ok(_))) {
                 tracing::warn!(node = %other.name, "a node with different tenancy settings did not acknowledge this node's settings");
             }
@@ -259,7 +260,7 @@ impl ConfigComparison {
         let expires_inputs = aggregations.iter().any(|entry| entry.keep_input_for > 0);
         let values = [
             ("external-labels", scrape || rule || alert, format!("{{{}}}", labels.join(", "))),
-            // The user information in the URL is a secret.
+            // A URL with user information contains a secret, so only its hash is published.
             (
                 "external-url",
                 rule || alert,
@@ -300,11 +301,11 @@ impl ConfigComparison {
             .collect();
         drop(local);
 
-        self.refresh_verdict();
+        self.refresh_comparison_result();
     }
 
-    /// Keeps this node's published record and its verdict up to date, calling `update` to refresh
-    /// its settings. Never returns.
+    /// Keeps this node's published settings and the result of comparing them up to date, calling
+    /// `update` to refresh the settings. Never returns.
     pub async fn publish_and_compare_periodically(&self, update: impl Fn()) -> std::convert::Infallible {
         let publishing = async {
             let mut was_failing = false;
@@ -320,7 +321,8 @@ impl ConfigComparison {
             }
         };
 
-        // This is a separate loop because publishing blocks while there is no quorum.
+        // Settings are compared in a separate loop, because publishing them blocks while there is
+        // no quorum.
         let comparing = async {
             loop {
                 update();
@@ -354,8 +356,8 @@ impl ConfigComparison {
             .map(|_| false)
     }
 
-    /// Returns the members that have published settings, which those of older versions have not.
-    /// Returns `None` while the node is stopping.
+    /// Returns the members that have published their settings; nodes of older versions publish
+    /// none. Returns `None` while this node is stopping.
     fn members_with_settings(&self, replication: &Replication) -> Option<Vec<Member>> {
         let records: BTreeMap<Vec<u8>, Vec<u8>> =
             self.coordinator.scan_prefix(PREFIX.as_bytes()).ok()?.into_iter().collect();
@@ -368,13 +370,14 @@ impl ConfigComparison {
                 false => serde_json::from_slice(records.get(&settings_key(node))?).ok()?,
             };
             let is_up = is_me || up.iter().any(|participant| participant.node == node);
-            Some(Member { node, name, stores: replication.is_storage_node(node), is_up, settings })
+            Some(Member { node, name, is_storage_node: replication.is_storage_node(node), is_up, settings })
         };
         Some(replication.member_names().into_iter().filter_map(member).collect())
     }
 
-    /// Compares the settings of all members, and applies any change in the verdict.
-    fn refresh_verdict(&self) {
+    /// Compares the settings of all members. If the result has changed, updates the banners,
+    /// metrics, rejected requests and subscribers.
+    fn refresh_comparison_result(&self) {
         let Some(replication) = self.replication.upgrade() else { return };
         let mut last = self.last_comparison.lock();
         let Some(members) = self.members_with_settings(&replication) else { return };
@@ -455,7 +458,7 @@ impl Responder for SettingsResponder {
                 |_| Failure::unavailable("this node's replica of the meta group is behind", COMPARE_INTERVAL);
             timeout(START_TIMEOUT, replicated).await.map_err(timed_out)?;
 
-            comparison.refresh_verdict();
+            comparison.refresh_comparison_result();
             Ok(Vec::new())
         })
     }

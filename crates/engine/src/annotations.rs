@@ -1,4 +1,5 @@
-//! Infos and warnings of an evaluation: their kind and position in the query, with upstream's wording.
+//! The info and warning annotations of a PromQL evaluation, with their positions in the query and
+//! Prometheus's wording.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +14,16 @@ use crate::encoding::{Reader, Writer};
 /// The severity of an annotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum AnnotationKind {
-    /// Something may be wrong with the query.
+    /// An info annotation: the query may have a problem.
     Info,
-    /// The result is probably not what the user intended.
+    /// A warning annotation: the result is probably not what the user intended.
     Warning,
 }
 
-/// One info or warning.
+/// An info or warning about a PromQL query, returned with its result.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Annotation {
-    /// The severity.
+    /// Whether the annotation is an info or a warning.
     pub kind: AnnotationKind,
     /// Prometheus's message without position and details, for example
     /// `PromQL info: metric might not be a counter, …`.
@@ -51,7 +52,7 @@ enum Detail {
 impl Annotation {
     /// Formats the message with its details and its position in `query`, as the HTTP API shows it:
     /// `text (line:column)`.
-    pub fn render(&self, query: &str) -> String {
+    pub fn format_with_position(&self, query: &str) -> String {
         let offset = (self.span.0 as usize).min(query.len());
         let before = &query.as_bytes()[..offset];
         let line = before.iter().filter(|b| **b == b'\n').count() + 1;
@@ -72,7 +73,7 @@ impl Annotation {
                 ", from buckets {} to {}, with a max diff of {}, over {samples} samples from {} to {}",
                 general(*lowest),
                 general(*highest),
-                format_two_digits(*largest_difference),
+                format_two_significant_digits(*largest_difference),
                 format_rfc3339(first_ms - first_ms.rem_euclid(1000)),
                 format_rfc3339(last_ms - last_ms.rem_euclid(1000)),
             ),
@@ -165,8 +166,8 @@ impl Annotations {
         self.by_message.values()
     }
 
-    /// Encodes the annotations for a partial.
-    pub(crate) fn write(&self, writer: &mut Writer) {
+    /// Encodes the annotations as part of a node's partial query result.
+    pub(crate) fn encode_into(&self, writer: &mut Writer) {
         writer.write_varint(self.by_message.len() as u64);
         for annotation in self.by_message.values() {
             writer.write_u8(u8::from(annotation.kind == AnnotationKind::Warning));
@@ -189,18 +190,18 @@ impl Annotations {
                 } => {
                     writer.write_u8(2);
                     writer.write_varint(*samples);
-                    writer.write_signed(*first_ms);
-                    writer.write_signed(*last_ms);
+                    writer.write_signed_varint(*first_ms);
+                    writer.write_signed_varint(*last_ms);
                     [lowest, highest, largest_difference].into_iter().for_each(|v| writer.write_float(*v));
                 }
             }
         }
     }
 
-    /// Decodes the output of [`Annotations::write`].
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Failure> {
+    /// Decodes annotations that were encoded by [`Annotations::encode_into`].
+    pub(crate) fn decode_from(reader: &mut Reader<'_>) -> Result<Self, Failure> {
         let mut annotations = Self::default();
-        for _ in 0..reader.read_len(5)? {
+        for _ in 0..reader.read_list_len(5)? {
             let kind = if reader.read_flag()? { AnnotationKind::Warning } else { AnnotationKind::Info };
             let text = reader.read_text()?;
             let mut read_offset = || {
@@ -215,8 +216,8 @@ impl Annotations {
                 1 => Detail::Occurrences(reader.read_varint()?),
                 2 => Detail::ForcedMonotonicity {
                     samples: reader.read_varint()?,
-                    first_ms: reader.read_signed()?,
-                    last_ms: reader.read_signed()?,
+                    first_ms: reader.read_signed_varint()?,
+                    last_ms: reader.read_signed_varint()?,
                     lowest: reader.read_float()?,
                     highest: reader.read_float()?,
                     largest_difference: reader.read_float()?,
@@ -246,7 +247,7 @@ impl Annotations {
 }
 
 /// Formats `value` with two significant digits, like Go's `%.2g`.
-fn format_two_digits(value: f64) -> String {
+fn format_two_significant_digits(value: f64) -> String {
     let magnitude = value.abs();
     let rounded: f64 = format!("{value:.1e}").parse().unwrap_or(value);
     if magnitude.is_finite() && (10.0..1e6).contains(&rounded.abs()) && rounded.abs() >= 100.0 {
@@ -289,85 +290,85 @@ impl Annotations {
         self.add(AnnotationKind::Info, format!("PromQL info: {text}"), span);
     }
 
-    pub(crate) fn invalid_quantile(&mut self, q: f64, span: Span) {
+    pub(crate) fn add_invalid_quantile_warning(&mut self, q: f64, span: Span) {
         self.add_warning(&format!("quantile value should be between 0 and 1, got {}", general(q)), span);
     }
 
-    pub(crate) fn invalid_ratio(&mut self, got: f64, to: f64, span: Span) {
+    pub(crate) fn add_invalid_ratio_warning(&mut self, got: f64, capped: f64, span: Span) {
         let got = general(got);
-        let to = general(to);
+        let capped = general(capped);
         self.add_warning(
-            &format!("ratio value should be between -1 and 1, got {got}, capping to {to}"),
+            &format!("ratio value should be between -1 and 1, got {got}, capping to {capped}"),
             span,
         );
     }
 
-    pub(crate) fn invalid_integral_method(&mut self, got: f64, span: Span) {
+    pub(crate) fn add_invalid_integral_method_warning(&mut self, got: f64, span: Span) {
         self.add_warning(
             &format!("integral method should be 0, 1 or 2, got {}, using 2", general(got)),
             span,
         );
     }
 
-    pub(crate) fn bad_bucket_label(&mut self, name: &str, label: &str, span: Span) {
+    pub(crate) fn add_bad_bucket_label_warning(&mut self, name: &str, label: &str, span: Span) {
         let text = format!("bucket label \"le\" is missing or has a malformed value of {}", quote(label));
         self.add_warning(&append_metric_name(&text, name), span);
     }
 
-    pub(crate) fn mixed_floats_histograms(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_mixed_floats_histograms_warning(&mut self, name: &str, span: Span) {
         self.add_warning(
             &format!("encountered a mix of histograms and floats for metric name {}", quote(name)),
             span,
         );
     }
 
-    pub(crate) fn mixed_in_aggregation(&mut self, span: Span) {
+    pub(crate) fn add_mixed_types_in_aggregation_warning(&mut self, span: Span) {
         self.add_warning("encountered a mix of histograms and floats for aggregation", span);
     }
 
-    pub(crate) fn mixed_classic_native(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_mixed_classic_native_warning(&mut self, name: &str, span: Span) {
         self.add_warning(
             &append_metric_name("vector contains a mix of classic and native histograms", name),
             span,
         );
     }
 
-    pub(crate) fn histogram_not_counter(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_histogram_not_counter_warning(&mut self, name: &str, span: Span) {
         self.add_warning(&format!("this native histogram metric is not a counter: {}", quote(name)), span);
     }
 
-    pub(crate) fn histogram_not_gauge(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_histogram_not_gauge_warning(&mut self, name: &str, span: Span) {
         self.add_warning(&format!("this native histogram metric is not a gauge: {}", quote(name)), span);
     }
 
-    pub(crate) fn mixed_exponential_custom(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_mixed_bucket_schemas_warning(&mut self, name: &str, span: Span) {
         let text =
             "vector contains a mix of histograms with exponential and custom buckets schemas for metric name";
         self.add_warning(&format!("{text} {}", quote(name)), span);
     }
 
-    pub(crate) fn incompatible_buckets(&mut self, operator: &str, span: Span) {
+    pub(crate) fn add_incompatible_buckets_warning(&mut self, operator: &str, span: Span) {
         self.add_warning(
             &format!("incompatible bucket layout encountered for binary operator {operator}"),
             span,
         );
     }
 
-    pub(crate) fn sort_in_range_query(&mut self, span: Span) {
+    pub(crate) fn add_sort_in_range_query_warning(&mut self, span: Span) {
         self.add_warning(
             "sort is ineffective for range queries since results are always ordered by labels",
             span,
         );
     }
 
-    pub(crate) fn reset_collision(&mut self, operation: Operation, span: Span) {
+    pub(crate) fn add_counter_reset_collision_warning(&mut self, operation: Operation, span: Span) {
         self.add_warning(
             &format!("conflicting counter resets during histogram {}", operation.as_str()),
             span,
         );
     }
 
-    pub(crate) fn start_time_overlap(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_start_time_overlap_warning(&mut self, name: &str, span: Span) {
         let text = "PromQL warning: sample has start time that overlaps with previous sample timestamp";
         self.insert(Annotation {
             kind: AnnotationKind::Warning,
@@ -377,17 +378,17 @@ impl Annotations {
         });
     }
 
-    pub(crate) fn possible_non_counter(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_possible_non_counter_info(&mut self, name: &str, span: Span) {
         let text = "metric might not be a counter, name does not end in _total/_sum/_count/_bucket:";
         self.add_info(&format!("{text} {}", quote(name)), span);
     }
 
-    pub(crate) fn possible_non_counter_type(&mut self, name: &str, kind: &str, span: Span) {
+    pub(crate) fn add_non_counter_type_label_info(&mut self, name: &str, kind: &str, span: Span) {
         let text = "metric might not be a counter, __type__ label is not set to \"counter\" or \"histogram\"";
         self.add_info(&format!("{text}, got {}: {}", quote(kind), quote(name)), span);
     }
 
-    pub(crate) fn forced_monotonicity(
+    pub(crate) fn add_forced_monotonicity_info(
         &mut self,
         name: &str,
         time_ms: i64,
@@ -411,28 +412,28 @@ impl Annotations {
         });
     }
 
-    pub(crate) fn incompatible_types(&mut self, lhs: &str, operator: &str, rhs: &str, span: Span) {
+    pub(crate) fn add_incompatible_types_info(&mut self, lhs: &str, operator: &str, rhs: &str, span: Span) {
         let text = "incompatible sample types encountered for binary operator";
         self.add_info(&format!("{text} \"{operator}\": {lhs} {operator} {rhs}"), span);
     }
 
-    pub(crate) fn ignored_in_aggregation(&mut self, aggregation: &str, span: Span) {
+    pub(crate) fn add_histogram_ignored_in_aggregation_info(&mut self, aggregation: &str, span: Span) {
         self.add_info(&format!("ignored histogram in {aggregation} aggregation"), span);
     }
 
-    pub(crate) fn ignored_in_mixed_range(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_histogram_ignored_in_range_info(&mut self, name: &str, span: Span) {
         let text = "ignored histograms in a range containing both floats and histograms for metric name";
         self.add_info(&format!("{text} {}", quote(name)), span);
     }
 
-    pub(crate) fn quantile_nan_result(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_quantile_nan_result_info(&mut self, name: &str, span: Span) {
         self.add_info(
             &append_metric_name("input to histogram_quantile has NaN observations, result is NaN", name),
             span,
         );
     }
 
-    pub(crate) fn quantile_nan_skew(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_quantile_nan_skew_info(&mut self, name: &str, span: Span) {
         self.add_info(
             &append_metric_name(
                 "input to histogram_quantile has NaN observations, result is skewed higher",
@@ -442,12 +443,12 @@ impl Annotations {
         );
     }
 
-    pub(crate) fn fraction_nans(&mut self, name: &str, span: Span) {
+    pub(crate) fn add_fraction_nans_info(&mut self, name: &str, span: Span) {
         let text = "input to histogram_fraction has NaN observations, which are excluded from all fractions";
         self.add_info(&append_metric_name(text, name), span);
     }
 
-    pub(crate) fn mismatched_custom_buckets(&mut self, operation: Operation, span: Span) {
+    pub(crate) fn add_mismatched_custom_buckets_info(&mut self, operation: Operation, span: Span) {
         self.add_info(
             &format!("mismatched custom buckets were reconciled during {}", operation.as_str()),
             span,
@@ -460,9 +461,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duplicates_keep_the_last_evaluated_position_or_the_first_if_they_have_details() {
+    fn duplicate_annotations_keep_a_position_independent_of_insertion_order() {
         let span = |start, end| Span { start, end };
-        // The enclosing span wins, or else the span to the right.
+        // Of two equal annotations, the one with the enclosing span is kept, or else the one
+        // further right.
         for (a, b, kept) in [((10, 30), (15, 25), 10), ((10, 30), (40, 50), 40), ((10, 50), (40, 50), 10)] {
             for (first, second) in [(a, b), (b, a)] {
                 let mut annotations = Annotations::default();
@@ -478,7 +480,7 @@ mod tests {
 
         for spans in [[span(10, 30), span(40, 50)], [span(40, 50), span(10, 30)]] {
             let mut annotations = Annotations::default();
-            spans.into_iter().for_each(|span| annotations.start_time_overlap("m", span));
+            spans.into_iter().for_each(|span| annotations.add_start_time_overlap_warning("m", span));
             assert_eq!(annotations.iter().map(|a| a.span.0).collect::<Vec<_>>(), [10]);
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use model::seam::QueryBudget;
 use model::{Failure, Histogram, Labels, STALE_NAN_BITS};
 
-/// Marks a step that has no float.
+/// The placeholder in a column for a step that has no float value.
 pub(crate) const ABSENT: f64 = f64::from_bits(STALE_NAN_BITS);
 
 /// Whether `value` is the [`ABSENT`] marker.
@@ -17,7 +17,7 @@ pub(crate) fn is_absent(value: f64) -> bool {
     value.to_bits() == STALE_NAN_BITS
 }
 
-/// One series over all steps.
+/// The values of one series at every evaluation step.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Column {
     /// The labels of the series. They may include the metric name until the end of the evaluation.
@@ -26,11 +26,12 @@ pub(crate) struct Column {
     pub(crate) drop_name: bool,
     /// One value per step; [`ABSENT`] for steps without a float.
     pub(crate) floats: Vec<f64>,
-    /// Empty, or one entry per step. A step has a float, a histogram or neither.
+    /// The histogram at each step, or an empty vector if the series has no histograms. A step has a
+    /// float, a histogram or neither.
     pub(crate) histograms: Vec<Option<Arc<Histogram>>>,
 }
 
-/// A float or a histogram.
+/// The value of a series at one step: a float or a histogram.
 #[derive(Clone, Debug)]
 pub(crate) enum Cell {
     Float(f64),
@@ -39,7 +40,7 @@ pub(crate) enum Cell {
 
 impl Column {
     /// Creates a column without any values.
-    pub(crate) fn absent(labels: Labels, steps: usize) -> Self {
+    pub(crate) fn without_values(labels: Labels, steps: usize) -> Self {
         Self { labels, drop_name: false, floats: vec![ABSENT; steps], histograms: Vec::new() }
     }
 
@@ -52,13 +53,13 @@ impl Column {
         self.histograms.clear();
     }
 
-    pub(crate) fn histogram(&self, step: usize) -> Option<&Arc<Histogram>> {
+    pub(crate) fn histogram_at(&self, step: usize) -> Option<&Arc<Histogram>> {
         self.histograms.get(step).and_then(Option::as_ref)
     }
 
     /// Returns the float or histogram at `step`.
-    pub(crate) fn cell(&self, step: usize) -> Option<Cell> {
-        if let Some(histogram) = self.histogram(step) {
+    pub(crate) fn value_at(&self, step: usize) -> Option<Cell> {
+        if let Some(histogram) = self.histogram_at(step) {
             return Some(Cell::Histogram(Arc::clone(histogram)));
         }
         let value = self.floats[step];
@@ -67,19 +68,19 @@ impl Column {
 
     /// Whether the column has a float or histogram at `step`.
     pub(crate) fn has_value(&self, step: usize) -> bool {
-        !is_absent(self.floats[step]) || self.histogram(step).is_some()
+        !is_absent(self.floats[step]) || self.histogram_at(step).is_some()
     }
 
-    /// Writes `cell` at `step`.
-    pub(crate) fn put(&mut self, step: usize, cell: Cell) {
+    /// Sets the column's float or histogram value at `step`.
+    pub(crate) fn set_value(&mut self, step: usize, cell: Cell) {
         match cell {
             Cell::Float(value) => self.floats[step] = value,
-            Cell::Histogram(histogram) => self.put_histogram(step, histogram),
+            Cell::Histogram(histogram) => self.set_histogram(step, histogram),
         }
     }
 
-    /// Writes `histogram` at `step`.
-    pub(crate) fn put_histogram(&mut self, step: usize, histogram: Arc<Histogram>) {
+    /// Sets the column's value at `step` to `histogram`, replacing any float.
+    pub(crate) fn set_histogram(&mut self, step: usize, histogram: Arc<Histogram>) {
         if self.histograms.is_empty() {
             self.histograms.resize(self.floats.len(), None);
         }
@@ -88,7 +89,7 @@ impl Column {
     }
 
     /// Removes the float or histogram at `step`.
-    pub(crate) fn remove(&mut self, step: usize) {
+    pub(crate) fn remove_value(&mut self, step: usize) {
         self.floats[step] = ABSENT;
         if let Some(histogram) = self.histograms.get_mut(step) {
             *histogram = None;
@@ -101,7 +102,7 @@ impl Column {
     }
 
     /// Returns the first step that has a value.
-    pub(crate) fn first_step(&self) -> Option<usize> {
+    pub(crate) fn first_step_with_value(&self) -> Option<usize> {
         (0..self.floats.len()).find(|step| self.has_value(*step))
     }
 
@@ -136,20 +137,21 @@ impl Charge {
         Self { budget: Arc::clone(budget), bytes: 0 }
     }
 
-    /// Reserves `bytes` more. Fails if the budget is exhausted.
+    /// Reserves another `bytes` of memory from the query's budget. Fails if the budget is
+    /// exhausted.
     pub(crate) fn reserve(&mut self, bytes: u64) -> Result<(), Failure> {
         self.bytes += bytes;
         self.budget.charge_memory(bytes)
     }
 
-    /// Returns up to `bytes` to the budget.
+    /// Releases up to `bytes` of the reserved memory back to the query's budget.
     pub(crate) fn release(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         self.budget.release_memory(bytes);
     }
 
-    /// Takes over the reservation of `other`, if it is from the same budget.
+    /// Takes over the memory reservation of `other`, if both belong to the same query budget.
     pub(crate) fn merge(&mut self, mut other: Self) {
         if Arc::ptr_eq(&self.budget, &other.budget) {
             self.bytes += std::mem::take(&mut other.bytes);
@@ -163,7 +165,7 @@ impl Drop for Charge {
     }
 }
 
-/// Columns and the memory they were charged for.
+/// A list of columns, with the reservation for their memory in the query's budget.
 #[derive(Debug)]
 pub(crate) struct Columns {
     pub(crate) list: Vec<Column>,
@@ -171,7 +173,7 @@ pub(crate) struct Columns {
 }
 
 impl Columns {
-    /// Creates an empty list.
+    /// Creates an empty list of columns whose memory is charged to `budget`.
     pub(crate) fn new(budget: &Arc<QueryBudget>) -> Self {
         Self { list: Vec::new(), charge: Charge::new(budget) }
     }

@@ -12,7 +12,8 @@ use model::{Code, Failure, Histogram, Labels};
 
 use crate::column::{ABSENT, is_absent};
 
-/// Creates the error for a corrupt fragment or partial.
+/// Creates the error for a corrupt encoding of a query fragment or partial result, detected at the
+/// byte `offset`.
 pub(crate) fn corruption_error(reason: &str, offset: usize) -> Failure {
     Failure::new(Code::Invalid, format!("encoded query is corrupt at offset {offset}: {reason}"))
 }
@@ -32,7 +33,7 @@ impl Writer {
         varint::push(&mut self.bytes, value);
     }
 
-    pub(crate) fn write_signed(&mut self, value: i64) {
+    pub(crate) fn write_signed_varint(&mut self, value: i64) {
         self.write_varint(varint::zigzag(value));
     }
 
@@ -64,7 +65,7 @@ impl Writer {
         let mut position = 0;
         let mut last_integer = 0i64;
         while position < values.len() {
-            let (kind, len) = first_run(&values[position..]);
+            let (kind, len) = classify_first_run(&values[position..]);
             self.write_varint((len as u64) << 2 | kind as u64);
             let run_values = &values[position..position + len];
             match kind {
@@ -73,7 +74,7 @@ impl Writer {
                 RunKind::Integer => {
                     for value in run_values {
                         let integer = *value as i64;
-                        self.write_signed(integer.wrapping_sub(last_integer));
+                        self.write_signed_varint(integer.wrapping_sub(last_integer));
                         last_integer = integer;
                     }
                 }
@@ -99,7 +100,7 @@ impl Writer {
         {
             self.write_varint(spans.len() as u64);
             for span in spans {
-                self.write_signed(span.offset.into());
+                self.write_signed_varint(span.offset.into());
                 self.write_varint(span.length.into());
             }
             self.write_varint(buckets.len() as u64);
@@ -126,8 +127,8 @@ fn is_small_integer(value: f64) -> bool {
     value.abs() < 9e15 && (value as i64 as f64).to_bits() == value.to_bits()
 }
 
-/// Returns the kind and length of the first run in `values`, which must not be empty.
-fn first_run(values: &[f64]) -> (RunKind, usize) {
+/// Returns the encoding and length of the first run of floats in `values`, which must not be empty.
+fn classify_first_run(values: &[f64]) -> (RunKind, usize) {
     let first = values[0];
     let repeats = values.iter().take_while(|v| v.to_bits() == first.to_bits()).count();
     if is_absent(first) {
@@ -169,13 +170,13 @@ impl<'b> Reader<'b> {
         corruption_error(reason, self.position)
     }
 
-    pub(crate) fn remaining(&self) -> usize {
+    pub(crate) fn remaining_len(&self) -> usize {
         self.bytes.len() - self.position
     }
 
     /// Fails if there are unread bytes.
     pub(crate) fn expect_end(&self) -> Result<(), Failure> {
-        if self.remaining() == 0 { Ok(()) } else { Err(self.corruption_error("trailing bytes")) }
+        if self.remaining_len() == 0 { Ok(()) } else { Err(self.corruption_error("trailing bytes")) }
     }
 
     pub(crate) fn read_u8(&mut self) -> Result<u8, Failure> {
@@ -185,7 +186,7 @@ impl<'b> Reader<'b> {
     }
 
     /// Consumes the next byte if it equals `byte`, and returns whether it did.
-    pub(crate) fn skip_if(&mut self, byte: u8) -> bool {
+    pub(crate) fn skip_byte_if_equal(&mut self, byte: u8) -> bool {
         let is_next = self.bytes.get(self.position) == Some(&byte);
         self.position += usize::from(is_next);
         is_next
@@ -210,7 +211,7 @@ impl<'b> Reader<'b> {
         Ok(value)
     }
 
-    pub(crate) fn read_signed(&mut self) -> Result<i64, Failure> {
+    pub(crate) fn read_signed_varint(&mut self) -> Result<i64, Failure> {
         self.read_varint().map(varint::unzigzag)
     }
 
@@ -230,16 +231,16 @@ impl<'b> Reader<'b> {
 
     /// Reads the length of a list whose items take at least `min_item_bytes` each, and checks it
     /// against the remaining bytes.
-    pub(crate) fn read_len(&mut self, min_item_bytes: usize) -> Result<usize, Failure> {
+    pub(crate) fn read_list_len(&mut self, min_item_bytes: usize) -> Result<usize, Failure> {
         let count = self.read_varint()?;
         match usize::try_from(count) {
-            Ok(count) if count <= self.remaining() / min_item_bytes.max(1) => Ok(count),
+            Ok(count) if count <= self.remaining_len() / min_item_bytes.max(1) => Ok(count),
             _ => Err(self.corruption_error("a length beyond the end")),
         }
     }
 
     pub(crate) fn read_blob(&mut self) -> Result<&'b [u8], Failure> {
-        let len = self.read_len(1)?;
+        let len = self.read_list_len(1)?;
         self.read_bytes(len)
     }
 
@@ -278,7 +279,7 @@ impl<'b> Reader<'b> {
                 }
                 2 => {
                     for _ in 0..len {
-                        last_integer = last_integer.wrapping_add(self.read_signed()?);
+                        last_integer = last_integer.wrapping_add(self.read_signed_varint()?);
                         values.push(last_integer as f64);
                     }
                 }
@@ -308,10 +309,10 @@ impl<'b> Reader<'b> {
 
         let mut sides = [(Vec::new(), Vec::new()), (Vec::new(), Vec::new())];
         for (spans, buckets) in &mut sides {
-            let count = self.read_len(2)?;
+            let count = self.read_list_len(2)?;
             spans.reserve_exact(count);
             for _ in 0..count {
-                let offset = i32::try_from(self.read_signed()?);
+                let offset = i32::try_from(self.read_signed_varint()?);
                 let length = u32::try_from(self.read_varint()?);
                 let (Ok(offset), Ok(length)) = (offset, length) else {
                     return Err(self.corruption_error("a span beyond 32 bits"));
@@ -383,9 +384,9 @@ mod tests {
         fn integers_round_trip(a in any::<u64>(), b in any::<i64>()) {
             let mut writer = Writer::default();
             writer.write_varint(a);
-            writer.write_signed(b);
+            writer.write_signed_varint(b);
             let mut reader = Reader::new(&writer.bytes);
-            prop_assert_eq!((reader.read_varint().unwrap(), reader.read_signed().unwrap()), (a, b));
+            prop_assert_eq!((reader.read_varint().unwrap(), reader.read_signed_varint().unwrap()), (a, b));
         }
 
         #[test]

@@ -1,4 +1,4 @@
-//! Evaluation errors.
+//! The errors of PromQL evaluation.
 
 use model::{Code, Failure};
 

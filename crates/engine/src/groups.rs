@@ -17,7 +17,7 @@ use promql::ast::{AggregateOp, Span};
 use crate::EvalError;
 use crate::annotations::{Annotations, Operation};
 use crate::column::{ABSENT, Charge, Column, is_absent};
-use crate::histogram::{ExactHistogram, compact};
+use crate::histogram::{ExactHistogram, compact_histogram};
 use crate::moments::Moments;
 use crate::quantile::quantile_of_values;
 use crate::sum::ExactSums;
@@ -27,19 +27,20 @@ use crate::sum::ExactSums;
 pub(crate) enum State {
     /// For `sum` and `avg`: the exact sums and the number of floats.
     Sum { sums: ExactSums, count: Vec<u32> },
-    /// For `min` and `max`: the best value so far.
+    /// The state of `min` and `max`: the smallest or largest value so far.
     Extreme(Vec<f64>),
-    /// For `count` and `group`: the number of floats and histograms. For `count_values`: the number
-    /// with the value in the group's label.
+    /// The state of `count` and `group`: the number of floats and histograms. For `count_values`,
+    /// only samples with the value in the group's label are counted.
     Count(Vec<u32>),
-    /// For `stddev` and `stdvar`.
+    /// The state of `stddev` and `stdvar`: the count, sum and sum of squares.
     Moments(Moments),
-    /// For `quantile`: all values.
+    /// The state of `quantile`: all values of the group at each step.
     Values(Vec<Vec<f64>>),
 }
 
 impl State {
-    /// Creates an empty state. Operators that select series, such as `topk`, do not use one.
+    /// Creates the empty float accumulator for `op`. Operators that select series, such as `topk`,
+    /// do not use an accumulator.
     pub(crate) fn new(op: AggregateOp, steps: usize) -> Self {
         match op {
             AggregateOp::Sum | AggregateOp::Avg => {
@@ -52,14 +53,15 @@ impl State {
         }
     }
 
-    /// Returns the memory size of a new state in bytes.
+    /// Returns the memory size in bytes of an empty accumulator for `op` with `steps` steps.
     fn initial_bytes(op: AggregateOp, steps: usize) -> u64 {
         let sums_bytes = ExactSums::initial_bytes(steps);
         match op {
             AggregateOp::Sum | AggregateOp::Avg => sums_bytes + 4 * steps as u64,
             AggregateOp::Min | AggregateOp::Max => 8 * steps as u64,
             AggregateOp::Stddev | AggregateOp::Stdvar => Moments::initial_bytes(steps),
-            // One vector per step, which allocates at least four values.
+            // `quantile` keeps one `Vec` per step (24 bytes), which allocates at least four values
+            // (32 bytes).
             AggregateOp::Quantile => (24 + 32) * steps as u64,
             _ => 4 * steps as u64,
         }
@@ -69,14 +71,14 @@ impl State {
         match self {
             Self::Sum { sums, count } => {
                 sums.add_column(floats);
-                count_present(count, floats);
+                count_present_values(count, floats);
             }
             Self::Extreme(best) => {
                 for (best, value) in best.iter_mut().zip(floats) {
                     *best = min_or_max(op, *best, *value);
                 }
             }
-            Self::Count(count) => count_present(count, floats),
+            Self::Count(count) => count_present_values(count, floats),
             Self::Moments(moments) => moments.add_column(floats),
             Self::Values(values) => {
                 for (values, value) in values.iter_mut().zip(floats).filter(|(_, v)| !is_absent(**v)) {
@@ -86,7 +88,8 @@ impl State {
         }
     }
 
-    /// Adds the aggregates that another engine has computed over `members` series.
+    /// Adds values that another query engine has already aggregated. `members` is the number of
+    /// series behind the value at each step.
     pub(crate) fn add_aggregated(&mut self, op: AggregateOp, floats: &[f64], members: &[u32]) {
         let count = match self {
             Self::Sum { sums, count } => {
@@ -123,14 +126,15 @@ impl State {
             (Self::Values(values), Self::Values(more)) => {
                 values.iter_mut().zip(more).for_each(|(all, mut more)| all.append(&mut more));
             }
-            // States of the same operator are of the same kind.
+            // Accumulators of the same operator are always the same variant, so no other pairs
+            // occur.
             _ => {}
         }
     }
 }
 
-/// Returns the better of two values for `min` or `max`, independent of their order. Numbers replace
-/// NaN, any value replaces an absent one, and −0 is less than 0.
+/// Returns the smaller of two values for `min`, or the larger for `max`, independent of their
+/// order. Numbers replace NaN, any value replaces an absent one, and −0 is less than 0.
 #[inline(always)]
 fn min_or_max(op: AggregateOp, best: f64, value: f64) -> f64 {
     let better = if op == AggregateOp::Min {
@@ -147,7 +151,7 @@ fn min_or_max(op: AggregateOp, best: f64, value: f64) -> f64 {
     }
 }
 
-fn count_present(count: &mut [u32], floats: &[f64]) {
+fn count_present_values(count: &mut [u32], floats: &[f64]) {
     for (count, value) in count.iter_mut().zip(floats) {
         *count += u32::from(!is_absent(*value));
     }
@@ -167,7 +171,7 @@ pub(crate) struct Accumulator {
 }
 
 impl Accumulator {
-    /// Creates a group without members.
+    /// Creates the accumulator of an aggregation group that has no series yet.
     pub(crate) fn new(op: AggregateOp, labels: Labels, steps: usize) -> Self {
         Self {
             labels,
@@ -229,8 +233,8 @@ impl Groups {
         Ok(&mut self.accumulators[index])
     }
 
-    /// Adds `column`, of the metric `name`, to the group `key`. Adds an annotation if the operator
-    /// ignores its histograms.
+    /// Adds `column`, whose metric name is `name`, to the group with the encoded labels `key`. Adds
+    /// an annotation if the operator ignores the column's histograms.
     pub(crate) fn add_column(
         &mut self,
         key: &[u8],
@@ -256,7 +260,7 @@ impl Groups {
             return Ok(());
         }
         if !matches!(op, AggregateOp::Sum | AggregateOp::Avg) {
-            annotations.ignored_in_aggregation(op.as_str(), site.span);
+            annotations.add_histogram_ignored_in_aggregation_info(op.as_str(), site.span);
             return Ok(());
         }
 
@@ -314,10 +318,10 @@ impl Groups {
         Ok(self.charge.reserve(added_bytes)?)
     }
 
-    /// Finishes the groups into columns lazily, because a column can be larger than its group.
-    /// `quantiles` has the φ of each step for `quantile`. Adds the annotations that depend on all
-    /// series.
-    pub(crate) fn finish(
+    /// Converts each group to a result column. The conversion is lazy, because a column can be
+    /// larger than its group. `quantiles` has the φ of each step for `quantile`. Adds the
+    /// annotations that depend on all series.
+    pub(crate) fn into_columns(
         self,
         quantiles: &[f64],
         site: AggregationSite,
@@ -347,7 +351,7 @@ fn finish_group(
         State::Sum { sums, count } if op == AggregateOp::Avg => {
             (0..steps).map(|s| or_absent(count[s], sums.mean(s, f64::from(count[s])))).collect()
         }
-        State::Sum { sums, count } => (0..steps).map(|s| or_absent(count[s], sums.sum(s))).collect(),
+        State::Sum { sums, count } => (0..steps).map(|s| or_absent(count[s], sums.rounded_sum(s))).collect(),
         State::Extreme(best) => best,
         State::Count(count) if op == AggregateOp::Group => count.iter().map(|n| or_absent(*n, 1.0)).collect(),
         State::Count(count) => count.iter().map(|n| or_absent(*n, f64::from(*n))).collect(),
@@ -371,29 +375,30 @@ fn finish_group(
 
     for (step, sum) in histograms {
         if sum.has_mismatched_bounds() {
-            annotations.mismatched_custom_buckets(Operation::Aggregation, site.span);
+            annotations.add_mismatched_custom_buckets_info(Operation::Aggregation, site.span);
         }
-        if sum.is_incompatible() {
-            // With series sorted by name, the incompatible one is the later of the two.
+        if sum.mixes_exponential_and_custom() {
+            // The annotation names the metric that would cause the conflict if series were added in
+            // name order: the later of the first exponential and the first custom histogram.
             let name = names.iter().flatten().max().map_or("", String::as_str);
-            annotations.mixed_exponential_custom(name, site.span);
+            annotations.add_mixed_bucket_schemas_warning(name, site.span);
         }
 
         if !is_absent(column.floats[step]) {
-            annotations.mixed_in_aggregation(site.span);
+            annotations.add_mixed_types_in_aggregation_warning(site.span);
             column.floats[step] = ABSENT;
             continue;
         }
-        if sum.is_incompatible() {
+        if sum.mixes_exponential_and_custom() {
             continue;
         }
 
-        if sum.resets_collide() {
-            annotations.reset_collision(Operation::Aggregation, site.span);
+        if sum.has_conflicting_reset_hints() {
+            annotations.add_counter_reset_collision_warning(Operation::Aggregation, site.span);
         }
         let mut h = sum.finish(op == AggregateOp::Avg);
-        compact(&mut h);
-        column.put_histogram(step, Arc::new(h));
+        compact_histogram(&mut h);
+        column.set_histogram(step, Arc::new(h));
     }
     column
 }

@@ -9,9 +9,13 @@ use crate::histogram;
 /// PromQL's operators. Fails if one has exponential and the other custom buckets.
 pub fn add_or_subtract(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, EvalError> {
     let mut sum = a.clone();
-    let outcome = if subtract { histogram::sub(&mut sum, b) } else { histogram::add(&mut sum, b) };
+    let outcome = if subtract {
+        histogram::subtract_histogram(&mut sum, b)
+    } else {
+        histogram::add_histogram(&mut sum, b)
+    };
     match outcome {
-        Ok(_) => Ok(compacted(&sum)),
+        Ok(_) => Ok(compacted_histogram(&sum)),
         Err(_) => Err(EvalError::Execution(
             "cannot apply this operation on histograms with a mix of exponential and custom bucket schemas"
                 .into(),
@@ -21,22 +25,22 @@ pub fn add_or_subtract(a: &Histogram, b: &Histogram, subtract: bool) -> Result<H
 
 /// Whether there is a counter reset between `previous` and `h`, judged only by their counts and
 /// layouts. The hint of `h` is ignored.
-pub fn is_reset(h: &Histogram, previous: &Histogram) -> bool {
+pub fn is_reset_ignoring_hint(h: &Histogram, previous: &Histogram) -> bool {
     let mut h = h.clone();
     h.reset_hint = model::histogram::ResetHint::Unknown;
-    histogram::is_reset(&h, previous)
+    histogram::is_counter_reset(&h, previous)
 }
 
 /// Returns a copy of `h` without empty buckets and with adjacent spans merged.
-pub fn compacted(h: &Histogram) -> Histogram {
+pub fn compacted_histogram(h: &Histogram) -> Histogram {
     let mut h = h.clone();
-    histogram::compact(&mut h);
+    histogram::compact_histogram(&mut h);
     h
 }
 
-/// Returns `h / divisor`.
-pub fn divided(h: &Histogram, divisor: f64) -> Histogram {
+/// Returns a copy of the histogram `h` with all counts and the sum divided by `divisor`.
+pub fn divided_histogram(h: &Histogram, divisor: f64) -> Histogram {
     let mut h = Histogram { integer: false, ..h.clone() };
-    histogram::div(&mut h, divisor);
+    histogram::divide_histogram(&mut h, divisor);
     h
 }

@@ -15,7 +15,7 @@ pub(crate) fn compensated_add(inc: f64, sum: f64, c: f64) -> (f64, f64) {
 
 /// Returns the sum of `values`, as `sum_over_time` computes it.
 #[inline]
-pub(crate) fn sum(values: &[f64]) -> f64 {
+pub(crate) fn compensated_sum(values: &[f64]) -> f64 {
     let mut total = 0.0;
     let mut c = 0.0;
     for value in values {
@@ -27,7 +27,7 @@ pub(crate) fn sum(values: &[f64]) -> f64 {
 /// Returns the mean of `values`, which must not be empty, as `avg_over_time` computes it: directly
 /// until the sum overflows, and incrementally from then on.
 #[inline]
-pub(crate) fn mean(values: &[f64]) -> f64 {
+pub(crate) fn compensated_mean(values: &[f64]) -> f64 {
     let mut sum = values[0];
     let mut c = 0.0;
     for (index, value) in values.iter().enumerate().skip(1) {

@@ -26,11 +26,12 @@ pub(crate) fn format_labels(labels: &Labels) -> String {
 }
 
 /// Iterates over the pairs of a label set as bytes, without validating their UTF-8 again.
-pub(crate) fn raw_pairs(labels: &Labels) -> RawPairs<'_> {
+pub(crate) fn raw_label_pairs(labels: &Labels) -> RawPairs<'_> {
     RawPairs { rest: labels.as_bytes() }
 }
 
-/// An iterator over (name, value, canonical encoding of the whole pair).
+/// An iterator over the labels of a label set as byte slices: the name, the value and the canonical
+/// encoding of the whole pair.
 #[derive(Clone)]
 pub(crate) struct RawPairs<'a> {
     rest: &'a [u8],
@@ -73,7 +74,7 @@ mod tests {
         #[test]
         fn raw_pairs_cover_the_whole_encoding(a in prop::collection::btree_map("[a-c_é]{1,3}", "[a-cé]{1,200}", 0..4)) {
             let a = Labels::from_pairs(a).unwrap();
-            let joined: Vec<u8> = raw_pairs(&a).flat_map(|(_, _, pair)| pair.to_vec()).collect();
+            let joined: Vec<u8> = raw_label_pairs(&a).flat_map(|(_, _, pair)| pair.to_vec()).collect();
             prop_assert_eq!(joined, a.as_bytes());
         }
     }

@@ -11,8 +11,8 @@
 //!
 //! Aggregations fold columns as they arrive and declare the labels that they need (`Projection`).
 //! Parts that can be pushed down are evaluated shard by shard (`eval/shards.rs`).
-//! `distribute/recorded.rs` handles the series of global rules, whose samples carry the regions
-//! that they lack.
+//! `distribute/recorded.rs` handles the series of global rules, whose samples record which regions
+//! were missing when they were computed.
 
 mod annotations;
 mod column;
@@ -68,10 +68,11 @@ pub struct Features {
 pub struct EvalContext {
     /// The tenant whose series are queried.
     pub tenant: TenantId,
-    /// How far back an instant selector looks for a sample, ms; positive.
+    /// The lookback delta: how far back an instant selector looks for a sample, in ms. Must be
+    /// positive.
     pub lookback_ms: i64,
-    /// The default step of subqueries in ms; positive. Prometheus uses the global evaluation
-    /// interval.
+    /// The default step of subqueries in ms. Must be positive. Prometheus uses the global
+    /// evaluation interval.
     pub subquery_step_ms: i64,
     /// The query's `end` in ms, as used by `@ end()` and `range()`. It may lie after the grid's
     /// last step.
@@ -79,7 +80,7 @@ pub struct EvalContext {
     /// Whether this is an instant query: the grid has one step, and the result is a vector, scalar,
     /// string or matrix at that time. The result of a range query is always a matrix.
     pub is_instant: bool,
-    /// Features that change results.
+    /// The enabled PromQL feature flags that change query results.
     pub features: Features,
     /// The query's cancellation flag, deadline and memory limit.
     pub budget: Arc<QueryBudget>,
@@ -90,7 +91,7 @@ pub struct EvalContext {
 impl EvalContext {
     /// Creates the context of an instant query at `time_ms` with Prometheus's defaults (lookback 5
     /// m, subquery step 1 m).
-    pub fn instant(tenant: TenantId, time_ms: i64, budget: Arc<QueryBudget>) -> Self {
+    pub fn for_instant_query(tenant: TenantId, time_ms: i64, budget: Arc<QueryBudget>) -> Self {
         Self {
             tenant,
             lookback_ms: 300_000,
@@ -104,12 +105,12 @@ impl EvalContext {
     }
 
     /// Creates the context of a range query that ends at `end_ms`, with Prometheus's defaults.
-    pub fn range(tenant: TenantId, end_ms: i64, budget: Arc<QueryBudget>) -> Self {
-        Self { is_instant: false, ..Self::instant(tenant, end_ms, budget) }
+    pub fn for_range_query(tenant: TenantId, end_ms: i64, budget: Arc<QueryBudget>) -> Self {
+        Self { is_instant: false, ..Self::for_instant_query(tenant, end_ms, budget) }
     }
 }
 
-/// The outcome of an evaluation.
+/// The value and annotations that result from evaluating a PromQL expression.
 #[derive(Clone, Debug)]
 pub struct EvalResult {
     /// The value of the expression. For a range query it is always a [`Value::Matrix`], sorted by
@@ -130,7 +131,7 @@ pub fn evaluate(
     source: &dyn SeriesSource,
     ctx: &EvalContext,
 ) -> Result<EvalResult, EvalError> {
-    let plan = lower::lower(expr, grid, ctx)?;
+    let plan = lower::lower_to_plan(expr, grid, ctx)?;
     let annotations = RefCell::new(Annotations::default());
     let remote_results = distribute::no_remote_results();
     let select_options = eval::SelectOptions::default();
@@ -141,7 +142,7 @@ pub fn evaluate(
             annotations: &annotations,
             grid,
             remote_results: &remote_results,
-            sees_subset: false,
+            sees_only_series_subset: false,
             type_labels,
             select_options,
         }

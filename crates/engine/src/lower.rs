@@ -16,12 +16,12 @@ use crate::plan::{
 };
 use crate::{EvalContext, EvalError};
 
-/// Deeper expressions are rejected, because evaluation recurses once per level. The parser's limits
-/// are lower.
+/// The maximum nesting depth of an expression, because evaluation recurses once per level. The
+/// parser's limits are lower.
 const MAX_DEPTH: usize = 1250;
 
-/// Lowers `expr` for a query over `grid`.
-pub(crate) fn lower(expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<Node, EvalError> {
+/// Converts the parsed expression `expr` to a plan for a query over the steps of `grid`.
+pub(crate) fn lower_to_plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<Node, EvalError> {
     let lowering = Lowering {
         start: grid.start,
         end: ctx.end_ms,
@@ -33,9 +33,9 @@ pub(crate) fn lower(expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<No
     Ok(node)
 }
 
-/// Lowers a pushed-down part, which was already lowered once within its query. `counts_only` is set
-/// if the enclosing expression needs only the counts and sums of histograms.
-pub(crate) fn lower_part(expr: &Expr, counts_only: bool) -> Result<Node, EvalError> {
+/// Converts a pushed-down query part to a plan. The part was already lowered once within its query.
+/// `counts_only` is set if the enclosing expression needs only the counts and sums of histograms.
+pub(crate) fn lower_pushed_down_part(expr: &Expr, counts_only: bool) -> Result<Node, EvalError> {
     let lowering = Lowering { start: 0, end: 0, step: 0, subquery_step: 1 };
     let position = ExprPosition { in_stats_function: counts_only, ..ExprPosition::default() };
     Ok(lowering.lower_expr(expr, position)?.0)
@@ -57,7 +57,8 @@ struct Invariance {
     evaluate_once: bool,
 }
 
-/// The position of a node within the expression.
+/// The context of a node within the expression: its nesting depth, and which histogram data the
+/// enclosing operations need.
 #[derive(Clone, Copy, Default)]
 struct ExprPosition {
     depth: usize,
@@ -68,7 +69,7 @@ struct ExprPosition {
 }
 
 impl ExprPosition {
-    /// Returns the position of the children of a node of `kind` at this position.
+    /// Returns the context for the children of a node of `kind` that has this context.
     fn for_children(self, kind: &ExprKind) -> Self {
         let mut position = Self { depth: self.depth + 1, ..self };
         match kind {
@@ -219,7 +220,8 @@ impl Lowering {
         if function.action == Action::Info {
             // `info` reads its info series at the step's time, unless its argument is pinned with
             // `@`.
-            is_invariant &= matches!(nodes.first().map(Node::reference_time), Some(ReferenceTime::Fixed(_)));
+            is_invariant &=
+                matches!(nodes.first().map(Node::selector_evaluation_time), Some(ReferenceTime::Fixed(_)));
         }
 
         let invariance = if is_invariant || is_timestamp_of_fixed_selector {

@@ -3,8 +3,8 @@
 
 use std::f64::consts::LN_2;
 
-/// From this magnitude on, the square root of `x² ± 1` rounds to `x`, and `x²` may eventually
-/// overflow.
+/// The magnitude (2^28) from which `asinh` and `acosh` use an approximation: the square root of
+/// `x² ± 1` then rounds to `x`, and `x²` may eventually overflow.
 const LARGE_ARGUMENT: f64 = 268_435_456.0;
 
 /// The inverse hyperbolic sine, which is finite for every finite argument.
@@ -34,7 +34,7 @@ pub(crate) fn acosh(x: f64) -> f64 {
 /// The inverse hyperbolic tangent; NaN beyond ±1.
 pub(crate) fn atanh(x: f64) -> f64 {
     let magnitude = x.abs();
-    // Computed on the magnitude, because the sum below would suffer cancellation close to −1.
+    // `atanh` is computed on `|x|`, because the formula would suffer cancellation close to −1.
     (0.5 * (2.0 * magnitude / (1.0 - magnitude)).ln_1p()).copysign(x)
 }
 
@@ -93,7 +93,7 @@ pub(crate) fn go_int64(value: f64) -> i64 {
 mod tests {
     use super::*;
 
-    /// The expected values are from Go 1.26 on amd64.
+    /// Compares `asinh`, `acosh` and `atanh` with the results of Go 1.26 on amd64.
     #[test]
     fn inverse_hyperbolic_functions_match_go() {
         let check = |name: &str, f: fn(f64) -> f64, x: f64, expected: f64| {

@@ -29,13 +29,13 @@ pub(crate) struct Moments {
 }
 
 impl Moments {
-    /// Creates empty moments for `steps` steps.
+    /// Creates an empty variance accumulator for `steps` steps.
     pub(crate) fn new(steps: usize) -> Self {
         let zeros = || ExactSums::new(steps);
         Self { sums: zeros(), squares: zeros(), large_squares: None, count: vec![0; steps] }
     }
 
-    /// Returns the memory size of new moments in bytes.
+    /// Returns the memory size in bytes of an empty variance accumulator for `steps` steps.
     pub(crate) fn initial_bytes(steps: usize) -> u64 {
         2 * ExactSums::initial_bytes(steps) + 4 * steps as u64
     }
@@ -45,7 +45,8 @@ impl Moments {
         self.sums.add_column(floats);
         for (step, value) in floats.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
             self.count[step] += 1;
-            // Infinities and NaN are already in the sum, which then determines the result.
+            // Infinities and NaN need no square: they are already in the sum of the values, which
+            // makes the variance NaN.
             if value.abs() < LARGE_THRESHOLD {
                 add_square(&mut self.squares, step, *value);
             } else if value.is_finite() {
@@ -55,7 +56,7 @@ impl Moments {
         }
     }
 
-    /// Merges in the moments from another shard or node.
+    /// Merges in the counts, sums and sums of squares from another shard or node.
     pub(crate) fn merge(&mut self, other: &Self) {
         for step in (0..self.count.len()).filter(|step| other.count[*step] > 0) {
             self.sums.merge_at(step, &other.sums.exact_sum_at(step));
@@ -110,7 +111,7 @@ impl Moments {
             }
         }
 
-        Some(scale_by_power_of_two((total.sum() / n / n).max(0.0), 2 * scale_bits))
+        Some(scale_by_power_of_two((total.rounded_sum() / n / n).max(0.0), 2 * scale_bits))
     }
 
     /// Returns the number of values at each step.
@@ -118,12 +119,12 @@ impl Moments {
         &self.count
     }
 
-    /// Encodes everything except the counts.
+    /// Encodes the sums and the sums of squares. The counts are not encoded.
     pub(crate) fn write(&self, writer: &mut Writer) {
         let steps = || (0..self.count.len()).filter(|step| self.count[*step] > 0);
         steps().for_each(|step| self.sums.exact_sum_at(step).write(writer));
         for step in steps() {
-            if let Some(large) = self.large_squares.as_ref().filter(|large| large.sum(step) != 0.0) {
+            if let Some(large) = self.large_squares.as_ref().filter(|large| large.rounded_sum(step) != 0.0) {
                 writer.write_u8(LARGE_SQUARES_TAG);
                 large.exact_sum_at(step).write(writer);
             }
@@ -131,7 +132,8 @@ impl Moments {
         }
     }
 
-    /// Decodes the output of [`Moments::write`] for the counts `count`.
+    /// Decodes the output of [`Moments::write`]. `count` has the number of values at each step,
+    /// which that output does not include.
     pub(crate) fn read(count: Vec<u32>, reader: &mut Reader<'_>) -> Result<Self, Failure> {
         let mut moments = Self { count, ..Self::new(0) };
         moments.sums = ExactSums::new(moments.count.len());
@@ -142,7 +144,7 @@ impl Moments {
             moments.sums.merge_at(*step, &ExactSum::read(reader)?);
         }
         for step in steps {
-            if reader.skip_if(LARGE_SQUARES_TAG) {
+            if reader.skip_byte_if_equal(LARGE_SQUARES_TAG) {
                 moments.merge_large_squares(step, &ExactSum::read(reader)?);
             }
             moments.squares.merge_at(step, &ExactSum::read(reader)?);
@@ -207,7 +209,7 @@ mod tests {
         }
     }
 
-    /// The expected values are the results of Prometheus.
+    /// Compares the variance of very large and non-finite values with the results of Prometheus.
     #[test]
     fn large_values_and_infinities_match_prometheus() {
         for (values, expected) in [

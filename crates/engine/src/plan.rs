@@ -13,11 +13,12 @@ pub(crate) struct Node {
     pub(crate) span: Span,
     /// Whether the node has the same value at every step and is worth evaluating only once.
     pub(crate) evaluate_once: bool,
-    /// The index of the part that evaluates this node remotely; see `distribute`.
+    /// The index of the pushed-down query part that evaluates this plan node on other cluster
+    /// nodes; see `distribute`.
     pub(crate) remote_part: Option<usize>,
 }
 
-/// The kinds of nodes.
+/// The kinds of nodes in a query plan.
 #[derive(Debug)]
 pub(crate) enum Kind {
     Number(f64),
@@ -48,9 +49,9 @@ pub(crate) struct Select {
 /// The `@` and `offset` modifiers, which map a step's time to the evaluation time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TimeShift {
-    /// The time in ms that replaces the step's time.
+    /// The timestamp of the `@` modifier in ms, which replaces the step's time.
     pub(crate) at: Option<i64>,
-    /// The offset in ms that is subtracted from the time.
+    /// The `offset` modifier in ms, which is subtracted from the step's time or the `@` timestamp.
     pub(crate) offset: i64,
 }
 
@@ -70,14 +71,14 @@ pub(crate) struct SubqueryNode {
     pub(crate) time: TimeShift,
 }
 
-/// A function call.
+/// A PromQL function call in a query plan.
 #[derive(Debug)]
 pub(crate) struct Call {
     pub(crate) function: &'static Function,
     pub(crate) args: Vec<Node>,
 }
 
-/// An aggregation.
+/// A PromQL aggregation, such as `sum by (job)`, in a query plan.
 #[derive(Debug)]
 pub(crate) struct AggregateNode {
     pub(crate) op: AggregateOp,
@@ -88,7 +89,7 @@ pub(crate) struct AggregateNode {
     pub(crate) without: bool,
 }
 
-/// A binary operation.
+/// A PromQL binary operation in a query plan.
 #[derive(Debug)]
 pub(crate) struct BinaryNode {
     pub(crate) op: BinaryOp,
@@ -116,16 +117,17 @@ impl Node {
     }
 }
 
-/// The time at which the selectors of an expression read, if they agree on one.
+/// The evaluation time of an expression's selectors after `@` and `offset`, if it is the same for
+/// all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReferenceTime {
     /// The expression contains nothing that produces a vector.
     None,
-    /// All selectors read at this time, in ms.
+    /// All selectors of the expression are evaluated at this timestamp, in ms.
     Fixed(i64),
-    /// All selectors read this many ms before the step.
+    /// All selectors of the expression are evaluated this many ms before the step's time.
     Before(i64),
-    /// The selectors read at different times.
+    /// The selectors of the expression have different evaluation times.
     Mixed,
 }
 
@@ -140,9 +142,9 @@ impl ReferenceTime {
 }
 
 impl Node {
-    /// Returns the time at which the vector subexpressions read. Scalars and the selector argument
-    /// of `info` are ignored.
-    pub(crate) fn reference_time(&self) -> ReferenceTime {
+    /// Returns the evaluation time of the selectors under this node, after `@` and `offset`.
+    /// Scalars and the selector argument of `info` are ignored.
+    pub(crate) fn selector_evaluation_time(&self) -> ReferenceTime {
         let shifted = |shift: TimeShift, before: i64| match shift.at {
             Some(at) => ReferenceTime::Fixed(at.saturating_sub(shift.offset).saturating_sub(before)),
             None => ReferenceTime::Before(shift.offset.saturating_add(before)),
@@ -151,22 +153,24 @@ impl Node {
         match &self.kind {
             Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => ReferenceTime::None,
             Kind::Select(select) | Kind::Matrix(select, _) => shifted(select.time, 0),
-            Kind::Subquery(sub) => match sub.inner.reference_time() {
+            Kind::Subquery(sub) => match sub.inner.selector_evaluation_time() {
                 ReferenceTime::Before(before) => shifted(sub.time, before),
                 other => other,
             },
-            Kind::Aggregate(aggregation) => aggregation.inner.reference_time(),
-            Kind::Binary(binary) => binary.lhs.reference_time().combine(binary.rhs.reference_time()),
-            Kind::Negate(inner) | Kind::Plus(inner) => inner.reference_time(),
+            Kind::Aggregate(aggregation) => aggregation.inner.selector_evaluation_time(),
+            Kind::Binary(binary) => {
+                binary.lhs.selector_evaluation_time().combine(binary.rhs.selector_evaluation_time())
+            }
+            Kind::Negate(inner) | Kind::Plus(inner) => inner.selector_evaluation_time(),
             Kind::Call(_) if self.value_type() == ValueType::Scalar => ReferenceTime::None,
             Kind::Call(call) => {
                 let args =
                     if call.function.action == Action::Info { &call.args[..1] } else { &call.args[..] };
-                match args
-                    .iter()
-                    .fold(ReferenceTime::None, |combined, arg| combined.combine(arg.reference_time()))
-                {
-                    // A vector that is created without selectors belongs to the step's time.
+                match args.iter().fold(ReferenceTime::None, |combined, arg| {
+                    combined.combine(arg.selector_evaluation_time())
+                }) {
+                    // A vector created without selectors, such as `vector(1)`, is evaluated at the
+                    // step's time.
                     ReferenceTime::None => ReferenceTime::Before(0),
                     combined => combined,
                 }

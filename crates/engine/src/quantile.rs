@@ -5,7 +5,8 @@ use model::Histogram;
 
 use crate::histogram::{Bucket, all_buckets, fraction_below};
 
-/// Relative differences below this between neighbouring classic buckets are rounding errors.
+/// The relative difference between the counts of neighbouring classic buckets below which it is
+/// treated as a rounding error.
 const SMALL_DELTA: f64 = 1e-12;
 
 /// Returns the `q` quantile of `values`, and reorders them. NaN sorts first. Returns NaN if
@@ -29,11 +30,13 @@ pub(crate) fn quantile_of_values(q: f64, values: &mut [f64]) -> f64 {
     let (_, lower_value, above) =
         values.select_nth_unstable_by(lower as usize, |a, b| compare_nan_first(*a, *b));
     if weight == 0.0 {
-        // An infinite neighbour with weight zero must not produce NaN.
+        // Skip the interpolation: multiplying an infinite neighbouring value by a weight of zero
+        // would yield NaN.
         return *lower_value;
     }
 
-    // All values in `above` are at least as large, so their minimum is the next in order.
+    // The values in `above` are all at least `lower_value`, so their minimum is the next value in
+    // sorted order.
     let next = above.iter().copied().min_by(|a, b| compare_nan_first(*a, *b)).filter(|_| upper > lower);
     *lower_value * (1.0 - weight) + next.unwrap_or(*lower_value) * weight
 }
@@ -67,7 +70,7 @@ pub(crate) struct ForcedMonotonicity {
 
 /// Returns the `q` quantile of a classic histogram. Sorts and merges `buckets`, which must not be
 /// empty, and makes them monotonic.
-pub(crate) fn classic_quantile(
+pub(crate) fn classic_histogram_quantile(
     q: f64,
     buckets: &mut Vec<ClassicBucket>,
 ) -> (f64, Option<ForcedMonotonicity>) {
@@ -86,7 +89,7 @@ pub(crate) fn classic_quantile(
         return (f64::NAN, None);
     }
     coalesce_buckets(buckets);
-    let forced = force_monotonic(buckets);
+    let forced = force_monotonic_counts(buckets);
 
     let last = buckets.len() - 1;
     let observations = buckets[last].count;
@@ -129,7 +132,7 @@ fn coalesce_buckets(buckets: &mut Vec<ClassicBucket>) {
     });
 }
 
-fn force_monotonic(buckets: &mut [ClassicBucket]) -> Option<ForcedMonotonicity> {
+fn force_monotonic_counts(buckets: &mut [ClassicBucket]) -> Option<ForcedMonotonicity> {
     let mut forced: Option<ForcedMonotonicity> = None;
     let mut previous = buckets.first()?.count;
     for bucket in buckets.iter_mut().skip(1) {
@@ -189,7 +192,7 @@ pub(crate) enum NanEffect {
 }
 
 /// Returns the `q` quantile of a native histogram.
-pub(crate) fn native_quantile(q: f64, h: &Histogram) -> (f64, NanEffect) {
+pub(crate) fn native_histogram_quantile(q: f64, h: &Histogram) -> (f64, NanEffect) {
     if q < 0.0 {
         return (f64::NEG_INFINITY, NanEffect::None);
     }
@@ -278,7 +281,7 @@ fn clamp_zero_bucket(h: &Histogram, bucket: &mut Bucket) {
 }
 
 /// Returns the fraction of a native histogram's observations between `lower` and `upper`.
-pub(crate) fn native_fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, NanEffect) {
+pub(crate) fn native_histogram_fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, NanEffect) {
     if h.count == 0.0 || lower.is_nan() || upper.is_nan() {
         return (f64::NAN, NanEffect::None);
     }
@@ -344,7 +347,7 @@ pub(crate) fn native_fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, Na
 
 /// Returns the fraction of a classic histogram's observations between `lower` and `upper`. Sorts
 /// and merges `buckets`.
-pub(crate) fn classic_fraction(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>) -> f64 {
+pub(crate) fn classic_histogram_fraction(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>) -> f64 {
     sort_by_upper_bound(buckets);
     if buckets.last().is_none_or(|b| b.upper != f64::INFINITY) {
         return f64::NAN;

@@ -25,7 +25,7 @@ impl StepCounts {
 
     /// Adds `total` samples to `step`, of which `new` were not visible to the previous step. Steps
     /// beyond the grid are ignored.
-    pub fn add(&self, step: usize, total: u64, new: u64) {
+    pub fn add_samples(&self, step: usize, total: u64, new: u64) {
         if let Some((total_count, new_count)) = self.counts.get(step) {
             total_count.fetch_add(total, Ordering::Relaxed);
             new_count.fetch_add(new, Ordering::Relaxed);
@@ -33,7 +33,7 @@ impl StepCounts {
     }
 
     /// Returns the total and new samples counted so far for each step.
-    pub fn counts(&self) -> Vec<(u64, u64)> {
+    pub fn counts_by_step(&self) -> Vec<(u64, u64)> {
         let read = |(total, new): &(AtomicU64, AtomicU64)| {
             (total.load(Ordering::Relaxed), new.load(Ordering::Relaxed))
         };
@@ -70,11 +70,12 @@ mod tests {
         let check = |query: &str, expected: &[(u64, u64)]| {
             let expr = parse(query, &ParseOptions::ALL).unwrap();
             let grid = StepGrid::range(60_000, 180_000, 60_000);
-            let mut ctx = EvalContext::range(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+            let mut ctx =
+                EvalContext::for_range_query(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
             let counts = Arc::new(StepCounts::new(grid));
             ctx.step_counts = Some(Arc::clone(&counts));
             evaluate(&expr, grid, &source, &ctx).unwrap();
-            assert_eq!(counts.counts(), expected, "{query}");
+            assert_eq!(counts.counts_by_step(), expected, "{query}");
         };
 
         check("m", &[(1, 1), (1, 1), (1, 1)]);

@@ -10,11 +10,13 @@ use model::Failure;
 use crate::column::is_absent;
 use crate::encoding::{Reader, Writer};
 
-/// 2^(−1074) is the weight of bit 0 of the first limb. 2098 bits hold every float; 64 more take the carries of
-/// 2^63 additions, and the number is kept in two's complement.
+/// The number of 64-bit words (limbs) in the two's complement fixed-point number that holds an
+/// exact sum. Bit 0 of the first limb has the weight 2^(−1074). 2098 bits hold every float, and 64
+/// more take the carries of 2^63 additions.
 const LIMBS: usize = 34;
 
-/// The wide fixed-point part of an accumulator.
+/// A fixed-point number wide enough to hold any sum of floats exactly. It takes the values that do
+/// not fit into an accumulator's two floats.
 #[derive(Clone, Debug)]
 struct WideSum {
     limbs: [u64; LIMBS],
@@ -61,7 +63,7 @@ impl WideSum {
         }
     }
 
-    /// Divides by 2^`bits`. Bits that are shifted below bit 0 are lost.
+    /// Divides the fixed-point sum by 2^`bits`. Bits that are shifted below bit 0 are lost.
     fn shift_right(&mut self, bits: usize) {
         let sign = if self.limbs[LIMBS - 1] >> 63 == 1 { u64::MAX } else { 0 };
         let limb_shift = bits / 64;
@@ -104,8 +106,9 @@ impl WideSum {
         }
     }
 
-    /// Returns the value divided by 2^`scale_bits`, rounded to nearest even. Scaling lets a sum
-    /// beyond the largest float still be divided.
+    /// Returns the fixed-point sum divided by 2^`scale_bits`, rounded to the nearest float (ties to
+    /// even). The scaling makes it possible to compute a mean from a sum that exceeds the largest
+    /// float.
     fn round_scaled(&self, scale_bits: i32) -> f64 {
         if self.nan || (self.plus_inf && self.minus_inf) {
             return f64::NAN;
@@ -133,9 +136,9 @@ impl WideSum {
             scale_by_power_of_two(limbs[0] as f64, -1074 - scale_bits)
         } else {
             let low = high - 52;
-            let mut mantissa = bits_at(&limbs, low) & ((1 << 53) - 1);
-            let round_bit = bits_at(&limbs, low - 1) & 1 == 1;
-            let sticky = any_bit_below(&limbs, low - 1);
+            let mut mantissa = extract_64_bits(&limbs, low) & ((1 << 53) - 1);
+            let round_bit = extract_64_bits(&limbs, low - 1) & 1 == 1;
+            let sticky = has_set_bit_below(&limbs, low - 1);
             if round_bit && (sticky || mantissa & 1 == 1) {
                 mantissa += 1;
             }
@@ -145,8 +148,8 @@ impl WideSum {
     }
 }
 
-/// Returns the 64 bits that start at bit `position`.
-fn bits_at(limbs: &[u64; LIMBS], position: usize) -> u64 {
+/// Returns the 64 bits of the fixed-point number `limbs` that start at bit `position`.
+fn extract_64_bits(limbs: &[u64; LIMBS], position: usize) -> u64 {
     let limb = position / 64;
     let bit = position % 64;
     let low = limbs[limb] >> bit;
@@ -154,7 +157,7 @@ fn bits_at(limbs: &[u64; LIMBS], position: usize) -> u64 {
 }
 
 /// Whether any bit below bit `position` is set.
-fn any_bit_below(limbs: &[u64; LIMBS], position: usize) -> bool {
+fn has_set_bit_below(limbs: &[u64; LIMBS], position: usize) -> bool {
     limbs[..position / 64].iter().any(|l| *l != 0)
         || limbs[position / 64] & ((1u64 << (position % 64)) - 1) != 0
 }
@@ -184,7 +187,7 @@ pub(crate) struct ExactSums {
 }
 
 impl ExactSums {
-    /// Creates zero sums for `steps` steps.
+    /// Creates one exact sum for each of `steps` steps, all zero.
     pub(crate) fn new(steps: usize) -> Self {
         Self { high: vec![0.0; steps], low: vec![0.0; steps], wide: Vec::new() }
     }
@@ -216,7 +219,7 @@ impl ExactSums {
                 let (sum, error) = two_sum(high[i], value);
                 let (new_low, spill) = two_sum(low[i], error);
                 (sums[i], lows[i]) = (sum, new_low);
-                // An infinite value makes the error a NaN, which does not equal zero either.
+                // An infinite value makes the rounding error NaN, so it fails this check too.
                 fits &= spill == 0.0;
             }
 
@@ -241,12 +244,12 @@ impl ExactSums {
         if spill == 0.0 && sum.is_finite() {
             (self.high[step], self.low[step]) = (sum, low);
         } else {
-            self.add_wide(step, value);
+            self.add_to_wide_sum(step, value);
         }
     }
 
     #[cold]
-    fn add_wide(&mut self, step: usize, value: f64) {
+    fn add_to_wide_sum(&mut self, step: usize, value: f64) {
         if self.wide.is_empty() {
             self.wide.resize_with(self.high.len(), || None);
         }
@@ -258,7 +261,7 @@ impl ExactSums {
     }
 
     /// Returns the sum at `step`, rounded once.
-    pub(crate) fn sum(&self, step: usize) -> f64 {
+    pub(crate) fn rounded_sum(&self, step: usize) -> f64 {
         self.scaled_sum(step, 0)
     }
 
@@ -290,7 +293,7 @@ impl ExactSums {
         ExactSum { high: self.high[step], low: self.low[step], wide }
     }
 
-    /// Adds `other` at `step`.
+    /// Adds the exact sum `other` to the sum at `step`, without rounding.
     pub(crate) fn merge_at(&mut self, step: usize, other: &ExactSum) {
         self.add(step, other.high);
         self.add(step, other.low);
@@ -334,7 +337,8 @@ impl ExactSums {
     }
 }
 
-/// One exact sum.
+/// A sum of floats that is kept without rounding, so that it does not depend on the order of the
+/// additions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ExactSum {
     high: f64,
@@ -371,7 +375,7 @@ impl ExactSum {
         if spill == 0.0 && sum.is_finite() {
             (self.high, self.low) = (sum, low);
         } else {
-            let mut wide = self.to_wide();
+            let mut wide = self.to_wide_sum();
             wide.add(value);
             *self = Self { high: 0.0, low: 0.0, wide: Some(Box::new(wide)) };
         }
@@ -386,7 +390,7 @@ impl ExactSum {
         }
     }
 
-    fn to_wide(&self) -> WideSum {
+    fn to_wide_sum(&self) -> WideSum {
         let mut total = self.wide.as_ref().map_or_else(WideSum::new, |wide| (**wide).clone());
         total.add(self.high);
         total.add(self.low);
@@ -396,19 +400,19 @@ impl ExactSum {
     fn scaled_sum(&self, scale_bits: i32) -> f64 {
         match self.wide {
             None => scale_by_power_of_two(self.high + self.low, -scale_bits),
-            Some(_) => self.to_wide().round_scaled(scale_bits),
+            Some(_) => self.to_wide_sum().round_scaled(scale_bits),
         }
     }
 
     /// Returns the sum, rounded once.
-    pub(crate) fn sum(&self) -> f64 {
+    pub(crate) fn rounded_sum(&self) -> f64 {
         self.scaled_sum(0)
     }
 
     /// Returns the sum divided by `count`. The sum is rounded once, even if it exceeds the largest
     /// float.
     pub(crate) fn mean(&self, count: f64) -> f64 {
-        let sum = self.sum();
+        let sum = self.rounded_sum();
         if sum.is_finite() { sum / count } else { scale_by_power_of_two(self.scaled_sum(64) / count, 64) }
     }
 
@@ -417,7 +421,7 @@ impl ExactSum {
         let (first, second) = match &self.wide {
             None => two_sum(self.high, self.low),
             Some(_) => {
-                let mut rest = self.to_wide();
+                let mut rest = self.to_wide_sum();
                 let first = rest.round_scaled(0);
                 let special = if first.is_nan() {
                     Some(form::NAN)
@@ -439,7 +443,7 @@ impl ExactSum {
                     rest.add(-second);
                 }
                 if !first.is_finite() || rest.limbs.iter().any(|l| *l != 0) {
-                    return self.to_wide().write(writer);
+                    return self.to_wide_sum().write(writer);
                 }
                 (first, second)
             }
@@ -453,7 +457,7 @@ impl ExactSum {
             writer.write_float(second);
         } else if first.abs() < 1e12 && first.fract() == 0.0 {
             writer.write_u8(form::INTEGER);
-            writer.write_signed(first as i64);
+            writer.write_signed_varint(first as i64);
         } else {
             writer.write_u8(form::ONE_FLOAT);
             writer.write_float(first);
@@ -474,14 +478,15 @@ impl ExactSum {
             form::PLUS_INF => Self::from_value(f64::INFINITY),
             form::MINUS_INF => Self::from_value(f64::NEG_INFINITY),
             form::NAN => Self::from_value(f64::NAN),
-            form::INTEGER => Self::from_value(reader.read_signed()? as f64),
+            form::INTEGER => Self::from_value(reader.read_signed_varint()? as f64),
             _ => return Err(reader.corruption_error("an exact sum of an unknown form")),
         })
     }
 }
 
 impl WideSum {
-    /// Encodes the limbs, omitting low zero limbs and high sign-extension limbs.
+    /// Encodes the fixed-point sum as 64-bit words, omitting the low words that are zero and the
+    /// high words that only repeat the sign.
     fn write(&self, writer: &mut Writer) {
         let sign = if self.limbs[LIMBS - 1] >> 63 == 1 { u64::MAX } else { 0 };
         let low = self.limbs.iter().position(|l| *l != 0).unwrap_or(0);
@@ -534,7 +539,7 @@ mod tests {
         for value in values {
             sums.add(0, *value);
         }
-        sums.sum(0)
+        sums.rounded_sum(0)
     }
 
     #[test]
@@ -565,7 +570,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_does_not_matter(mut values in prop::collection::vec(any_float(), 0..40), seed in any::<u64>()) {
+        fn sum_does_not_depend_on_order(mut values in prop::collection::vec(any_float(), 0..40), seed in any::<u64>()) {
             let first = exact_sum(&values);
             let mut state = seed | 1;
             for at in (1..values.len()).rev() {
@@ -584,7 +589,7 @@ mod tests {
                 column.iter().enumerate().for_each(|(step, v)| b.add(step, *v));
             }
             for step in 0..70 {
-                prop_assert!(a.sum(step).to_bits() == b.sum(step).to_bits() || a.sum(step).is_nan());
+                prop_assert!(a.rounded_sum(step).to_bits() == b.rounded_sum(step).to_bits() || a.rounded_sum(step).is_nan());
             }
         }
 
@@ -622,7 +627,7 @@ mod tests {
 
             prop_assert_eq!(bytes_of(&merged), expected.clone());
             prop_assert_eq!(bytes_of(&column.exact_sum_at(0)), expected);
-            for sum in [merged.sum(), column.sum(0)] {
+            for sum in [merged.rounded_sum(), column.rounded_sum(0)] {
                 prop_assert!(sum.to_bits() == whole.to_bits() || (sum.is_nan() && whole.is_nan()));
             }
         }

@@ -8,27 +8,27 @@ use promql::ast::ValueType;
 /// A float with its timestamp.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Point {
-    /// The timestamp in ms.
+    /// The sample's timestamp in ms.
     pub timestamp: i64,
-    /// The value, which can be any bit pattern except the staleness marker.
+    /// The sample's value, which can be any bit pattern except the staleness marker.
     pub value: f64,
 }
 
 /// A native histogram with its timestamp.
 #[derive(Clone, Debug)]
 pub struct HistogramPoint {
-    /// The timestamp in ms.
+    /// The sample's timestamp in ms.
     pub timestamp: i64,
-    /// The histogram.
+    /// The native histogram that is the sample's value.
     pub histogram: Arc<Histogram>,
 }
 
 /// The value of a sample in an instant vector.
 #[derive(Clone, Debug)]
 pub enum SampleValue {
-    /// A float.
+    /// The value of a float sample.
     Float(f64),
-    /// A native histogram.
+    /// The value of a native histogram sample.
     Histogram(Arc<Histogram>),
 }
 
@@ -39,7 +39,7 @@ pub struct Sample {
     pub labels: Labels,
     /// The evaluation time in ms.
     pub timestamp: i64,
-    /// The float or histogram value.
+    /// The sample's value: a float or a native histogram.
     pub value: SampleValue,
 }
 
@@ -59,7 +59,7 @@ pub struct Series {
 pub enum Value {
     /// A scalar at the evaluation time.
     Scalar(Point),
-    /// A string and the evaluation time, ms.
+    /// A string result and its evaluation time in ms.
     String(String, i64),
     /// An instant vector, in the order produced by a `sort` function or `topk`, or else sorted by
     /// labels.

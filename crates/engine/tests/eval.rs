@@ -19,8 +19,9 @@ fn load_series(lines: &[&str]) -> MemorySource {
     let mut source = MemorySource::new();
     for line in lines {
         let series = parse_series(line, &ParseOptions::ALL).unwrap();
-        let values =
-            series.expand(&mut |a, b, s| Ok(engine::histograms::add_or_subtract(a, b, s).unwrap())).unwrap();
+        let values = series
+            .expand_values(&mut |a, b, s| Ok(engine::histograms::add_or_subtract(a, b, s).unwrap()))
+            .unwrap();
         for (minute, value) in values.into_iter().enumerate() {
             let time = minute as i64 * 60_000;
             match value {
@@ -39,7 +40,7 @@ fn eval_context(grid: StepGrid, is_instant: bool) -> EvalContext {
     EvalContext {
         end_ms: grid.end(),
         is_instant,
-        ..EvalContext::instant(TenantId::anonymous(), grid.start, QueryBudget::unlimited())
+        ..EvalContext::for_instant_query(TenantId::anonymous(), grid.start, QueryBudget::unlimited())
     }
 }
 
@@ -89,8 +90,8 @@ fn run_query(
     evaluate(&expr, grid, source, ctx).map(|result| result.value)
 }
 
-/// Asserts the result or error of an instant query at `minutes`. Names are dropped immediately, as
-/// by default in Prometheus.
+/// Asserts the result or error of an instant query at minute `minutes`. Metric names are dropped
+/// immediately rather than delayed, which is Prometheus's default.
 fn assert_instant_query(lines: &[&str], minutes: i64, query: &str, expected: &str) {
     let grid = StepGrid::instant(minutes * 60_000);
     let actual = match run_query(&load_series(lines), query, grid, &eval_context(grid, true)) {
@@ -146,7 +147,8 @@ fn delayed_name_removal_keeps_names_readable_until_the_end() {
     let source = load_series(TWO_NAMES);
 
     let query = "sum by (__name__) (abs({x=\"1\"}))";
-    // The name is available for grouping, but is still dropped at the end.
+    // With delayed removal the metric name is available for grouping. It is still dropped at the
+    // end, so the two groups collide.
     let error = run_query(&source, query, grid, &ctx).unwrap_err();
     assert_eq!(error.to_string(), "vector cannot contain metrics with the same labelset");
 
@@ -177,8 +179,9 @@ fn queries_return_each_result_type() {
     assert!(matches!(error, EvalError::Invalid(_)), "{error}");
 }
 
-/// Series of one metric that differ only in `__type__` get the same labels once it is dropped, with
-/// or without the feature. That is an error if they overlap in time; otherwise they are merged.
+/// Series of one metric that differ only in `__type__` get the same labels once that label is
+/// dropped, whether or not `type_and_unit_labels` is enabled. That is an error if they overlap in
+/// time; otherwise they are merged.
 #[test]
 fn series_that_differ_only_in_type_are_merged() {
     let overlapping =
@@ -207,7 +210,7 @@ fn series_that_differ_only_in_type_are_merged() {
 }
 
 #[test]
-fn budgets_stop_queries() {
+fn queries_stop_on_memory_limit_step_limit_or_cancellation() {
     let source = load_series(TWO_NAMES);
     let grid = StepGrid::range(0, 600_000, 1000);
     let small = EvalContext { budget: QueryBudget::new(1000), ..eval_context(grid, false) };
@@ -232,9 +235,10 @@ fn budgets_stop_queries() {
 
 #[test]
 fn work_on_one_series_or_group_can_be_cancelled_midway() {
-    thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::new_cooperative(QueryLimits::from_memory_limit(0), None, stop_at_large_work));
-    // Only the metered loops of these queries report the work of two or more series at once.
-    fn stop_at_large_work(series: usize) {
+    thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::new_cooperative(QueryLimits::from_memory_limit(0), None, cancel_on_multi_series_work));
+    // Cancels the query from inside the loop over one series or group: in these queries, only that
+    // loop reports the work of two or more series at once.
+    fn cancel_on_multi_series_work(series: usize) {
         if series > 1 {
             BUDGET.with(|budget| budget.cancel());
         }
@@ -251,7 +255,8 @@ fn work_on_one_series_or_group_can_be_cancelled_midway() {
         "sum_over_time(h[10m])",
         "count_over_time(topk(1, a)[1s:10ms])",
     ] {
-        // A new thread gets a fresh thread-local budget.
+        // Run each query on a new thread, so that it gets a thread-local budget that is not yet
+        // cancelled.
         let query_thread = std::thread::spawn(move || {
             let source = load_series(&["a 9.5-0.1x20", "h {{sum:1 count:1}}x20"]);
             let grid = StepGrid::range(600_000, 1_200_000, 1000);
@@ -264,7 +269,7 @@ fn work_on_one_series_or_group_can_be_cancelled_midway() {
 }
 
 #[test]
-fn depth_is_bounded() {
+fn deeply_nested_and_long_expressions_are_evaluated() {
     let deep = "abs(".repeat(190) + "a" + &")".repeat(190);
     assert_instant_query(TWO_NAMES, 5, &deep, "{\"x\": \"1\"} 5");
     let long = vec!["1"; 900].join(" + ");
@@ -331,7 +336,7 @@ fn arbitrary_series() -> impl Strategy<Value = Vec<Vec<(u8, i64, f64)>>> {
     prop::collection::vec(prop::collection::vec(sample, 0..25), 1..5)
 }
 
-fn build_source(series: &[Vec<(u8, i64, f64)>]) -> MemorySource {
+fn source_from_generated_series(series: &[Vec<(u8, i64, f64)>]) -> MemorySource {
     let mut source = MemorySource::new();
     for (index, samples) in series.iter().enumerate() {
         let group = if index % 2 == 0 { "1" } else { "+Inf" };
@@ -390,7 +395,7 @@ proptest! {
         step in 1i64..200,
         delayed in any::<bool>(),
     ) {
-        let source = build_source(&series);
+        let source = source_from_generated_series(&series);
         let grid = StepGrid { start: start * 1000, step: step * 1000, count: 8 };
         let features = Features { delayed_name_removal: delayed, ..Features::default() };
         let ctx = EvalContext { features, ..eval_context(grid, false) };

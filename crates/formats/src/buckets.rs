@@ -9,9 +9,9 @@ use model::histogram::Span;
 /// Gaps of up to this many empty buckets are filled with zeros, which takes less space than a new
 /// span.
 const MAX_FILLED_GAP: i64 = 2;
-/// The coarsest exponential schema.
+/// The exponential histogram schema with the lowest resolution.
 pub const MIN_SCHEMA: i8 = -4;
-/// The finest exponential schema.
+/// The exponential histogram schema with the highest resolution.
 pub const MAX_SCHEMA: i8 = 8;
 
 /// Builds spans and counts from `buckets`, which must be sorted by index. Buckets with the same
@@ -20,21 +20,20 @@ pub const MAX_SCHEMA: i8 = 8;
 pub(crate) fn build_spans(buckets: impl IntoIterator<Item = (i64, f64)>) -> Option<(Vec<Span>, Vec<f64>)> {
     let mut spans: Vec<Span> = Vec::new();
     let mut counts: Vec<f64> = Vec::new();
-    // `end` is the index after the last bucket, and `last` is the index of the last bucket.
-    let mut end = 0i64;
-    let mut last = i64::MIN;
+    let mut next_index = 0i64;
+    let mut last_index = i64::MIN;
     for (index, count) in buckets {
         if count == 0.0 {
             continue;
         }
-        if index == last {
+        if index == last_index {
             if let Some(sum) = counts.last_mut() {
                 *sum += count;
             }
             continue;
         }
 
-        let gap = index - end;
+        let gap = index - next_index;
         match spans.last_mut() {
             Some(span) if (0..=MAX_FILLED_GAP).contains(&gap) => {
                 span.length += gap as u32 + 1;
@@ -43,13 +42,13 @@ pub(crate) fn build_spans(buckets: impl IntoIterator<Item = (i64, f64)>) -> Opti
             _ => spans.push(Span { offset: i32::try_from(gap).ok()?, length: 1 }),
         }
         counts.push(count);
-        (last, end) = (index, index + 1);
+        (last_index, next_index) = (index, index + 1);
     }
-    (end <= i64::from(i32::MAX)).then_some((spans, counts))
+    (next_index <= i64::from(i32::MAX)).then_some((spans, counts))
 }
 
-/// Returns the (index, count) pairs of one side of a histogram. Counts that no span covers are
-/// ignored.
+/// Returns the (index, count) pairs of the positive or the negative buckets of a histogram. Counts
+/// that no span covers are ignored.
 pub(crate) fn indexed_buckets<'a>(
     spans: &'a [Span],
     counts: &'a [f64],
@@ -73,7 +72,7 @@ pub fn reduce_resolution(histogram: &mut Histogram, schema: i8) {
     let shift = (i32::from(histogram.schema) - i32::from(schema)).min(63) as u32;
     let reduce = |spans: &mut Vec<Span>, counts: &mut Vec<f64>| {
         let merged = indexed_buckets(spans, counts).map(|(index, count)| (((index - 1) >> shift) + 1, count));
-        // Merging moves indexes towards 0, so they still fit in 32 bits.
+        // Merging buckets moves their indexes towards 0, so the indexes still fit in 32 bits.
         if let Some((new_spans, new_counts)) = build_spans(merged) {
             (*spans, *counts) = (new_spans, new_counts);
         }
@@ -86,7 +85,7 @@ pub fn reduce_resolution(histogram: &mut Histogram, schema: i8) {
 
 /// Reduces the resolution of `histogram` until it has at most `limit` buckets. Returns `false` if
 /// that is impossible because no schema is coarse enough or the buckets are custom.
-pub fn limit_buckets(histogram: &mut Histogram, limit: usize) -> bool {
+pub fn reduce_to_bucket_limit(histogram: &mut Histogram, limit: usize) -> bool {
     while histogram.positive_buckets.len() + histogram.negative_buckets.len() > limit {
         if histogram.has_custom_buckets() || histogram.schema <= MIN_SCHEMA {
             return false;
@@ -98,7 +97,7 @@ pub fn limit_buckets(histogram: &mut Histogram, limit: usize) -> bool {
 
 /// Returns the finest schema whose bucket growth factor is at least `factor`. A factor of up to 1
 /// selects the finest schema.
-pub fn schema_for_factor(factor: f64) -> i8 {
+pub fn schema_for_growth_factor(factor: f64) -> i8 {
     let factor = if factor > 1.0 { factor } else { 1.00271 };
     let schema = (-factor.log2().log2()).floor();
     schema.clamp(f64::from(MIN_SCHEMA), f64::from(MAX_SCHEMA)) as i8
@@ -128,13 +127,13 @@ impl ClassicBuckets {
         }
     }
 
-    /// Sets the total number of observations.
+    /// Sets the classic histogram's `_count`, the total number of observations.
     pub(crate) fn set_count(&mut self, count: f64) {
         self.is_invalid |= count < 0.0;
         self.count = Some(count);
     }
 
-    /// Sets the sum of all observations.
+    /// Sets the classic histogram's `_sum`, the sum of all observations.
     pub(crate) fn set_sum(&mut self, sum: f64) {
         self.sum = sum;
     }
@@ -150,8 +149,8 @@ impl ClassicBuckets {
         if self.buckets.last().is_none_or(|(boundary, _)| *boundary != f64::INFINITY) {
             self.buckets.push((f64::INFINITY, count));
         }
-        let last = self.buckets.last().map(|(_, count)| *count)?;
-        if last != count || !self.buckets.is_sorted_by(|a, b| a.1 <= b.1) {
+        let inf_bucket_count = self.buckets.last().map(|(_, count)| *count)?;
+        if inf_bucket_count != count || !self.buckets.is_sorted_by(|a, b| a.1 <= b.1) {
             return None;
         }
 
@@ -203,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn large_gaps_start_new_spans() {
+    fn large_bucket_gaps_start_new_spans() {
         let histogram = histogram_with_buckets(0, &[(-3, 1.0), (-2, 0.0), (0, 2.0), (10, 3.0), (10, 4.0)]);
         assert_eq!(histogram.positive_spans, [Span { offset: -3, length: 4 }, Span { offset: 9, length: 1 }]);
         assert_eq!(histogram.positive_buckets, [1.0, 0.0, 0.0, 2.0, 7.0]);
@@ -220,17 +219,17 @@ mod tests {
         assert_eq!(histogram.schema, 0);
 
         let mut histogram = histogram_with_buckets(8, &(1..=1000).map(|i| (i, 1.0)).collect::<Vec<_>>());
-        assert!(limit_buckets(&mut histogram, 10));
+        assert!(reduce_to_bucket_limit(&mut histogram, 10));
         assert_eq!(histogram.positive_buckets.iter().sum::<f64>(), 1000.0);
         assert!(histogram.positive_buckets.len() <= 10 && histogram.schema == 1, "{}", histogram.schema);
-        assert!(!limit_buckets(&mut histogram_with_buckets(-4, &[(1, 1.0), (2, 1.0)]), 1));
+        assert!(!reduce_to_bucket_limit(&mut histogram_with_buckets(-4, &[(1, 1.0), (2, 1.0)]), 1));
     }
 
     #[test]
     fn schema_follows_from_growth_factor() {
         for (factor, schema) in [(0.0, 8), (1.0, 8), (1.1, 2), (1.5, 0), (2.0, 0), (65536.0, -4), (1e300, -4)]
         {
-            assert_eq!(schema_for_factor(factor), schema, "{factor}");
+            assert_eq!(schema_for_growth_factor(factor), schema, "{factor}");
         }
     }
 
@@ -272,8 +271,8 @@ mod tests {
             let pairs: Vec<(i64, f64)> = pairs.into_iter().map(|(i, c)| (i, f64::from(c))).collect();
             let (spans, counts) = build_spans(pairs.iter().copied()).unwrap();
             prop_assert_eq!(spans.iter().map(|s| s.length as usize).sum::<usize>(), counts.len());
-            let back: Vec<_> = indexed_buckets(&spans, &counts).filter(|(_, count)| *count != 0.0).collect();
-            prop_assert_eq!(back, pairs);
+            let round_tripped: Vec<_> = indexed_buckets(&spans, &counts).filter(|(_, count)| *count != 0.0).collect();
+            prop_assert_eq!(round_tripped, pairs);
         }
     }
 }

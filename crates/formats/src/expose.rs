@@ -6,19 +6,20 @@ use model::histogram::ResetHint;
 use model::{Histogram, MetricKind};
 
 use crate::format_float;
-use crate::negotiate::{ExpositionFormat, find_parameter, media_type};
+use crate::negotiate::{ExpositionFormat, find_header_parameter, parse_media_type};
 use crate::text::write::TextWriter;
 use crate::wire_write::WireWriter;
 
 /// The escaping scheme for names with characters outside the legacy character set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NameEscaping {
-    /// Names are written unchanged, in quotes.
+    /// Metric and label names are not escaped. The text formats put such names in quotes.
     AllowUtf8,
-    /// Invalid characters become `_`.
+    /// Each character that is invalid in a legacy name becomes `_`.
     #[default]
     Underscores,
-    /// `.` becomes `_dot_`, `_` becomes `__`, other characters become `__`.
+    /// In names, `.` becomes `_dot_`, `_` becomes `__`, and any other invalid character becomes
+    /// `__`.
     Dots,
     /// The name gets the prefix `U__`, `_` becomes `__`, and invalid characters become `_<hex>_`.
     Values,
@@ -27,7 +28,7 @@ pub enum NameEscaping {
 /// The format and the escaping scheme negotiated with a scraper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NegotiatedFormat {
-    /// The exposition format.
+    /// The exposition format that the response is written in.
     pub format: ExpositionFormat,
     /// The escaping scheme for metric and label names.
     pub escaping: NameEscaping,
@@ -36,19 +37,19 @@ pub struct NegotiatedFormat {
 /// Chooses the federation format for an `Accept` header (empty if absent). Protobuf and text are
 /// chosen by weight. OpenMetrics is chosen only if the client accepts neither, since upstream never
 /// offers it for federation.
-pub fn negotiate(accept: &str) -> NegotiatedFormat {
+pub fn negotiate_federation_format(accept: &str) -> NegotiatedFormat {
     let mut best: Option<(f64, ExpositionFormat, &str)> = None;
     let mut open_metrics = None;
 
     for range in accept.split(',') {
-        let quality = find_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
+        let quality = find_header_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
         if quality.is_nan() || quality <= 0.0 {
             continue;
         }
-        let format = match media_type(range).as_deref() {
+        let format = match parse_media_type(range).as_deref() {
             Some("application/vnd.google.protobuf") => {
                 let has_parameter =
-                    |name: &str, wanted: &str| find_parameter(range, name).as_deref() == Some(wanted);
+                    |name: &str, wanted: &str| find_header_parameter(range, name).as_deref() == Some(wanted);
                 if !has_parameter("proto", "io.prometheus.client.MetricFamily")
                     || !has_parameter("encoding", "delimited")
                 {
@@ -88,7 +89,7 @@ fn parse_escaping(range: &str) -> Option<NameEscaping> {
 /// The value of an exposed series.
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
-    /// A float sample.
+    /// The value of a float sample, which is exposed as an untyped metric.
     Float(f64),
     /// A native histogram. One with custom buckets is exposed as a classic histogram, and the text
     /// formats omit all others.
@@ -101,15 +102,15 @@ pub struct Exposition {
     negotiated: NegotiatedFormat,
     text: TextWriter,
     bytes: Vec<u8>,
-    /// The name and type of the family being written.
-    family: Option<(String, Kind)>,
+    /// The name and type of the metric family that is being written.
+    family: Option<(String, FamilyType)>,
     metrics: WireWriter,
 }
 
 /// The type of an exposed family. As upstream, a metric whose series differ in type is written as
 /// several families, although that bends the format's rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum FamilyType {
     Untyped = 3,
     Histogram = 4,
     GaugeHistogram = 5,
@@ -159,14 +160,16 @@ impl Exposition {
         let labels: Vec<(String, &str)> =
             labels.map(|(label, text)| (escape_name(label, escaping, false), text)).collect();
         let kind = match value {
-            Value::Float(_) => Kind::Untyped,
-            Value::Histogram(histogram) if histogram.reset_hint == ResetHint::Gauge => Kind::GaugeHistogram,
-            Value::Histogram(_) => Kind::Histogram,
+            Value::Float(_) => FamilyType::Untyped,
+            Value::Histogram(histogram) if histogram.reset_hint == ResetHint::Gauge => {
+                FamilyType::GaugeHistogram
+            }
+            Value::Histogram(_) => FamilyType::Histogram,
         };
 
         if self.negotiated.format == ExpositionFormat::Protobuf {
             self.begin_family(&name, kind);
-            self.metrics.write_message(4, |out| put_metric(out, &labels, value, timestamp));
+            self.metrics.write_message(4, |out| write_protobuf_metric(out, &labels, value, timestamp));
             return;
         }
 
@@ -191,7 +194,7 @@ impl Exposition {
 
         match (value, custom) {
             (Value::Histogram(_), Some(histogram)) => {
-                for (bound, count) in classic_buckets(histogram) {
+                for (bound, count) in to_classic_buckets(histogram) {
                     write_sample(&format!("{name}_bucket"), Some(&format_float(bound)), count);
                 }
                 write_sample(&format!("{name}_sum"), None, histogram.sum);
@@ -209,16 +212,16 @@ impl Exposition {
                 self.end_family();
                 self.bytes
             }
-            ExpositionFormat::Prometheus => self.text.finish().into_bytes(),
+            ExpositionFormat::Prometheus => self.text.into_text().into_bytes(),
             ExpositionFormat::OpenMetrics => {
-                let mut text = self.text.finish();
+                let mut text = self.text.into_text();
                 text.push_str("# EOF\n");
                 text.into_bytes()
             }
         }
     }
 
-    fn begin_family(&mut self, name: &str, kind: Kind) {
+    fn begin_family(&mut self, name: &str, kind: FamilyType) {
         if self
             .family
             .as_ref()
@@ -230,9 +233,9 @@ impl Exposition {
         self.end_family();
         self.family = Some((name.to_owned(), kind));
         let kind = match kind {
-            Kind::Untyped => MetricKind::Unknown,
-            Kind::Histogram => MetricKind::Histogram,
-            Kind::GaugeHistogram => MetricKind::GaugeHistogram,
+            FamilyType::Untyped => MetricKind::Unknown,
+            FamilyType::Histogram => MetricKind::Histogram,
+            FamilyType::GaugeHistogram => MetricKind::GaugeHistogram,
         };
 
         match self.negotiated.format {
@@ -242,7 +245,7 @@ impl Exposition {
         }
     }
 
-    /// Writes the current protobuf family, prefixed with its length.
+    /// Ends the current metric family. In protobuf, writes the family prefixed with its length.
     fn end_family(&mut self) {
         let Some((name, kind)) = self.family.take() else { return };
         if self.negotiated.format != ExpositionFormat::Protobuf {
@@ -262,7 +265,7 @@ impl Exposition {
 }
 
 /// Writes the fields of an `io.prometheus.client.Metric`.
-fn put_metric(out: &mut WireWriter, labels: &[(String, &str)], value: Value<'_>, timestamp: i64) {
+fn write_protobuf_metric(out: &mut WireWriter, labels: &[(String, &str)], value: Value<'_>, timestamp: i64) {
     for (name, text) in labels {
         out.write_message(1, |pair| {
             pair.write_bytes(1, name.as_bytes());
@@ -271,15 +274,15 @@ fn put_metric(out: &mut WireWriter, labels: &[(String, &str)], value: Value<'_>,
     }
     match value {
         Value::Float(value) => out.write_message(5, |untyped| untyped.write_double_always(1, value)),
-        Value::Histogram(histogram) => out.write_message(7, |out| put_histogram(out, histogram)),
+        Value::Histogram(histogram) => out.write_message(7, |out| write_protobuf_histogram(out, histogram)),
     }
     out.write_uint_always(6, timestamp as u64);
 }
 
-fn put_histogram(out: &mut WireWriter, histogram: &Histogram) {
+fn write_protobuf_histogram(out: &mut WireWriter, histogram: &Histogram) {
     out.write_double_always(2, histogram.sum);
     if histogram.has_custom_buckets() {
-        for (bound, count) in classic_buckets(histogram) {
+        for (bound, count) in to_classic_buckets(histogram) {
             out.write_message(3, |bucket| {
                 bucket.write_double_always(2, bound);
                 bucket.write_double_always(4, count);
@@ -319,7 +322,7 @@ fn put_histogram(out: &mut WireWriter, histogram: &Histogram) {
 
 /// Returns the (upper bound, cumulative count) pairs of a histogram with custom buckets, ending
 /// with `+Inf`.
-fn classic_buckets(histogram: &Histogram) -> Vec<(f64, f64)> {
+fn to_classic_buckets(histogram: &Histogram) -> Vec<(f64, f64)> {
     let bounds = histogram.custom_values.as_deref().unwrap_or(&[]);
     let mut counts = vec![0.0; bounds.len() + 1];
     let mut index = 0i64;
@@ -347,33 +350,37 @@ fn classic_buckets(histogram: &Histogram) -> Vec<(f64, f64)> {
 
 /// Escapes `name` with the negotiated scheme. Colons are valid only in metric names.
 fn escape_name(name: &str, escaping: NameEscaping, allow_colons: bool) -> String {
-    let is_legacy_char = |at: usize, c: char| {
-        c.is_ascii_alphabetic() || c == '_' || (c == ':' && allow_colons) || (at > 0 && c.is_ascii_digit())
+    let is_legacy_char = |position: usize, c: char| {
+        c.is_ascii_alphabetic()
+            || c == '_'
+            || (c == ':' && allow_colons)
+            || (position > 0 && c.is_ascii_digit())
     };
-    let is_legacy_name = !name.is_empty() && name.chars().enumerate().all(|(at, c)| is_legacy_char(at, c));
+    let is_legacy_name =
+        !name.is_empty() && name.chars().enumerate().all(|(position, c)| is_legacy_char(position, c));
     let chars = || name.chars().enumerate();
 
     match escaping {
         NameEscaping::AllowUtf8 => name.to_owned(),
         NameEscaping::Underscores if is_legacy_name => name.to_owned(),
         NameEscaping::Underscores => {
-            chars().map(|(at, c)| if is_legacy_char(at, c) { c } else { '_' }).collect()
+            chars().map(|(position, c)| if is_legacy_char(position, c) { c } else { '_' }).collect()
         }
         // Legacy names are escaped too, so that `_` is not mistaken for an escape sequence.
-        NameEscaping::Dots => chars().fold(String::new(), |mut out, (at, c)| {
+        NameEscaping::Dots => chars().fold(String::new(), |mut out, (position, c)| {
             match c {
                 '_' => out.push_str("__"),
                 '.' => out.push_str("_dot_"),
-                c if is_legacy_char(at, c) => out.push(c),
+                c if is_legacy_char(position, c) => out.push(c),
                 _ => out.push_str("__"),
             }
             out
         }),
         NameEscaping::Values if is_legacy_name => name.to_owned(),
-        NameEscaping::Values => chars().fold("U__".to_owned(), |mut out, (at, c)| {
+        NameEscaping::Values => chars().fold("U__".to_owned(), |mut out, (position, c)| {
             match c {
                 '_' => out.push_str("__"),
-                c if is_legacy_char(at, c) => out.push(c),
+                c if is_legacy_char(position, c) => out.push(c),
                 c => out.push_str(&format!("_{:x}_", u32::from(c))),
             }
             out
@@ -393,21 +400,29 @@ mod tests {
     #[test]
     fn accept_header_selects_format_and_escaping() {
         let check = |accept: &str, format: ExpositionFormat, escaping: NameEscaping| {
-            assert_eq!(negotiate(accept), NegotiatedFormat { format, escaping }, "{accept}");
+            assert_eq!(
+                negotiate_federation_format(accept),
+                NegotiatedFormat { format, escaping },
+                "{accept}"
+            );
         };
         let text = ExpositionFormat::Prometheus;
         let utf8 = NameEscaping::AllowUtf8;
-        let plain = NameEscaping::Underscores;
+        let underscores = NameEscaping::Underscores;
 
-        check("", text, plain);
-        check("*/*", text, plain);
-        check("text/html;q=0", text, plain);
+        check("", text, underscores);
+        check("*/*", text, underscores);
+        check("text/html;q=0", text, underscores);
         check("text/plain;version=1.0.0;escaping=allow-utf-8", text, utf8);
-        check("application/openmetrics-text;version=1.0.0;q=0.6,text/plain;q=0.3,*/*;q=0.2", text, plain);
-        check("application/openmetrics-text;version=1.0.0", ExpositionFormat::OpenMetrics, plain);
-        check(&format!("{PROTOBUF};q=0.6,text/plain;q=0.5"), ExpositionFormat::Protobuf, plain);
-        check(&format!("{PROTOBUF};q=0.1,text/plain;q=0.5"), text, plain);
-        check("application/vnd.google.protobuf;q=0.6,*/*;q=0.1", text, plain);
+        check(
+            "application/openmetrics-text;version=1.0.0;q=0.6,text/plain;q=0.3,*/*;q=0.2",
+            text,
+            underscores,
+        );
+        check("application/openmetrics-text;version=1.0.0", ExpositionFormat::OpenMetrics, underscores);
+        check(&format!("{PROTOBUF};q=0.6,text/plain;q=0.5"), ExpositionFormat::Protobuf, underscores);
+        check(&format!("{PROTOBUF};q=0.1,text/plain;q=0.5"), text, underscores);
+        check("application/vnd.google.protobuf;q=0.6,*/*;q=0.1", text, underscores);
     }
 
     fn test_histogram(custom: bool, hint: ResetHint) -> Histogram {
@@ -424,7 +439,7 @@ mod tests {
     }
 
     fn expose_test_series(accept: &str) -> Vec<u8> {
-        let mut out = Exposition::new(negotiate(accept));
+        let mut out = Exposition::new(negotiate_federation_format(accept));
         out.add_series("a.b", [("c.d", "x\"\n")].into_iter(), Value::Float(1.5), 1_000);
         out.add_series(
             "h",
@@ -477,12 +492,12 @@ mod tests {
         let mut wire = WireReader::new(&bytes, "families");
         let mut found = Vec::new();
 
-        while !wire.is_done() {
+        while !wire.is_at_end() {
             let mut family = wire.read_message("family").unwrap();
             let mut name = "";
             let mut kind = 0;
             let mut metrics = 0;
-            while !family.is_done() {
+            while !family.is_at_end() {
                 match family.read_tag().unwrap() {
                     (1, _) => name = family.read_string().unwrap(),
                     (3, _) => kind = family.read_varint().unwrap(),

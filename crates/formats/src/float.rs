@@ -15,8 +15,9 @@ pub fn parse_float(text: &[u8]) -> Option<f64> {
     parse_plain_decimal(text).or_else(|| parse_general_float(text))
 }
 
-/// The fast path for a sign followed by up to 16 characters of digits and a dot. It divides two
-/// exactly representable floats, so the result is rounded only once.
+/// The fast path of [`parse_float`]: parses an optional minus sign followed by up to 16 characters
+/// of digits and a dot. It divides two exactly representable floats, so the result is rounded only
+/// once.
 fn parse_plain_decimal(text: &[u8]) -> Option<f64> {
     let (negative, digits) = match text {
         [b'-', rest @ ..] => (true, rest),
@@ -28,10 +29,10 @@ fn parse_plain_decimal(text: &[u8]) -> Option<f64> {
 
     let mut mantissa = 0u64;
     let mut dot = None;
-    for (at, byte) in digits.iter().enumerate() {
+    for (position, byte) in digits.iter().enumerate() {
         match byte {
             b'0'..=b'9' => mantissa = mantissa * 10 + u64::from(byte - b'0'),
-            b'.' if dot.is_none() => dot = Some(at),
+            b'.' if dot.is_none() => dot = Some(position),
             _ => return None,
         }
     }
@@ -59,7 +60,7 @@ fn parse_general_float(text: &[u8]) -> Option<f64> {
     if value.is_nan() {
         return (!signed).then_some(NORMAL_NAN);
     }
-    // "1e999" is out of range, "inf" is not.
+    // Reject a number that overflows to infinity, such as "1e999", but accept a literal "inf".
     if value.is_infinite() && !matches!(first, b'i' | b'I') {
         return None;
     }
@@ -89,7 +90,7 @@ pub fn format_float(value: f64) -> String {
 
 /// Formats a bucket boundary or quantile as OpenMetrics does: [`format_float`], with `.0` appended
 /// to integers.
-pub(crate) fn format_boundary(value: f64) -> String {
+pub(crate) fn format_bucket_boundary(value: f64) -> String {
     let mut text = format_float(value);
     if value.is_finite() && !text.contains(['.', 'e']) {
         text.push_str(".0");
@@ -103,7 +104,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn parsing_matches_go() {
+    fn float_parsing_matches_go() {
         let check = |text: &str, expected: Option<f64>| {
             let got = parse_float(text.as_bytes());
             assert_eq!(got.map(f64::to_bits), expected.map(f64::to_bits), "{text}: {got:?}");
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn formatting_matches_go() {
+    fn float_formatting_matches_go() {
         let check = |value: f64, text: &str| assert_eq!(format_float(value), text);
         check(0.0, "0");
         check(-0.0, "-0");
@@ -151,10 +152,10 @@ mod tests {
         check(f64::NEG_INFINITY, "-Inf");
         check(f64::NAN, "NaN");
 
-        assert_eq!(format_boundary(1.0), "1.0");
-        assert_eq!(format_boundary(0.25), "0.25");
-        assert_eq!(format_boundary(1e7), "1e+07");
-        assert_eq!(format_boundary(f64::INFINITY), "+Inf");
+        assert_eq!(format_bucket_boundary(1.0), "1.0");
+        assert_eq!(format_bucket_boundary(0.25), "0.25");
+        assert_eq!(format_bucket_boundary(1e7), "1e+07");
+        assert_eq!(format_bucket_boundary(f64::INFINITY), "+Inf");
     }
 
     proptest! {
@@ -166,7 +167,7 @@ mod tests {
         }
 
         #[test]
-        fn the_fast_path_agrees_with_the_slow_one(text in "-?[0-9]{0,9}\\.?[0-9]{0,9}") {
+        fn plain_decimal_fast_path_agrees_with_std_parsing(text in "-?[0-9]{0,9}\\.?[0-9]{0,9}") {
             if let Some(fast) = parse_plain_decimal(text.as_bytes()) {
                 prop_assert_eq!(fast.to_bits(), text.parse::<f64>().unwrap().to_bits());
             }

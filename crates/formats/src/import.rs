@@ -27,31 +27,31 @@ use model::seam::{BatchSeries, SeriesData, WriteBatch};
 use model::{Histogram, Labels, STALE_NAN_BITS, Sample, TimeRange};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub use compare::{Comparison, LOOKBACK_MS, compare, remove_stored};
+pub use compare::{Comparison, LOOKBACK_MS, compare_with_stored, remove_stored_samples};
 pub use counters::{CounterSample, counter_resets, counter_samples};
-pub use replicas::{fill_gaps, fill_gaps_unguarded, join_overlapping};
+pub use replicas::{fill_gaps, fill_gaps_without_reset_check, merge_overlapping_series};
 
 use crate::limits::DecodedSize;
-use crate::remote_read::put_histogram;
+use crate::remote_read::write_histogram_fields;
 use crate::remote_write::histogram;
 use crate::wire::{Kind, WireReader};
 use crate::wire_write::{WireWriter, encode_zigzag};
 use crate::{DecodeError, RequestLimits};
 
-/// All samples that a source has of one series in a time range.
+/// All samples that an import source has of one series in a time range.
 #[derive(Clone, Debug)]
 pub struct Series {
-    /// The time range that was read from the source.
+    /// The time range of the series that was read from the import source.
     pub range: TimeRange,
-    /// The labels and samples of the series.
+    /// The labels of the imported series, and its samples within `range`.
     pub data: SeriesData,
 }
 
-/// The memory size of a sample: timestamp, value and start timestamp.
+/// The memory size of a sample in bytes: timestamp, value and start timestamp.
 const SAMPLE_BYTES: usize = 24;
 
 /// Estimates the memory size of `data` in bytes. The encoded size is less than twice the estimate.
-pub fn estimate_memory(data: &SeriesData) -> usize {
+pub fn estimate_memory_bytes(data: &SeriesData) -> usize {
     let histograms: usize = data.histograms.iter().map(|(_, histogram)| histogram.memory_bytes()).sum();
     size_of::<Series>() + data.labels.as_bytes().len() + SAMPLE_BYTES * data.timestamps.len() + histograms
 }
@@ -76,7 +76,7 @@ pub fn positions_in_range(data: &SeriesData, range: TimeRange) -> Range<usize> {
     first..data.timestamps.partition_point(|timestamp| *timestamp <= range.until).max(first)
 }
 
-/// Whether the sample at a position is a staleness marker.
+/// Returns whether the sample of `data` at index `position` is a staleness marker.
 pub fn is_stale_at(data: &SeriesData, position: usize) -> bool {
     histogram_at(data, position)
         .map_or_else(|| data.values[position].to_bits() == STALE_NAN_BITS, |histogram| histogram.is_stale())
@@ -89,23 +89,23 @@ pub fn push_to_batch(batch: &mut WriteBatch, data: &SeriesData, range: TimeRange
         return;
     }
 
-    let floats = positions.clone().filter(|at| histogram_at(data, *at).is_none());
-    let histograms = positions.filter_map(|at| Some((at, histogram_at(data, at)?)));
+    let floats = positions.clone().filter(|position| histogram_at(data, *position).is_none());
+    let histograms = positions.filter_map(|position| Some((position, histogram_at(data, position)?)));
 
     let has_starts =
         !data.starts.is_empty() || !batch.starts.is_empty() || !batch.histogram_starts.is_empty();
     if has_starts {
-        let start = |at: usize| data.starts.get(at).copied().unwrap_or(0);
+        let start = |position: usize| data.starts.get(position).copied().unwrap_or(0);
         batch.starts.resize(batch.samples.len(), 0);
         batch.starts.extend(floats.clone().map(start));
         batch.histogram_starts.resize(batch.histograms.len(), 0);
-        batch.histogram_starts.extend(histograms.clone().map(|(at, _)| start(at)));
+        batch.histogram_starts.extend(histograms.clone().map(|(position, _)| start(position)));
     }
 
     batch.push(
         &data.labels,
-        floats.map(|at| Sample { timestamp: data.timestamps[at], value: data.values[at] }),
-        histograms.map(|(at, histogram)| (data.timestamps[at], Arc::clone(histogram))),
+        floats.map(|position| Sample { timestamp: data.timestamps[position], value: data.values[position] }),
+        histograms.map(|(position, histogram)| (data.timestamps[position], Arc::clone(histogram))),
     );
 }
 
@@ -147,7 +147,7 @@ fn histogram_at(data: &SeriesData, position: usize) -> Option<&Arc<Histogram>> {
 /// float, or the hash of a histogram. The key ignores counter reset hints, which storage derives,
 /// and whether a staleness marker is a histogram.
 #[inline]
-fn value_key(data: &SeriesData, position: usize) -> u64 {
+fn value_fingerprint(data: &SeriesData, position: usize) -> u64 {
     match histogram_at(data, position) {
         None => data.values[position].to_bits(),
         Some(histogram) if histogram.is_stale() => STALE_NAN_BITS,
@@ -155,14 +155,14 @@ fn value_key(data: &SeriesData, position: usize) -> u64 {
             let is_gauge = histogram.reset_hint == ResetHint::Gauge;
             let reset_hint = if is_gauge { ResetHint::Gauge } else { ResetHint::Unknown };
             let mut writer = WireWriter::default();
-            put_histogram(&mut writer, 0, &Histogram { reset_hint, ..Histogram::clone(histogram) });
+            write_histogram_fields(&mut writer, 0, &Histogram { reset_hint, ..Histogram::clone(histogram) });
             xxh3_64(&writer.out)
         }
     }
 }
 
 #[inline]
-fn start_at(data: &SeriesData, position: usize) -> i64 {
+fn start_timestamp_at(data: &SeriesData, position: usize) -> i64 {
     data.starts.get(position).copied().unwrap_or(0)
 }
 
@@ -170,9 +170,9 @@ fn start_at(data: &SeriesData, position: usize) -> i64 {
 /// Digests are additive, so the digest of a day does not depend on how the day was split.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest {
-    /// The number of float and histogram samples.
+    /// The number of float and histogram samples that the digest covers.
     pub samples: u64,
-    /// The wrapping sum of the samples' hashes.
+    /// The wrapping sum of the hashes of all samples that the digest covers.
     pub checksum: u64,
 }
 
@@ -182,8 +182,13 @@ impl Digest {
         let seed = xxh3_64(data.labels.as_bytes());
         let positions = positions_in_range(data, range);
         let mut digest = Self { samples: positions.len() as u64, checksum: 0 };
-        for at in positions {
-            let words = [data.timestamps[at] as u64, value_key(data, at), start_at(data, at) as u64];
+
+        for position in positions {
+            let words = [
+                data.timestamps[position] as u64,
+                value_fingerprint(data, position),
+                start_timestamp_at(data, position) as u64,
+            ];
             let hash = xxh3_64_with_seed(words.map(u64::to_le_bytes).as_flattened(), seed);
             digest.checksum = digest.checksum.wrapping_add(hash);
         }
@@ -217,7 +222,7 @@ pub fn encode(series: &[Series]) -> Vec<u8> {
             out.write_packed_doubles(5, &data.values);
             out.write_packed_varints(6, zigzag_deltas(&data.starts));
             for (position, histogram) in &data.histograms {
-                out.write_message(7, |out| put_histogram(out, i64::from(*position), histogram));
+                out.write_message(7, |out| write_histogram_fields(out, i64::from(*position), histogram));
             }
         });
     }
@@ -232,7 +237,7 @@ pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, Decode
     let mut wire = WireReader::new(body, "import request");
     let mut size = DecodedSize::new(limits);
     let mut series = Vec::new();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
                 size.add_bytes(size_of::<Series>())?;
@@ -240,7 +245,7 @@ pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, Decode
             }
             // Reject unknown fields, so that samples in a field added by a later version are not
             // silently lost.
-            _ => return Err(wire.error("unknown field")),
+            _ => return Err(wire.error_at_position("unknown field")),
         }
     }
     Ok(series)
@@ -249,12 +254,13 @@ pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, Decode
 fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Series, DecodeError> {
     let mut range = TimeRange { after: 0, until: 0 };
     let mut data = SeriesData::default();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
                 let bytes = &wire.buf[wire.read_byte_range()?];
                 size.add_bytes(bytes.len())?;
-                data.labels = Labels::from_canonical(bytes).map_err(|_| wire.error("invalid labels"))?;
+                data.labels =
+                    Labels::from_canonical(bytes).map_err(|_| wire.error_at_position("invalid labels"))?;
             }
             (2, Kind::Varint) => range.after = crate::wire::decode_zigzag(wire.read_varint()?),
             (3, Kind::Varint) => range.until = crate::wire::decode_zigzag(wire.read_varint()?),
@@ -276,7 +282,7 @@ fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Ser
                 size.add_histogram(&histogram)?;
                 data.histograms.push((u32::try_from(position).unwrap_or(u32::MAX), Arc::new(histogram)));
             }
-            _ => return Err(wire.error("unknown field")),
+            _ => return Err(wire.error_at_position("unknown field")),
         }
     }
 
@@ -288,7 +294,9 @@ fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Ser
         && data.histograms.is_sorted_by(|a, b| a.0 < b.0)
         && data.histograms.last().is_none_or(|(position, _)| (*position as usize) < count);
     if !is_consistent {
-        return Err(wire.error("columns that differ in length, do not ascend or leave the time range"));
+        return Err(
+            wire.error_at_position("columns that differ in length, do not ascend or leave the time range")
+        );
     }
     Ok(Series { range, data })
 }

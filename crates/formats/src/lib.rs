@@ -5,9 +5,9 @@
 //! Allocations are bounded by the size of the input and by [`RequestLimits`], and no input causes a
 //! panic.
 //!
-//! Reading order: [`remote_write`] (over [`snappy`] and the protobuf reader in `wire`), [`text`],
+//! Reading order: [`remote_write`] (over [`fuzz_snappy`] and the protobuf reader in `wire`), [`text`],
 //! [`protobuf`], [`otlp`] (over [`gzip`]), [`buckets`] (layouts of native histograms),
-//! [`negotiate`], [`tsdb`] (Prometheus's blocks), [`import`].
+//! [`negotiate_federation_format`], [`tsdb`] (Prometheus's blocks), [`import`].
 //!
 //! # Write batches
 //!
@@ -40,14 +40,15 @@ pub use limits::RequestLimits;
 /// been used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// A limit would be exceeded.
+    /// The input exceeds a limit on a size or a count.
     #[error("{what}: {found} is over the limit of {limit}")]
     TooLarge {
-        /// The name of the quantity that exceeds the limit.
+        /// The name of the quantity that exceeds its limit, such as "decompressed body in bytes".
         what: &'static str,
-        /// A lower bound of the actual amount.
+        /// The size or count reached when decoding stopped. The input's actual amount may be
+        /// higher.
         found: u64,
-        /// The maximum allowed amount.
+        /// The maximum size or count that the input may have.
         limit: u64,
     },
     /// A request would take more memory than [`RequestLimits::max_decoded_bytes`].
@@ -68,17 +69,17 @@ pub enum DecodeError {
     /// The protobuf message is truncated or does not match its schema.
     #[error("protobuf: {problem} in {place} at offset {offset}")]
     Wire {
-        /// The message or field, as in `timeseries.samples`.
+        /// The protobuf message or field that contains the error, such as `timeseries.samples`.
         place: &'static str,
-        /// Offset in the decompressed body.
+        /// The byte offset of the error in the decompressed body.
         offset: usize,
-        /// A description of the error.
+        /// A description of what is wrong with the protobuf encoding.
         problem: &'static str,
     },
     /// Exposition text that does not follow its grammar.
     #[error("line {line}: {problem}")]
     Text {
-        /// The 1-based line number.
+        /// The line of the exposition that contains the syntax error, starting at 1.
         line: usize,
         /// A description of the error, with a short excerpt of the input.
         problem: String,
@@ -88,10 +89,10 @@ pub enum DecodeError {
     Histogram {
         /// The name of the histogram's metric family.
         family: String,
-        /// A description of the inconsistency.
+        /// A description of what is inconsistent in the histogram.
         problem: String,
     },
-    /// A header has an invalid or unsupported value.
+    /// An HTTP header, such as `Content-Type`, has an invalid or unsupported value.
     #[error("{0}")]
     Header(String),
 }

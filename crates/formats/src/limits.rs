@@ -24,7 +24,7 @@ impl RequestLimits {
 }
 
 impl Default for RequestLimits {
-    /// Returns a limit of 32 MiB.
+    /// Returns the default limit on the size of a request body, 32 MiB.
     fn default() -> Self {
         Self { max_bytes: 32 << 20 }
     }
@@ -38,8 +38,8 @@ pub(crate) struct DecodedSize {
 }
 
 impl DecodedSize {
-    /// The size of a series in bytes, excluding its labels and including the overhead of routing
-    /// it.
+    /// The estimated memory size of a decoded series in bytes, excluding its labels and including
+    /// the overhead of routing it.
     pub(crate) const SERIES_BYTES: usize = 96;
     /// The size of a float sample with its start timestamp, in bytes.
     pub(crate) const SAMPLE_BYTES: usize = 24;

@@ -9,20 +9,20 @@ use crate::DecodeError;
 /// A format that a scrape can request, named as in `scrape_protocols` in the configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ScrapeProtocol {
-    /// `PrometheusProto`
+    /// The delimited protobuf exposition format, configured as `PrometheusProto`.
     PrometheusProto,
-    /// `PrometheusText0.0.4`
+    /// Version 0.0.4 of Prometheus's text format, configured as `PrometheusText0.0.4`.
     PrometheusText0_0_4,
-    /// `PrometheusText1.0.0`
+    /// Version 1.0.0 of Prometheus's text format, configured as `PrometheusText1.0.0`.
     PrometheusText1_0_0,
-    /// `OpenMetricsText0.0.1`
+    /// Version 0.0.1 of the OpenMetrics text format, configured as `OpenMetricsText0.0.1`.
     OpenMetricsText0_0_1,
-    /// `OpenMetricsText1.0.0`
+    /// Version 1.0.0 of the OpenMetrics text format, configured as `OpenMetricsText1.0.0`.
     OpenMetricsText1_0_0,
 }
 
 impl ScrapeProtocol {
-    /// All protocols, in the order in which upstream lists them in error messages.
+    /// All scrape protocols, in the order in which Prometheus lists them in error messages.
     pub const ALL: [Self; 5] = [
         Self::OpenMetricsText0_0_1,
         Self::OpenMetricsText1_0_0,
@@ -31,7 +31,7 @@ impl ScrapeProtocol {
         Self::PrometheusText1_0_0,
     ];
 
-    /// Upstream's default protocols, in order of preference.
+    /// Prometheus's default scrape protocols, in order of preference.
     pub const DEFAULT: [Self; 4] = [
         Self::OpenMetricsText1_0_0,
         Self::OpenMetricsText0_0_1,
@@ -49,12 +49,12 @@ impl ScrapeProtocol {
         Self::PrometheusText0_0_4,
     ];
 
-    /// Looks up a protocol by its name in the configuration file.
+    /// Looks up a scrape protocol by its name in `scrape_protocols`.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|protocol| protocol.name() == name)
     }
 
-    /// Returns the protocol's name in the configuration file.
+    /// Returns the scrape protocol's name as it is written in `scrape_protocols`.
     pub fn name(self) -> &'static str {
         match self {
             Self::PrometheusProto => "PrometheusProto",
@@ -78,7 +78,7 @@ impl ScrapeProtocol {
     }
 
     /// Returns the exposition format of a response in this protocol.
-    pub fn format(self) -> ExpositionFormat {
+    pub fn exposition_format(self) -> ExpositionFormat {
         match self {
             Self::PrometheusProto => ExpositionFormat::Protobuf,
             Self::PrometheusText0_0_4 | Self::PrometheusText1_0_0 => ExpositionFormat::Prometheus,
@@ -90,9 +90,9 @@ impl ScrapeProtocol {
 /// The format of an exposition, which determines its parser.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ExpositionFormat {
-    /// Prometheus's text format.
+    /// Prometheus's text exposition format, served as `text/plain`.
     Prometheus,
-    /// OpenMetrics text.
+    /// The OpenMetrics text format, served as `application/openmetrics-text`.
     OpenMetrics,
     /// Delimited protobuf (`io.prometheus.client.MetricFamily`).
     Protobuf,
@@ -101,7 +101,7 @@ pub enum ExpositionFormat {
 /// Builds the `Accept` header of a scrape from `protocols`, in order of preference. `escaping` is
 /// the escaping scheme (`allow-utf-8`, `underscores`, …) to request for the formats that support
 /// one.
-pub fn accept_header(protocols: &[ScrapeProtocol], escaping: &str) -> String {
+pub fn build_scrape_accept_header(protocols: &[ScrapeProtocol], escaping: &str) -> String {
     let mut weight = ScrapeProtocol::ALL.len() + 1;
     let mut header = String::new();
     for protocol in protocols {
@@ -119,11 +119,11 @@ pub fn accept_header(protocols: &[ScrapeProtocol], escaping: &str) -> String {
 
 /// Returns the format of a scrape response from its `Content-Type` (empty if absent), and a warning
 /// if `fallback` was used. Fails if the media type is unknown and there is no fallback.
-pub fn scrape_format(
+pub fn detect_scrape_format(
     content_type: &str,
     fallback: Option<ScrapeProtocol>,
 ) -> Result<(ExpositionFormat, Option<String>), DecodeError> {
-    let recognized = match media_type(content_type).as_deref() {
+    let recognized = match parse_media_type(content_type).as_deref() {
         Some("application/openmetrics-text") => Some(ExpositionFormat::OpenMetrics),
         Some("application/vnd.google.protobuf") => Some(ExpositionFormat::Protobuf),
         Some("text/plain") => Some(ExpositionFormat::Prometheus),
@@ -134,7 +134,7 @@ pub fn scrape_format(
     }
 
     let excerpt = first_chars(content_type, 200);
-    let problem = match (content_type.is_empty(), media_type(content_type)) {
+    let problem = match (content_type.is_empty(), parse_media_type(content_type)) {
         (true, _) => "non-compliant scrape target sending blank Content-Type".to_owned(),
         (false, None) => format!("cannot parse Content-Type {excerpt:?}"),
         (false, Some(_)) => format!("received unsupported Content-Type {excerpt:?}"),
@@ -142,7 +142,7 @@ pub fn scrape_format(
     match fallback {
         Some(protocol) => {
             let warning = format!("{problem}, using fallback_scrape_protocol {:?}", protocol.name());
-            Ok((protocol.format(), Some(warning)))
+            Ok((protocol.exposition_format(), Some(warning)))
         }
         None => Err(DecodeError::Header(format!(
             "{problem} and no fallback_scrape_protocol specified for target"
@@ -155,12 +155,12 @@ pub fn scrape_format(
 pub fn negotiate_text_format(accept: &str) -> ExpositionFormat {
     let mut best = (0.0, ExpositionFormat::Prometheus);
     for range in accept.split(',') {
-        let format = match media_type(range).as_deref() {
+        let format = match parse_media_type(range).as_deref() {
             Some("application/openmetrics-text") => ExpositionFormat::OpenMetrics,
             Some("text/plain" | "text/*" | "*/*") => ExpositionFormat::Prometheus,
             _ => continue,
         };
-        let quality = find_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
+        let quality = find_header_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
         if quality > best.0 {
             best = (quality, format);
         }
@@ -181,7 +181,7 @@ pub fn content_type(format: ExpositionFormat) -> &'static str {
     }
 }
 
-/// The message that a remote write carries.
+/// The version of the remote write protocol, which determines the protobuf message of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WriteProtocol {
     /// `prometheus.WriteRequest` (remote write 1.0).
@@ -199,19 +199,21 @@ pub fn parse_write_protocol(content_type: &str) -> Result<WriteProtocol, DecodeE
     }
 
     let excerpt = first_chars(content_type, 200);
-    if media_type(content_type).as_deref() != Some("application/x-protobuf") {
+    if parse_media_type(content_type).as_deref() != Some("application/x-protobuf") {
         return Err(DecodeError::Header(format!(
             "expected application/x-protobuf as the first (media) part, got {excerpt:?} content-type"
         )));
     }
-    if let Some(part) = split_parameters(content_type).find(|part| !part.is_empty() && !part.contains('=')) {
+    if let Some(part) =
+        split_header_parameters(content_type).find(|part| !part.is_empty() && !part.contains('='))
+    {
         let part = first_chars(part, 200);
         return Err(DecodeError::Header(format!(
             "expected parameters to be key-values, got {part:?} in {excerpt:?} content-type"
         )));
     }
 
-    match find_parameter(content_type, "proto").as_deref() {
+    match find_header_parameter(content_type, "proto").as_deref() {
         None | Some("prometheus.WriteRequest") => Ok(WriteProtocol::V1),
         Some("io.prometheus.write.v2.Request") => Ok(WriteProtocol::V2),
         Some(_) => {
@@ -222,25 +224,25 @@ pub fn parse_write_protocol(content_type: &str) -> Result<WriteProtocol, DecodeE
 
 /// Returns the lower-case media type of a header value without its parameters, or `None` if it is
 /// malformed.
-pub(crate) fn media_type(header: &str) -> Option<String> {
+pub(crate) fn parse_media_type(header: &str) -> Option<String> {
     let kind = header.split(';').next()?.trim();
-    let (first, second) = kind.split_once('/')?;
+    let (top_level_type, subtype) = kind.split_once('/')?;
     let is_token = |text: &str| {
         !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic() && !b"()<>@,;:\\\"/[]?=".contains(&b))
     };
-    (is_token(first) && is_token(second)).then(|| kind.to_ascii_lowercase())
+    (is_token(top_level_type) && is_token(subtype)).then(|| kind.to_ascii_lowercase())
 }
 
 /// Returns the value of the header parameter `name`, without quotes.
-pub(crate) fn find_parameter(header: &str, name: &str) -> Option<String> {
-    split_parameters(header).find_map(|part| {
+pub(crate) fn find_header_parameter(header: &str, name: &str) -> Option<String> {
+    split_header_parameters(header).find_map(|part| {
         let (key, value) = part.split_once('=')?;
         key.trim().eq_ignore_ascii_case(name).then(|| value.trim().trim_matches('"').to_owned())
     })
 }
 
 /// Returns the parameters after the media type, split at semicolons outside quotes.
-fn split_parameters(header: &str) -> impl Iterator<Item = &str> {
+fn split_header_parameters(header: &str) -> impl Iterator<Item = &str> {
     let mut quoted = false;
     let mut escaped = false;
     let parts = header.split(move |character| {
@@ -259,13 +261,13 @@ mod tests {
     #[test]
     fn accept_headers_match_upstream() {
         assert_eq!(
-            accept_header(&ScrapeProtocol::DEFAULT, "allow-utf-8"),
+            build_scrape_accept_header(&ScrapeProtocol::DEFAULT, "allow-utf-8"),
             "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6,\
              application/openmetrics-text;version=0.0.1;q=0.5,\
              text/plain;version=1.0.0;escaping=allow-utf-8;q=0.4,\
              text/plain;version=0.0.4;q=0.3,*/*;q=0.2"
         );
-        assert_eq!(accept_header(&[], "underscores"), "*/*;q=0.6");
+        assert_eq!(build_scrape_accept_header(&[], "underscores"), "*/*;q=0.6");
         for protocol in ScrapeProtocol::ALL {
             assert_eq!(ScrapeProtocol::from_name(protocol.name()), Some(protocol));
         }
@@ -275,7 +277,7 @@ mod tests {
     #[test]
     fn scrape_format_follows_content_type_or_fallback() {
         let check = |header: &str, fallback, expected: &str| {
-            let got = match scrape_format(header, fallback) {
+            let got = match detect_scrape_format(header, fallback) {
                 Ok((format, warning)) => format!("{format:?} {}", warning.unwrap_or_default()),
                 Err(error) => error.to_string(),
             };
@@ -315,7 +317,10 @@ mod tests {
         check("", ExpositionFormat::Prometheus);
         check("*/*", ExpositionFormat::Prometheus);
         check("text/html,*/*;q=0.8", ExpositionFormat::Prometheus);
-        check(&accept_header(&ScrapeProtocol::DEFAULT, "allow-utf-8"), ExpositionFormat::OpenMetrics);
+        check(
+            &build_scrape_accept_header(&ScrapeProtocol::DEFAULT, "allow-utf-8"),
+            ExpositionFormat::OpenMetrics,
+        );
         check(
             "text/plain;version=0.0.4;q=0.9,application/openmetrics-text;q=0.1",
             ExpositionFormat::Prometheus,

@@ -38,28 +38,31 @@ use crate::{DecodeError, RequestLimits};
 /// The encoding of an OTLP request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OtlpEncoding {
-    /// `application/x-protobuf`
+    /// Binary protobuf, with the content type `application/x-protobuf`.
     Protobuf,
-    /// `application/json`
+    /// OTLP's JSON encoding, with the content type `application/json`.
     Json,
 }
 
-/// The strategy for translating names (`translation_strategy` in the configuration file).
+/// The strategy for translating OTLP metric and attribute names (`translation_strategy` in the
+/// configuration file).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Strategy {
-    /// Characters outside of `[a-zA-Z0-9_:]` become `_`; unit and type are appended.
+    /// In names, characters outside of `[a-zA-Z0-9_:]` become `_`. Unit and type suffixes are
+    /// appended to metric names.
     #[default]
     UnderscoreEscapingWithSuffixes,
-    /// Characters outside of `[a-zA-Z0-9_:]` become `_`; nothing is appended.
+    /// In names, characters outside of `[a-zA-Z0-9_:]` become `_`. No unit or type suffix is
+    /// appended.
     UnderscoreEscapingWithoutSuffixes,
-    /// Characters are not escaped; unit and type are appended.
+    /// Names are not escaped, but unit and type suffixes are appended to metric names.
     NoUTF8EscapingWithSuffixes,
-    /// Names are left unchanged.
+    /// OTLP metric and attribute names are used unchanged, without escaping or suffixes.
     NoTranslation,
 }
 
 impl Strategy {
-    /// All strategies, in the order of the documentation.
+    /// All OTLP translation strategies, in the order in which the documentation lists them.
     pub const ALL: [Self; 4] = [
         Self::UnderscoreEscapingWithSuffixes,
         Self::UnderscoreEscapingWithoutSuffixes,
@@ -67,7 +70,7 @@ impl Strategy {
         Self::NoTranslation,
     ];
 
-    /// Returns the strategy's name in the configuration file.
+    /// Returns the strategy's name as it is written in `otlp.translation_strategy`.
     pub fn name(self) -> &'static str {
         match self {
             Self::UnderscoreEscapingWithSuffixes => "UnderscoreEscapingWithSuffixes",
@@ -91,9 +94,9 @@ impl Strategy {
 /// Which resource attributes become labels of every series.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PromotedAttributes {
-    /// Only the listed attributes.
+    /// Promotes only the listed resource attributes to labels.
     Only(BTreeSet<String>),
-    /// All attributes except the listed ones.
+    /// Promotes all resource attributes except the listed ones to labels.
     AllExcept(BTreeSet<String>),
 }
 
@@ -122,7 +125,7 @@ pub enum DeltaMode {
 /// matches upstream's defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// How names are translated.
+    /// How OTLP metric and attribute names are translated to Prometheus names.
     pub strategy: Strategy,
     /// Which resource attributes become labels.
     pub promote: PromotedAttributes,
@@ -132,9 +135,9 @@ pub struct Settings {
     pub convert_histograms: bool,
     /// Add name, version, schema URL and attributes of the scope as `otel_scope_…` labels.
     pub promote_scope: bool,
-    /// When escaping: put `key` before label names that begin with one underscore.
+    /// Whether escaping prefixes `key` to label names that begin with a single underscore.
     pub sanitize_underscore: bool,
-    /// When escaping: keep runs of underscores in label names.
+    /// Whether escaping keeps consecutive underscores in label names instead of collapsing them.
     pub keep_underscores: bool,
     /// Add the labels `__type__` and `__unit__` to series. Set by a feature flag, not in the
     /// configuration file.
@@ -170,7 +173,7 @@ pub struct Context {
     pub tenant: TenantId,
     /// The current time in milliseconds. Exemplars more than ten minutes in the future are dropped.
     pub now_ms: i64,
-    /// The size limits of the request.
+    /// The size limits that the OTLP request must stay within.
     pub limits: RequestLimits,
 }
 
@@ -179,13 +182,14 @@ pub struct Context {
 pub struct TranslatedRequest {
     /// All metadata, and the series of the translated points that are not in `deltas`.
     pub batch: WriteBatch,
-    /// The series of the points that are to be accumulated.
+    /// The series of the data points with delta temporality, which must still be added to running
+    /// totals.
     pub deltas: WriteBatch,
     /// The number of data points in the request.
     pub points: u64,
     /// The number of rejected data points.
     pub rejected: u64,
-    /// The first few distinct error messages.
+    /// The first few distinct error messages about data that was dropped from the OTLP request.
     pub reasons: Vec<String>,
     /// The number of dropped items and the first error message, by reason. The reasons are
     /// `temporality`, `no_value` and `invalid_point` for points, `invalid_exemplar` and
@@ -197,7 +201,7 @@ pub struct TranslatedRequest {
 
 /// Translates an OTLP request. Fails if the request is malformed or exceeds a limit. An invalid
 /// data point is rejected individually.
-pub fn translate(
+pub fn translate_otlp_request(
     body: &[u8],
     encoding: OtlpEncoding,
     context: &Context,
@@ -206,15 +210,15 @@ pub fn translate(
     crate::check_limit("body in bytes", body.len(), i32::MAX as usize)?;
     let message = match encoding {
         OtlpEncoding::Protobuf => Cow::Borrowed(body),
-        OtlpEncoding::Json => Cow::Owned(json::to_protobuf(body)?),
+        OtlpEncoding::Json => Cow::Owned(json::transcode_to_protobuf(body)?),
     };
-    request::translate(&message, context, settings)
+    request::translate_protobuf_request(&message, context, settings)
 }
 
 /// Returns the OTLP encoding for a `Content-Type`. Fails on any other media type, which the caller
 /// should report as HTTP 415.
 pub fn encoding_from_content_type(content_type: &str) -> Result<OtlpEncoding, DecodeError> {
-    match crate::negotiate::media_type(content_type).as_deref() {
+    match crate::negotiate::parse_media_type(content_type).as_deref() {
         Some("application/x-protobuf") => Ok(OtlpEncoding::Protobuf),
         Some("application/json") => Ok(OtlpEncoding::Json),
         _ => {

@@ -24,10 +24,11 @@ pub use stream::{ChunkedSeries, read_frame};
 
 use crate::wire_write::{WireWriter, encode_zigzag};
 
-/// The `Content-Type` of a response with samples. Its `Content-Encoding` is `snappy`.
+/// The `Content-Type` of a non-streamed remote read response with samples. Its `Content-Encoding`
+/// is `snappy`.
 pub const SAMPLES_CONTENT_TYPE: &str = "application/x-protobuf";
 
-/// The `Content-Type` of a streamed response.
+/// The `Content-Type` of a streamed remote read response with chunks.
 pub const CHUNKS_CONTENT_TYPE: &str = "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse";
 
 /// Returns `labels` plus the `external` labels that the series does not already have, sorted by
@@ -43,11 +44,11 @@ pub fn merge_external_labels<'l>(labels: &'l Labels, external: &'l Labels) -> Ve
 /// `external`.
 pub fn encode_time_series(data: &SeriesData, external: &Labels) -> Vec<u8> {
     let mut writer = WireWriter::default();
-    put_labels(&mut writer, &merge_external_labels(&data.labels, external));
+    write_labels(&mut writer, &merge_external_labels(&data.labels, external));
     let mut histograms = data.histograms.iter().peekable();
     for (index, (timestamp, value)) in data.timestamps.iter().zip(&data.values).enumerate() {
         if let Some((_, histogram)) = histograms.next_if(|(position, _)| *position as usize == index) {
-            writer.write_message(4, |out| put_histogram(out, *timestamp, histogram));
+            writer.write_message(4, |out| write_histogram_fields(out, *timestamp, histogram));
             continue;
         }
         writer.write_message(2, |out| {
@@ -75,7 +76,7 @@ pub fn encode_response(results: &[Vec<Vec<u8>>]) -> Vec<u8> {
 
 /// Appends the frames of one series to `out`. Each frame consists of a length, a checksum and a
 /// `prometheus.ChunkedReadResponse` with at least one chunk and at most about `max_frame_bytes`.
-pub fn put_frames(
+pub fn write_chunked_frames(
     out: &mut Vec<u8>,
     labels: &[(&str, &str)],
     chunks: &[Chunk],
@@ -95,7 +96,7 @@ pub fn put_frames(
 
         let mut writer = WireWriter { out: Vec::with_capacity(bytes) };
         writer.write_message(1, |series| {
-            put_labels(series, labels);
+            write_labels(series, labels);
             for chunk in frame_chunks {
                 series.write_message(2, |out| {
                     out.write_uint(1, chunk.min_time as u64);
@@ -119,7 +120,7 @@ fn varint_len(value: usize) -> usize {
     (value.max(1).ilog2() / 7 + 1) as usize
 }
 
-fn put_labels(writer: &mut WireWriter, labels: &[(&str, &str)]) {
+fn write_labels(writer: &mut WireWriter, labels: &[(&str, &str)]) {
     for (name, value) in labels {
         writer.write_message(1, |out| {
             out.write_bytes(1, name.as_bytes());
@@ -154,7 +155,7 @@ fn bucket_deltas(buckets: &[f64]) -> impl Iterator<Item = i64> + '_ {
 }
 
 /// Writes the fields of a `prometheus.Histogram`.
-pub(crate) fn put_histogram(out: &mut WireWriter, timestamp: i64, histogram: &Histogram) {
+pub(crate) fn write_histogram_fields(out: &mut WireWriter, timestamp: i64, histogram: &Histogram) {
     let is_integer = is_integer_histogram(histogram);
     if is_integer {
         out.write_uint_always(1, histogram.count as u64);
@@ -170,7 +171,7 @@ pub(crate) fn put_histogram(out: &mut WireWriter, timestamp: i64, histogram: &Hi
         out.write_double_always(7, histogram.zero_count);
     }
 
-    let put_spans = |out: &mut WireWriter, field: u32, spans: &[Span]| {
+    let write_spans = |out: &mut WireWriter, field: u32, spans: &[Span]| {
         for span in spans {
             out.write_message(field, |out| {
                 out.write_sint(1, i64::from(span.offset));
@@ -178,14 +179,14 @@ pub(crate) fn put_histogram(out: &mut WireWriter, timestamp: i64, histogram: &Hi
             });
         }
     };
-    put_spans(out, 8, &histogram.negative_spans);
+    write_spans(out, 8, &histogram.negative_spans);
     if is_integer {
         out.write_packed_varints(9, bucket_deltas(&histogram.negative_buckets).map(encode_zigzag));
     } else {
         out.write_packed_doubles(10, &histogram.negative_buckets);
     }
 
-    put_spans(out, 11, &histogram.positive_spans);
+    write_spans(out, 11, &histogram.positive_spans);
     if is_integer {
         out.write_packed_varints(12, bucket_deltas(&histogram.positive_buckets).map(encode_zigzag));
     } else {

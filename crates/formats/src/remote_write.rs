@@ -24,11 +24,12 @@ pub use v1::decode_labels as decode_labels_v1;
 /// A decoded remote write request, with a summary of the items that could not be decoded.
 #[derive(Clone, Debug)]
 pub struct DecodedRequest {
-    /// The decoded series and metadata.
+    /// The series and metadata that were decoded from the remote write request.
     pub batch: WriteBatch,
-    /// The items of the request that are not in `batch`.
+    /// The series and exemplars of the request that could not be decoded and are not in `batch`.
     pub skipped: SkippedItems,
-    /// The estimated memory size in bytes with all labels expanded, excluding the body.
+    /// The estimated memory size of the decoded request in bytes, with all labels expanded and
+    /// excluding the body.
     pub bytes: usize,
 }
 
@@ -45,7 +46,7 @@ pub struct SkippedItems {
 }
 
 impl SkippedItems {
-    /// The maximum number of error messages kept.
+    /// The maximum number of error messages about skipped items that are kept per request.
     const MAX_MESSAGES: usize = 3;
 
     fn record_error(&mut self, series_index: usize, problem: &str) {
@@ -64,7 +65,7 @@ pub fn decode_v1(body: Vec<u8>, tenant: TenantId) -> Result<WriteBatch, DecodeEr
 /// Decodes a remote write 1.0 body (`prometheus.WriteRequest`). Label regions hold the label fields
 /// in wire format. Fails if the protobuf is malformed outside of labels or exceeds the limits.
 /// Invalid labels are detected only when they are decoded, so they affect only their own series.
-pub fn decode_v1_limited(
+pub fn decode_v1_with_limits(
     body: Vec<u8>,
     tenant: TenantId,
     limits: &RequestLimits,

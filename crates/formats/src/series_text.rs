@@ -3,8 +3,8 @@
 
 use model::relabel::NameScheme;
 
-/// Appends the series `name` with `labels`, in their order.
-pub(crate) fn push_series<'a>(
+/// Appends the series text `name{label="value",…}` to `out`, keeping the order of `labels`.
+pub(crate) fn push_series_text<'a>(
     out: &mut String,
     name: &str,
     labels: impl Iterator<Item = (&'a str, &'a str)>,
@@ -56,7 +56,7 @@ mod tests {
 
     fn format_series(name: &str, labels: &[(&str, &str)]) -> String {
         let mut out = String::new();
-        push_series(&mut out, name, labels.iter().copied());
+        push_series_text(&mut out, name, labels.iter().copied());
         out
     }
 

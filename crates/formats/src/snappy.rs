@@ -48,7 +48,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn blocks_round_trip() {
+    fn snappy_blocks_round_trip() {
         let text = b"isobar ".repeat(1000);
         assert_eq!(decompress(&compress(&text).unwrap(), 0).unwrap(), text);
         assert_eq!(decompress(&compress(b"").unwrap(), 1).unwrap(), b"");
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn declared_lengths_are_checked_first() {
+    fn declared_length_is_checked_before_decompressing() {
         let four_gib = [0xff, 0xff, 0xff, 0xff, 0x0f];
         let check = |body: &[u8], limit, expected: &str| {
             assert_eq!(decompress(body, limit).unwrap_err().to_string(), expected);
@@ -71,7 +71,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_never_panics(body in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn decompressing_random_bytes_never_panics(body in proptest::collection::vec(any::<u8>(), 0..300)) {
             if let Ok(out) = decompress(&body, 1000) {
                 prop_assert!(out.len() <= 1000);
             }

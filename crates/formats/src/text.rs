@@ -7,7 +7,7 @@
 //! instead of silently ending the input, and label names that are not UTF-8 are rejected
 //! immediately.
 //!
-//! [`prometheus`] and [`openmetrics`] implement the grammars on top of `scan`. [`labels`] decodes
+//! [`prometheus`] and [`fuzz_openmetrics`] implement the grammars on top of `scan`. [`labels`] decodes
 //! series text into labels, and [`custom`] converts classic histograms to custom buckets.
 //! [`Template`] reads only the values of an otherwise unchanged exposition, and [`mod@write`]
 //! writes expositions.
@@ -39,8 +39,8 @@ pub enum TextFormat {
     OpenMetrics,
 }
 
-/// A piece of text in which `\\`, `\n` and (not in a help text of Prometheus's format) `\"` stand for other
-/// characters.
+/// Text from an exposition that may still contain the escape sequences `\\`, `
+/// ` and `\"`. In a help text of Prometheus's format, `\"` is not an escape sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Escaped<'a> {
     raw: &'a str,
@@ -49,40 +49,40 @@ pub struct Escaped<'a> {
 
 impl<'a> Escaped<'a> {
     /// Returns the text as written in the exposition, with its escape sequences.
-    pub fn raw(self) -> &'a str {
+    pub fn as_escaped_str(self) -> &'a str {
         self.raw
     }
 
     /// Returns the unescaped text. Allocates only if the text contains an escape sequence.
-    pub fn unescaped(self) -> Cow<'a, str> {
-        labels::unescape(self.raw, self.escapes_quotes)
+    pub fn to_unescaped(self) -> Cow<'a, str> {
+        labels::unescape_text(self.raw, self.escapes_quotes)
     }
 }
 
-/// One entry of an exposition.
+/// One parsed line of a text exposition: a sample, or the metadata of a metric family.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Entry<'a> {
-    /// A sample.
+    /// A sample line: a series with its value and optional timestamp.
     Series(SeriesEntry<'a>),
-    /// The type of a family.
+    /// A `# TYPE` line, which declares the type of a metric family.
     Type {
-        /// The family's name.
+        /// The metric family that the `# TYPE` line describes.
         family: Escaped<'a>,
-        /// The metric type.
+        /// The declared type of the metric family, such as counter or histogram.
         kind: MetricKind,
     },
-    /// The help text of a family.
+    /// A `# HELP` line, which gives the help text of a metric family.
     Help {
-        /// The family's name.
+        /// The metric family that the `# HELP` line describes.
         family: Escaped<'a>,
-        /// The help text, still escaped.
+        /// The metric family's help text, with its escape sequences still in place.
         help: Escaped<'a>,
     },
-    /// The unit of a family (OpenMetrics only).
+    /// A `# UNIT` line, which gives the unit of a metric family (OpenMetrics only).
     Unit {
-        /// The family's name.
+        /// The metric family that the `# UNIT` line describes.
         family: Escaped<'a>,
-        /// The unit, which may be empty.
+        /// The metric family's unit, such as `seconds`. It may be empty.
         unit: &'a str,
     },
 }
@@ -96,9 +96,9 @@ pub struct SeriesEntry<'a> {
     /// The type from the most recent `TYPE` line, even if that was for another family (as
     /// upstream). It determines how `le` and `quantile` are normalised.
     pub kind: MetricKind,
-    /// The value; a NaN is [`crate::NORMAL_NAN`].
+    /// The sample's value. Any NaN is replaced with [`crate::NORMAL_NAN`].
     pub value: f64,
-    /// The timestamp in milliseconds, if present.
+    /// The sample's timestamp in milliseconds, or `None` if the line has none.
     pub timestamp: Option<i64>,
     /// The sample's exemplar (OpenMetrics only).
     pub exemplar: Option<ExemplarEntry<'a>>,
@@ -107,11 +107,11 @@ pub struct SeriesEntry<'a> {
 /// An exemplar of an exposition, with its labels not yet decoded.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ExemplarEntry<'a> {
-    /// The label list, including its braces.
+    /// The exemplar's label list as written in the exposition, including its braces.
     labels: &'a str,
-    /// The observed value; a NaN is [`crate::NORMAL_NAN`].
+    /// The exemplar's observed value. Any NaN is replaced with [`crate::NORMAL_NAN`].
     pub value: f64,
-    /// The timestamp in milliseconds, if present.
+    /// The exemplar's timestamp in milliseconds, or `None` if the exposition gives none.
     pub timestamp: Option<i64>,
 }
 
@@ -132,32 +132,32 @@ pub struct Parser<'a> {
     cursor: Cursor<'a>,
     format: TextFormat,
     kind: MetricKind,
-    ended: bool,
+    has_ended: bool,
 }
 
 impl<'a> Parser<'a> {
-    /// Creates a parser at the start of `body`.
+    /// Creates a parser that reads the exposition `body` in `format` from its start.
     pub fn new(body: &'a [u8], format: TextFormat) -> Self {
-        Self { cursor: Cursor::new(body), format, kind: MetricKind::Unknown, ended: false }
+        Self { cursor: Cursor::new(body), format, kind: MetricKind::Unknown, has_ended: false }
     }
 
     /// Returns the next entry, or `None` at the end. Comments are skipped. Fails on a syntax error,
     /// including an OpenMetrics text that does not end with `# EOF`.
     #[allow(clippy::should_implement_trait, reason = "a fallible pull, not an iterator")]
     pub fn next(&mut self) -> Result<Option<Entry<'a>>, DecodeError> {
-        if self.ended {
+        if self.has_ended {
             return Ok(None);
         }
         let entry = match self.format {
             TextFormat::Prometheus => prometheus::parse_next_entry(&mut self.cursor, &mut self.kind),
             TextFormat::OpenMetrics => openmetrics::parse_next_entry(&mut self.cursor, &mut self.kind),
         };
-        self.ended = !matches!(entry, Ok(Some(_)));
+        self.has_ended = !matches!(entry, Ok(Some(_)));
         entry
     }
 
     /// Returns the byte offset just after the last returned entry.
-    pub fn offset(&self) -> usize {
+    pub fn byte_offset(&self) -> usize {
         self.cursor.position
     }
 }

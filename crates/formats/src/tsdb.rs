@@ -26,26 +26,27 @@ pub use tombstones::Tombstones;
 /// An error from reading a block file or a chunk. The caller adds the file name.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
-    /// The operating system's error.
+    /// Reading a block file failed with an I/O error.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// Bytes that do not follow the format.
+    /// A block file or chunk contains bytes that do not follow its format.
     #[error("corrupt at offset {offset}: {problem}")]
     Corrupt {
-        /// The offset of the corrupt record.
+        /// The byte offset of the corrupt record in its file, or 0 for a chunk that is decoded on
+        /// its own.
         offset: u64,
-        /// A description of the corruption.
+        /// What is wrong with the corrupt record, such as "checksum mismatch".
         problem: &'static str,
     },
     /// An unknown format version or chunk encoding.
     #[error("{what} {number} is not supported")]
     Unsupported {
-        /// The meaning of `number`, such as "index version".
+        /// The kind of number that is unsupported, such as "index version" or "chunk encoding".
         what: &'static str,
         /// The unsupported version or encoding number.
         number: u64,
     },
-    /// An invalid `meta.json`.
+    /// The block's `meta.json` is invalid.
     #[error("corrupt: {0}")]
     Meta(String),
 }
@@ -53,6 +54,6 @@ pub enum BlockError {
 /// A description of corruption in a record. The caller adds the offset.
 type Problem = &'static str;
 
-fn corrupt_at(offset: u64) -> impl Fn(Problem) -> BlockError {
+fn corruption_error_at(offset: u64) -> impl Fn(Problem) -> BlockError {
     move |problem| BlockError::Corrupt { offset, problem }
 }

@@ -41,12 +41,12 @@ impl<'a> WireReader<'a> {
     }
 
     #[inline]
-    pub(crate) fn is_done(&self) -> bool {
+    pub(crate) fn is_at_end(&self) -> bool {
         self.position >= self.end
     }
 
     #[cold]
-    pub(crate) fn error(&self, problem: &'static str) -> DecodeError {
+    pub(crate) fn error_at_position(&self, problem: &'static str) -> DecodeError {
         DecodeError::Wire { place: self.path, offset: self.position, problem }
     }
 
@@ -59,20 +59,21 @@ impl<'a> WireReader<'a> {
             1 => Kind::Fixed64,
             2 => Kind::Bytes,
             5 => Kind::Fixed32,
-            _ => return Err(self.error("unknown wire type")),
+            _ => return Err(self.error_at_position("unknown wire type")),
         };
-        let field = u32::try_from(tag >> 3).map_err(|_| self.error("field number out of range"))?;
+        let field =
+            u32::try_from(tag >> 3).map_err(|_| self.error_at_position("field number out of range"))?;
         if field == 0 {
-            return Err(self.error("field number 0"));
+            return Err(self.error_at_position("field number 0"));
         }
         Ok((field, kind))
     }
 
-    /// Fails unless the wire type that was `found` is the `expected` one.
+    /// Fails if the wire type `found` differs from `expected`.
     #[inline]
     pub(crate) fn expect_wire_type(&self, found: Kind, expected: Kind) -> Result<(), DecodeError> {
         if found != expected {
-            return Err(self.error("wrong wire type for the field"));
+            return Err(self.error_at_position("wrong wire type for the field"));
         }
         Ok(())
     }
@@ -98,7 +99,11 @@ impl<'a> WireReader<'a> {
                 return Ok(value);
             }
         }
-        Err(self.error(if bytes.len() < 10 { "truncated value" } else { "varint of more than 10 bytes" }))
+        Err(self.error_at_position(if bytes.len() < 10 {
+            "truncated value"
+        } else {
+            "varint of more than 10 bytes"
+        }))
     }
 
     #[inline]
@@ -106,7 +111,7 @@ impl<'a> WireReader<'a> {
         let bytes = self.buf[..self.end]
             .get(self.position..self.position + 8)
             .and_then(|b| <[u8; 8]>::try_from(b).ok());
-        let bytes = bytes.ok_or_else(|| self.error("truncated value"))?;
+        let bytes = bytes.ok_or_else(|| self.error_at_position("truncated value"))?;
         self.position += 8;
         Ok(u64::from_le_bytes(bytes))
     }
@@ -121,7 +126,7 @@ impl<'a> WireReader<'a> {
     pub(crate) fn read_byte_range(&mut self) -> Result<Range<usize>, DecodeError> {
         let length = self.read_varint()?;
         if length > (self.end - self.position) as u64 {
-            return Err(self.error("length beyond the end"));
+            return Err(self.error_at_position("length beyond the end"));
         }
         let start = self.position;
         self.position += length as usize;
@@ -138,7 +143,7 @@ impl<'a> WireReader<'a> {
     /// Reads a length-prefixed UTF-8 string.
     pub(crate) fn read_string(&mut self) -> Result<&'a str, DecodeError> {
         let range = self.read_byte_range()?;
-        std::str::from_utf8(&self.buf[range]).map_err(|_| self.error("text that is not UTF-8"))
+        std::str::from_utf8(&self.buf[range]).map_err(|_| self.error_at_position("text that is not UTF-8"))
     }
 
     /// Skips the value of an unknown field.
@@ -155,7 +160,7 @@ impl<'a> WireReader<'a> {
             }
             Kind::Fixed32 => {
                 if self.end - self.position < 4 {
-                    return Err(self.error("truncated value"));
+                    return Err(self.error_at_position("truncated value"));
                 }
                 self.position += 4;
             }
@@ -206,35 +211,36 @@ impl<'a> WireReader<'a> {
                     on_value(value)?;
                 }
             }
-            _ => return Err(self.error("wrong wire type for the field")),
+            _ => return Err(self.error_at_position("wrong wire type for the field")),
         }
         Ok(())
     }
 
     /// Reads one value of a repeated double field, or all values if the field is packed, into
-    /// `out`. Fails before `out` would exceed `limit` values. `what` names the limit in the error.
+    /// `out`. Fails before `out` would exceed `limit` values (0 = no limit). `limit_name` names the
+    /// limit in the error.
     pub(crate) fn read_doubles(
         &mut self,
         kind: Kind,
         out: &mut Vec<f64>,
-        what: &'static str,
+        limit_name: &'static str,
         limit: usize,
     ) -> Result<(), DecodeError> {
         match kind {
             Kind::Fixed64 => {
-                check_limit(what, out.len() + 1, limit)?;
+                check_limit(limit_name, out.len() + 1, limit)?;
                 out.push(self.read_double()?);
             }
             Kind::Bytes => {
                 let range = self.read_byte_range()?;
                 if range.len() % 8 != 0 {
-                    return Err(self.error("truncated packed doubles"));
+                    return Err(self.error_at_position("truncated packed doubles"));
                 }
-                check_limit(what, out.len() + range.len() / 8, limit)?;
+                check_limit(limit_name, out.len() + range.len() / 8, limit)?;
                 let values = self.buf[range].chunks_exact(8);
                 out.extend(values.filter_map(|b| b.try_into().ok()).map(f64::from_le_bytes));
             }
-            _ => return Err(self.error("wrong wire type for the field")),
+            _ => return Err(self.error_at_position("wrong wire type for the field")),
         }
         Ok(())
     }
@@ -250,11 +256,11 @@ impl<'a> WireReader<'a> {
             Kind::Fixed64 => on_value(self.read_fixed64()?),
             Kind::Bytes => {
                 let mut packed = self.read_message(self.path)?;
-                while !packed.is_done() {
+                while !packed.is_at_end() {
                     on_value(packed.read_fixed64()?);
                 }
             }
-            _ => return Err(self.error("wrong wire type for the field")),
+            _ => return Err(self.error_at_position("wrong wire type for the field")),
         }
         Ok(())
     }
@@ -269,16 +275,16 @@ pub(crate) fn put_varint_field(out: &mut Vec<u8>, field: u32, value: u64) {
 }
 
 /// Appends a length-delimited field (bytes or a message).
-pub(crate) fn put_bytes(out: &mut Vec<u8>, field: u32, bytes: &[u8]) {
+pub(crate) fn put_bytes_field(out: &mut Vec<u8>, field: u32, bytes: &[u8]) {
     put_varint(out, u64::from(field) << 3 | 2);
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
 /// Appends a string field, unless it is empty.
-pub(crate) fn put_text(out: &mut Vec<u8>, field: u32, text: &str) {
+pub(crate) fn put_string_field(out: &mut Vec<u8>, field: u32, text: &str) {
     if !text.is_empty() {
-        put_bytes(out, field, text.as_bytes());
+        put_bytes_field(out, field, text.as_bytes());
     }
 }
 
@@ -332,9 +338,9 @@ mod tests {
         }
 
         #[test]
-        fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn reading_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             let mut wire = WireReader::new(&bytes, "x");
-            while !wire.is_done() {
+            while !wire.is_at_end() {
                 let before = wire.position;
                 let Ok((_, kind)) = wire.read_tag() else { break };
                 if wire.skip_value(kind).is_err() {

@@ -49,7 +49,7 @@ impl WireWriter {
         self.out.extend_from_slice(&value.to_le_bytes());
     }
 
-    /// Writes a bytes or string field.
+    /// Writes a protobuf bytes or string field, even if it is empty.
     pub(crate) fn write_bytes(&mut self, field: u32, bytes: &[u8]) {
         self.write_tag(field, 2);
         self.write_varint(bytes.len() as u64);
@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(inner.read_byte_range().unwrap().len(), 200);
         assert_eq!(inner.read_tag(), Ok((3, Kind::Varint)));
         assert_eq!(back(inner.read_varint().unwrap()), -5);
-        assert!(inner.is_done());
+        assert!(inner.is_at_end());
 
         assert_eq!(wire.read_tag(), Ok((4, Kind::Bytes)));
         let mut found = Vec::new();
@@ -137,6 +137,6 @@ mod tests {
 
         assert_eq!(wire.read_tag(), Ok((7, Kind::Fixed64)));
         assert_eq!(wire.read_double().unwrap().to_bits(), 1 << 63);
-        assert!(wire.is_done());
+        assert!(wire.is_at_end());
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use formats::import::{self, Comparison, Digest, Series};
-use formats::remote_read::{encode_chunks, put_frames, read_frame};
+use formats::remote_read::{encode_chunks, read_frame, write_chunked_frames};
 use formats::tsdb::{MAX_DECODED_CHUNK, decode_chunk};
 use formats::{RequestLimits, snappy};
 use model::histogram::{ResetHint, Span};
@@ -13,16 +13,16 @@ use model::{Histogram, TimeRange, stale_nan};
 use proptest::prelude::*;
 
 /// Builds a series with the value 1 at each of the timestamps, which are in seconds.
-fn series_of_ones(seconds: impl IntoIterator<Item = i64>) -> SeriesData {
-    let stamps: Vec<i64> = seconds.into_iter().map(|second| second * 1000).collect();
-    SeriesData { values: vec![1.0; stamps.len()], timestamps: stamps, ..SeriesData::default() }
+fn series_with_value_one_at(seconds: impl IntoIterator<Item = i64>) -> SeriesData {
+    let timestamps: Vec<i64> = seconds.into_iter().map(|second| second * 1000).collect();
+    SeriesData { values: vec![1.0; timestamps.len()], timestamps, ..SeriesData::default() }
 }
 
-fn with_full_range(data: SeriesData) -> Series {
+fn series_over_all_time(data: SeriesData) -> Series {
     Series { range: TimeRange::ALL, data }
 }
 
-fn full_digest(data: &SeriesData) -> Digest {
+fn digest_of_all_samples(data: &SeriesData) -> Digest {
     Digest::from_samples(data, TimeRange::ALL)
 }
 
@@ -34,7 +34,7 @@ fn test_histogram(count: u32, integer: bool) -> Histogram {
 
 proptest! {
     #[test]
-    fn samples_survive_frames_and_requests(
+    fn samples_round_trip_through_remote_read_frames_and_import_requests(
         samples in prop::collection::vec((1..40u32, any::<u64>(), prop::option::of(any::<(u32, bool)>())), 1..300),
     ) {
         let mut data = SeriesData::default();
@@ -45,15 +45,15 @@ proptest! {
         }
 
         let mut frame = Vec::new();
-        put_frames(&mut frame, &[], &encode_chunks(&data), 0, usize::MAX);
+        write_chunked_frames(&mut frame, &[], &encode_chunks(&data), 0, usize::MAX);
         prop_assert!(read_frame(&frame[..frame.len() - 1]).unwrap().is_none());
         let (series, length) = read_frame(&frame).unwrap().unwrap();
-        let decoded = series[0].decode(MAX_DECODED_CHUNK, TimeRange::ALL).unwrap();
-        prop_assert_eq!((length, full_digest(&decoded)), (frame.len(), full_digest(&data)));
+        let decoded = series[0].decode_samples(MAX_DECODED_CHUNK, TimeRange::ALL).unwrap();
+        prop_assert_eq!((length, digest_of_all_samples(&decoded)), (frame.len(), digest_of_all_samples(&data)));
 
-        let request = snappy::compress(&import::encode(&[with_full_range(decoded)])).unwrap();
+        let request = snappy::compress(&import::encode(&[series_over_all_time(decoded)])).unwrap();
         let received = import::decode(&snappy::decompress(&request, 0).unwrap(), &RequestLimits::default()).unwrap();
-        prop_assert_eq!(full_digest(&received[0].data), full_digest(&data));
+        prop_assert_eq!(digest_of_all_samples(&received[0].data), digest_of_all_samples(&data));
     }
 }
 
@@ -62,11 +62,14 @@ fn unknown_encodings_and_invalid_requests_are_errors() {
     let unknown = decode_chunk(255, &[], 0, &|_| true, &mut SeriesData::default());
     assert_eq!(unknown.unwrap_err().to_string(), "chunk encoding 255 is not supported");
     for invalid in [
-        with_full_range(series_of_ones([2, 1])),
-        with_full_range(SeriesData { values: Vec::new(), ..series_of_ones([1]) }),
-        with_full_range(SeriesData { starts: vec![1], ..series_of_ones([1, 2]) }),
-        with_full_range(SeriesData { histograms: vec![(1, Arc::default())], ..series_of_ones([1]) }),
-        Series { range: TimeRange::closed(0, 999), data: series_of_ones([1]) },
+        series_over_all_time(series_with_value_one_at([2, 1])),
+        series_over_all_time(SeriesData { values: Vec::new(), ..series_with_value_one_at([1]) }),
+        series_over_all_time(SeriesData { starts: vec![1], ..series_with_value_one_at([1, 2]) }),
+        series_over_all_time(SeriesData {
+            histograms: vec![(1, Arc::default())],
+            ..series_with_value_one_at([1])
+        }),
+        Series { range: TimeRange::closed(0, 999), data: series_with_value_one_at([1]) },
     ] {
         assert!(import::decode(&import::encode(&[invalid]), &RequestLimits::default()).is_err());
     }
@@ -76,16 +79,19 @@ fn unknown_encodings_and_invalid_requests_are_errors() {
 fn digest_covers_everything_except_the_reset_hint() {
     let with_histogram = |histogram: Histogram| SeriesData {
         histograms: vec![(0, Arc::new(histogram))],
-        ..series_of_ones([1])
+        ..series_with_value_one_at([1])
     };
     let with_hint = |reset_hint| with_histogram(Histogram { reset_hint, ..test_histogram(1, true) });
     let different = [
-        series_of_ones([1]),
-        series_of_ones([2]),
-        SeriesData { labels: model::Labels::from_pairs([("a", "b")]).unwrap(), ..series_of_ones([1]) },
-        SeriesData { starts: vec![5], ..series_of_ones([1]) },
-        SeriesData { values: vec![f64::NAN], ..series_of_ones([1]) },
-        SeriesData { values: vec![stale_nan()], ..series_of_ones([1]) },
+        series_with_value_one_at([1]),
+        series_with_value_one_at([2]),
+        SeriesData {
+            labels: model::Labels::from_pairs([("a", "b")]).unwrap(),
+            ..series_with_value_one_at([1])
+        },
+        SeriesData { starts: vec![5], ..series_with_value_one_at([1]) },
+        SeriesData { values: vec![f64::NAN], ..series_with_value_one_at([1]) },
+        SeriesData { values: vec![stale_nan()], ..series_with_value_one_at([1]) },
         with_histogram(test_histogram(1, false)),
         with_histogram(test_histogram(2, true)),
         with_hint(ResetHint::Unknown),
@@ -93,42 +99,56 @@ fn digest_covers_everything_except_the_reset_hint() {
     ];
 
     let checksums: std::collections::BTreeSet<u64> =
-        different.iter().map(|data| full_digest(data).checksum).collect();
+        different.iter().map(|data| digest_of_all_samples(data).checksum).collect();
     assert_eq!(checksums.len(), different.len());
-    assert_eq!(full_digest(&with_hint(ResetHint::Unknown)), full_digest(&with_hint(ResetHint::NotReset)));
+    assert_eq!(
+        digest_of_all_samples(&with_hint(ResetHint::Unknown)),
+        digest_of_all_samples(&with_hint(ResetHint::NotReset))
+    );
 }
 
 #[test]
-fn only_regular_samples_of_another_scraper_cover_source_samples() {
+fn import_skips_only_samples_already_stored_or_covered_by_regular_scrapes() {
     let remaining = |stored: SeriesData| {
-        let mut series = with_full_range(series_of_ones((0..1000).step_by(100)));
-        import::remove_stored(&mut series, &stored);
+        let mut series = series_over_all_time(series_with_value_one_at((0..1000).step_by(100)));
+        import::remove_stored_samples(&mut series, &stored);
         series.data.timestamps.iter().map(|timestamp| timestamp / 100_000).collect::<Vec<_>>()
     };
-    assert_eq!(remaining(series_of_ones([0, 100, 500])), [2, 3, 4, 6, 7, 8, 9], "an earlier attempt");
-    assert_eq!(remaining(series_of_ones([250, 350, 750, 850])), [0, 1, 5, 6], "a scraper with an outage");
-    assert_eq!(remaining(series_of_ones([250])).len(), 10, "a single sample");
-    assert_eq!(remaining(series_of_ones([250, 650])).len(), 10, "samples far apart");
+    assert_eq!(
+        remaining(series_with_value_one_at([0, 100, 500])),
+        [2, 3, 4, 6, 7, 8, 9],
+        "an earlier attempt"
+    );
+    assert_eq!(
+        remaining(series_with_value_one_at([250, 350, 750, 850])),
+        [0, 1, 5, 6],
+        "a scraper with an outage"
+    );
+    assert_eq!(remaining(series_with_value_one_at([250])).len(), 10, "a single sample");
+    assert_eq!(remaining(series_with_value_one_at([250, 650])).len(), 10, "samples far apart");
 }
 
 #[test]
-fn staleness_marker_dropped_by_storage_is_not_missing() {
-    let series = with_full_range(SeriesData { values: vec![1.0, stale_nan()], ..series_of_ones([0, 15]) });
+fn staleness_marker_dropped_by_storage_is_not_reported_as_missing() {
+    let series = series_over_all_time(SeriesData {
+        values: vec![1.0, stale_nan()],
+        ..series_with_value_one_at([0, 15])
+    });
     let identical = Comparison { identical: 1, ..Comparison::default() };
     assert_eq!(
-        import::compare(&series, &series_of_ones([0, 315])),
+        import::compare_with_stored(&series, &series_with_value_one_at([0, 315])),
         Comparison { covered: 1, first_other: Some(315_000), ..identical }
     );
     assert_eq!(
-        import::compare(&series, &series_of_ones([0, 316])),
+        import::compare_with_stored(&series, &series_with_value_one_at([0, 316])),
         Comparison { missing: 1, first_missing: Some(15_000), ..identical }
     );
 }
 
 #[test]
-fn live_samples_of_a_slow_scraper_cover_those_of_its_replica() {
-    let mut series = with_full_range(series_of_ones((0..3000).step_by(600)));
-    import::remove_stored(&mut series, &series_of_ones([1400, 2000, 2600]));
+fn import_skips_samples_covered_by_a_replica_with_a_long_scrape_interval() {
+    let mut series = series_over_all_time(series_with_value_one_at((0..3000).step_by(600)));
+    import::remove_stored_samples(&mut series, &series_with_value_one_at([1400, 2000, 2600]));
     assert_eq!(series.data.timestamps, [0, 600_000]);
 }
 
@@ -140,7 +160,7 @@ proptest! {
         outages in prop::collection::btree_set(2..58i64, 0..30),
         has_markers: bool,
     ) {
-        let replica = |offset: i64| series_of_ones((0..60).map(|step| step * interval + offset * interval / 15));
+        let replica = |offset: i64| series_with_value_one_at((0..60).map(|step| step * interval + offset * interval / 15));
         let mut flaky = replica(0);
         outages.iter().for_each(|step| flaky.values[*step as usize] = stale_nan());
         let is_stored = |step: &i64| !outages.contains(step) || has_markers && !outages.contains(&(step - 1));
@@ -154,14 +174,22 @@ proptest! {
 
 #[test]
 fn series_that_ends_on_both_replicas_keeps_one_staleness_marker() {
-    let ending =
-        |seconds: [i64; 3]| SeriesData { values: vec![1.0, 1.0, stale_nan()], ..series_of_ones(seconds) };
+    let ending = |seconds: [i64; 3]| SeriesData {
+        values: vec![1.0, 1.0, stale_nan()],
+        ..series_with_value_one_at(seconds)
+    };
     let preferred = ending([0, 30, 60]);
-    assert_eq!(full_digest(&import::fill_gaps(&preferred, &ending([11, 41, 71]))), full_digest(&preferred));
+    assert_eq!(
+        digest_of_all_samples(&import::fill_gaps(&preferred, &ending([11, 41, 71]))),
+        digest_of_all_samples(&preferred)
+    );
 }
 
 #[test]
 fn replicas_of_the_same_writes_merge_to_their_union() {
-    let merged = import::fill_gaps(&series_of_ones([0, 100, 200]), &series_of_ones([0, 100, 200, 210]));
-    assert_eq!(merged.timestamps, series_of_ones([0, 100, 200, 210]).timestamps);
+    let merged = import::fill_gaps(
+        &series_with_value_one_at([0, 100, 200]),
+        &series_with_value_one_at([0, 100, 200, 210]),
+    );
+    assert_eq!(merged.timestamps, series_with_value_one_at([0, 100, 200, 210]).timestamps);
 }

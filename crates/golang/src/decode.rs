@@ -16,14 +16,14 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Creates a decoder. With `lenient`, it ignores unknown fields.
+    /// Creates a YAML decoder. If `lenient` is set, it ignores unknown fields.
     pub fn new(lenient: bool) -> Self {
         Self { lenient, ..Self::default() }
     }
 
     /// Returns all recorded errors. If there are type mismatches, returns only those, as Go does,
     /// because the other errors may be their consequences.
-    pub fn finish(self) -> Vec<String> {
+    pub fn into_errors(self) -> Vec<String> {
         if self.mismatches.is_empty() {
             return self.errors;
         }
@@ -39,7 +39,7 @@ impl Decoder {
         ));
     }
 
-    /// Records an error about a value that has the right type.
+    /// Records an error about a YAML node that has the right type but an invalid value.
     pub fn record_error(&mut self, node: &Node, message: impl std::fmt::Display) {
         self.errors.push(format!("{}:{}: {message}", node.line, node.column));
     }
@@ -73,39 +73,39 @@ impl Decoder {
     /// Records that the Go type `type_name` has no field `key`, unless the decoder is lenient.
     pub fn record_unknown_field(&mut self, key: &Node, type_name: &str) {
         if !self.lenient {
-            let name = key.text().unwrap_or_default();
+            let name = key.scalar_text().unwrap_or_default();
             self.mismatches.push(format!("line {}: field {name} not found in type {type_name}", key.line));
         }
     }
 
-    /// Decodes a string. Null is the empty string.
-    pub fn string(&mut self, node: &Node) -> String {
-        if node.text().is_none() {
+    /// Decodes a YAML node as a string. Null becomes the empty string.
+    pub fn decode_string(&mut self, node: &Node) -> String {
+        if node.scalar_text().is_none() {
             self.record_mismatch(node, "string");
         }
-        node.text().unwrap_or_default().to_owned()
+        node.scalar_text().unwrap_or_default().to_owned()
     }
 
     /// Decodes a list of strings.
-    pub fn string_list(&mut self, node: &Node) -> Vec<String> {
-        self.list_items(node, "[]string").iter().map(|item| self.string(item)).collect()
+    pub fn decode_string_list(&mut self, node: &Node) -> Vec<String> {
+        self.list_items(node, "[]string").iter().map(|item| self.decode_string(item)).collect()
     }
 
     /// Decodes a mapping from strings to strings.
-    pub fn string_map(&mut self, node: &Node) -> BTreeMap<String, String> {
+    pub fn decode_string_map(&mut self, node: &Node) -> BTreeMap<String, String> {
         let pairs = self.mapping_pairs(node, "map[string]string");
         pairs
             .iter()
-            .map(|(key, value)| (key.text().unwrap_or_default().to_owned(), self.string(value)))
+            .map(|(key, value)| (key.scalar_text().unwrap_or_default().to_owned(), self.decode_string(value)))
             .collect()
     }
 
-    /// Decodes a Prometheus duration into milliseconds. Null is 0.
-    pub fn duration(&mut self, node: &Node) -> i64 {
+    /// Decodes a YAML node as a Prometheus duration, in milliseconds. Null becomes 0.
+    pub fn decode_duration(&mut self, node: &Node) -> i64 {
         if node.kind == Kind::Null {
             return 0;
         }
-        let Some(text) = node.text() else {
+        let Some(text) = node.scalar_text() else {
             self.record_mismatch(node, "string");
             return 0;
         };
@@ -116,7 +116,7 @@ impl Decoder {
     }
 
     /// Decodes a `time.Duration`, such as `1.5s` or a number of nanoseconds, into milliseconds.
-    pub fn go_duration(&mut self, node: &Node) -> i64 {
+    pub fn decode_go_duration(&mut self, node: &Node) -> i64 {
         let nanos = match &node.kind {
             Kind::Null => Some(0),
             Kind::Text(text) => parse_go_duration(text),
@@ -128,8 +128,8 @@ impl Decoder {
         nanos.unwrap_or(0) / 1_000_000
     }
 
-    /// Decodes a boolean. Null is `false`.
-    pub fn bool(&mut self, node: &Node) -> bool {
+    /// Decodes a YAML node as a boolean. Null becomes `false`.
+    pub fn decode_bool(&mut self, node: &Node) -> bool {
         match &node.kind {
             Kind::Bool(value, _) => *value,
             Kind::Null => false,
@@ -142,8 +142,8 @@ impl Decoder {
         }
     }
 
-    /// Decodes an integer. Null is 0.
-    pub fn int(&mut self, node: &Node) -> i64 {
+    /// Decodes a YAML node as an integer. Null becomes 0.
+    pub fn decode_int(&mut self, node: &Node) -> i64 {
         let number = node.as_integer();
         if number.is_none() && node.kind != Kind::Null {
             self.record_mismatch(node, "int");

@@ -1,4 +1,5 @@
-//! File patterns: `*`, `?` and `[a-z]` in any part of a path, as Go's `filepath.Glob`.
+//! Expands file patterns with `*`, `?` and `[a-z]` in any part of a path, as Go's `filepath.Glob`
+//! does.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// Returns the existing paths that match `pattern`, sorted. A directory that does not exist matches
 /// nothing.
 pub fn glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
-    if !has_meta(pattern) {
+    if !has_glob_metacharacter(pattern) {
         let exists = Path::new(pattern).try_exists()?;
         return Ok(if exists { vec![PathBuf::from(pattern)] } else { Vec::new() });
     }
@@ -16,7 +17,7 @@ pub fn glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
         return Ok(Vec::new());
     };
     let parent = parent.map(|p| p.to_string_lossy().into_owned()).unwrap_or_default();
-    let dirs = if has_meta(&parent) { glob(&parent)? } else { vec![PathBuf::from(&parent)] };
+    let dirs = if has_glob_metacharacter(&parent) { glob(&parent)? } else { vec![PathBuf::from(&parent)] };
 
     let mut paths = Vec::new();
     for dir in dirs {
@@ -39,7 +40,7 @@ pub fn glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Whether `pattern` contains a glob metacharacter.
-pub fn has_meta(pattern: &str) -> bool {
+pub fn has_glob_metacharacter(pattern: &str) -> bool {
     pattern.contains(['*', '?', '['])
 }
 
@@ -48,7 +49,8 @@ fn matches_component(pattern: &str, name: &str) -> bool {
     let pattern: Vec<char> = pattern.chars().collect();
     let name: Vec<char> = name.chars().collect();
 
-    // Backtracks to the last star only, so the time is bounded by the product of the lengths.
+    // On a mismatch, backtrack only to the last `*`, so that the time is bounded by the product of
+    // the pattern and name lengths.
     let mut p = 0;
     let mut n = 0;
     let mut star: Option<(usize, usize)> = None;
@@ -60,7 +62,7 @@ fn matches_component(pattern: &str, name: &str) -> bool {
                 continue;
             }
             Some('?') => Some(1),
-            Some('[') => match_class(&pattern[p..], name[n]),
+            Some('[') => match_character_class(&pattern[p..], name[n]),
             Some('\\') if p + 1 < pattern.len() => (pattern[p + 1] == name[n]).then_some(2),
             Some(c) => (*c == name[n]).then_some(1),
             None => None,
@@ -82,7 +84,7 @@ fn matches_component(pattern: &str, name: &str) -> bool {
 }
 
 /// Returns the length of the character class at the start of `pattern` if the class matches `c`.
-fn match_class(pattern: &[char], c: char) -> Option<usize> {
+fn match_character_class(pattern: &[char], c: char) -> Option<usize> {
     let end = pattern.iter().skip(2).position(|c| *c == ']').map(|at| at + 2)?;
     let (negated, mut set) = match pattern.get(1) {
         Some('^') => (true, &pattern[2..end]),
@@ -107,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn components_match_as_in_go() {
+    fn glob_patterns_match_path_components_as_in_go() {
         let matching = [
             ("*.json", "a.json"),
             ("a*b*c", "axxbyyc"),
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_listed_sorted() {
+    fn glob_returns_matching_paths_sorted() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["b.json", "a.json", "c.yml"] {
             std::fs::write(dir.path().join(name), "").unwrap();

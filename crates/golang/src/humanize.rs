@@ -7,7 +7,7 @@ use crate::time::Time;
 use crate::value::Value;
 
 /// Formats a number like Go's `%.4g`.
-fn format_four_digits(value: f64) -> String {
+fn format_four_significant_digits(value: f64) -> String {
     if !value.is_finite() {
         return format_float_g(value);
     }
@@ -32,7 +32,7 @@ pub fn to_float(value: &Value) -> Result<f64, String> {
 }
 
 /// Converts Unix seconds to a time, truncated to whole milliseconds.
-pub fn to_time(seconds: f64) -> Result<Time, String> {
+pub fn unix_seconds_to_time(seconds: f64) -> Result<Time, String> {
     if !seconds.is_finite() {
         return Err("value is NaN or Inf".into());
     }
@@ -50,8 +50,9 @@ const LARGE_PREFIXES: [&str; 8] = ["k", "M", "G", "T", "P", "E", "Z", "Y"];
 const BINARY_PREFIXES: [&str; 8] = ["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"];
 const SMALL_PREFIXES: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
 
-/// Scales `value` and returns it with its prefix. If `unit` is above 1, divides until the value is
-/// below `unit`; otherwise multiplies until it is at least 1.
+/// Scales `value` and returns it with the matching unit prefix, such as `k` or `m`. If `unit` is
+/// above 1, divides by `unit` until the value is below it; otherwise multiplies by 1000 until the
+/// value is at least 1.
 fn scale_to_prefix(mut value: f64, unit: f64, prefixes: &[&'static str]) -> (f64, &'static str) {
     let mut prefix = "";
     for next in prefixes {
@@ -68,39 +69,39 @@ fn scale_to_prefix(mut value: f64, unit: f64, prefixes: &[&'static str]) -> (f64
 /// Formats a number with an SI prefix, such as `1.235M` or `12.3m`.
 pub fn humanize(value: f64) -> String {
     if value == 0.0 || !value.is_finite() {
-        return format_four_digits(value);
+        return format_four_significant_digits(value);
     }
     let (value, prefix) = if value.abs() >= 1.0 {
         scale_to_prefix(value, 1000.0, &LARGE_PREFIXES)
     } else {
         scale_to_prefix(value, 0.001, &SMALL_PREFIXES)
     };
-    format!("{}{prefix}", format_four_digits(value))
+    format!("{}{prefix}", format_four_significant_digits(value))
 }
 
 /// Formats a number with a binary prefix, such as `1.5Mi`.
 pub fn humanize_1024(value: f64) -> String {
     if value.abs() <= 1.0 || !value.is_finite() {
-        return format_four_digits(value);
+        return format_four_significant_digits(value);
     }
     let (value, prefix) = scale_to_prefix(value, 1024.0, &BINARY_PREFIXES);
-    format!("{}{prefix}", format_four_digits(value))
+    format!("{}{prefix}", format_four_significant_digits(value))
 }
 
 /// Formats a ratio as a percentage, such as `12.5%`.
 pub fn humanize_percentage(value: f64) -> String {
-    format!("{}%", format_four_digits(value * 100.0))
+    format!("{}%", format_four_significant_digits(value * 100.0))
 }
 
 /// Formats seconds as a duration, such as `1d 2h 3m 4s` or `12.5ms`.
 pub fn humanize_duration(seconds: f64) -> String {
     if !seconds.is_finite() {
-        return format_four_digits(seconds);
+        return format_four_significant_digits(seconds);
     }
     if seconds == 0.0 || seconds.abs() < 1.0 {
         let (value, prefix) =
             if seconds == 0.0 { (seconds, "") } else { scale_to_prefix(seconds, 0.001, &SMALL_PREFIXES) };
-        return format!("{}{prefix}s", format_four_digits(value));
+        return format!("{}{prefix}s", format_four_significant_digits(value));
     }
 
     let sign = if seconds < 0.0 { "-" } else { "" };
@@ -110,7 +111,7 @@ pub fn humanize_duration(seconds: f64) -> String {
     let minutes = whole / 60 % 60;
     let rest = whole % 60;
     match (days, hours, minutes) {
-        (0, 0, 0) => format!("{sign}{}s", format_four_digits(seconds.abs())),
+        (0, 0, 0) => format!("{sign}{}s", format_four_significant_digits(seconds.abs())),
         (0, 0, _) => format!("{sign}{minutes}m {rest}s"),
         (0, ..) => format!("{sign}{hours}h {minutes}m {rest}s"),
         _ => format!("{sign}{days}d {hours}h {minutes}m {rest}s"),
@@ -120,9 +121,9 @@ pub fn humanize_duration(seconds: f64) -> String {
 /// Formats Unix seconds as Go prints a time. `NaN` and infinities are printed as numbers.
 pub fn humanize_timestamp(seconds: f64) -> Result<String, String> {
     if !seconds.is_finite() {
-        return Ok(format_four_digits(seconds));
+        return Ok(format_four_significant_digits(seconds));
     }
-    to_time(seconds).map(|time| crate::format_value(&Value::Time(time)))
+    unix_seconds_to_time(seconds).map(|time| crate::format_value(&Value::Time(time)))
 }
 
 #[cfg(test)]

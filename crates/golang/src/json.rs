@@ -29,7 +29,8 @@ fn push_json(out: &mut String, value: &Value) -> Result<(), String> {
         }
         Value::Float(number) if number.is_finite() => {
             push_api_float(out, *number);
-            // A negative exponent has no leading zero.
+            // Go's JSON encoder writes a negative exponent without a leading zero: `1e-7`, not
+            // `1e-07`.
             if out.as_bytes()[..out.len() - 1].ends_with(b"e-0") {
                 out.remove(out.len() - 2);
             }

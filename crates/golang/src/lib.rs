@@ -25,12 +25,12 @@ pub mod yaml;
 pub use decode::Decoder;
 pub use json::to_json;
 pub use model::percent::query_escape;
-pub use print::{format, format_value, sprint};
+pub use print::{format_value, sprint, sprintf};
 pub use quote::{quote, unquote};
 pub use strings::{base64_url_decode, query_unescape, to_lower, to_upper};
 pub use template::{
     Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates, check_template,
 };
 pub use time::{Location, Time, format_go_duration, parse_go_duration, zone_exists};
-pub use title::title;
+pub use title::to_title_case;
 pub use value::{Field, Kind, List, MAX_NESTING, Map, Markup, Method, STRING_MAP, STRINGS, Struct, Value};

@@ -8,10 +8,10 @@ use value::push_operand;
 
 use crate::value::Value;
 
-/// Output stops growing at this size. A small value can print as a long string, because values
-/// share their parts.
+/// The size at which formatted output stops growing. A value that takes little memory can print as
+/// a long string, because lists and maps can share their elements.
 pub(crate) const MAX_OUTPUT_BYTES: usize = 8 << 20;
-/// Go's limit on widths and precisions.
+/// Go's limit on the width and precision of a formatting directive.
 const MAX_WIDTH: usize = 1_000_000;
 
 /// Formats a value as a template prints it: `%v`, after following a pointer.
@@ -21,7 +21,8 @@ pub fn format_value(value: &Value) -> String {
     out
 }
 
-/// `fmt.Sprint`: all values, with a space between two that are not strings.
+/// Formats `values` like Go's `fmt.Sprint`, with a space between two adjacent values if neither is
+/// a string.
 pub fn sprint(values: &[Value]) -> String {
     let mut out = String::new();
     let mut after_text = true;
@@ -36,7 +37,7 @@ pub fn sprint(values: &[Value]) -> String {
     out
 }
 
-/// `fmt.Sprintln`.
+/// Formats `values` like Go's `fmt.Sprintln`: separated by spaces, and followed by a newline.
 pub(crate) fn sprintln(values: &[Value]) -> String {
     let mut out = String::new();
     for (index, value) in values.iter().enumerate() {
@@ -77,8 +78,8 @@ impl Verb {
         precision: None,
     };
 
-    /// Appends `text`, padded to the width.
-    fn pad(self, out: &mut String, text: &str) {
+    /// Appends `text` to `out`, padded to the width of this formatting directive.
+    fn push_padded(self, out: &mut String, text: &str) {
         let missing = if self.width == 0 { 0 } else { self.width.saturating_sub(text.chars().count()) };
         let (before, after) = if self.minus { (0, missing) } else { (missing, 0) };
         out.extend(std::iter::repeat_n(if self.zero { '0' } else { ' ' }, before));
@@ -86,20 +87,20 @@ impl Verb {
         out.extend(std::iter::repeat_n(' ', after));
     }
 
-    fn pad_with_spaces(self, out: &mut String, text: &str) {
-        Self { zero: false, ..self }.pad(out, text);
+    fn push_padded_with_spaces(self, out: &mut String, text: &str) {
+        Self { zero: false, ..self }.push_padded(out, text);
     }
 }
 
 /// Formats `values` like Go's `fmt.Sprintf`.
-pub fn format(layout: &str, values: &[Value]) -> String {
+pub fn sprintf(layout: &str, values: &[Value]) -> String {
     let mut printer = Printer {
         out: String::new(),
         rest: layout,
         values,
         next_operand: 0,
-        reordered: false,
-        bad_index: false,
+        has_explicit_index: false,
+        has_bad_index: false,
     };
     while let Some((text, rest)) =
         printer.rest.split_once('%').filter(|_| printer.out.len() <= MAX_OUTPUT_BYTES)
@@ -109,7 +110,7 @@ pub fn format(layout: &str, values: &[Value]) -> String {
         printer.print_directive();
     }
 
-    let Printer { mut out, rest, next_operand: next, reordered, .. } = printer;
+    let Printer { mut out, rest, next_operand: next, has_explicit_index: reordered, .. } = printer;
     out.push_str(rest);
     if !reordered && next < values.len() {
         for (index, value) in values[next..].iter().enumerate() {
@@ -128,15 +129,16 @@ struct Printer<'a> {
     out: String,
     rest: &'a str,
     values: &'a [Value],
-    /// The index of the next operand.
+    /// The index in `values` of the argument that the next formatting directive prints.
     next_operand: usize,
-    /// Whether the format has an explicit index, in which case unused operands are not reported.
-    reordered: bool,
-    bad_index: bool,
+    /// Whether the format string has an explicit argument index such as `%[2]d`, in which case
+    /// unused arguments are not reported.
+    has_explicit_index: bool,
+    has_bad_index: bool,
 }
 
 impl Printer<'_> {
-    fn eat(&mut self, c: char) -> bool {
+    fn consume_char(&mut self, c: char) -> bool {
         self.rest.strip_prefix(c).map(|rest| self.rest = rest).is_some()
     }
 
@@ -146,28 +148,32 @@ impl Printer<'_> {
             self.rest.split_at(self.rest.find(|c| !"+-# 0".contains(c)).unwrap_or(self.rest.len()));
         let [plus, minus, sharp, space, zero] = ['+', '-', '#', ' ', '0'].map(|flag| flags.contains(flag));
         let mut verb = Verb { plus, minus, sharp, space, zero, ..Verb::V };
-        (self.rest, self.bad_index) = (rest, false);
+        (self.rest, self.has_bad_index) = (rest, false);
 
         let mut indexed = self.parse_operand_index();
-        if self.eat('*') {
-            let width =
-                self.take_size_operand().ok_or_else(|| self.out.push_str("%!(BADWIDTH)")).unwrap_or(0);
+        if self.consume_char('*') {
+            let width = self
+                .take_width_or_precision_operand()
+                .ok_or_else(|| self.out.push_str("%!(BADWIDTH)"))
+                .unwrap_or(0);
             (verb.width, indexed) = (width.unsigned_abs() as usize, false);
             verb.minus |= width < 0;
-        } else if let Some(width) = self.parse_literal_size() {
+        } else if let Some(width) = self.parse_width_or_precision() {
             verb.width = width;
-            self.bad_index |= indexed;
+            self.has_bad_index |= indexed;
         }
 
-        if self.rest.len() > 1 && self.eat('.') {
-            self.bad_index |= indexed;
+        if self.rest.len() > 1 && self.consume_char('.') {
+            self.has_bad_index |= indexed;
             indexed = self.parse_operand_index();
-            if self.eat('*') {
-                (verb.precision, indexed) =
-                    (self.take_size_operand().and_then(|number| usize::try_from(number).ok()), false);
+            if self.consume_char('*') {
+                (verb.precision, indexed) = (
+                    self.take_width_or_precision_operand().and_then(|number| usize::try_from(number).ok()),
+                    false,
+                );
                 self.out.push_str(if verb.precision.is_none() { "%!(BADPREC)" } else { "" });
             } else {
-                verb.precision = Some(self.parse_literal_size().unwrap_or(0));
+                verb.precision = Some(self.parse_width_or_precision().unwrap_or(0));
             }
         }
         if !indexed {
@@ -175,7 +181,7 @@ impl Printer<'_> {
         }
 
         let Some(letter) = self.rest.chars().next() else { return self.out.push_str("%!(NOVERB)") };
-        self.eat(letter);
+        self.consume_char(letter);
         verb.letter = letter;
         if matches!(letter, 'v' | 'w') {
             verb = Verb { field_names: plus, go_syntax: sharp, plus: false, sharp: false, ..verb };
@@ -183,7 +189,7 @@ impl Printer<'_> {
 
         match self.values.get(self.next_operand) {
             _ if letter == '%' => self.out.push('%'),
-            _ if self.bad_index => self.out.push_str(&format!("%!{letter}(BADINDEX)")),
+            _ if self.has_bad_index => self.out.push_str(&format!("%!{letter}(BADINDEX)")),
             None => self.out.push_str(&format!("%!{letter}(MISSING)")),
             Some(value) => {
                 push_operand(&mut self.out, value, verb);
@@ -194,12 +200,13 @@ impl Printer<'_> {
 
     /// Consumes an explicit index such as `[2]`, and returns whether it was well-formed.
     fn parse_operand_index(&mut self) -> bool {
-        if !self.eat('[') {
+        if !self.consume_char('[') {
             return false;
         }
-        self.reordered = true;
+        self.has_explicit_index = true;
 
-        // The search is bounded, so that a format of many `%[` takes linear time.
+        // The search for the closing `]` is bounded, so that a format string with many `%[` takes
+        // linear time.
         let end = self.rest.bytes().take(64).position(|byte| byte == b']').filter(|_| self.rest.len() > 1);
         let digits = end.map(|end| &self.rest[..end]).filter(|digits| !digits.starts_with('+'));
         let number = digits.and_then(|digits| digits.parse::<usize>().ok());
@@ -207,14 +214,14 @@ impl Printer<'_> {
 
         match number {
             Some(number) if (1..=self.values.len()).contains(&number) => self.next_operand = number - 1,
-            _ => self.bad_index = true,
+            _ => self.has_bad_index = true,
         }
         number.is_some()
     }
 
-    /// Consumes a literal width or precision. A number that is far too large discards the rest of
-    /// the format.
-    fn parse_literal_size(&mut self) -> Option<usize> {
+    /// Consumes a literal width or precision of a formatting directive. A number that is far too
+    /// large discards the rest of the format string.
+    fn parse_width_or_precision(&mut self) -> Option<usize> {
         let (digits, rest) = self.rest.split_at(self.rest.bytes().take_while(u8::is_ascii_digit).count());
         let number = digits.parse::<usize>().ok().filter(|number| number / 10 <= MAX_WIDTH);
         self.rest = if number.is_none() && !digits.is_empty() { "" } else { rest };
@@ -222,7 +229,7 @@ impl Printer<'_> {
     }
 
     /// Takes the width or precision for a `*` from the next operand.
-    fn take_size_operand(&mut self) -> Option<i64> {
+    fn take_width_or_precision_operand(&mut self) -> Option<i64> {
         let value = self.values.get(self.next_operand)?;
         self.next_operand += 1;
         value.as_integer().filter(|number| number.unsigned_abs() <= MAX_WIDTH as u64)
@@ -234,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verbs_match_go() {
+    fn sprintf_verbs_match_go() {
         let text = Value::text("aé");
         let list = Value::any_list(vec![Value::Int(1), Value::Float(2.5), text.clone(), Value::Nil]);
         for (layout, values, expected) in [
@@ -246,7 +253,7 @@ mod tests {
             ("%*d%%%", vec![4, 2], "   2%%!(NOVERB)"),
         ] {
             let values: Vec<Value> = values.into_iter().map(Value::Int).collect();
-            assert_eq!(format(layout, &values), expected, "{layout}");
+            assert_eq!(sprintf(layout, &values), expected, "{layout}");
         }
 
         for (layout, value, expected) in [
@@ -264,7 +271,7 @@ mod tests {
             ("%v", list, "[1 2.5 aé <nil>]"),
             ("%d", Value::Nil, "%!d(<nil>)"),
         ] {
-            assert_eq!(format(layout, &[value]), expected, "{layout}");
+            assert_eq!(sprintf(layout, &[value]), expected, "{layout}");
         }
     }
 

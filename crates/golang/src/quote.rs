@@ -1,7 +1,7 @@
 //! Go's quoted strings: `strconv.Unquote`, and `strconv.Quote` from `model`.
 
 pub use model::quote::quote;
-pub(crate) use model::quote::quote_with;
+pub(crate) use model::quote::quote_with_delimiter;
 
 /// Returns the value of a literal in double quotes, single quotes or backticks, or `None` if it is
 /// malformed. Invalid UTF-8 bytes become U+FFFD.
@@ -10,7 +10,7 @@ pub fn unquote(literal: &str) -> Option<String> {
     (!literal.starts_with('\'') || text.chars().count() == 1).then_some(text)
 }
 
-/// Returns the value of a character constant. `'\xff'` is 255.
+/// Returns the numeric value of a Go character literal, such as 255 for `'\xff'`.
 pub(crate) fn unquote_char(literal: &str) -> Option<u32> {
     match unquote_bytes(literal)?.as_slice() {
         [byte] => Some(u32::from(*byte)),

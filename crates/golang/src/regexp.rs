@@ -5,7 +5,7 @@ use regex::{Captures, Regex};
 
 /// Compiles a regular expression that finds `pattern` anywhere in a string. Errors use Go's
 /// wording.
-pub fn compile(pattern: &str) -> Result<Regex, RegexError> {
+pub fn compile_unanchored(pattern: &str) -> Result<Regex, RegexError> {
     model::regex::Regex::compile_unanchored(pattern)
 }
 
@@ -58,10 +58,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replaces_as_go_does() {
+    fn regex_replace_all_matches_go() {
         let check = |pattern: &str, text: &str, replacement: &str, expected: &str| {
             assert_eq!(
-                replace_all(&compile(pattern).unwrap(), text, replacement),
+                replace_all(&compile_unanchored(pattern).unwrap(), text, replacement),
                 expected,
                 "{pattern} {replacement}"
             );
@@ -71,7 +71,7 @@ mod tests {
         check("^a", "aaa", "", "aa");
         check("x*", "abc", "-", "-a-b-c-");
         check("b", "abc", "$", "a$c");
-        assert!(compile("a**").unwrap_err().0.contains("invalid nested repetition operator"));
-        assert!(compile("(a{1000}){1000}").is_err());
+        assert!(compile_unanchored("a**").unwrap_err().0.contains("invalid nested repetition operator"));
+        assert!(compile_unanchored("(a{1000}){1000}").is_err());
     }
 }

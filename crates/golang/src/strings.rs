@@ -4,11 +4,13 @@ use base64::alphabet::{Alphabet, URL_SAFE};
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{DecodeError, Engine as _};
 
-/// Go's `strings.ToUpper`: maps each character to exactly one, so `ß` is unchanged.
+/// Converts `text` to upper case like Go's `strings.ToUpper`: each character maps to exactly one
+/// character, so `ß` is unchanged.
 pub fn to_upper(text: &str) -> String {
     let upper = |c: char| {
         let mut full = c.to_uppercase();
-        // Greek letters with a subscript iota are the only ones that have both a long and a single capital.
+        // Greek letters with a subscript iota are the only letters that have both a multi-character
+        // and a single-character upper case. Go uses the single character.
         let distance = match c {
             _ if full.len() == 1 => return full.next().unwrap_or(c),
             'ᾀ'..='ᾇ' | 'ᾐ'..='ᾗ' | 'ᾠ'..='ᾧ' => 8,
@@ -20,8 +22,8 @@ pub fn to_upper(text: &str) -> String {
     text.chars().map(upper).collect()
 }
 
-/// Go's `strings.ToLower`: maps each character to exactly one, regardless of its position in a
-/// word.
+/// Converts `text` to lower case like Go's `strings.ToLower`: each character maps to exactly one
+/// character, regardless of its position in a word.
 pub fn to_lower(text: &str) -> String {
     text.chars().map(|c| c.to_lowercase().next().unwrap_or(c)).collect()
 }
@@ -36,7 +38,8 @@ pub(crate) fn lossy_utf8(bytes: &[u8]) -> String {
     text
 }
 
-/// `strconv.ParseUint` with the base taken from the prefix, for digits without underscores.
+/// Parses an unsigned integer like Go's `strconv.ParseUint`, with the base taken from a prefix such
+/// as `0x`. The digits must not contain underscores.
 pub(crate) fn parse_uint(text: &str) -> Option<u64> {
     let (base, digits) = match text.as_bytes() {
         [b'0', b'x' | b'X', ..] => (16, &text[2..]),
@@ -53,7 +56,7 @@ pub(crate) fn go_base64_engine(alphabet: &Alphabet) -> GeneralPurpose {
     GeneralPurpose::new(alphabet, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true))
 }
 
-/// `base64.URLEncoding.DecodeString`, which skips line breaks.
+/// Decodes URL-safe base64 like Go's `base64.URLEncoding.DecodeString`, which skips line breaks.
 pub fn base64_url_decode(text: &str) -> Result<String, String> {
     let text = text.replace(['\r', '\n'], "");
     let offset = match go_base64_engine(&URL_SAFE).decode(&text) {

@@ -1,4 +1,4 @@
-//! `time.Time`, `time.Location` and `time.Duration`.
+//! Equivalents of Go's `time.Time`, `time.Location` and `time.Duration`.
 
 mod duration;
 mod layout;
@@ -29,12 +29,12 @@ pub(crate) const DAYS: [&str; 7] =
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
-/// An instant, and the location in which it is shown.
+/// An instant and the time zone in which it is displayed, like Go's `time.Time`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Time {
-    /// Seconds since 1970.
+    /// The whole seconds since the Unix epoch.
     pub seconds: i64,
-    /// Nanoseconds within the second.
+    /// The fractional part of the time, in nanoseconds.
     pub nanos: u32,
     pub(crate) location: Location,
 }
@@ -45,11 +45,11 @@ impl Time {
 
     /// Creates a time in UTC from Unix milliseconds.
     pub fn from_ms(ms: i64) -> Self {
-        Self::from_parts(ms.div_euclid(1000), ms.rem_euclid(1000) as u32 * 1_000_000)
+        Self::from_unix(ms.div_euclid(1000), ms.rem_euclid(1000) as u32 * 1_000_000)
     }
 
     /// Creates a time in UTC from Unix seconds and the nanoseconds within the second.
-    pub fn from_parts(seconds: i64, nanos: u32) -> Self {
+    pub fn from_unix(seconds: i64, nanos: u32) -> Self {
         Self { seconds, nanos, location: Location::UTC }
     }
 
@@ -100,13 +100,14 @@ impl Time {
         Self { seconds, nanos: total.rem_euclid(NANOS_PER_SECOND) as u32, location: self.location.clone() }
     }
 
-    /// Returns the nanoseconds since the last multiple of `unit` nanoseconds after the zero time,
-    /// or 0 unless `unit` is positive.
+    /// Returns the remainder of dividing the nanoseconds since [`Time::ZERO`] by `unit`, which is
+    /// the amount that Go's `Time.Truncate` subtracts. Returns 0 unless `unit` is positive.
     pub(crate) fn nanos_past_multiple(&self, unit: i64) -> i64 {
         (self.unix_nanos() - Self::ZERO.unix_nanos()).rem_euclid(unit.max(1).into()) as i64
     }
 
-    /// `Time.AddDate`: the same time of day on another date. Days beyond the end of a month carry over.
+    /// Adds years, months and days and keeps the time of day, like Go's `Time.AddDate`. Days beyond
+    /// the end of a month carry over.
     pub(crate) fn add_date(&self, years: i64, months: i64, days: i64) -> Self {
         let civil = self.to_civil();
         let year = i128::from(civil.year) + i128::from(years);
@@ -114,9 +115,10 @@ impl Time {
         let day = days_since_epoch(year, month, i128::from(civil.day) + i128::from(days));
         let clock = i128::from(civil.hour) * 3600 + i128::from(civil.minute) * 60 + i128::from(civil.second);
 
-        // Overflow wraps, as in Go.
+        // The wall-clock seconds wrap on overflow, as in Go.
         let wall = (day * 86_400 + clock) as i64;
-        // Near a transition, the offset that applies is that of the first estimate.
+        // The UTC offset depends on the instant, so estimate the instant first. Near a time zone
+        // transition, the offset at that estimate applies.
         let estimate = wall.wrapping_sub(self.location.utc_offset_at(wall).into());
         Self { seconds: wall.wrapping_sub(self.location.utc_offset_at(estimate).into()), ..self.clone() }
     }
@@ -157,7 +159,7 @@ impl Time {
 
 /// Returns the number of days from 1970-01-01 to a date, whose month and day may be out of range.
 fn days_since_epoch(year: i128, month: i128, day: i128) -> i128 {
-    // In a year that starts in March, the leap day comes last.
+    // Count years from March, so that the leap day is the last day of a year.
     let months = year * 12 + month - 3;
     let year = months.div_euclid(12);
     let month = months.rem_euclid(12);
@@ -176,7 +178,7 @@ mod tests {
 
     #[test]
     fn layout_formatting_matches_go() {
-        let time = Time::from_parts(1_766_080_513, 120_034_000).in_zone("Europe/Berlin").unwrap();
+        let time = Time::from_unix(1_766_080_513, 120_034_000).in_zone("Europe/Berlin").unwrap();
         for (layout, expected) in [
             ("2006-01-02T15:04:05.999999999Z07:00", "2025-12-18T18:55:13.120034+01:00"),
             ("Mon, 02 Jan 2006 15:04:05 MST", "Thu, 18 Dec 2025 18:55:13 CET"),
@@ -190,7 +192,7 @@ mod tests {
 
     #[test]
     fn layouts_round_trip_and_reject_invalid_dates() {
-        let time = Time::from_parts(1_766_080_513, 0);
+        let time = Time::from_unix(1_766_080_513, 0);
         for layout in
             ["2006-01-02T15:04:05Z07:00", "02 Jan 06 15:04:05 MST", "Monday, 2 January 2006 3:04:05 PM -0700"]
         {

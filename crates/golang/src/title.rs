@@ -1,8 +1,8 @@
-//! `cases.Title` of `golang.org/x/text` for English.
+//! Title casing of English text, like `cases.Title` in `golang.org/x/text`.
 
 /// Capitalizes the first letter of each word. With `lower`, the other letters are lowercased;
 /// otherwise they are unchanged.
-pub fn title(text: &str, lower: bool) -> String {
+pub fn to_title_case(text: &str, lower: bool) -> String {
     let mut out = String::with_capacity(text.len());
     let mut in_word = false;
     for c in text.chars() {
@@ -21,7 +21,7 @@ pub fn title(text: &str, lower: bool) -> String {
         }
 
         out.push(c);
-        // These characters continue a word but do not begin one.
+        // Digits and the listed punctuation continue a word, but do not begin one.
         in_word &= c.is_numeric() || matches!(c, '_' | '.' | ':' | '\'' | '\u{2019}');
     }
     out
@@ -29,7 +29,7 @@ pub fn title(text: &str, lower: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::title;
+    use super::to_title_case;
 
     #[test]
     fn word_boundaries_match_go() {
@@ -41,7 +41,10 @@ mod tests {
             ("'quoted' _x a__b ß éa", "'Quoted' _X A__b Ss Éa", "'Quoted' _X A__b Ss Éa"),
             ("http://foo.bar/baz a'1b 1'b", "Http://Foo.bar/Baz A'1b 1'B", "Http://Foo.bar/Baz A'1b 1'B"),
         ] {
-            assert_eq!((title(text, false).as_str(), title(text, true).as_str()), (kept, lowered));
+            assert_eq!(
+                (to_title_case(text, false).as_str(), to_title_case(text, true).as_str()),
+                (kept, lowered)
+            );
         }
     }
 }

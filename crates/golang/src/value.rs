@@ -10,46 +10,47 @@ use crate::time::{DAYS, Location, MONTHS, Time, format_go_duration};
 /// The maximum nesting depth of lists, maps and structs that a template can create.
 pub const MAX_NESTING: usize = 64;
 
-/// A value in a template.
+/// A dynamically typed Go value that a template operates on.
 #[derive(Clone, Debug, Default)]
 pub enum Value {
     /// Go's `nil`, or a missing key.
     #[default]
     Nil,
-    /// `bool`.
+    /// A Go `bool`.
     Bool(bool),
-    /// `int`.
+    /// A Go `int`.
     Int(i64),
-    /// An integer of another type, such as `int64` or `time.Month`.
+    /// An integer of a Go type other than `int`, such as `int64` or `time.Month`, with the name of
+    /// that type.
     Named(&'static str, i64),
-    /// `float64`.
+    /// A Go `float64`.
     Float(f64),
-    /// `complex128`.
+    /// A Go `complex128`: the real and the imaginary part.
     Complex(f64, f64),
-    /// `string`.
+    /// A Go `string`.
     Text(Arc<str>),
     /// A string that an HTML template does not escape in the matching context.
     Markup(Markup, Arc<str>),
-    /// `time.Time`.
+    /// A Go `time.Time` value.
     Time(Time),
-    /// `time.Duration`, in nanoseconds.
+    /// A Go `time.Duration`, in nanoseconds.
     Duration(i64),
-    /// `*time.Location`.
+    /// A time zone, of the Go type `*time.Location`.
     Location(Location),
-    /// A slice.
+    /// A Go slice of template values.
     List(Arc<List>),
-    /// A map with string keys.
+    /// A Go map from strings to template values.
     Map(Arc<Map>),
-    /// A struct.
+    /// A Go struct whose fields a template can read.
     Struct(Arc<Struct>),
 }
 
 /// The kind of trusted markup that a string holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Markup {
-    /// `template.HTML`.
+    /// A trusted HTML fragment, like Go's `template.HTML`.
     Html,
-    /// `template.URL`.
+    /// A trusted URL, like Go's `template.URL`.
     Url,
 }
 
@@ -57,20 +58,21 @@ pub enum Markup {
 /// against the signature.
 pub type Method = fn(&Value, &[Value]) -> Result<Value, String>;
 
-/// A named type of lists, maps or structs.
+/// Describes the Go type of a slice, map or struct value: its name and its methods.
 #[derive(Debug)]
 pub struct Kind {
     /// The type's name as Go prints it, such as `template.KV`.
     pub name: &'static str,
-    /// The underlying type, such as `map[string]string`. It equals `name` if there is no other.
+    /// The underlying Go type, such as `map[string]string`. It equals `name` if the type is not
+    /// defined in terms of another.
     pub underlying: &'static str,
     /// The type's methods: name, parameter types and implementation.
     pub methods: &'static [(&'static str, &'static [crate::Param], Method)],
     /// The type's `String` method, if it has one.
-    pub show: Option<fn(&Value) -> String>,
+    pub string_method: Option<fn(&Value) -> String>,
     /// Whether the elements are strings. A missing map key then yields an empty string instead of
     /// nil.
-    pub has_texts: bool,
+    pub has_string_elements: bool,
 }
 
 impl PartialEq for Kind {
@@ -82,9 +84,9 @@ impl PartialEq for Kind {
 impl Eq for Kind {}
 
 impl Kind {
-    /// Creates a type without methods.
-    pub const fn without_methods(name: &'static str, has_texts: bool) -> Self {
-        Self { name, underlying: name, methods: &[], show: None, has_texts }
+    /// Creates the description of a Go type that has no methods.
+    pub const fn without_methods(name: &'static str, has_string_elements: bool) -> Self {
+        Self { name, underlying: name, methods: &[], string_method: None, has_string_elements }
     }
 }
 
@@ -95,67 +97,69 @@ pub(crate) const BYTE: &str = "uint8";
 pub(crate) static BYTES: Kind = Kind::without_methods("[]uint8", false);
 static ANY_LIST: Kind = Kind::without_methods("[]interface {}", false);
 static ANY_MAP: Kind = Kind::without_methods("map[string]interface {}", false);
-/// `map[string]string`.
+/// The Go type `map[string]string`.
 pub static STRING_MAP: Kind = Kind::without_methods("map[string]string", true);
-/// `[]string`.
+/// The Go type `[]string`.
 pub static STRINGS: Kind = Kind::without_methods("[]string", true);
 
-/// A slice.
+/// The contents and type of a Go slice in a template value.
 #[derive(Debug)]
 pub struct List {
     /// The Go type of the slice.
     pub kind: &'static Kind,
     /// The elements of the slice.
     pub items: Vec<Value>,
-    summary: Summary,
+    summary: ContentSummary,
 }
 
-/// A map with string keys.
+/// The contents and type of a Go map with string keys in a template value.
 #[derive(Debug)]
 pub struct Map {
     /// The Go type of the map.
     pub kind: &'static Kind,
     /// The entries of the map, sorted by key.
     pub entries: BTreeMap<String, Value>,
-    summary: Summary,
+    summary: ContentSummary,
 }
 
-/// A field of a struct.
+/// A field of a Go struct in a template value.
 #[derive(Clone, Debug)]
 pub struct Field {
     /// The field's name in templates.
     pub name: &'static str,
     /// The field's name in JSON.
     pub json: &'static str,
-    /// The field's value.
+    /// The value that a template gets when it reads the struct field.
     pub value: Value,
 }
 
-/// A struct.
+/// The fields and type of a Go struct in a template value.
 #[derive(Debug)]
 pub struct Struct {
     /// The Go type of the struct.
     pub kind: &'static Kind,
-    /// The fields, in declaration order.
+    /// The fields of the struct, in declaration order.
     pub fields: Vec<Field>,
-    summary: Summary,
+    summary: ContentSummary,
 }
 
-/// Properties of everything in a collection. They are computed once, because collections share their parts.
+/// Cached properties of a collection and all values nested in it. They are computed once, because
+/// collections share their elements.
 #[derive(Clone, Copy, Debug, Default)]
-struct Summary {
+struct ContentSummary {
     nesting: usize,
     has_constant_bracket: bool,
 }
 
-impl Summary {
+impl ContentSummary {
     fn from_elements<'a>(values: impl Iterator<Item = &'a Value>) -> Self {
-        values.map(Value::summary).fold(Self { nesting: 1, has_constant_bracket: false }, |total, element| {
-            Self {
+        values.map(Value::content_summary).fold(
+            Self { nesting: 1, has_constant_bracket: false },
+            |total, element| Self {
                 nesting: total.nesting.max(element.nesting + 1),
                 has_constant_bracket: total.has_constant_bracket || element.has_constant_bracket,
-            }
-        })
+            },
+        )
     }
 }
 
@@ -166,71 +170,74 @@ impl Value {
     }
 
     /// Creates a slice of type `kind`.
-    pub fn list(kind: &'static Kind, items: Vec<Self>) -> Self {
-        let summary = Summary::from_elements(items.iter());
+    pub fn new_list(kind: &'static Kind, items: Vec<Self>) -> Self {
+        let summary = ContentSummary::from_elements(items.iter());
         Self::List(Arc::new(List { kind, items, summary }))
     }
 
     /// Creates a `[]interface {}`.
     pub fn any_list(items: Vec<Self>) -> Self {
-        Self::list(&ANY_LIST, items)
+        Self::new_list(&ANY_LIST, items)
     }
 
     /// Creates a slice of strings, of type `kind`.
     pub fn string_list<T: AsRef<str>>(kind: &'static Kind, items: impl IntoIterator<Item = T>) -> Self {
-        Self::list(kind, items.into_iter().map(Self::text).collect())
+        Self::new_list(kind, items.into_iter().map(Self::text).collect())
     }
 
     /// Creates a map of type `kind`.
-    pub fn map(kind: &'static Kind, entries: BTreeMap<String, Self>) -> Self {
-        let mut summary = Summary::from_elements(entries.values());
+    pub fn new_map(kind: &'static Kind, entries: BTreeMap<String, Self>) -> Self {
+        let mut summary = ContentSummary::from_elements(entries.values());
         summary.has_constant_bracket |= entries.keys().any(|key| key.contains(CONSTANT_BRACKET));
         Self::Map(Arc::new(Map { kind, entries, summary }))
     }
 
     /// Creates a `map[string]interface {}`.
     pub fn any_map(entries: BTreeMap<String, Self>) -> Self {
-        Self::map(&ANY_MAP, entries)
+        Self::new_map(&ANY_MAP, entries)
     }
 
     /// Creates a map of strings, of type `kind`.
     pub fn string_map<'a>(kind: &'static Kind, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
-        Self::map(kind, pairs.into_iter().map(|(name, value)| (name.to_owned(), Self::text(value))).collect())
+        Self::new_map(
+            kind,
+            pairs.into_iter().map(|(name, value)| (name.to_owned(), Self::text(value))).collect(),
+        )
     }
 
     /// Creates a struct of type `kind` from the name, JSON name and value of each field.
     pub fn new_struct(kind: &'static Kind, fields: Vec<(&'static str, &'static str, Self)>) -> Self {
         let fields: Vec<_> =
             fields.into_iter().map(|(name, json, value)| Field { name, json, value }).collect();
-        let summary = Summary::from_elements(fields.iter().map(|field| &field.value));
+        let summary = ContentSummary::from_elements(fields.iter().map(|field| &field.value));
         Self::Struct(Arc::new(Struct { kind, fields, summary }))
     }
 
     /// Creates a `[]byte`.
-    pub(crate) fn bytes(bytes: impl IntoIterator<Item = u8>) -> Self {
-        Self::list(&BYTES, bytes.into_iter().map(|byte| Self::Named(BYTE, byte.into())).collect())
+    pub(crate) fn from_bytes(bytes: impl IntoIterator<Item = u8>) -> Self {
+        Self::new_list(&BYTES, bytes.into_iter().map(|byte| Self::Named(BYTE, byte.into())).collect())
     }
 
-    fn summary(&self) -> Summary {
+    fn content_summary(&self) -> ContentSummary {
         match self {
             Self::List(list) => list.summary,
             Self::Map(map) => map.summary,
             Self::Struct(record) => record.summary,
             _ => {
                 let has_constant_bracket = self.as_text().is_some_and(|text| text.contains(CONSTANT_BRACKET));
-                Summary { nesting: 0, has_constant_bracket }
+                ContentSummary { nesting: 0, has_constant_bracket }
             }
         }
     }
 
     /// Returns the nesting depth of lists, maps and structs in this value.
     pub fn nesting_depth(&self) -> usize {
-        if self.kind().is_some() { self.summary().nesting } else { 0 }
+        if self.kind().is_some() { self.content_summary().nesting } else { 0 }
     }
 
     /// Whether any string in this value contains [`CONSTANT_BRACKET`].
     pub(crate) fn has_constant_bracket(&self) -> bool {
-        self.summary().has_constant_bracket
+        self.content_summary().has_constant_bracket
     }
 
     /// Returns the number if this is a value of any integer type.
@@ -259,7 +266,7 @@ impl Value {
             Self::Time(time) => Some(time.to_go_string()),
             Self::Duration(nanos) => Some(format_go_duration(*nanos)),
             Self::Location(location) => Some(location.name().to_owned()),
-            _ => Some(self.kind()?.show?(self)),
+            _ => Some(self.kind()?.string_method?(self)),
         }
     }
 
@@ -326,8 +333,9 @@ impl Value {
         }
     }
 
-    /// Whether `if` treats the value as true: it is neither empty nor zero.
-    pub fn is_true(&self) -> bool {
+    /// Whether a template's `{{if}}` treats the value as true, which it does unless the value is
+    /// empty or zero.
+    pub fn is_truthy(&self) -> bool {
         match self {
             Self::Nil => false,
             Self::Bool(value) => *value,
@@ -341,7 +349,8 @@ impl Value {
         }
     }
 
-    /// Returns the approximate size in bytes, for charging a budget.
+    /// Returns the approximate size of the value in bytes, which is used to charge the template's
+    /// step budget.
     pub(crate) fn approximate_size(&self) -> u64 {
         match self {
             Self::Text(text) | Self::Markup(_, text) => text.len() as u64,

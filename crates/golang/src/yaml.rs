@@ -17,63 +17,64 @@ use std::collections::BTreeMap;
 
 use crate::value::Value;
 
-pub use serde_options::options;
+pub use serde_options::serde_parser_options;
 
-/// The maximum nesting depth of collections.
+/// The maximum nesting depth of YAML mappings and sequences.
 const MAX_DEPTH: usize = 128;
 /// The maximum number of values in a document, after the expansion of aliases.
 const MAX_NODES: usize = 10_000_000;
 
-/// A value and its position.
+/// A YAML value and its position in the source text.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Node {
-    /// The value.
+    /// The content of the YAML node: a scalar, a mapping or a sequence.
     pub kind: Kind,
-    /// The 1-based line number, or 0 if it is unknown.
+    /// The 1-based line on which the YAML node starts, or 0 if it is unknown.
     pub line: u64,
-    /// The 1-based column number.
+    /// The 1-based column at which the YAML node starts.
     pub column: u64,
 }
 
 /// A YAML value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Kind {
-    /// An empty value, `~` or `null`. A key with this value is not absent.
+    /// A YAML null: an empty value, `~` or `null`. A key with a null value still counts as present
+    /// in its mapping.
     Null,
     /// A plain scalar that resolves to a boolean, with its original spelling.
     Bool(bool, String),
     /// A plain scalar that resolves to a number, in its original spelling.
     Number(String),
-    /// Any other scalar.
+    /// A YAML string: any scalar that is not null, a boolean or a number.
     Text(String),
-    /// A mapping, in the order of the text.
+    /// A YAML mapping, with its entries in source order.
     Map(Vec<(Node, Node)>),
-    /// A sequence.
+    /// A YAML sequence of nodes.
     List(Vec<Node>),
 }
 
-/// A syntax error, or an exceeded limit.
+/// An error from parsing YAML: invalid syntax, or an exceeded limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("yaml: line {line}: {message}")]
 pub struct YamlError {
-    /// The 1-based line number, or 0 if it is unknown.
+    /// The 1-based line of the YAML error, or 0 if it is unknown.
     pub line: u64,
-    /// The 1-based column number, or 0 if it is unknown.
+    /// The 1-based column of the YAML error, or 0 if it is unknown.
     pub column: u64,
     /// The error message. It includes no value from the text, because that may be a secret.
     pub message: String,
 }
 
 fn max_depth_error(mark: cursor::Mark) -> YamlError {
-    mark.error(format!("exceeded max depth of {MAX_DEPTH}"))
+    mark.error_at_position(format!("exceeded max depth of {MAX_DEPTH}"))
 }
 
 /// The major version of go-yaml. The versions differ in the precedence of merge keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// Version 2, which Prometheus uses for configuration files, target files and unit tests.
+    /// go-yaml v2, which Prometheus uses for configuration files, target files and unit tests.
     V2,
-    /// Version 3, which Prometheus uses for rule files.
+    /// go-yaml v3, which Prometheus uses for rule files.
     V3,
 }
 
@@ -84,8 +85,9 @@ pub fn parse(text: &str) -> Result<Node, YamlError> {
 
 /// Parses the first document of `text` as this `version` of go-yaml does.
 pub fn parse_with_version(text: &str, version: Version) -> Result<Node, YamlError> {
-    let document = syntax::parse(text)?;
-    // Ignored text without a `---` before it is nearly always an indentation mistake.
+    let document = syntax::parse_first_document(text)?;
+    // Warn about content after the first document that has no `---` before it, because that is
+    // nearly always an indentation mistake.
     if let Some(mark) = document.ignored.filter(|mark| mark.offset == document.end) {
         tracing::warn!(
             line = mark.line + 1,
@@ -97,23 +99,23 @@ pub fn parse_with_version(text: &str, version: Version) -> Result<Node, YamlErro
 
 /// Like [`parse`], but returns `None` unless all of `text` is one valid document. `[a] b` is not,
 /// although go-yaml reads it as `[a]`.
-pub fn parse_whole(text: &str) -> Option<Node> {
-    let document = syntax::parse(text).ok().filter(|document| document.ignored.is_none())?;
+pub fn parse_single_document(text: &str) -> Option<Node> {
+    let document = syntax::parse_first_document(text).ok().filter(|document| document.ignored.is_none())?;
     expand::expand_document(&document, Version::V2).ok()
 }
 
 /// Returns the text of the first document, and the line on which any further content starts, which
 /// go-yaml ignores. A line that is indented less than the document's first line also ends the
 /// document.
-pub fn first_document(text: &str) -> (&str, Option<usize>) {
-    match syntax::parse(text) {
+pub fn first_document_text(text: &str) -> (&str, Option<usize>) {
+    match syntax::parse_first_document(text) {
         Ok(document) => (&text[..document.end], document.ignored.map(|mark| mark.line + 1)),
         Err(_) => (text, None),
     }
 }
 
 impl Node {
-    fn error(&self, message: impl Into<String>) -> YamlError {
+    fn error_at_node(&self, message: impl Into<String>) -> YamlError {
         YamlError { line: self.line, column: self.column, message: message.into() }
     }
 
@@ -133,13 +135,13 @@ impl Node {
     /// Returns the value of `key` in a mapping, unless it is absent or null.
     pub fn get(&self, key: &str) -> Option<&Self> {
         let Kind::Map(pairs) = &self.kind else { return None };
-        let pair = pairs.iter().find(|(name, _)| name.text() == Some(key))?;
+        let pair = pairs.iter().find(|(name, _)| name.scalar_text() == Some(key))?;
         (pair.1.kind != Kind::Null).then_some(&pair.1)
     }
 
     /// Returns a scalar as Go decodes it into a `string`: in its original spelling, with null as
     /// the empty string. Returns `None` for a mapping or list.
-    pub fn text(&self) -> Option<&str> {
+    pub fn scalar_text(&self) -> Option<&str> {
         match &self.kind {
             Kind::Text(text) | Kind::Number(text) | Kind::Bool(_, text) => Some(text),
             Kind::Null => Some(""),
@@ -167,17 +169,21 @@ impl Node {
 
     /// Formats the node as one line of flow-style YAML. Numbers and strings are quoted in their
     /// original spelling.
-    pub fn to_flow(&self) -> String {
+    pub fn to_flow_yaml(&self) -> String {
         match &self.kind {
             Kind::Null => "~".into(),
             Kind::Bool(flag, _) => flag.to_string(),
             Kind::Number(text) | Kind::Text(text) => quote_scalar(text),
             Kind::List(items) => {
-                format!("[{}]", items.iter().map(Self::to_flow).collect::<Vec<_>>().join(", "))
+                format!("[{}]", items.iter().map(Self::to_flow_yaml).collect::<Vec<_>>().join(", "))
             }
             Kind::Map(pairs) => {
                 let pair = |(key, value): &(Self, Self)| {
-                    format!("{}: {}", quote_scalar(key.text().unwrap_or_default()), value.to_flow())
+                    format!(
+                        "{}: {}",
+                        quote_scalar(key.scalar_text().unwrap_or_default()),
+                        value.to_flow_yaml()
+                    )
                 };
                 format!("{{{}}}", pairs.iter().map(pair).collect::<Vec<_>>().join(", "))
             }
@@ -191,7 +197,7 @@ impl Node {
 
     /// Like [`Node::to_value`], but without the entries whose keys are not strings, which
     /// Alertmanager omits from payloads.
-    pub fn to_payload(&self) -> Value {
+    pub fn to_payload_value(&self) -> Value {
         self.to_value_filtered(|key| matches!(key.kind, Kind::Text(_)))
     }
 
@@ -201,7 +207,7 @@ impl Node {
             Kind::Bool(flag, _) => Value::Bool(*flag),
             Kind::Number(text) => match resolve::parse_integer_literal(text).map(i64::try_from) {
                 Some(Ok(number)) => Value::Int(number),
-                // JSON has no NaN or infinity.
+                // Keep NaN and infinity as strings, because JSON cannot represent them as numbers.
                 _ => self
                     .as_float()
                     .filter(|number| number.is_finite())
@@ -213,7 +219,7 @@ impl Node {
             }
             Kind::Map(pairs) => {
                 let pair = |(key, value): &(Self, Self)| {
-                    Some((key.text()?.to_owned(), value.to_value_filtered(keep_key)))
+                    Some((key.scalar_text()?.to_owned(), value.to_value_filtered(keep_key)))
                 };
                 Value::any_map(
                     pairs
@@ -227,8 +233,8 @@ impl Node {
     }
 }
 
-/// Quotes `text` as a YAML scalar. A JSON string is one, except that YAML treats U+0085 as a line
-/// break.
+/// Quotes `text` as a YAML scalar. A JSON string is valid YAML once U+0085, which YAML treats as a
+/// line break, is escaped.
 fn quote_scalar(text: &str) -> String {
     crate::to_json(&Value::text(text)).unwrap_or_default().replace('\u{85}', "\\u0085")
 }

@@ -1,8 +1,8 @@
 //! Requests to service discovery APIs: JSON responses, limited in time and size.
 //!
-//! Configured credentials go only to the configured host. Credentials that a discovery mechanism
-//! obtains itself are request headers; such a mechanism follows no redirects, so they go nowhere
-//! else either.
+//! Configured credentials are sent only to the configured host. Credentials that a discovery
+//! mechanism obtains itself are passed as request headers. Such a mechanism does not follow
+//! redirects, so these credentials do not reach other hosts either.
 
 use std::io::Read as _;
 use std::time::Duration;
@@ -36,7 +36,7 @@ const MAX_EXCERPT_CHARS: usize = 300;
 pub struct Api {
     session: Session,
     context: ConnectionContext,
-    /// The timeout for the head of a response, and again for its body.
+    /// The timeout for receiving the response headers, which applies again to reading the body.
     timeout: Duration,
     credentials: CredentialCache,
 }
@@ -53,7 +53,7 @@ pub struct Request {
 
 /// A complete response with a success status.
 #[derive(Debug)]
-pub struct Page {
+pub struct ApiResponse {
     /// The response headers.
     pub headers: HeaderMap,
     /// The decompressed response body.
@@ -63,7 +63,7 @@ pub struct Page {
 /// The reason why a request got no usable response.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    /// The client's own settings are invalid, or have become unusable.
+    /// The HTTP client's settings are invalid, or have become unusable.
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The request got no complete, valid response.
@@ -83,7 +83,8 @@ pub enum ApiError {
         status: StatusCode,
         /// The delay from the `Retry-After` header, if the response has one.
         retry_after: Option<Duration>,
-        /// A colon and the beginning of the response body, or empty if there is no body.
+        /// The suffix of the error message: a colon and the beginning of the response body, or
+        /// empty if there is no body.
         text: String,
     },
     /// Any other error, such as an invalid value in a response or in the configuration.
@@ -93,7 +94,7 @@ pub enum ApiError {
 
 impl ApiError {
     /// Creates an error with a custom message.
-    pub fn other(text: impl Into<String>) -> Self {
+    pub fn from_message(text: impl Into<String>) -> Self {
         Self::Other(text.into())
     }
 
@@ -124,14 +125,14 @@ impl Request {
     }
 
     /// Sets the `Accept` header, which defaults to JSON.
-    pub fn accept(mut self, content_type: &'static str) -> Self {
+    pub fn with_accept(mut self, content_type: &'static str) -> Self {
         self.headers.push((ACCEPT, HeaderValue::from_static(content_type)));
         self
     }
 
     /// Adds a header. Fails if the value is not valid in HTTP; the error does not include the
     /// value.
-    pub fn header(mut self, name: &str, value: &str) -> Result<Self, ApiError> {
+    pub fn with_header(mut self, name: &str, value: &str) -> Result<Self, ApiError> {
         let header = HeaderName::try_from(name).map_err(|_| ClientError::Header(name.to_owned()))?;
         self.headers.push((header, sensitive_header_value(name, value)?));
         Ok(self)
@@ -165,8 +166,8 @@ impl Api {
         }
     }
 
-    /// Returns a client for the host's own metadata service. It uses no proxy, which would reach
-    /// the service of the proxy's host instead.
+    /// Returns a client for the cloud metadata service of this host. It uses no proxy, because a
+    /// proxy would reach the metadata service of its own host instead.
     pub(crate) fn metadata_client(&self, timeout: Duration) -> Self {
         Self::new(&HttpConfig { follow_redirects: false, ..HttpConfig::default() }, &self.context, timeout)
     }
@@ -176,13 +177,13 @@ impl Api {
         self.context.clock.now_ms()
     }
 
-    /// Returns the client's cached credentials. `fetch` returns new ones with their lifetime, and
-    /// is polled only if there are none or they are about to expire.
+    /// Returns the client's cached credentials. The future `fetch` yields new credentials and their
+    /// lifetime; it is polled only if none are cached or they are about to expire.
     pub async fn cached_credentials<T: Clone + Send + Sync + 'static>(
         &self,
         fetch: impl Future<Output = Result<(T, Duration), ApiError>>,
     ) -> Result<T, ApiError> {
-        self.credentials.get(&*self.context.clock, fetch).await
+        self.credentials.get_or_fetch(&*self.context.clock, fetch).await
     }
 
     /// Drops the cached credentials, for example because they may have caused a request to fail.
@@ -192,7 +193,7 @@ impl Api {
 
     /// Sends a request, and returns the response with any status and an unread body, together with
     /// the parsed URL.
-    pub(crate) async fn send_unchecked(
+    pub(crate) async fn send_without_status_check(
         &self,
         request: Request,
     ) -> Result<(Response<Incoming>, Url), ApiError> {
@@ -216,7 +217,7 @@ impl Api {
     /// Sends a request, and returns a successful response with its body unread, so that it can be
     /// streamed.
     pub async fn open_stream(&self, request: Request) -> Result<Response<Incoming>, ApiError> {
-        let (response, url) = self.send_unchecked(request).await?;
+        let (response, url) = self.send_without_status_check(request).await?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -229,7 +230,7 @@ impl Api {
     }
 
     /// Sends a request and reads the whole response.
-    pub async fn send(&self, request: Request) -> Result<Page, ApiError> {
+    pub async fn send(&self, request: Request) -> Result<ApiResponse, ApiError> {
         let url = Url::parse(&request.url).map_err(ApiError::Other)?;
         let mut request = request;
         request.headers.push((ACCEPT_ENCODING, HeaderValue::from_static("gzip")));
@@ -239,15 +240,15 @@ impl Api {
     /// Sends a request and parses the response as JSON.
     pub async fn send_for_json<T: DeserializeOwned>(&self, request: Request) -> Result<T, ApiError> {
         let url = request.url.clone();
-        parse(&url, &self.send(request).await?.body)
+        parse_json_response(&url, &self.send(request).await?.body)
     }
 
     /// Sends a GET request to `url` and parses the response as JSON.
-    pub async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, ApiError> {
+    pub async fn get_json<T: DeserializeOwned>(&self, url: &str) -> Result<T, ApiError> {
         self.send_for_json(Request::get(url)).await
     }
 
-    async fn read_body(&self, response: Response<Incoming>, url: &Url) -> Result<Page, ApiError> {
+    async fn read_body(&self, response: Response<Incoming>, url: &Url) -> Result<ApiResponse, ApiError> {
         let failed = |reason: String| ApiError::Failed { url: url.redacted(), reason };
         let (head, mut incoming) = response.into_parts();
         let limit = usize::try_from(MAX_BODY_BYTES).unwrap_or(usize::MAX);
@@ -277,7 +278,7 @@ impl Api {
                 .map_err(|error| failed(format!("gzip: {error}")))?;
             body = plain;
         }
-        if body.len() > limit { Err(too_large()) } else { Ok(Page { headers: head.headers, body }) }
+        if body.len() > limit { Err(too_large()) } else { Ok(ApiResponse { headers: head.headers, body }) }
     }
 
     fn timeout_error(&self, url: &Url) -> ApiError {
@@ -286,7 +287,7 @@ impl Api {
 }
 
 /// Parses `body` as JSON. `url` is used only in the error message.
-pub fn parse<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ApiError> {
+pub fn parse_json_response<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ApiError> {
     serde_json::from_slice(body).map_err(|error| {
         let url = crate::redact::redact_urls(url).into_owned();
         ApiError::Failed { url, reason: format!("unexpected response: {error}") }
@@ -316,7 +317,7 @@ pub fn encode_query<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> 
 }
 
 /// Returns a JSON string, number or boolean as text, and an empty string for any other value.
-pub fn scalar_text(value: &Value) -> String {
+pub fn json_scalar_to_string(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Number(_) | Value::Bool(_) => value.to_string(),
@@ -349,11 +350,11 @@ mod tests {
         .await;
 
         let api = Api::new(&HttpConfig::default(), &test_connection_context(), Duration::from_secs(20));
-        assert_eq!(api.get::<Vec<u8>>(&server.url("/plain")).await.unwrap(), [1, 2]);
-        assert_eq!(api.get::<Vec<u8>>(&server.url("/gzip")).await.unwrap(), [3]);
+        assert_eq!(api.get_json::<Vec<u8>>(&server.url("/plain")).await.unwrap(), [1, 2]);
+        assert_eq!(api.get_json::<Vec<u8>>(&server.url("/gzip")).await.unwrap(), [3]);
         assert_eq!(server.take_requests()[0].header("accept-encoding"), "gzip");
 
-        let error = api.get::<Vec<u8>>(&server.url("/busy")).await.unwrap_err();
+        let error = api.get_json::<Vec<u8>>(&server.url("/busy")).await.unwrap_err();
         assert!(
             error
                 .to_string()
@@ -364,7 +365,7 @@ mod tests {
         let error = |path: &'static str, timeout| {
             let api = Api::new(&HttpConfig::default(), &test_connection_context(), timeout);
             let url = server.url(path);
-            async move { api.get::<Vec<u8>>(&url).await.unwrap_err().to_string() }
+            async move { api.get_json::<Vec<u8>>(&url).await.unwrap_err().to_string() }
         };
         let long = Duration::from_secs(60);
         assert!(error("/endless", long).await.contains("larger than"));
@@ -373,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_are_escaped() {
+    fn query_strings_are_percent_encoded() {
         assert_eq!(encode_query([("a", "b c"), ("x/y", "ü&")]), "a=b%20c&x%2Fy=%C3%BC%26");
     }
 }

@@ -1,8 +1,9 @@
 //! Credentials that are obtained from a service, and request signatures.
 //!
-//! [`aws`], [`azure`] and [`google`] find credentials as each cloud's SDK does. Service discovery calls them directly; other
-//! requests use them through [`cloud`]. A source that is configured but fails or is not supported is an error: the next one in the
-//! chain could be another identity.
+//! [`aws`], [`azure`] and [`google`] find credentials as each cloud's SDK does. Service discovery
+//! calls them directly; other requests use them through [`cloud`]. A credential source that is
+//! configured but fails or is not supported is an error, because the next source in the chain could
+//! yield another identity.
 
 pub mod aws;
 pub mod azure;

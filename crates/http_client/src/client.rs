@@ -42,11 +42,13 @@ pub struct HttpClient {
 pub struct FetchRequest<'a> {
     /// The URL to fetch.
     pub url: &'a Url,
-    /// Additional headers. They must contain no secrets, because they follow redirects.
+    /// Additional request headers. They must contain no secrets, because they are also sent to the
+    /// targets of redirects.
     pub headers: &'a [(HeaderName, HeaderValue)],
     /// The size limit of the decoded body, in bytes.
     pub body_limit: u64,
-    /// Whether to pause while reading the body, because it is likely to be too large.
+    /// Whether to pause regularly while reading the response body, to leave CPU to other work. Set
+    /// if the body is likely to exceed the limit.
     pub paced: bool,
     /// The timeout for the whole fetch.
     pub timeout: Duration,
@@ -55,17 +57,17 @@ pub struct FetchRequest<'a> {
 /// A complete response with status 200.
 #[derive(Debug)]
 pub struct FetchResponse {
-    /// The value of `Content-Type`, or an empty string.
+    /// The response's `Content-Type` header, or an empty string if it has none.
     pub content_type: String,
-    /// The decoded body.
+    /// The response body, after decompression.
     pub body: Vec<u8>,
     /// The permits that the body holds from the memory budget.
     _permits: Vec<OwnedSemaphorePermit>,
 }
 
 impl FetchResponse {
-    /// Wraps a body that this process produced itself, such as its own metrics. It holds no
-    /// permits.
+    /// Creates a response from a body that this process produced itself, such as its own metrics.
+    /// It takes nothing from the memory budget.
     pub fn from_local_body(content_type: String, body: Vec<u8>) -> Self {
         Self { content_type, body, _permits: Vec::new() }
     }
@@ -87,7 +89,7 @@ pub enum FetchError {
     Transport {
         /// The requested URL, with secrets redacted.
         url: String,
-        /// The chain of causes.
+        /// The error message, including its chain of causes.
         reason: String,
     },
     /// The response status was not 200.
@@ -99,10 +101,10 @@ pub enum FetchError {
     /// The body could not be decompressed.
     #[error("gzip: {0}")]
     Gzip(String),
-    /// The node's own metrics could not be written.
+    /// The node failed to render its own metrics for a self-scrape.
     #[error("{0}")]
     SelfScrape(String),
-    /// The client's own settings are invalid, or have become unusable.
+    /// The HTTP client's settings are invalid, or have become unusable.
     #[error(transparent)]
     Client(#[from] ClientError),
 }
@@ -123,12 +125,14 @@ impl HttpClient {
         Self { session: Session::new(config, &shared.connection), shared: shared.clone() }
     }
 
-    /// Fails if the settings, or the files that they name, are currently unusable. Reads files.
+    /// Fails if the client's settings, or the files that they name, are currently unusable.
+    /// Performs file I/O.
     pub fn check_config(&self) -> Result<(), ClientError> {
         self.session.check_config()
     }
 
-    /// Fetches a body. The timeout and the size limit hold regardless of how the server behaves.
+    /// Sends a GET request and reads the response body. The timeout and the size limit hold
+    /// regardless of how the server behaves.
     pub async fn fetch(&self, fetch: &FetchRequest<'_>) -> Result<FetchResponse, FetchError> {
         let progress = AtomicU64::new(0);
         let work = async {
@@ -164,7 +168,7 @@ impl HttpClient {
         let gzip = text(CONTENT_ENCODING) == "gzip";
 
         let url = || fetch.url.redacted();
-        let (body, shares) = body::read_limited(
+        let (body, permits) = body::read_limited_body(
             response.into_body(),
             gzip,
             (fetch.body_limit, fetch.paced),
@@ -173,7 +177,7 @@ impl HttpClient {
             url,
         )
         .await?;
-        Ok(FetchResponse { content_type, body, _permits: shares })
+        Ok(FetchResponse { content_type, body, _permits: permits })
     }
 }
 

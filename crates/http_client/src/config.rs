@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use crate::auth::cloud::CloudAuth;
 use crate::secret::{Secret, Source};
 
-/// How to connect to a server and authenticate there.
+/// The settings with which an HTTP client connects to a server and authenticates.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HttpConfig {
     /// Credentials, sent to the configured host only.
     pub auth: Auth,
-    /// TLS settings.
+    /// The TLS settings for connections to the server.
     pub tls: TlsConfig,
     /// Whether to follow redirects.
     pub follow_redirects: bool,
@@ -49,32 +49,32 @@ pub enum Auth {
     None,
     /// HTTP basic authentication.
     Basic {
-        /// User name.
+        /// The user name for basic authentication.
         username: Source,
-        /// Password.
+        /// The password for basic authentication.
         password: Source,
     },
-    /// An `Authorization` header of another type, for example `Bearer`.
+    /// An `Authorization` header with a scheme other than `Basic`, for example `Bearer`.
     Header {
         /// The authentication scheme, which is the first word of the header.
         kind: String,
-        /// The credentials that follow the scheme.
+        /// The credentials that follow the scheme in the `Authorization` header.
         credentials: Source,
     },
     /// An OAuth 2 token that is obtained with the client's credentials.
     OAuth2(Box<OAuth2>),
-    /// `sigv4`, `azuread` or `google_iam`.
+    /// Authentication with a cloud provider's credentials: `sigv4`, `azuread` or `google_iam`.
     Cloud(Box<CloudAuth>),
 }
 
 /// The settings for requesting OAuth 2 tokens.
 #[derive(Clone, PartialEq)]
 pub struct OAuth2 {
-    /// The client ID.
+    /// The OAuth 2 client ID.
     pub client_id: String,
-    /// The client's secret.
+    /// The OAuth 2 client secret.
     pub client_secret: Source,
-    /// The scopes to request.
+    /// The OAuth 2 scopes to request for the token.
     pub scopes: Vec<String>,
     /// The URL of the token server.
     pub token_url: Secret,
@@ -88,7 +88,8 @@ pub struct OAuth2 {
     pub jwt: Option<JwtGrant>,
 }
 
-// Nodes of different versions compare this output, so `jwt` appears only when it is set.
+// `Debug` is written by hand because nodes of different versions compare its output, so the `jwt`
+// field must appear only when it is set.
 impl fmt::Debug for OAuth2 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut out = f.debug_struct("OAuth2");
@@ -109,15 +110,15 @@ impl fmt::Debug for OAuth2 {
 /// The JWT bearer grant (RFC 7523).
 #[derive(Clone, Debug, PartialEq)]
 pub struct JwtGrant {
-    /// The RSA private key (PEM).
+    /// The RSA private key (PEM) that signs the JWT.
     pub key: Source,
-    /// The header `kid`; may be empty.
+    /// The key ID for the JWT's `kid` header; may be empty.
     pub key_id: String,
-    /// `RS256`, `RS384` or `RS512`.
+    /// The JWT signature algorithm: `RS256`, `RS384` or `RS512`.
     pub algorithm: String,
-    /// The claim `iss`; defaults to the client ID if empty.
+    /// The JWT's `iss` claim; defaults to the client ID if empty.
     pub issuer: String,
-    /// The claim `aud`; defaults to the token URL if empty.
+    /// The JWT's `aud` claim; defaults to the token URL if empty.
     pub audience: String,
     /// Additional claims as a JSON object, or empty. They override the standard ones.
     pub claims: Secret,
@@ -184,9 +185,9 @@ pub struct TlsConfig {
 /// PEM text that is not secret.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Pem {
-    /// The text is given in the configuration.
+    /// The PEM text is given inline in the configuration.
     Inline(String),
-    /// The text is read from a file, which may change.
+    /// The PEM text is read from a file, whose content may change at run time.
     File(PathBuf),
 }
 

@@ -8,9 +8,9 @@ pub enum ClientError {
     /// A file named in the configuration cannot be read.
     #[error("unable to read {what} file {path:?}: {source}")]
     File {
-        /// The purpose of the file.
+        /// The setting that the file provides, such as `password`, for the error message.
         what: &'static str,
-        /// The path of the file.
+        /// The path of the file that could not be read.
         path: PathBuf,
         /// The underlying I/O error.
         source: std::io::Error,
@@ -18,9 +18,9 @@ pub enum ClientError {
     /// A PEM text holds no usable certificate or key.
     #[error("unable to use specified {what}: {reason}")]
     Pem {
-        /// The purpose of the PEM text.
+        /// The kind of certificate or key that was expected, for the error message.
         what: &'static str,
-        /// The reason why the text is unusable.
+        /// The reason why the PEM text is unusable.
         reason: String,
     },
     /// The TLS settings contradict themselves or are not supported.

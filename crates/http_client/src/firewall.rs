@@ -1,5 +1,6 @@
-//! Keeps connections that a tenant configures away from the node's own networks. Addresses are checked after name resolution,
-//! for every connection: to a server, a proxy, a token endpoint or the target of a redirect.
+//! Prevents connections that a tenant configures from reaching the node's internal networks.
+//! Addresses are checked after name resolution, for every connection: to a server, a proxy, a token
+//! endpoint or the target of a redirect.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -7,7 +8,8 @@ use std::sync::Arc;
 
 use crate::no_proxy::{parse_network, same_network};
 
-/// Unspecified, private, shared, loopback, link-local, reserved and multicast addresses, and Azure's platform address.
+/// The networks that the firewall blocks unless they are allowed: unspecified, private, shared,
+/// loopback, link-local, reserved and multicast addresses, and Azure's platform address.
 const INTERNAL_NETWORKS: &str = "0.0.0.0/8 10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 168.63.129.16/32 169.254.0.0/16 172.16.0.0/12 \
                         192.0.0.0/24 192.168.0.0/16 198.18.0.0/15 224.0.0.0/3 ::/96 64:ff9b:1::/48 fc00::/6";
 
@@ -17,14 +19,15 @@ pub struct Firewall(Option<Arc<[(IpAddr, u8)]>>);
 
 impl Firewall {
     /// Creates a firewall that allows public addresses and those in `networks`.
-    pub fn allow_public_and(networks: &[(IpAddr, u8)]) -> Self {
+    pub fn allow_public_and_networks(networks: &[(IpAddr, u8)]) -> Self {
         Self(Some(networks.into()))
     }
 
     pub(crate) fn check_address(&self, address: IpAddr) -> io::Result<()> {
         let Some(allowed) = &self.0 else { return Ok(()) };
         let target = match address {
-            // NAT64 and 6to4 lead to the IPv4 address that they contain.
+            // NAT64 and 6to4 addresses are checked as the IPv4 address that they embed, because
+            // their traffic ends up there.
             IpAddr::V6(ip) if ip.segments()[..6] == [0x64, 0xff9b, 0, 0, 0, 0] => {
                 Ipv4Addr::from(ip.to_bits() as u32).into()
             }
@@ -61,9 +64,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn internal_addresses_are_blocked_in_every_spelling_unless_allowed() {
+    fn internal_addresses_are_blocked_in_every_notation_unless_allowed() {
         assert!(INTERNAL_NETWORKS.split(' ').all(|network| parse_network(network).is_some()));
-        let firewall = Firewall::allow_public_and(&[parse_network("10.1.0.0/16").unwrap()]);
+        let firewall = Firewall::allow_public_and_networks(&[parse_network("10.1.0.0/16").unwrap()]);
         let blocked = "0.0.0.0 127.0.0.2 10.2.0.1 172.31.0.1 192.168.1.1 169.254.1.1 :: ::1 fd00::1 fe80::1 ::ffff:127.0.0.1 64:ff9b::a02:1 2002:7f00:1::";
         for (addresses, is_allowed) in
             [(blocked, false), ("10.1.2.3 ::ffff:10.1.2.3 203.0.113.1 2001:db8::1", true)]

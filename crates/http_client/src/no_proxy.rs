@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-/// Hosts that are reached directly.
+/// A parsed `no_proxy` list: the hosts that are reached without the proxy.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct NoProxyList {
     matches_all: bool,
@@ -18,16 +18,17 @@ pub(crate) struct NoProxyList {
 /// A domain name in a `no_proxy` list.
 #[derive(Clone, Debug, PartialEq)]
 struct DomainEntry {
-    /// The domain with a leading dot.
+    /// The domain with a leading dot, for matching its subdomains by suffix.
     suffix: String,
     /// Whether the domain itself matches, in addition to its subdomains.
     matches_domain_itself: bool,
-    /// The port as written. An invalid port matches nothing.
+    /// The port of the `no_proxy` entry as written, if it has one. An invalid port matches nothing.
     port: Option<String>,
 }
 
 impl NoProxyList {
-    /// Reads a list of names, `.suffixes`, addresses, networks and `*`; names and addresses may have a port.
+    /// Parses a comma-separated `no_proxy` list of host names, `.suffixes`, IP addresses, CIDR
+    /// networks and `*`. Names and addresses may have a port.
     pub(crate) fn parse(text: &str, matches_loopback: bool) -> Self {
         let mut list = Self { matches_loopback, ..Self::default() };
         for entry in text.split(',').map(|e| e.trim().to_ascii_lowercase()).filter(|e| !e.is_empty()) {
@@ -56,7 +57,7 @@ impl NoProxyList {
     }
 
     /// Returns whether `host` (in lower case, without brackets) at `port` bypasses the proxy.
-    pub(crate) fn matches(&self, host: &str, port: u16) -> bool {
+    pub(crate) fn bypasses_proxy(&self, host: &str, port: u16) -> bool {
         let port_matches = |wanted: &Option<String>| wanted.as_ref().is_none_or(|p| *p == port.to_string());
         if self.matches_all {
             return true;
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_match_as_in_go() {
+    fn no_proxy_lists_match_hosts_as_in_go() {
         for (list, host, want) in [
             ("", "a.org", false),
             ("*", "a.org", true),
@@ -139,11 +140,11 @@ mod tests {
             ("x", "127.0.0.1", false),
             ("127.0.0.1:9090", "127.0.0.1", true),
         ] {
-            assert_eq!(NoProxyList::parse(list, false).matches(host, 9090), want, "{list} {host}");
+            assert_eq!(NoProxyList::parse(list, false).bypasses_proxy(host, 9090), want, "{list} {host}");
         }
         for host in ["localhost", "127.0.0.1", "127.9.9.9", "::1"] {
-            assert!(NoProxyList::parse("x", true).matches(host, 80), "{host}");
+            assert!(NoProxyList::parse("x", true).bypasses_proxy(host, 80), "{host}");
         }
-        assert!(!NoProxyList::parse("x", true).matches("10.0.0.1", 80));
+        assert!(!NoProxyList::parse("x", true).bypasses_proxy("10.0.0.1", 80));
     }
 }

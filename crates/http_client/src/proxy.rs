@@ -1,4 +1,5 @@
-//! Connections, directly or through a proxy: absolute requests for plain targets, CONNECT for TLS targets, SOCKS 5 for both.
+//! Opens connections directly or through a proxy. An HTTP proxy gets requests with absolute URLs
+//! for plain HTTP targets, and CONNECT for TLS targets. A SOCKS 5 proxy tunnels both.
 
 use std::future::Future;
 use std::io;
@@ -32,18 +33,19 @@ use crate::url::Url;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// TLS over [`Connector`].
+/// A connector that adds TLS to the direct or proxied connections of [`Connector`].
 pub(crate) type HttpsConnector = hyper_rustls::HttpsConnector<Connector>;
 
 /// The maximum size of a proxy's response to CONNECT, in bytes.
 const MAX_CONNECT_RESPONSE_BYTES: usize = 16 << 10;
 
-/// The connect timeout, divided among the addresses of a name, so that one that drops packets does
-/// not use up a request's time.
+/// The TCP connect timeout. It is divided among the addresses of a host name, so that one address
+/// that drops packets does not use up a request's time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle time before the first TCP keepalive probe, and between probes, as in Go.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// A connection is closed when data or probes stay unacknowledged for this long; the kernel would retransmit for 15 minutes.
+/// How long data or keepalive probes may stay unacknowledged before the connection is closed. By
+/// default the kernel would retransmit for 15 minutes.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Builds the connector of a client: TCP, an optional proxy, and TLS.
@@ -97,7 +99,7 @@ pub(crate) struct Proxy {
     exempt: NoProxyList,
 }
 
-/// A proxy server.
+/// A proxy server's protocol, URL and credentials.
 #[derive(Clone)]
 struct ProxyServer {
     kind: ProxyKind,
@@ -115,7 +117,8 @@ enum ProxyKind {
 
 impl ProxyServer {
     fn new(text: &str) -> Result<Self, ClientError> {
-        // As in the environment, a proxy may be given as `host:port`.
+        // A proxy may be given as `host:port` without a scheme, as in the `HTTP_PROXY` environment
+        // variable.
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
         let kind = match scheme.to_ascii_lowercase().as_str() {
             "http" => ProxyKind::Http,
@@ -179,16 +182,17 @@ impl Proxy {
 
     /// Adds the `Proxy-Authorization` header to a plain HTTP request that the proxy forwards.
     pub(crate) fn add_authorization(&self, url: &Url, headers: &mut HeaderMap) {
-        let server = self.server_for(url).filter(|server| !url.is_https() && server.kind != ProxyKind::Socks);
+        let server =
+            self.proxy_server_for(url).filter(|server| !url.is_https() && server.kind != ProxyKind::Socks);
         if let Some(value) = server.and_then(|server| server.authorization.as_ref()) {
             headers.insert(PROXY_AUTHORIZATION, value.clone());
         }
     }
 
     /// Returns the proxy for `url`, or `None` if it is reached directly.
-    fn server_for(&self, url: &Url) -> Option<&ProxyServer> {
+    fn proxy_server_for(&self, url: &Url) -> Option<&ProxyServer> {
         let server = if url.is_https() { &self.https } else { &self.http };
-        server.as_ref().filter(|_| !self.exempt.matches(&url.host(), url.port()))
+        server.as_ref().filter(|_| !self.exempt.bypasses_proxy(&url.host(), url.port()))
     }
 }
 
@@ -218,7 +222,7 @@ impl Service<Uri> for Connector {
         let Self { mut http, firewall, proxy, tls, server_name } = std::mem::replace(self, fresh);
         Box::pin(async move {
             let url = Url::parse(&target.to_string())?;
-            let route = proxy.as_ref().and_then(|proxy| Some((proxy, proxy.server_for(&url)?)));
+            let route = proxy.as_ref().and_then(|proxy| Some((proxy, proxy.proxy_server_for(&url)?)));
 
             // hyper does not pass IP literals to the resolver, so check them against the firewall
             // here.
@@ -246,7 +250,7 @@ impl Service<Uri> for Connector {
             };
 
             if server.kind == ProxyKind::Socks {
-                socks::connect(&mut io, &url, server.url.user_info()).await?;
+                socks::connect_through_socks(&mut io, &url, server.url.user_info()).await?;
                 return Ok(Stream::new(io, false));
             }
             if url.is_https() {
@@ -281,7 +285,8 @@ async fn open_tunnel(
 
     let mut response = Vec::new();
     while !response.ends_with(b"\r\n\r\n") {
-        // Read byte by byte, because the bytes after the head belong to the tunnel.
+        // Read the proxy's response byte by byte, because the bytes after its headers belong to the
+        // tunnel.
         response.push(io.read_u8().await?);
         if response.len() > MAX_CONNECT_RESPONSE_BYTES {
             return Err("the proxy's response to CONNECT is too long".into());

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::percent::{percent_decode, query_escape};
-use model::text::without_passwords;
+use model::text::mask_url_passwords;
 
 use crate::config::{Auth, HttpConfig};
 use crate::secret::Source;
@@ -47,24 +47,25 @@ fn redact_single_url(url: &str, is_secret: fn(&str) -> bool) -> String {
     let (scheme, user, rest) = split_user_info(url);
     let user = user.map_or(String::new(), |user| match user.split_once(':') {
         Some((name, password)) if !["", "x-oauth-basic"].contains(&password) => format!("{name}:{MASK}@"),
-        // A user without a password is a token.
+        // A user name without a password is treated as an access token, and is redacted.
         _ => format!("{MASK}@"),
     });
 
     let Some((path, query)) = rest.split_once('?') else {
-        return format!("{scheme}{user}{}", without_passwords(rest));
+        return format!("{scheme}{user}{}", mask_url_passwords(rest));
     };
 
     let pair = |pair: &str| match pair.split_once('=') {
         Some((name, value)) if !value.is_empty() && is_secret(name) => format!("{name}={MASK}"),
         None if !pair.is_empty() && is_secret("") => MASK.to_owned(),
-        // The value may be an encoded URL with secrets of its own, such as the target of a probe.
+        // A parameter's value may be an encoded URL with secrets of its own, such as the target of
+        // a blackbox probe.
         Some((name, value)) if value.contains("%3F") || value.contains("%40") => {
             let plain = percent_decode(value);
             let redacted = redact_urls(&plain);
             if redacted == plain { pair.to_owned() } else { format!("{name}={}", query_escape(&redacted)) }
         }
-        _ => without_passwords(pair).into_owned(),
+        _ => mask_url_passwords(pair).into_owned(),
     };
     format!("{scheme}{user}{path}?{}", query.split('&').map(pair).collect::<Vec<_>>().join("&"))
 }
@@ -78,7 +79,7 @@ pub fn redact_url(url: &str) -> String {
 /// because they distinguish scrape targets.
 pub fn redact_urls(text: &str) -> Cow<'_, str> {
     if !text.contains("://") || !text.contains(['@', '?']) {
-        return without_passwords(text);
+        return mask_url_passwords(text);
     }
     let delimiters = [' ', '\n', '"'];
     let word = |word: &str| {
@@ -110,7 +111,7 @@ pub fn is_secret_label(name: &str) -> bool {
 /// the headers of a request.
 #[derive(Clone, Default)]
 pub struct Redactor {
-    /// Every spelling of every secret, longest first.
+    /// The plain and encoded forms of all secrets to redact, longest first.
     secrets: Vec<String>,
 }
 
@@ -143,8 +144,9 @@ impl Redactor {
         redactor
     }
 
-    /// Adds a secret verbatim, decoded and encoded. Its longer words are added too, for encodings
-    /// that change the characters between them.
+    /// Registers a secret for redaction in its verbatim, percent-decoded and percent-encoded forms.
+    /// Its longer alphanumeric parts are registered separately, to catch encodings that change the
+    /// characters between them.
     pub fn add_secret(&mut self, secret: &str) {
         let plain = percent_decode(secret);
         let words = plain
@@ -159,7 +161,7 @@ impl Redactor {
 
     /// Replaces all secrets in `text` with [`MASK`], including one that is cut off at the end of a
     /// truncated text.
-    pub fn redact(&self, text: &str) -> String {
+    pub fn redact_secrets(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for secret in &self.secrets {
             text = text.replace(secret, MASK);
@@ -216,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn every_spelling_of_a_secret_is_redacted_from_an_error_page() {
+    fn every_encoding_of_a_secret_is_redacted_from_an_error_page() {
         let redactor =
             Redactor::new(["http://u:hunter%262@h/w?t=abcdef%2Fghijkl&v=1"], &HttpConfig::default());
         for (page, shown) in [
@@ -226,15 +228,15 @@ mod tests {
             ("Basic dTpodW50ZXImMg==", "Basic xxxxx"),
             ("cut at /w?t=abcde", "cut at /w?t=xxxxx"),
         ] {
-            assert_eq!(redactor.redact(page), shown);
+            assert_eq!(redactor.redact_secrets(page), shown);
         }
     }
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "([a1ä:/@?#&=% \\[]|://|%3F|%40){0,24}") {
+        fn redaction_never_panics_on_arbitrary_text(text in "([a1ä:/@?#&=% \\[]|://|%3F|%40){0,24}") {
             let _ = (redact_url(&text), redact_urls(&text));
-            Redactor::new([text.as_str()], &HttpConfig::default()).redact(&text);
+            Redactor::new([text.as_str()], &HttpConfig::default()).redact_secrets(&text);
         }
     }
 }

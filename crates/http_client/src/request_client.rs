@@ -18,7 +18,8 @@ use crate::secret::Secret;
 use crate::session::{ConnectionSlot, SentCredentials, Session, SessionError, SessionRequest};
 use crate::url::Url;
 
-/// How long [`RequestClient::deliver`] waits for the body once it has the status.
+/// How long [`RequestClient::deliver_request`] waits for the response body after receiving the
+/// status.
 const BODY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends requests with one configuration, reusing connections. Share it in an `Arc`.
@@ -33,8 +34,8 @@ pub struct OutboundRequest<'a> {
     pub method: Method,
     /// The URL. A user and password in it are sent if the configuration has no credentials.
     pub url: &'a Secret,
-    /// Headers in addition to the configured ones. All but authorization and cookies follow
-    /// redirects to other hosts.
+    /// Request headers in addition to the configured ones. Except for authorization and cookies,
+    /// they are also sent after a redirect to another host.
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// The request body.
     pub body: Bytes,
@@ -44,7 +45,7 @@ pub struct OutboundRequest<'a> {
     pub timeout: Duration,
 }
 
-/// A response with any status.
+/// A response to an [`OutboundRequest`], whatever its HTTP status.
 #[derive(Debug)]
 pub struct OutboundResponse {
     /// The HTTP status code.
@@ -121,7 +122,8 @@ impl RequestClient {
         Self { session: Session::new(config, &context) }
     }
 
-    /// Fails if the settings, or the files that they name, are currently unusable. Reads files.
+    /// Fails if the client's settings, or the files that they name, are currently unusable.
+    /// Performs file I/O.
     pub fn check_config(&self) -> Result<(), ClientError> {
         self.session.check_config()
     }
@@ -133,14 +135,15 @@ impl RequestClient {
 
     /// Sends a request and reads the response. Redirects are followed as by Go's client: 307 and
     /// 308 send the body again, and the others become a GET.
-    pub async fn call(&self, call: OutboundRequest<'_>) -> Result<OutboundResponse, CallError> {
+    pub async fn send_request(&self, call: OutboundRequest<'_>) -> Result<OutboundResponse, CallError> {
         self.send_and_read(call, false).await.map(|(response, _)| response)
     }
 
-    /// Like [`RequestClient::call`], but for a request that must not be repeated once the server
-    /// has accepted it: a response body that breaks off or stalls is truncated instead of causing
-    /// an error. Also returns the configured credentials that were sent, which the body may repeat.
-    pub async fn deliver(
+    /// Like [`RequestClient::send_request`], but for a request that must not be repeated once the
+    /// server has accepted it: a response body that breaks off or stalls is truncated instead of
+    /// causing an error. Also returns the configured credentials that were sent, so that they can
+    /// be redacted if the body repeats them.
+    pub async fn deliver_request(
         &self,
         request: OutboundRequest<'_>,
     ) -> Result<(OutboundResponse, Vec<Secret>), CallError> {
@@ -149,9 +152,12 @@ impl RequestClient {
         Ok((response, values.map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes()))).collect()))
     }
 
-    /// Like [`RequestClient::call`], but streams a response body of any length. The timeout applies
-    /// to the head and to each chunk, and `response_limit` does not apply.
-    pub async fn call_streaming(&self, request: OutboundRequest<'_>) -> Result<StreamedResponse, String> {
+    /// Like [`RequestClient::send_request`], but streams a response body of any length. The timeout
+    /// applies to the response headers and to each chunk, and `response_limit` does not apply.
+    pub async fn send_with_streamed_response(
+        &self,
+        request: OutboundRequest<'_>,
+    ) -> Result<StreamedResponse, String> {
         let OutboundRequest { method, url, headers, body, timeout, .. } = request;
         let url = Url::parse(url.expose())?;
         let session_request = SessionRequest { method, url: &url, headers: &headers, body, connection: None };
@@ -169,7 +175,7 @@ impl RequestClient {
     async fn send_and_read(
         &self,
         request: OutboundRequest<'_>,
-        status_suffices: bool,
+        ignore_body_errors: bool,
     ) -> Result<(OutboundResponse, Option<SentCredentials>), CallError> {
         let OutboundRequest { method, url, headers, body, response_limit, timeout } = request;
         let url = Url::parse(url.expose()).map_err(|reason| CallError {
@@ -188,8 +194,8 @@ impl RequestClient {
         };
         let error = |url: &Url, reason: String| CallError { server: url.origin(), reason, sent: is_sent() };
         let timed_out = || {
-            // An HTTP/2 connection outlives its requests. Poison it, so that a retry does not use a
-            // connection that may be dead.
+            // An HTTP/2 connection stays in the pool after a request times out. Poison it, so that
+            // a retry does not use a connection that may be dead.
             if let Some(connection) = &*connection_slot.lock()
                 && let Some(connected) = &*connection.connection_metadata()
             {
@@ -209,7 +215,8 @@ impl RequestClient {
         })?;
 
         let (mut head, mut incoming) = response.into_parts();
-        let deadline = if status_suffices { deadline.min(Instant::now() + BODY_TIMEOUT) } else { deadline };
+        let deadline =
+            if ignore_body_errors { deadline.min(Instant::now() + BODY_TIMEOUT) } else { deadline };
         let mut body = Vec::new();
         while body.len() < response_limit {
             match timeout_at(deadline, incoming.frame()).await {
@@ -218,7 +225,7 @@ impl RequestClient {
                     body.extend_from_slice(&data[..data.len().min(response_limit - body.len())]);
                 }
                 Ok(None) => break,
-                _ if status_suffices => break,
+                _ if ignore_body_errors => break,
                 // The POST has succeeded, even though the response body broke off.
                 Ok(Some(Err(_))) if is_post && head.status.is_success() => break,
                 Ok(Some(Err(failed))) => return Err(error(&url, format_error_chain(&failed))),

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn random_pick_returns_one_address_and_can_reach_each() {
+    async fn random_selection_returns_one_address_and_covers_all_addresses() {
         let addresses: Vec<SocketAddr> = (1..4).map(|n| SocketAddr::from(([127, 0, 0, n], 80))).collect();
         let chosen: BTreeSet<SocketAddr> = (0..9).map(|number| pick_address(&addresses, number)).collect();
         assert_eq!(chosen.into_iter().collect::<Vec<_>>(), addresses);

@@ -34,12 +34,12 @@ impl Secret {
         Self(value.into())
     }
 
-    /// Returns the value in plain text, for the code that sends it.
+    /// Returns the secret in plain text, for the code that sends it to a server.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Returns whether the value is empty.
+    /// Returns whether the secret is the empty string.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -69,7 +69,7 @@ impl<'de> Deserialize<'de> for Secret {
     }
 }
 
-/// The source of a secret or another configured text.
+/// Where a secret or other setting comes from: inline in the configuration, or a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     /// The value is given in the configuration.
@@ -79,7 +79,8 @@ pub enum Source {
 }
 
 impl Source {
-    /// Returns the value. The content of a file is trimmed of white space. Blocks.
+    /// Returns the inline value, or the content of the file trimmed of white space. Performs
+    /// blocking file I/O.
     pub fn load(&self) -> Result<String, String> {
         match self {
             Self::Inline(secret) => Ok(secret.expose().to_owned()),

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use crate::auth::cloud::CloudSession;
 use crate::auth::oauth2::TokenSource;
-use crate::common::{ConnectionContext, load_source, sensitive_header_value};
+use crate::common::{ConnectionContext, load_inline_or_file, sensitive_header_value};
 use crate::config::{Auth, HttpConfig};
 use crate::error::ClientError;
 use crate::transport::{SendError, Transport};
@@ -29,12 +29,12 @@ use crate::url::Url;
 /// The maximum number of requests in one call, including redirects, as in Go's client.
 const MAX_REQUESTS: usize = 10;
 
-/// A configuration of a client, and the connections made with it.
+/// The settings of an HTTP client, together with its connection pool and cached credentials.
 pub(crate) struct Session {
     config: HttpConfig,
     context: ConnectionContext,
-    /// Built on first use, and retried for as long as that fails, because a missing file may be
-    /// created later.
+    /// The connection pool and credential sources, built on first use. A failed build is retried on
+    /// the next use, because a missing file may be created later.
     state: Mutex<Option<Arc<SessionState>>>,
 }
 
@@ -48,15 +48,16 @@ struct SessionState {
 pub(crate) struct SessionRequest<'a> {
     pub(crate) method: Method,
     pub(crate) url: &'a Url,
-    /// Additional headers. As in Go, all but authorization and cookies follow redirects to other
-    /// hosts.
+    /// Additional request headers. As in Go, they are also sent after a redirect to another host,
+    /// except for authorization and cookies.
     pub(crate) headers: &'a [(HeaderName, HeaderValue)],
     pub(crate) body: Bytes,
-    /// If set, receives the connection that carries the request.
+    /// If set, the session stores a handle to the request's connection here, so that the caller can
+    /// inspect it.
     pub(crate) connection: Option<&'a ConnectionSlot>,
 }
 
-/// The connection that carries a request, once there is one.
+/// Holds a handle to the connection that a request is sent on, once there is one.
 pub(crate) type ConnectionSlot = Mutex<Option<CaptureConnection>>;
 
 /// A response extension with the credential headers that were sent in the request.
@@ -66,13 +67,13 @@ pub(crate) struct SentCredentials(pub(crate) HeaderMap);
 /// The reason why a request through a [`Session`] got no response.
 #[derive(Debug)]
 pub(crate) enum SessionError {
-    /// The client's own settings are invalid, or have become unusable.
+    /// The HTTP client's settings are invalid, or have become unusable.
     Client(ClientError),
     /// The connection failed or broke, or a redirect was rejected.
     Failed {
         /// The last URL that was requested.
         url: Url,
-        /// The chain of causes.
+        /// The error message, including its chain of causes.
         reason: String,
     },
 }
@@ -89,7 +90,8 @@ impl Session {
         Self { config: config.clone(), context: context.clone(), state: Mutex::default() }
     }
 
-    /// Fails if the settings, or the files that they name, are currently unusable. Reads files.
+    /// Fails if the client's settings, or the files that they name, are currently unusable.
+    /// Performs file I/O.
     pub(crate) fn check_config(&self) -> Result<(), ClientError> {
         let state = SessionState::new(&self.config, &self.context)?;
         self.state.lock().get_or_insert(Arc::new(state));
@@ -112,22 +114,25 @@ impl Session {
     pub(crate) async fn aws_endpoint(&self) -> Result<String, ClientError> {
         let state = self.get_or_init_state().await?;
         let endpoint = match &state.cloud {
-            Some(cloud) => cloud.current_grant().await?.aws_endpoint(),
+            Some(cloud) => cloud.current_credentials().await?.aws_endpoint(),
             None => None,
         };
         endpoint.ok_or_else(|| ClientError::Credentials("sigv4 is not configured".into()))
     }
 
     /// Sends a request and follows redirects. Returns the final response with its body unread.
-    pub(crate) async fn send(&self, ask: SessionRequest<'_>) -> Result<Response<Incoming>, SessionError> {
+    pub(crate) async fn send(
+        &self,
+        session_request: SessionRequest<'_>,
+    ) -> Result<Response<Incoming>, SessionError> {
         let state = self.get_or_init_state().await?;
-        let mut private = self.private_headers(&state, ask.url).await?;
+        let mut credential_headers = self.headers_for_configured_host(&state, session_request.url).await?;
         let grant = match &state.cloud {
-            Some(cloud) => Some(cloud.current_grant().await?),
+            Some(cloud) => Some(cloud.current_credentials().await?),
             None => None,
         };
 
-        let SessionRequest { mut method, url: origin, headers, mut body, connection } = ask;
+        let SessionRequest { mut method, url: origin, headers, mut body, connection } = session_request;
         let mut headers = headers.to_vec();
         let mut url = origin.clone();
         let mut is_trusted = true;
@@ -141,11 +146,13 @@ impl Session {
             for (name, value) in &headers {
                 request_headers.insert(name.clone(), value.clone());
             }
-            for (name, value) in private.iter().filter(|_| is_trusted) {
+            for (name, value) in credential_headers.iter().filter(|_| is_trusted) {
                 request_headers.append(name.clone(), value.clone());
             }
             let secret_header = match grant.as_ref().filter(|_| is_trusted) {
-                Some(grant) => grant.authenticate(&mut request, &url, &body, self.context.clock.now_ms())?,
+                Some(grant) => {
+                    grant.authenticate_request(&mut request, &url, &body, self.context.clock.now_ms())?
+                }
                 None => None,
             };
 
@@ -158,19 +165,20 @@ impl Session {
             })?;
 
             let Some(location) = self.redirect_location(&response) else {
-                state.transport.add_proxy_headers(&url, &mut private);
-                private.extend(secret_header);
-                response.extensions_mut().insert(SentCredentials(private));
+                state.transport.add_proxy_headers(&url, &mut credential_headers);
+                credential_headers.extend(secret_header);
+                response.extensions_mut().insert(SentCredentials(credential_headers));
                 return Ok(response);
             };
 
-            let next = url.join(&location).map_err(failed)?;
+            let next = url.resolve_redirect(&location).map_err(failed)?;
             check_redirect_target(origin, &next).map_err(failed)?;
             if response.status().as_u16() < 307 && method != Method::HEAD {
                 (method, body) = (Method::GET, Bytes::new());
                 headers.retain(|(name, _)| !is_body_header(name));
             }
-            // Once a hop has left the configured host, later hops get no credentials either.
+            // Once a redirect has left the configured host, later requests get no credentials, even
+            // if they return to that host.
             is_trusted &= next.may_share_credentials_of(origin);
             if !is_trusted {
                 headers.retain(|(name, _)| ![AUTHORIZATION, PROXY_AUTHORIZATION, COOKIE].contains(name));
@@ -183,13 +191,19 @@ impl Session {
     /// Returns the `Location` of `response` if it is a redirect that this session follows.
     fn redirect_location(&self, response: &Response<Incoming>) -> Option<String> {
         let is_redirect = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
-        // Decode the raw bytes, because some servers put unescaped file names in this header.
+        // Decode the `Location` header leniently from raw bytes, because some servers put unescaped
+        // file names in it.
         let location = String::from_utf8_lossy(response.headers().get(LOCATION)?.as_bytes());
         (is_redirect && self.config.follow_redirects).then(|| location.into_owned())
     }
 
-    /// Returns the headers that only the configured host may see.
-    async fn private_headers(&self, state: &SessionState, url: &Url) -> Result<HeaderMap, ClientError> {
+    /// Returns the `Authorization` header and the configured headers, which may be sent only to the
+    /// configured host.
+    async fn headers_for_configured_host(
+        &self,
+        state: &SessionState,
+        url: &Url,
+    ) -> Result<HeaderMap, ClientError> {
         let mut headers = HeaderMap::new();
         let authorization = match &self.config.auth {
             Auth::OAuth2(_) | Auth::Cloud(_) => None,
@@ -197,14 +211,15 @@ impl Session {
             Auth::Basic { username, password } => {
                 let pair = format!(
                     "{}:{}",
-                    load_source(username, "username").await?,
-                    load_source(password, "password").await?
+                    load_inline_or_file(username, "username").await?,
+                    load_inline_or_file(password, "password").await?
                 );
                 Some(format!("Basic {}", STANDARD.encode(pair)))
             }
-            Auth::Header { kind, credentials } => {
-                Some(format!("{kind} {}", load_source(credentials, "authorization credentials").await?))
-            }
+            Auth::Header { kind, credentials } => Some(format!(
+                "{kind} {}",
+                load_inline_or_file(credentials, "authorization credentials").await?
+            )),
         };
 
         let authorization = match &state.tokens {
@@ -221,7 +236,7 @@ impl Session {
             for value in values {
                 headers.append(
                     header.clone(),
-                    sensitive_header_value(name, &load_source(value, "headers").await?)?,
+                    sensitive_header_value(name, &load_inline_or_file(value, "headers").await?)?,
                 );
             }
         }
@@ -246,7 +261,8 @@ impl SessionState {
     }
 }
 
-/// Returns whether a header describes the body, which some redirects drop.
+/// Returns whether a header describes the request body. Such headers are removed when a redirect
+/// drops the body.
 fn is_body_header(name: &HeaderName) -> bool {
     [CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_LENGTH, CONTENT_LOCATION, CONTENT_TYPE].contains(name)
 }

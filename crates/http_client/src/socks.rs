@@ -11,7 +11,7 @@ const VERSION: u8 = 5;
 
 /// Requests a connection to the host of `url` from the proxy at the other end of `io`. `user` is
 /// `name:password`.
-pub(crate) async fn connect(
+pub(crate) async fn connect_through_socks(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin),
     url: &Url,
     user: Option<&str>,
@@ -22,7 +22,7 @@ pub(crate) async fn connect(
     io.read_exact(&mut chosen_method).await?;
     match (chosen_method, user) {
         ([VERSION, 0], _) => {}
-        ([VERSION, 2], Some(user)) => authenticate(io, user).await?,
+        ([VERSION, 2], Some(user)) => authenticate_with_password(io, user).await?,
         ([VERSION, _], _) => {
             return Err("the SOCKS proxy requires an unsupported authentication method".into());
         }
@@ -62,7 +62,10 @@ pub(crate) async fn connect(
     Ok(())
 }
 
-async fn authenticate(io: &mut (impl AsyncRead + AsyncWrite + Unpin), user: &str) -> Result<(), BoxError> {
+async fn authenticate_with_password(
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    user: &str,
+) -> Result<(), BoxError> {
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
     let mut request = vec![1];
     push_length_prefixed(&mut request, name)?;

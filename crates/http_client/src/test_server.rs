@@ -44,7 +44,7 @@ impl RecordedRequest {
     }
 }
 
-/// A server that runs until it is dropped.
+/// An HTTP server for tests, which runs until it is dropped.
 pub struct Server {
     pub address: SocketAddr,
     requests: Arc<Mutex<Vec<RecordedRequest>>>,
@@ -59,7 +59,7 @@ impl Drop for Server {
 
 impl Server {
     pub async fn start(handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static) -> Self {
-        Self::with_tls(None, handler).await
+        Self::start_with_tls(None, handler).await
     }
 
     /// Starts a server on 127.0.0.2, which clients treat as a different host than 127.0.0.1.
@@ -69,7 +69,7 @@ impl Server {
         Self::start_at("127.0.0.2:0", None, Arc::new(handler)).await
     }
 
-    pub async fn with_tls(
+    pub async fn start_with_tls(
         tls: Option<rustls::ServerConfig>,
         handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
     ) -> Self {
@@ -109,7 +109,7 @@ impl Server {
         std::mem::take(&mut self.requests.lock())
     }
 
-    pub fn host(&self) -> String {
+    pub fn host_and_port(&self) -> String {
         self.address.to_string()
     }
 
@@ -120,7 +120,7 @@ impl Server {
 
 /// Listens on a new port, and calls `on_connection` for each connection for as long as the test
 /// runs.
-pub async fn listen<F: Future<Output = ()> + Send + 'static>(
+pub async fn spawn_tcp_listener<F: Future<Output = ()> + Send + 'static>(
     on_connection: impl Fn(TcpStream) -> F + Send + 'static,
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

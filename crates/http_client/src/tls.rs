@@ -1,4 +1,4 @@
-//! TLS settings of a client, and their files, which are read again when they change.
+//! Builds a client's TLS configuration, and reloads its certificate and key files when they change.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -15,7 +15,7 @@ use crate::secret::{Secret, Source};
 /// How often the TLS files are checked for changes.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The PEM texts that a configuration names.
+/// The PEM texts of the CA, the client certificate and the client key of a TLS configuration.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct TlsFiles {
     ca: Option<String>,
@@ -65,13 +65,14 @@ struct State<T> {
 }
 
 impl<T: Clone> Reloading<T> {
-    /// Wraps the value `built`, which was built from `files` at `now`.
+    /// Creates a reloadable value from `built`, which was built from the TLS files `files` at the
+    /// time `now`.
     pub(crate) fn new(files: TlsFiles, built: T, now: Duration) -> Self {
         Self { state: Mutex::new(State { files, built, last_checked: now }) }
     }
 
-    /// Returns the current value, rebuilding it if the files have changed. Fails if they have
-    /// become unusable.
+    /// Returns the value built from the TLS files, rebuilding it if they have changed. Fails if the
+    /// files have become unusable.
     pub(crate) async fn get_or_rebuild(
         &self,
         now: Duration,
@@ -99,7 +100,8 @@ impl<T: Clone> Reloading<T> {
         });
 
         if result.is_err() {
-            // Check again at the next use, so that the recheck interval never hides a failure.
+            // After a failure, reread the TLS files on the next use, so that the recheck interval
+            // never hides the error.
             self.state.lock().last_checked = Duration::ZERO;
         }
         result
@@ -107,10 +109,10 @@ impl<T: Clone> Reloading<T> {
 }
 
 /// Builds the rustls settings for `config`.
-pub(crate) fn client_config(config: &TlsConfig, files: &TlsFiles) -> Result<ClientConfig, ClientError> {
+pub(crate) fn build_rustls_config(config: &TlsConfig, files: &TlsFiles) -> Result<ClientConfig, ClientError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&allowed_versions(config)?)
+        .with_protocol_versions(&allowed_tls_versions(config)?)
         .map_err(|e| ClientError::Tls(e.to_string()))?;
 
     let unusable = |reason| ClientError::Pem { what: "CA cert", reason };
@@ -138,7 +140,7 @@ pub(crate) fn client_config(config: &TlsConfig, files: &TlsFiles) -> Result<Clie
     }
 }
 
-fn allowed_versions(config: &TlsConfig) -> Result<Vec<&'static SupportedProtocolVersion>, ClientError> {
+fn allowed_tls_versions(config: &TlsConfig) -> Result<Vec<&'static SupportedProtocolVersion>, ClientError> {
     let min = config.min_version.unwrap_or(TlsVersion::Tls12);
     let max = config.max_version.unwrap_or(TlsVersion::Tls13);
     let supported =

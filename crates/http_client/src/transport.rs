@@ -1,4 +1,5 @@
-//! Requests over pooled connections, with TLS files that may change.
+//! Sends single HTTP requests over pooled connections. The pool is rebuilt when the TLS files
+//! change.
 
 use std::error::Error as _;
 use std::io;
@@ -19,14 +20,14 @@ use crate::proxy::{self, ConnectionReused, Proxy};
 use crate::tls;
 use crate::url::Url;
 
-/// Pooled connections are closed after being idle for this long.
+/// How long a pooled connection may stay idle before it is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The idle time after which an HTTP/2 connection is pinged, and the time without a reply after
 /// which it is closed. Pings are needed because all requests to a server share the connection, and
 /// a load balancer that hangs still acknowledges TCP segments.
 const HTTP2_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
-/// The maximum number of response headers. Go limits only their bytes, and some exporters reach
-/// hyper's default of 100.
+/// The maximum number of response headers. Go limits only their total size, and some exporters
+/// reach hyper's default limit of 100.
 const MAX_HEADERS: usize = 2_000;
 
 type Client = legacy::Client<proxy::HttpsConnector, Full<Bytes>>;
@@ -77,8 +78,8 @@ impl Transport {
                     }
                     return Ok(response);
                 }
-                // Each retry discards a pooled connection, so the loop ends with a new one at the
-                // latest.
+                // Retry on a stale connection. Each retry discards one pooled connection, so the
+                // loop ends at the latest when a new connection is opened.
                 Err(error) if is_idempotent && is_stale_connection_error(&error) => {}
                 Err(error) => return Err(SendError::Failed(describe_error(&error))),
             }
@@ -92,7 +93,7 @@ impl Transport {
         }
     }
 
-    /// Returns the client for the current content of the TLS files.
+    /// Returns the hyper client, rebuilding it first if the TLS files have changed.
     async fn current_client(&self) -> Result<Client, ClientError> {
         let now = self.context.clock.monotonic_time();
         self.tls
@@ -109,8 +110,12 @@ fn build_client(
     files: &tls::TlsFiles,
     context: &ConnectionContext,
 ) -> Result<Client, ClientError> {
-    let connector =
-        proxy::build_connector(config, proxy, tls::client_config(&config.tls, files)?, &context.firewall)?;
+    let connector = proxy::build_connector(
+        config,
+        proxy,
+        tls::build_rustls_config(&config.tls, files)?,
+        &context.firewall,
+    )?;
     Ok(legacy::Client::builder(TokioExecutor::new())
         .pool_idle_timeout(IDLE_TIMEOUT)
         .pool_timer(TokioTimer::new())
@@ -161,14 +166,14 @@ const ERROR_REWORDINGS: [(&str, &str); 8] = [
 
 /// Describes the causes of an error, with a hint for the operator where one is known.
 fn describe_error(error: &legacy::Error) -> String {
-    // The outermost error names only a stage inside the library.
+    // Skip hyper's outermost error, which only names an internal stage of the request.
     let text = crate::common::format_error_chain(error.source().unwrap_or(error));
     let text = text.split(" (os error ").next().unwrap_or_default();
     let text = ERROR_REWORDINGS
         .iter()
         .fold(text.to_owned(), |text, (library, replacement)| text.replace(library, replacement));
 
-    let hint = match tls_cause(error) {
+    let hint = match find_tls_error(error) {
         Some(rustls::Error::AlertReceived(
             AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
         )) => {
@@ -188,13 +193,14 @@ fn describe_error(error: &legacy::Error) -> String {
 }
 
 /// Returns the TLS error among the causes of `error`, if there is one.
-fn tls_cause(error: &legacy::Error) -> Option<&rustls::Error> {
+fn find_tls_error(error: &legacy::Error) -> Option<&rustls::Error> {
     let mut next = error.source();
     while let Some(cause) = next {
         if let Some(found) = cause.downcast_ref::<rustls::Error>() {
             return Some(found);
         }
-        // An I/O error displays the error that it wraps, but does not return it as its source.
+        // `io::Error::source` skips the error that it wraps, so look at the wrapped error
+        // explicitly.
         let wrapped = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         if let Some(found) = wrapped.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
             return Some(found);

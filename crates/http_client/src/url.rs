@@ -15,7 +15,8 @@ pub struct Url {
 }
 
 impl Url {
-    /// Parses `text`. The error describes the problem without repeating the text.
+    /// Parses an absolute `http` or `https` URL. The error describes the problem without repeating
+    /// the URL, which may contain secrets.
     pub fn parse(text: &str) -> Result<Self, String> {
         let rest = text.split_once("://").ok_or("URL has no scheme")?;
         let scheme = rest.0.to_ascii_lowercase();
@@ -35,7 +36,7 @@ impl Url {
         }
 
         let slash = if path.starts_with('/') { "" } else { "/" };
-        let uri = format!("{scheme}://{host}{slash}{}", encode_forbidden(path));
+        let uri = format!("{scheme}://{host}{slash}{}", encode_forbidden_characters(path));
         let uri = uri.parse::<Uri>().map_err(|e| format!("invalid URL: {e}"))?;
         if uri.host().is_none_or(str::is_empty) {
             return Err("host is missing in URL".into());
@@ -65,8 +66,8 @@ impl Url {
         text.replacen("://", &format!("://{masked_user}"), 1)
     }
 
-    /// Returns the scheme, host and port as written. Only these may be shown of a URL whose path is
-    /// a secret.
+    /// Returns the URL's scheme, host and port as written. If the path is a secret, this is the
+    /// only part of the URL that may be shown.
     pub fn origin(&self) -> String {
         let authority = self.uri.authority().map_or("", |authority| authority.as_str());
         format!("{}://{authority}", self.uri.scheme_str().unwrap_or("http"))
@@ -95,7 +96,7 @@ impl Url {
     }
 
     /// Resolves the redirect target `location` relative to this URL.
-    pub fn join(&self, location: &str) -> Result<Self, String> {
+    pub fn resolve_redirect(&self, location: &str) -> Result<Self, String> {
         let base = self.uri.to_string();
         let root_end = base.find("://").map_or(0, |at| at + 3);
         let root_end = base[root_end..].find('/').map_or(base.len(), |at| root_end + at);
@@ -146,7 +147,7 @@ impl Url {
 }
 
 /// Percent-encodes the characters that are not allowed anywhere in a URL.
-fn encode_forbidden(text: &str) -> String {
+fn encode_forbidden_characters(text: &str) -> String {
     const FORBIDDEN: &AsciiSet = &CONTROLS
         .add(b' ')
         .add(b'"')
@@ -165,18 +166,18 @@ fn encode_forbidden(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn url(text: &str) -> Url {
+    fn parse_url(text: &str) -> Url {
         Url::parse(text).unwrap()
     }
 
     #[test]
     fn urls_are_parsed_and_shown_without_passwords() {
-        assert_eq!(url("http://a:81/m?x=1").uri().to_string(), "http://a:81/m?x=1");
-        assert_eq!(url("HTTPS://a").uri().to_string(), "https://a/");
-        assert_eq!(url("http://a?x").uri().to_string(), "http://a/?x");
-        assert_eq!(url("http://a/ü b").uri().to_string(), "http://a/%C3%BC%20b");
+        assert_eq!(parse_url("http://a:81/m?x=1").uri().to_string(), "http://a:81/m?x=1");
+        assert_eq!(parse_url("HTTPS://a").uri().to_string(), "https://a/");
+        assert_eq!(parse_url("http://a?x").uri().to_string(), "http://a/?x");
+        assert_eq!(parse_url("http://a/ü b").uri().to_string(), "http://a/%C3%BC%20b");
 
-        let with_user = url("http://us%40er:pa%3Ass@a/m");
+        let with_user = parse_url("http://us%40er:pa%3Ass@a/m");
         assert_eq!(with_user.user_info(), Some("us@er:pa:ss"));
         assert_eq!(with_user.redacted(), "http://us@er:xxxxx@a/m");
         assert_eq!(with_user.uri().to_string(), "http://a/m");
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn an_origin_is_the_same_with_its_default_port() {
+    fn same_origin_ignores_case_and_explicit_default_ports() {
         assert!(Url::same_origin("https://a.example", "HTTPS://A.example:443/x?y"));
         assert!(Url::same_origin("http://a.example:80/v2", "http://a.example/"));
         for other in ["http://a.example:443/", "https://a.example:444/", "https://a.example@b.example/", "/x"]
@@ -200,7 +201,7 @@ mod tests {
 
     #[test]
     fn redirect_locations_are_resolved_against_the_base_url() {
-        let base = url("http://a:81/x/y?q");
+        let base = parse_url("http://a:81/x/y?q");
         for (location, want) in [
             ("/z", "http://a:81/z"),
             ("z?p=1", "http://a:81/x/z?p=1"),
@@ -208,15 +209,15 @@ mod tests {
             ("//b/z", "http://b/z"),
             ("https://b:1/", "https://b:1/"),
         ] {
-            assert_eq!(base.join(location).unwrap().uri().to_string(), want);
+            assert_eq!(base.resolve_redirect(location).unwrap().uri().to_string(), want);
         }
-        assert!(base.join("file:///etc/passwd").is_err());
-        assert!(base.join("javascript:x").is_err());
+        assert!(base.resolve_redirect("file:///etc/passwd").is_err());
+        assert!(base.resolve_redirect("javascript:x").is_err());
     }
 
     #[test]
     fn credentials_are_shared_only_with_the_same_host_or_its_subdomains() {
-        let share = |to: &str, origin: &str| url(to).may_share_credentials_of(&url(origin));
+        let share = |to: &str, origin: &str| parse_url(to).may_share_credentials_of(&parse_url(origin));
         assert!(share("http://a:82/", "http://a:81/"));
         assert!(share("https://sub.a.org/", "http://A.org/"));
         assert!(!share("http://a.org/", "https://a.org/"));
@@ -224,8 +225,11 @@ mod tests {
         assert!(!share("http://a.org/", "http://sub.a.org/"));
         assert!(!share("http://1.10.0.0.1/", "http://10.0.0.1/"));
 
-        assert!(url("http://169.254.169.254/").is_link_local() && url("http://[fe80::1]/").is_link_local());
-        assert!(url("http://[::ffff:169.254.169.254]/").is_link_local());
-        assert!(!url("http://10.0.0.1/").is_link_local());
+        assert!(
+            parse_url("http://169.254.169.254/").is_link_local()
+                && parse_url("http://[fe80::1]/").is_link_local()
+        );
+        assert!(parse_url("http://[::ffff:169.254.169.254]/").is_link_local());
+        assert!(!parse_url("http://10.0.0.1/").is_link_local());
     }
 }

@@ -8,26 +8,26 @@ use quick_xml::escape::{partial_escape, unescape};
 use quick_xml::events::{BytesStart, Event};
 use serde_json::{Map, Value};
 
-/// The maximum nesting depth of elements.
+/// The maximum nesting depth of XML elements.
 const MAX_DEPTH: usize = 64;
 
-/// Parses a document, and returns the content of its root element.
+/// Parses an XML document, and returns the content of its root element as a JSON value.
 pub fn parse(text: &str) -> Result<Value, String> {
     let mut reader = Reader::from_str(text);
     reader.config_mut().expand_empty_elements = true;
     reader.config_mut().allow_dangling_amp = true;
     loop {
-        match reader.read_event().map_err(invalid_xml)? {
+        match reader.read_event().map_err(invalid_xml_error)? {
             Event::Start(tag) => return parse_element(&mut reader, &tag, 0),
             Event::Text(text) if text.trim_ascii().is_empty() => {}
             Event::Comment(_) | Event::Decl(_) | Event::PI(_) | Event::DocType(_) => {}
-            _ => return Err(invalid_xml("no root element")),
+            _ => return Err(invalid_xml_error("no root element")),
         }
     }
 }
 
-/// Returns the elements at the JSON pointer `path`. An element that is not repeated is returned as
-/// a slice of one.
+/// Returns the XML elements at the JSON pointer `path` of a parsed document. An element that occurs
+/// once is returned as a slice of length one.
 pub fn elements_at<'a>(value: &'a Value, path: &str) -> &'a [Value] {
     match value.pointer(path) {
         Some(Value::Array(items)) => items,
@@ -37,11 +37,12 @@ pub fn elements_at<'a>(value: &'a Value, path: &str) -> &'a [Value] {
     }
 }
 
-fn invalid_xml(reason: impl std::fmt::Display) -> String {
+fn invalid_xml_error(reason: impl std::fmt::Display) -> String {
     format!("invalid XML: {reason}")
 }
 
-/// Resolves entity and character references. Text with an unknown reference is returned unchanged.
+/// Resolves XML entity and character references. Text with an unknown reference is returned
+/// unchanged.
 fn unescape_text(text: &str) -> String {
     unescape(text).map_or_else(|_| text.to_owned(), Into::into)
 }
@@ -49,20 +50,20 @@ fn unescape_text(text: &str) -> String {
 /// Parses the content of the element that starts with `tag`.
 fn parse_element(reader: &mut Reader<&[u8]>, tag: &BytesStart<'_>, depth: usize) -> Result<Value, String> {
     if depth > MAX_DEPTH {
-        return Err(invalid_xml("elements are nested too deeply"));
+        return Err(invalid_xml_error("elements are nested too deeply"));
     }
 
     let mut text = String::new();
     let mut children = Map::new();
     for attribute in tag.attributes().with_checks(false) {
-        let attribute = attribute.map_err(invalid_xml)?;
+        let attribute = attribute.map_err(invalid_xml_error)?;
         if attribute.key.as_namespace_binding().is_none() {
             children.insert(format!("@{}", attribute.key.0), unescape_text(&attribute.value).into());
         }
     }
 
     loop {
-        match reader.read_event().map_err(invalid_xml)? {
+        match reader.read_event().map_err(invalid_xml_error)? {
             Event::Start(tag) => {
                 let child = parse_element(reader, &tag, depth + 1)?;
                 match children.get_mut(tag.name().0) {
@@ -81,13 +82,13 @@ fn parse_element(reader: &mut Reader<&[u8]>, tag: &BytesStart<'_>, depth: usize)
                 }
                 return Ok(Value::Object(children));
             }
-            Event::Eof => return Err(invalid_xml("an element is not closed")),
+            Event::Eof => return Err(invalid_xml_error("an element is not closed")),
             _ => {}
         }
     }
 }
 
-/// Escapes `text` for use as the content of an element.
+/// Escapes `text` for use as the content of an XML element.
 pub fn escape_text(text: &str) -> String {
     partial_escape(text).into_owned()
 }
@@ -99,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elements_become_objects_arrays_and_strings() {
+    fn xml_elements_become_json_objects_arrays_and_strings() {
         let text = "<?xml version=\"1.0\"?>\n<!-- x -->\n<a xmlns=\"u\">\n <b>1 &lt; 2 &#38; &#x41; &x;</b><c/>\
                     <d><item>1</item><item k='v>'><e>2</e></item></d><f><![CDATA[<g>]]></f><h on=\"true\">80</h><i a=\"1\"/></a>";
         let want = json!({"b": "1 < 2 & A &x;", "c": "", "d": {"item": ["1", {"@k": "v>", "e": "2"}]}, "f": "<g>",

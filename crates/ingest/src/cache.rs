@@ -1,4 +1,5 @@
-//! The series cache: maps a fingerprint to its placement key, its shard, and the ref assigned by the shard's leader.
+//! The series cache: maps the fingerprint of a series to its placement key, its shard, and the
+//! series ref assigned by the shard's leader.
 //!
 //! Senders repeat their series in the same order, so each entry remembers its last successor, and
 //! most lookups are one comparison and no table probe. The cache has a fixed budget and uses
@@ -14,14 +15,14 @@ use hashbrown::HashTable;
 use model::seam::HaReplica;
 use model::{Epoch, SeriesRef, ShardId};
 
-/// The index that stands for "no entry".
-const NONE: u32 = u32::MAX;
+/// The sentinel index that means "no cache entry".
+const NO_ENTRY: u32 = u32::MAX;
 
 /// The size of a cache entry in bytes, including its hash table slot.
-const ENTRY_COST: usize = size_of::<Entry>() + 16;
-/// The unit in which the age of entries is counted.
-const PERIOD: Duration = Duration::from_secs(600);
-/// An entry that was last used this many periods ago is idle.
+const ENTRY_BYTES: usize = size_of::<Entry>() + 16;
+/// The length of one aging period. The age of cache entries is counted in these periods.
+const AGING_PERIOD: Duration = Duration::from_secs(600);
+/// A cache entry that has not been used for this many aging periods is idle, and may be reused.
 const IDLE_PERIODS: u8 = 4;
 /// The number of entries that are checked for idleness before the cache grows.
 const IDLE_PROBES: usize = 8;
@@ -29,52 +30,54 @@ const IDLE_PROBES: usize = 8;
 #[derive(Clone, Debug)]
 struct Entry {
     fingerprint: [u64; 2],
-    check: [u64; 2],
-    key: u64,
-    reference: SeriesRef,
+    labels_hash: [u64; 2],
+    placement_key: u64,
+    series_ref: SeriesRef,
     incarnation: u64,
     replica: Option<Arc<HaReplica>>,
     shard: ShardId,
-    /// The index of the entry that followed this one in the last lookup.
+    /// The index of the entry that was looked up right after this one last time. It predicts the
+    /// next lookup.
     next: u32,
     /// The low bits of the epoch of the shard map from which `shard` was resolved.
     epoch: u32,
     /// The shard map version from which `shard` was resolved.
     version: u16,
-    used: bool,
-    /// The period in which the entry was last used. Wraps around.
-    period: u8,
+    is_recently_used: bool,
+    /// The aging period in which the entry was last used. The counter wraps around.
+    last_used_period: u8,
 }
 
 /// The cached routing information of a series.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CacheHit {
-    /// The placement key of the series.
+    /// The placement key of the series: the hash of its labels from which its shard is derived.
     pub(crate) key: u64,
-    /// A hash of the canonical labels. The hashes of a part's series are combined with XOR.
-    pub(crate) check: u128,
-    /// The shard that assigned the ref.
+    /// A hash of the canonical labels. The hashes of all series sent to a shard in one batch are
+    /// combined with XOR.
+    pub(crate) labels_hash: u128,
+    /// The shard that assigned the series ref.
     pub(crate) shard: ShardId,
-    /// The shard map version that routes the series to `shard`, if it was resolved in the requested
-    /// epoch.
+    /// The shard map version that routes the series to `shard`; `None` if the entry was cached
+    /// under another shard map epoch than the one looked up.
     pub(crate) version: Option<u16>,
-    /// The ref of the series in `shard`, if it is still valid.
-    pub(crate) reference: Option<SeriesRef>,
+    /// The series ref in `shard`; `None` if it has been invalidated.
+    pub(crate) series_ref: Option<SeriesRef>,
     /// The HA replica that the labels of the series identify.
     pub(crate) replica: Option<Arc<HaReplica>>,
 }
 
-/// The routing information of a series, taken from a committed part.
+/// The routing information to cache for a series after a shard has committed a write of it.
 #[derive(Clone, Debug)]
 pub(crate) struct CacheUpdate {
     pub(crate) fingerprint: u128,
     pub(crate) key: u64,
-    pub(crate) check: u128,
+    pub(crate) labels_hash: u128,
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
     pub(crate) version: u16,
     pub(crate) incarnation: u64,
-    pub(crate) reference: SeriesRef,
+    pub(crate) series_ref: SeriesRef,
     pub(crate) replica: Option<Arc<HaReplica>>,
 }
 
@@ -90,11 +93,12 @@ pub(crate) struct LookupStats {
 pub(crate) struct Cache {
     entries: Vec<Entry>,
     table: HashTable<u32>,
-    /// The incarnation of the most recently cached refs of each shard.
+    /// For each shard, the incarnation of its most recently cached series refs. Refs of other
+    /// incarnations are invalid.
     incarnations: HashMap<ShardId, u64>,
     capacity: usize,
     eviction_cursor: usize,
-    /// Where the search for idle entries continues.
+    /// The entry index at which the search for idle entries continues.
     idle_cursor: usize,
     period: u8,
     evictions: u64,
@@ -106,7 +110,7 @@ impl Cache {
             entries: Vec::new(),
             table: HashTable::new(),
             incarnations: HashMap::new(),
-            capacity: (bytes / ENTRY_COST).clamp(1_024, NONE as usize),
+            capacity: (bytes / ENTRY_BYTES).clamp(1_024, NO_ENTRY as usize),
             eviction_cursor: 0,
             idle_cursor: 0,
             period: 0,
@@ -114,46 +118,47 @@ impl Cache {
         }
     }
 
-    /// Sets the monotonic time.
-    pub(crate) fn set_time(&mut self, now: Duration) {
-        self.period = (now.as_secs() / PERIOD.as_secs()) as u8;
+    /// Updates the current aging period of the cache from the monotonic time `now`.
+    pub(crate) fn update_aging_period(&mut self, now: Duration) {
+        self.period = (now.as_secs() / AGING_PERIOD.as_secs()) as u8;
     }
 
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    pub(crate) fn evictions(&self) -> u64 {
+    pub(crate) fn eviction_count(&self) -> u64 {
         self.evictions
     }
 
-    /// Returns the incarnation to which the valid cached refs of `shard` belong.
-    pub(crate) fn incarnation(&self, shard: ShardId) -> u64 {
+    /// Returns the incarnation to which the valid cached series refs of `shard` belong, or 0 if
+    /// there are none.
+    pub(crate) fn ref_incarnation(&self, shard: ShardId) -> u64 {
         self.incarnations.get(&shard).copied().unwrap_or(0)
     }
 
     /// Looks up `fingerprints`, which are in request order, and appends one result for each to
     /// `out`.
-    pub(crate) fn look_up(
+    pub(crate) fn look_up_fingerprints(
         &mut self,
         fingerprints: &[u128],
         epoch: Epoch,
         out: &mut Vec<Option<CacheHit>>,
     ) -> LookupStats {
         let mut stats = LookupStats::default();
-        let mut previous = NONE;
+        let mut previous = NO_ENTRY;
         let mut last_shard = (ShardId(u32::MAX), 0);
 
         for fingerprint in fingerprints {
             let halves = split_u128(*fingerprint);
-            let predicted = self.entries.get(previous as usize).map_or(NONE, |entry| entry.next);
+            let predicted = self.entries.get(previous as usize).map_or(NO_ENTRY, |entry| entry.next);
             let found =
                 if self.entries.get(predicted as usize).is_some_and(|entry| entry.fingerprint == halves) {
                     stats.predicted += 1;
                     predicted
                 } else {
-                    let found = self.find_index(halves);
-                    if found == NONE {
+                    let found = self.find_entry_index(halves);
+                    if found == NO_ENTRY {
                         stats.missed += 1;
                         out.push(None);
                         continue;
@@ -167,17 +172,17 @@ impl Cache {
 
             previous = found;
             let entry = &mut self.entries[found as usize];
-            (entry.used, entry.period) = (true, self.period);
+            (entry.is_recently_used, entry.last_used_period) = (true, self.period);
             if last_shard.0 != entry.shard {
                 last_shard = (entry.shard, self.incarnations.get(&entry.shard).copied().unwrap_or(0));
             }
 
             out.push(Some(CacheHit {
-                key: entry.key,
-                check: join_u128(entry.check),
+                key: entry.placement_key,
+                labels_hash: join_u128(entry.labels_hash),
                 shard: entry.shard,
                 version: (entry.epoch == epoch.0 as u32).then_some(entry.version),
-                reference: (entry.incarnation == last_shard.1).then_some(entry.reference),
+                series_ref: (entry.incarnation == last_shard.1).then_some(entry.series_ref),
                 replica: entry.replica.clone(),
             }));
         }
@@ -191,27 +196,28 @@ impl Cache {
         let fingerprint = split_u128(update.fingerprint);
         let entry = Entry {
             fingerprint,
-            check: split_u128(update.check),
-            key: update.key,
-            reference: update.reference,
+            labels_hash: split_u128(update.labels_hash),
+            placement_key: update.key,
+            series_ref: update.series_ref,
             incarnation: update.incarnation,
             replica: update.replica.clone(),
             shard: update.shard,
-            next: NONE,
+            next: NO_ENTRY,
             epoch: update.epoch.0 as u32,
             version: update.version,
-            used: false,
-            period: self.period,
+            is_recently_used: false,
+            last_used_period: self.period,
         };
 
-        let found = self.find_index(fingerprint);
+        let found = self.find_entry_index(fingerprint);
         if let Some(old) = self.entries.get_mut(found as usize) {
-            *old = Entry { next: old.next, used: true, ..entry };
+            *old = Entry { next: old.next, is_recently_used: true, ..entry };
             return;
         }
 
-        let reused =
-            self.find_idle().or_else(|| (self.entries.len() >= self.capacity).then(|| self.find_victim()));
+        let reused = self
+            .find_idle_entry()
+            .or_else(|| (self.entries.len() >= self.capacity).then(|| self.find_entry_to_evict()));
         let slot = reused.unwrap_or(self.entries.len());
         match self.entries.get_mut(slot) {
             Some(old) => {
@@ -230,32 +236,32 @@ impl Cache {
             .insert_unique(fingerprint[0], slot as u32, |index| entries[*index as usize].fingerprint[0]);
     }
 
-    /// Invalidates all refs of `shard`, after its leader reported them as unknown.
+    /// Invalidates all cached series refs of `shard`, after its leader reported them as unknown.
     pub(crate) fn invalidate_refs(&mut self, shard: ShardId) {
         self.incarnations.remove(&shard);
     }
 
-    fn find_index(&self, fingerprint: [u64; 2]) -> u32 {
+    fn find_entry_index(&self, fingerprint: [u64; 2]) -> u32 {
         let matches = |index: &u32| self.entries[*index as usize].fingerprint == fingerprint;
-        self.table.find(fingerprint[0], matches).copied().unwrap_or(NONE)
+        self.table.find(fingerprint[0], matches).copied().unwrap_or(NO_ENTRY)
     }
 
-    fn find_idle(&mut self) -> Option<usize> {
+    fn find_idle_entry(&mut self) -> Option<usize> {
         (0..IDLE_PROBES.min(self.entries.len())).find_map(|_| {
             self.idle_cursor =
                 if self.idle_cursor + 1 < self.entries.len() { self.idle_cursor + 1 } else { 0 };
-            (self.period.wrapping_sub(self.entries[self.idle_cursor].period) >= IDLE_PERIODS)
+            (self.period.wrapping_sub(self.entries[self.idle_cursor].last_used_period) >= IDLE_PERIODS)
                 .then_some(self.idle_cursor)
         })
     }
 
     /// Returns the index of the entry to evict.
-    fn find_victim(&mut self) -> usize {
+    fn find_entry_to_evict(&mut self) -> usize {
         loop {
             let slot = self.eviction_cursor;
             self.eviction_cursor = (self.eviction_cursor + 1) % self.entries.len();
             let entry = &mut self.entries[slot];
-            if std::mem::take(&mut entry.used) {
+            if std::mem::take(&mut entry.is_recently_used) {
                 continue;
             }
             self.evictions += 1;
@@ -281,70 +287,77 @@ mod tests {
         CacheUpdate {
             fingerprint: u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835),
             key: number,
-            check: u128::from(number) << 70 | 1,
+            labels_hash: u128::from(number) << 70 | 1,
             shard: ShardId(number as u32 % 3),
             epoch: Epoch(7),
             version: 2,
             incarnation,
-            reference: SeriesRef(number + 1000),
+            series_ref: SeriesRef(number + 1000),
             replica: None,
         }
     }
 
-    fn look_up(cache: &mut Cache, numbers: &[u64], epoch: u64) -> (Vec<Option<CacheHit>>, LookupStats) {
+    fn look_up_test_series(
+        cache: &mut Cache,
+        numbers: &[u64],
+        epoch: u64,
+    ) -> (Vec<Option<CacheHit>>, LookupStats) {
         let fingerprints: Vec<u128> =
             numbers.iter().map(|number| cache_update(*number, 0).fingerprint).collect();
         let mut out = Vec::new();
-        let stats = cache.look_up(&fingerprints, Epoch(epoch), &mut out);
+        let stats = cache.look_up_fingerprints(&fingerprints, Epoch(epoch), &mut out);
         (out, stats)
     }
 
     #[test]
-    fn lookup_order_is_predicted() {
+    fn repeated_lookup_order_is_predicted_without_table_probes() {
         let mut cache = Cache::new(0);
-        assert_eq!(look_up(&mut cache, &[1, 2, 3], 7).1, LookupStats { predicted: 0, probed: 0, missed: 3 });
+        assert_eq!(
+            look_up_test_series(&mut cache, &[1, 2, 3], 7).1,
+            LookupStats { predicted: 0, probed: 0, missed: 3 }
+        );
 
         for number in 1..=5 {
             cache.insert(&cache_update(number, 9));
         }
         assert_eq!(
-            look_up(&mut cache, &[1, 2, 3, 4], 7).1,
+            look_up_test_series(&mut cache, &[1, 2, 3, 4], 7).1,
             LookupStats { predicted: 0, probed: 4, missed: 0 }
         );
 
-        let (hits, stats) = look_up(&mut cache, &[1, 2, 3, 4], 7);
+        let (hits, stats) = look_up_test_series(&mut cache, &[1, 2, 3, 4], 7);
         assert_eq!(stats, LookupStats { predicted: 3, probed: 1, missed: 0 });
         let hit = hits[3].as_ref().unwrap();
         assert_eq!(
-            (hit.key, hit.shard, hit.version, hit.reference),
+            (hit.key, hit.shard, hit.version, hit.series_ref),
             (4, ShardId(1), Some(2), Some(SeriesRef(1004)))
         );
-        assert_eq!(hit.check, cache_update(4, 9).check);
+        assert_eq!(hit.labels_hash, cache_update(4, 9).labels_hash);
 
         assert_eq!(
-            look_up(&mut cache, &[2, 5, 6, 3], 7).1,
+            look_up_test_series(&mut cache, &[2, 5, 6, 3], 7).1,
             LookupStats { predicted: 0, probed: 3, missed: 1 }
         );
     }
 
     #[test]
-    fn refs_of_another_incarnation_are_invalid() {
+    fn series_refs_of_an_earlier_incarnation_are_invalid() {
         let mut cache = Cache::new(0);
         for number in [0, 3, 1] {
             cache.insert(&cache_update(number, 1));
         }
         cache.insert(&cache_update(3, 2));
 
-        let reference =
-            |hits: &[Option<CacheHit>], index: usize| hits[index].as_ref().unwrap().reference.map(|r| r.0);
-        let (hits, _) = look_up(&mut cache, &[0, 3, 1], 8);
-        assert_eq!(reference(&hits, 0), None);
-        assert_eq!(reference(&hits, 1), Some(1003));
-        assert_eq!(reference(&hits, 2), Some(1001));
+        let series_ref_at =
+            |hits: &[Option<CacheHit>], index: usize| hits[index].as_ref().unwrap().series_ref.map(|r| r.0);
+        let (hits, _) = look_up_test_series(&mut cache, &[0, 3, 1], 8);
+        assert_eq!(series_ref_at(&hits, 0), None);
+        assert_eq!(series_ref_at(&hits, 1), Some(1003));
+        assert_eq!(series_ref_at(&hits, 2), Some(1001));
         assert_eq!(hits[1].as_ref().unwrap().version, None, "the epoch differs");
 
         cache.invalidate_refs(ShardId(0));
-        assert_eq!(reference(&look_up(&mut cache, &[3], 8).0, 0), None);
+        assert_eq!(series_ref_at(&look_up_test_series(&mut cache, &[3], 8).0, 0), None);
     }
 
     #[test]
@@ -356,14 +369,14 @@ mod tests {
         }
 
         for flood in 0..20 {
-            assert_eq!(look_up(&mut cache, &hot, 7).1.missed, 0, "round {flood}");
+            assert_eq!(look_up_test_series(&mut cache, &hot, 7).1.missed, 0, "round {flood}");
             for number in 0..500 {
                 cache.insert(&cache_update(1_000 + flood * 500 + number, 1));
             }
         }
 
         assert_eq!(cache.len(), 1_024);
-        assert_eq!(cache.evictions(), 100 + 20 * 500 - 1_024);
+        assert_eq!(cache.eviction_count(), 100 + 20 * 500 - 1_024);
     }
 
     proptest! {
@@ -373,10 +386,10 @@ mod tests {
             let mut cache = Cache::new(0);
             for (first, count) in rounds {
                 let numbers: Vec<u64> = (first..first + count).collect();
-                let (hits, _) = look_up(&mut cache, &numbers, 7);
+                let (hits, _) = look_up_test_series(&mut cache, &numbers, 7);
                 for (number, hit) in numbers.iter().zip(&hits) {
                     if let Some(hit) = hit {
-                        prop_assert_eq!((hit.key, hit.reference), (*number, Some(SeriesRef(number + 1000))));
+                        prop_assert_eq!((hit.key, hit.series_ref), (*number, Some(SeriesRef(number + 1000))));
                     }
                 }
 
@@ -394,9 +407,9 @@ mod tests {
         let mut cache = Cache::new(1 << 30);
         cache.insert(&cache_update(0, 9));
         for period in 1..600 {
-            cache.set_time(PERIOD * period);
+            cache.update_aging_period(AGING_PERIOD * period);
             (0..100).for_each(|n| cache.insert(&cache_update(u64::from(period * 100 + n), 9)));
-            assert_eq!(look_up(&mut cache, &[0], 7).1.missed, 0);
+            assert_eq!(look_up_test_series(&mut cache, &[0], 7).1.missed, 0);
         }
         assert!(cache.len() < 800, "{}", cache.len());
     }

@@ -15,15 +15,16 @@ pub(crate) struct Fingerprinter {
     secret: [u8; SECRET_BYTES],
 }
 
-/// The input of a fingerprint other than the label bytes. It is constant within a batch.
+/// The hash of the fingerprint inputs other than the label bytes: tenant, label decoder and
+/// settings version. It is constant within a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Context(u128);
+pub(crate) struct FingerprintContext(u128);
 
 impl Fingerprinter {
     pub(crate) fn new() -> Self {
         let mut secret = [0; SECRET_BYTES];
         for (index, chunk) in secret.chunks_exact_mut(8).enumerate() {
-            // Each `RandomState` has random keys.
+            // `RandomState` serves as the source of randomness: each instance has random keys.
             let mut hasher = RandomState::new().build_hasher();
             hasher.write_usize(index);
             chunk.copy_from_slice(&hasher.finish().to_le_bytes());
@@ -33,18 +34,24 @@ impl Fingerprinter {
 
     /// Returns the fingerprint context for batches of `tenant` with the label decoder `decode` and
     /// the settings version `epoch`.
-    pub(crate) fn context(&self, tenant: &TenantId, decode: DecodeLabels, epoch: u64) -> Context {
+    pub(crate) fn context_for_batch(
+        &self,
+        tenant: &TenantId,
+        decode: DecodeLabels,
+        epoch: u64,
+    ) -> FingerprintContext {
         let mut bytes = Vec::with_capacity(32 + tenant.as_str().len());
         bytes.extend_from_slice(&(decode as usize).to_le_bytes());
         bytes.extend_from_slice(&epoch.to_le_bytes());
         bytes.extend_from_slice(tenant.as_str().as_bytes());
-        // Hashed twice, so that label bytes equal to these bytes do not hash to the context.
+        // Hash twice, so that a series whose label bytes equal the context's input does not hash to
+        // the same value as the context.
         let once = xxh3_128_with_secret(&bytes, &self.secret);
-        Context(xxh3_128_with_secret(&once.to_le_bytes(), &self.secret))
+        FingerprintContext(xxh3_128_with_secret(&once.to_le_bytes(), &self.secret))
     }
 
     #[inline]
-    pub(crate) fn fingerprint(&self, context: Context, labels: &[u8]) -> u128 {
+    pub(crate) fn compute_fingerprint(&self, context: FingerprintContext, labels: &[u8]) -> u128 {
         xxh3_128_with_secret(labels, &self.secret) ^ context.0
     }
 }
@@ -53,9 +60,9 @@ impl Fingerprinter {
 mod tests {
     use super::*;
     use model::LabelError;
-    use model::seam::decode_canonical;
+    use model::seam::decode_canonical_labels;
 
-    fn other_decoder(_: &[u8], _: &mut model::LabelsBuilder) -> Result<(), LabelError> {
+    fn failing_label_decoder(_: &[u8], _: &mut model::LabelsBuilder) -> Result<(), LabelError> {
         Err(LabelError::EmptyName)
     }
 
@@ -63,12 +70,18 @@ mod tests {
     fn fingerprint_depends_on_every_input() {
         let fingerprinter = Fingerprinter::new();
         let tenant = |name| TenantId::new(name).unwrap();
-        let base = fingerprinter.context(&tenant("a"), decode_canonical, 0);
-        assert_eq!(base, fingerprinter.context(&tenant("a"), decode_canonical, 0));
-        assert_ne!(base, fingerprinter.context(&tenant("b"), decode_canonical, 0));
-        assert_ne!(base, fingerprinter.context(&tenant("a"), decode_canonical, 1));
-        assert_ne!(base, fingerprinter.context(&tenant("a"), other_decoder, 0));
-        assert_ne!(fingerprinter.fingerprint(base, b"x"), fingerprinter.fingerprint(base, b"y"));
-        assert_ne!(fingerprinter.fingerprint(base, b"x"), Fingerprinter::new().fingerprint(base, b"x"));
+        let base = fingerprinter.context_for_batch(&tenant("a"), decode_canonical_labels, 0);
+        assert_eq!(base, fingerprinter.context_for_batch(&tenant("a"), decode_canonical_labels, 0));
+        assert_ne!(base, fingerprinter.context_for_batch(&tenant("b"), decode_canonical_labels, 0));
+        assert_ne!(base, fingerprinter.context_for_batch(&tenant("a"), decode_canonical_labels, 1));
+        assert_ne!(base, fingerprinter.context_for_batch(&tenant("a"), failing_label_decoder, 0));
+        assert_ne!(
+            fingerprinter.compute_fingerprint(base, b"x"),
+            fingerprinter.compute_fingerprint(base, b"y")
+        );
+        assert_ne!(
+            fingerprinter.compute_fingerprint(base, b"x"),
+            Fingerprinter::new().compute_fingerprint(base, b"x")
+        );
     }
 }

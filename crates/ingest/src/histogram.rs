@@ -4,13 +4,13 @@
 use model::Histogram;
 use model::histogram::Span;
 
-/// The finest exponential schema that is stored.
+/// The highest-resolution exponential histogram schema that is stored.
 const MAX_STORED_SCHEMA: i8 = 8;
-/// The finest exponential schema that the wire formats reserve.
+/// The highest-resolution exponential histogram schema that the wire formats allow for.
 const MAX_WIRE_SCHEMA: i8 = 52;
 
 /// Whether the histogram needs [`reduce_resolution`] before it can be stored.
-pub(crate) fn is_too_fine(histogram: &Histogram) -> bool {
+pub(crate) fn needs_resolution_reduction(histogram: &Histogram) -> bool {
     (MAX_STORED_SCHEMA + 1..=MAX_WIRE_SCHEMA).contains(&histogram.schema)
 }
 
@@ -36,8 +36,8 @@ fn merge_buckets(spans: &[Span], buckets: &[f64], schema_delta: i8) -> (Vec<Span
     for span in spans {
         index += i64::from(span.offset);
         for count in counts.by_ref().take(span.length as usize) {
-            // Bucket i ends at base^i, so a group of merged buckets starts one index after a
-            // multiple of its size.
+            // Bucket i has the upper bound base^i, so each group of merged buckets starts one index
+            // after a multiple of the group size.
             let target = ((index - 1) >> schema_delta.min(62)) + 1;
             index += 1;
             match (last, out.0.last_mut(), out.1.last_mut()) {
@@ -48,7 +48,8 @@ fn merge_buckets(spans: &[Span], buckets: &[f64], schema_delta: i8) -> (Vec<Span
                 }
                 (before, ..) => {
                     let offset = target - before.map_or(0, |before| before + 1);
-                    // Validation has ensured that the finer index fits.
+                    // The offset fits in an `i32`, because validation has checked that the bucket
+                    // indexes of the original schema do.
                     out.0.push(Span { offset: i32::try_from(offset).unwrap_or(i32::MAX), length: 1 });
                     out.1.push(*count);
                 }
@@ -60,18 +61,18 @@ fn merge_buckets(spans: &[Span], buckets: &[f64], schema_delta: i8) -> (Vec<Span
 }
 
 /// Returns the reason why `histogram` is invalid, if it is. Staleness markers are always valid.
-pub(crate) fn validation_error(histogram: &Histogram) -> Option<&'static str> {
+pub(crate) fn find_validation_error(histogram: &Histogram) -> Option<&'static str> {
     if histogram.is_stale() {
         return None;
     }
 
     if histogram.has_custom_buckets() {
-        if let Some(error) = custom_buckets_error(histogram) {
+        if let Some(error) = find_custom_buckets_error(histogram) {
             return Some(error);
         }
     } else {
-        // Finer schemas than the stored ones, up to the wire format's limit, are reduced
-        // afterwards.
+        // Schemas above the highest stored schema are valid up to the wire format's limit; their
+        // resolution is reduced afterwards.
         if !(-4..=MAX_WIRE_SCHEMA).contains(&histogram.schema) {
             return Some("has an unknown schema");
         }
@@ -89,7 +90,7 @@ pub(crate) fn validation_error(histogram: &Histogram) -> Option<&'static str> {
     ];
     let mut sum = 0.0;
     for (spans, buckets) in sides {
-        if let Some(error) = spans_error(spans, buckets.len()) {
+        if let Some(error) = find_spans_error(spans, buckets.len()) {
             return Some(error);
         }
         if buckets.iter().any(|count| count.is_nan() || *count < 0.0) {
@@ -102,7 +103,8 @@ pub(crate) fn validation_error(histogram: &Histogram) -> Option<&'static str> {
         return Some("has a negative count");
     }
 
-    // The counts of float histograms are not compared, because rounding would reject valid ones.
+    // Only integer histograms have their count compared with the sum of their buckets, because
+    // rounding would reject valid float histograms.
     if histogram.integer {
         let in_buckets = sum + histogram.zero_count;
         if histogram.sum.is_nan() {
@@ -116,7 +118,7 @@ pub(crate) fn validation_error(histogram: &Histogram) -> Option<&'static str> {
     None
 }
 
-fn custom_buckets_error(histogram: &Histogram) -> Option<&'static str> {
+fn find_custom_buckets_error(histogram: &Histogram) -> Option<&'static str> {
     let bounds = histogram.custom_values.as_deref().unwrap_or(&[]);
     let is_invalid = |bound: &f64| bound.is_nan() || *bound == f64::INFINITY;
     if bounds.iter().any(is_invalid) || !bounds.is_sorted_by(|a, b| a < b) {
@@ -140,7 +142,7 @@ fn custom_buckets_error(histogram: &Histogram) -> Option<&'static str> {
     None
 }
 
-fn spans_error(spans: &[Span], n_buckets: usize) -> Option<&'static str> {
+fn find_spans_error(spans: &[Span], n_buckets: usize) -> Option<&'static str> {
     if spans.iter().skip(1).any(|span| span.offset < 0) {
         return Some("has a span with a negative offset");
     }
@@ -192,67 +194,75 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_validation(mut histogram: Histogram, change: impl FnOnce(&mut Histogram), expected: &str) {
+    fn assert_validation_result(
+        mut histogram: Histogram,
+        change: impl FnOnce(&mut Histogram),
+        expected: &str,
+    ) {
         change(&mut histogram);
-        assert_eq!(validation_error(&histogram).unwrap_or("fine"), expected);
+        assert_eq!(find_validation_error(&histogram).unwrap_or("fine"), expected);
     }
 
     #[test]
     fn inconsistent_histograms_are_rejected() {
-        assert_validation(exponential_histogram(), |_| {}, "fine");
-        assert_validation(exponential_histogram(), |h| h.schema = 9, "fine");
-        assert_validation(exponential_histogram(), |h| h.schema = 53, "has an unknown schema");
-        assert_validation(exponential_histogram(), |h| h.schema = -5, "has an unknown schema");
-        assert_validation(
+        assert_validation_result(exponential_histogram(), |_| {}, "fine");
+        assert_validation_result(exponential_histogram(), |h| h.schema = 9, "fine");
+        assert_validation_result(exponential_histogram(), |h| h.schema = 53, "has an unknown schema");
+        assert_validation_result(exponential_histogram(), |h| h.schema = -5, "has an unknown schema");
+        assert_validation_result(
             exponential_histogram(),
             |h| h.count = 8.0,
             "has a count that differs from the sum of its buckets",
         );
-        assert_validation(exponential_histogram(), |h| (h.count, h.sum) = (8.0, f64::NAN), "fine");
-        assert_validation(
+        assert_validation_result(exponential_histogram(), |h| (h.count, h.sum) = (8.0, f64::NAN), "fine");
+        assert_validation_result(
             exponential_histogram(),
             |h| (h.count, h.sum) = (6.0, f64::NAN),
             "has a count below the sum of its buckets",
         );
-        assert_validation(exponential_histogram(), |h| (h.count, h.integer) = (8.5, false), "fine");
-        assert_validation(
+        assert_validation_result(exponential_histogram(), |h| (h.count, h.integer) = (8.5, false), "fine");
+        assert_validation_result(
             exponential_histogram(),
             |h| h.positive_buckets[0] = -1.0,
             "has a bucket with a negative count",
         );
-        assert_validation(
+        assert_validation_result(
             exponential_histogram(),
             |h| h.positive_spans[1].offset = -1,
             "has a span with a negative offset",
         );
-        assert_validation(
+        assert_validation_result(
             exponential_histogram(),
             |h| h.positive_spans[1].length = 1 << 31,
             "has a bucket index out of range",
         );
-        assert_validation(
+        assert_validation_result(
             exponential_histogram(),
             |h| h.negative_spans[0].length = 2,
             "has spans that do not match its buckets",
         );
-        assert_validation(exponential_histogram(), |h| h.zero_count = -1.0, "has a negative count");
-        assert_validation(
+        assert_validation_result(exponential_histogram(), |h| h.zero_count = -1.0, "has a negative count");
+        assert_validation_result(
             exponential_histogram(),
             |h| h.zero_threshold = f64::NAN,
             "has a negative zero threshold",
         );
-        assert_validation(
+        assert_validation_result(
             exponential_histogram(),
             |h| h.custom_values = Some([1.0].into()),
             "has custom boundaries in an exponential schema",
         );
-        assert_validation(exponential_histogram(), |h| (h.sum, h.schema) = (model::stale_nan(), 99), "fine");
+        assert_validation_result(
+            exponential_histogram(),
+            |h| (h.sum, h.schema) = (model::stale_nan(), 99),
+            "fine",
+        );
     }
 
     #[test]
-    fn too_fine_schemas_are_made_coarser() {
-        // Buckets -3 to 4 of schema 10. Four of them merge into one of schema 8, which ends at a
-        // multiple of four.
+    fn schemas_above_the_stored_maximum_are_reduced_in_resolution() {
+        // The histogram has buckets between -3 and 5 in schema 10. Every four buckets merge into
+        // one bucket of schema 8, and each group ends at a multiple of four.
         let fine = Histogram {
             schema: 10,
             count: 36.0,
@@ -260,11 +270,12 @@ mod tests {
             positive_buckets: vec![1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0],
             ..Histogram::default()
         };
-        assert!(is_too_fine(&fine) && !is_too_fine(&exponential_histogram()));
+        assert!(needs_resolution_reduction(&fine) && !needs_resolution_reduction(&exponential_histogram()));
 
         let coarse = reduce_resolution(&fine);
         assert_eq!((coarse.schema, coarse.count), (8, 36.0));
-        // Old buckets -3..=0 | 1 | 3, 4, 5: new 0, 1 (with 1, 3, 4), 2 (with 5).
+        // Old buckets -3..=0 become new bucket 0, old buckets 1, 3 and 4 become bucket 1, and old
+        // bucket 5 becomes bucket 2.
         assert_eq!(coarse.positive_spans, [Span { offset: 0, length: 3 }]);
         assert_eq!(coarse.positive_buckets, [10.0, 18.0, 8.0]);
 
@@ -279,39 +290,39 @@ mod tests {
     }
 
     #[test]
-    fn custom_boundaries() {
-        assert_validation(
+    fn invalid_custom_bucket_boundaries_are_rejected() {
+        assert_validation_result(
             custom_bucket_histogram(),
             |h| h.custom_values = Some([f64::NEG_INFINITY, 0.5].into()),
             "fine",
         );
-        assert_validation(custom_bucket_histogram(), |_| {}, "fine");
-        assert_validation(
+        assert_validation_result(custom_bucket_histogram(), |_| {}, "fine");
+        assert_validation_result(
             custom_bucket_histogram(),
             |h| h.custom_values = None,
             "has more buckets than custom boundaries",
         );
-        assert_validation(
+        assert_validation_result(
             custom_bucket_histogram(),
             |h| h.custom_values = Some([2.0, 1.0].into()),
             "has custom boundaries that do not ascend",
         );
-        assert_validation(
+        assert_validation_result(
             custom_bucket_histogram(),
             |h| h.custom_values = Some([f64::INFINITY].into()),
             "has custom boundaries that do not ascend",
         );
-        assert_validation(
+        assert_validation_result(
             custom_bucket_histogram(),
             |h| h.zero_count = 1.0,
             "has both a zero bucket and custom boundaries",
         );
-        assert_validation(
+        assert_validation_result(
             custom_bucket_histogram(),
             |h| h.negative_buckets = vec![1.0],
             "has both negative buckets and custom boundaries",
         );
-        assert_validation(
+        assert_validation_result(
             custom_bucket_histogram(),
             |h| h.positive_spans[0].offset = -1,
             "has a span with a negative offset",

@@ -1,5 +1,5 @@
-//! Ingestion: resolves the series of a batch of samples, sends each shard its part, and responds
-//! once every part is committed.
+//! Ingestion: resolves the series of a batch of samples, splits the batch into one part per shard,
+//! and responds once every part is committed.
 //!
 //! A batch goes through [`fingerprint`](mod@fingerprint) (label bytes to a keyed hash) →
 //! [`cache`](mod@cache) (hash to shard and ref) → [`validate`](mod@validate) (only on a cache miss)
@@ -55,7 +55,7 @@ use targets::Targets;
 
 pub use limits::{Limits, RESERVED_LABEL};
 
-/// Routes samples to shards: a [`SampleSink`] on top of a [`ShardWriter`].
+/// The write router: a [`SampleSink`] that routes samples to shards through a [`ShardWriter`].
 pub struct Ingest {
     writer: Arc<dyn ShardWriter>,
     map: Arc<ArcSwap<ShardMap>>,
@@ -66,8 +66,8 @@ pub struct Ingest {
     targets: Mutex<Targets>,
     skipped_shards: scrapes::SkippedShards,
     retry_memory: send::RetryMemory,
-    /// A budget separate from `retry_memory`, so that waiting standbys of HA pairs cannot crowd out
-    /// other writes.
+    /// The retry memory budget for writes from standby replicas of HA pairs. It is separate from
+    /// `retry_memory`, so that those writes cannot crowd out others while they wait.
     standby_memory: send::RetryMemory,
     held_requests: send::HeldRequests,
     unmerged: unmerged_replicas::UnmergedReplicas,
@@ -93,20 +93,22 @@ impl Settings {
         self.tenants.for_tenant(tenant.as_str()).ha_config(&self.ha)
     }
 
-    fn deduplicates(&self, batch: &WriteBatch) -> bool {
+    fn is_ha_deduplicated(&self, batch: &WriteBatch) -> bool {
         self.ha.enabled && Self::may_have_ha_replicas(batch)
     }
 
-    /// Returns the settings version that is mixed into the fingerprints of `batch`. The same label
-    /// bytes denote a different series if the replica label is removed.
+    /// Returns the settings version that is mixed into the fingerprints of `batch`. It includes
+    /// whether HA deduplication applies, because the same label bytes denote a different series
+    /// once the replica label is removed.
     fn fingerprint_version(&self, batch: &WriteBatch) -> u64 {
-        self.epoch << 1 | u64::from(self.deduplicates(batch))
+        self.epoch << 1 | u64::from(self.is_ha_deduplicated(batch))
     }
 
-    /// The labels under which a series of `batch` is stored.
+    /// Returns the labels under which a series of `batch` is stored: without the HA replica label
+    /// if the batch is deduplicated.
     fn stored_labels(&self, batch: &WriteBatch, labels: Labels) -> Labels {
-        if self.deduplicates(batch) {
-            self.ha_config_for(&batch.tenant).without_replica(&labels)
+        if self.is_ha_deduplicated(batch) {
+            self.ha_config_for(&batch.tenant).without_replica_labels(&labels)
         } else {
             labels
         }
@@ -114,13 +116,14 @@ impl Settings {
 }
 
 impl Ingest {
-    /// The samples stored through this node since it started.
-    pub fn stored_samples(&self) -> u64 {
-        self.metrics.stored_samples()
+    /// Returns the number of samples stored through this node since it started.
+    pub fn stored_sample_count(&self) -> u64 {
+        self.metrics.stored_sample_count()
     }
 
-    /// Creates a router with an empty cache. `map` may be replaced at any time. A batch is routed
-    /// by the map that is current on arrival, and rerouted if a shard reports a newer one.
+    /// Creates a write router with an empty series cache. The shard map `map` may be replaced at
+    /// any time. A batch is routed by the map that is current on arrival, and rerouted if a shard
+    /// reports a newer one.
     pub fn new(
         writer: Arc<dyn ShardWriter>,
         map: Arc<ArcSwap<ShardMap>>,
@@ -146,7 +149,8 @@ impl Ingest {
         }
     }
 
-    /// Sets the limits for subsequent batches. The size of the cache does not change.
+    /// Sets the ingestion limits for subsequent batches. The size of the series cache does not
+    /// change.
     pub fn set_limits(&self, limits: Limits) {
         self.settings.rcu(|settings| Settings { limits, ..Settings::clone(settings) });
     }
@@ -161,7 +165,8 @@ impl Ingest {
         self.settings.rcu(|settings| {
             let old = &settings.tenants;
             let mut tenant_names = old.overrides.keys().chain(tenants.overrides.keys()).map(TenantId::as_str);
-            // A new epoch invalidates the whole cache, which changes to other limits must not do.
+            // A new settings epoch invalidates the whole series cache, so it is incremented only if
+            // label limits or HA labels changed.
             let changed = label_settings(&old.defaults) != label_settings(&tenants.defaults)
                 || tenant_names.any(|name| {
                     label_settings(old.for_tenant(name)) != label_settings(tenants.for_tenant(name))
@@ -175,7 +180,7 @@ impl Ingest {
     }
 
     /// Sets the HA deduplication settings for subsequent batches.
-    pub fn set_ha(&self, ha: &HaConfig) {
+    pub fn set_ha_config(&self, ha: &HaConfig) {
         if self.settings.load().ha != *ha {
             self.settings.rcu(|settings| Settings {
                 ha: ha.clone(),
@@ -191,9 +196,10 @@ impl Ingest {
         self.settings.load().ha_config_for(tenant).into_owned()
     }
 
-    /// The replicas of HA pairs that have written through this node while deduplication is off.
-    pub fn unmerged_replicas(&self) -> Vec<HaPairStatus> {
-        self.unmerged.list()
+    /// Returns the replicas of HA pairs that have written through this node while deduplication is
+    /// off.
+    pub fn undeduplicated_ha_replicas(&self) -> Vec<HaPairStatus> {
+        self.unmerged.list_statuses()
     }
 
     async fn write_batch(&self, mut batch: WriteBatch) -> Result<WriteReport, Failure> {
@@ -203,13 +209,13 @@ impl Ingest {
 
         let settings = self.settings.load_full();
         let mut outcome = WriteOutcome::default();
-        let parts = self.plan_parts(&batch, &settings, &mut outcome)?;
+        let parts = self.split_by_shard(&batch, &settings, &mut outcome)?;
         let result = match batch.scrape {
             Some(mark) => self.send_scrape(&batch, mark.target, &settings, parts, &mut outcome).await,
-            None if metadata::must_wait_for_series(&batch, &settings, &parts) => {
-                self.send_series_first(&batch, &settings, parts, &mut outcome).await
+            None if metadata::must_send_series_before_metadata(&batch, &settings, &parts) => {
+                self.send_series_then_metadata(&batch, &settings, parts, &mut outcome).await
             }
-            None => self.send_all_parts(&batch, &settings, parts, &mut outcome).await,
+            None => self.send_to_all_shards(&batch, &settings, parts, &mut outcome).await,
         };
 
         self.metrics.record_write(&outcome, result.is_ok());

@@ -1,19 +1,19 @@
-//! Limits on accepted input, and on the time and memory that the router may spend on it.
+//! Limits on accepted samples, and on the time and memory that the write router may spend on them.
 
 use std::time::Duration;
 
-/// A label that only reads may add: the region that a series comes from.
+/// The label that names the region of a series in query results. Only the read path may add it.
 pub const RESERVED_LABEL: &str = "__region__";
 
-/// Limits of the router. 0 disables a limit unless its documentation states otherwise.
+/// Limits of the write router. 0 disables a limit unless its documentation states otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Samples further than this in the future are rejected.
+    /// How far in the future a timestamp may be. Samples further ahead are rejected.
     pub max_ahead: Duration,
-    /// Samples older than this are rejected.
+    /// The retention period. Samples older than this are rejected.
     pub retention: Duration,
-    /// The cluster's current retention floor in ms; earlier samples are rejected. `i64::MIN` if
-    /// there is none.
+    /// The oldest timestamp that the cluster currently retains, in ms; earlier samples are
+    /// rejected. `i64::MIN` if there is no such limit.
     pub retention_floor: i64,
     /// A lower bound on the current time in ms, from the cluster's clocks. It overrides a local
     /// clock that is behind. `i64::MIN` if unknown.
@@ -21,17 +21,18 @@ pub struct Limits {
     /// How long a write may take, including retries, before it fails as unavailable. Cannot be
     /// disabled.
     pub write_timeout: Duration,
-    /// The memory limit in bytes for parts that wait for a retry; a write that would exceed it
-    /// fails immediately. Standbys of HA pairs have a separate budget of the same size. Cannot be
-    /// disabled.
+    /// The memory limit in bytes for per-shard writes that wait for a retry; a write that would
+    /// exceed it fails immediately. Standby replicas of HA pairs have a separate budget of the same
+    /// size. Cannot be disabled.
     pub retry_bytes: usize,
     /// The size of the series cache in bytes, at least about 100 KiB. Cannot be disabled.
     pub cache_bytes: usize,
 }
 
 impl Default for Limits {
-    /// Defaults to 10 minutes into the future, no retention, a write timeout of 10 s, 64 MiB for
-    /// retries and 256 MiB of cache (about 2.5 million series, allocated on demand).
+    /// Returns the default limits: samples up to 10 minutes in the future, no retention limit, a
+    /// write timeout of 10 s, 64 MiB for retries and a 256 MiB cache (about 2.5 million series,
+    /// allocated on demand).
     fn default() -> Self {
         Self {
             max_ahead: Duration::from_secs(600),
@@ -46,7 +47,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The oldest and newest timestamp (ms) that are accepted at `now`.
+    /// Returns the oldest and the newest sample timestamp (ms) that are accepted at `now`.
     pub(crate) fn timestamp_bounds(&self, now: i64) -> (i64, i64) {
         let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         let now = now.max(self.min_now);

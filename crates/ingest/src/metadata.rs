@@ -14,21 +14,24 @@ use crate::report::WriteOutcome;
 use crate::{Ingest, Settings};
 
 /// The suffixes that a series name may add to the name of its metric family.
-const SUFFIXES: [&str; 6] = ["_total", "_bucket", "_sum", "_count", "_created", "_info"];
+const SERIES_NAME_SUFFIXES: [&str; 6] = ["_total", "_bucket", "_sum", "_count", "_created", "_info"];
 
-/// For each family with series that were sent with their labels: whether any of them is stored.
+/// Maps each metric family that had series sent with full labels, rather than by ref, to whether
+/// any of those series was stored.
 #[derive(Debug, Default)]
 pub(crate) struct StoredFamilies(HashMap<String, bool>);
 
 impl StoredFamilies {
-    pub(crate) fn add(&mut self, part: &Part, report: &ShardReport) {
-        for (series, reference) in part.batch.series.iter().zip(&report.refs) {
+    pub(crate) fn record_shard_report(&mut self, part: &Part, report: &ShardReport) {
+        for (series, series_ref) in part.batch.series.iter().zip(&report.refs) {
             let ShardSeries::New { labels, .. } = series else { continue };
             let name = labels.metric_name();
-            for family in SUFFIXES.iter().filter_map(|suffix| name.strip_suffix(suffix)).chain([name]) {
+            for family in
+                SERIES_NAME_SUFFIXES.iter().filter_map(|suffix| name.strip_suffix(suffix)).chain([name])
+            {
                 match self.0.get_mut(family) {
-                    Some(is_stored) => *is_stored |= reference.is_some(),
-                    None => drop(self.0.insert(family.to_owned(), reference.is_some())),
+                    Some(is_stored) => *is_stored |= series_ref.is_some(),
+                    None => drop(self.0.insert(family.to_owned(), series_ref.is_some())),
                 }
             }
         }
@@ -40,8 +43,12 @@ impl StoredFamilies {
 }
 
 /// Whether the metadata of `batch` must be sent after its series, because a series limit may reject
-/// them.
-pub(crate) fn must_wait_for_series(batch: &WriteBatch, settings: &Settings, parts: &[Part]) -> bool {
+/// some of the series.
+pub(crate) fn must_send_series_before_metadata(
+    batch: &WriteBatch,
+    settings: &Settings,
+    parts: &[Part],
+) -> bool {
     let is_new = |series: &ShardSeries| matches!(series, ShardSeries::New { .. });
     !batch.metadata.is_empty()
         && settings.tenants.for_tenant(batch.tenant.as_str()).has_series_limits()
@@ -50,7 +57,7 @@ pub(crate) fn must_wait_for_series(batch: &WriteBatch, settings: &Settings, part
 
 impl Ingest {
     /// Commits the series of `parts`, and then the metadata of the families that were not rejected.
-    pub(crate) async fn send_series_first(
+    pub(crate) async fn send_series_then_metadata(
         &self,
         batch: &WriteBatch,
         settings: &Settings,
@@ -60,13 +67,13 @@ impl Ingest {
         parts.retain(|part| !part.origins.is_empty());
         parts.iter_mut().for_each(|part| Arc::make_mut(&mut part.batch).metadata.clear());
         outcome.families = Some(StoredFamilies::default());
-        self.send_all_parts(batch, settings, parts, outcome).await?;
+        self.send_to_all_shards(batch, settings, parts, outcome).await?;
 
         let families = outcome.families.take().unwrap_or_default();
         let metadata = batch.metadata.iter().filter(|entry| !families.is_rejected(&entry.family));
         let metadata_batch =
             WriteBatch { metadata: metadata.cloned().collect(), ..WriteBatch::new(batch.tenant.clone()) };
-        let parts = self.plan_parts(&metadata_batch, settings, outcome)?;
-        self.send_all_parts(&metadata_batch, settings, parts, outcome).await
+        let parts = self.split_by_shard(&metadata_batch, settings, outcome)?;
+        self.send_to_all_shards(&metadata_batch, settings, parts, outcome).await
     }
 }

@@ -1,4 +1,4 @@
-//! The router's own metrics.
+//! The metrics of the write router.
 //!
 //! | metric | meaning |
 //! |---|---|
@@ -40,7 +40,7 @@ struct CauseLabels {
     cause: RetryCause,
 }
 
-/// Why a part is sent again.
+/// The reason why a write to a shard is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RetryCause {
     UnknownRefs,
@@ -82,7 +82,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn stored_samples(&self) -> u64 {
+    pub(crate) fn stored_sample_count(&self) -> u64 {
         self.floats.get() + self.histograms.get()
     }
 
@@ -139,16 +139,17 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn record_lookups(&self, stats: &LookupStats, cache: &Cache) {
+    pub(crate) fn record_cache_lookups(&self, stats: &LookupStats, cache: &Cache) {
         self.predicted.inc_by(stats.predicted);
         self.found.inc_by(stats.probed);
         self.missing.inc_by(stats.missed);
         self.entries.set(cache.len() as i64);
-        self.evictions.set(i64::try_from(cache.evictions()).unwrap_or(i64::MAX));
+        self.evictions.set(i64::try_from(cache.eviction_count()).unwrap_or(i64::MAX));
     }
 
-    /// Counts the series of a scrape with a cached plan as predicted lookups.
-    pub(crate) fn record_cached_plan(&self, series: usize) {
+    /// Counts the series of a scrape that reused its cached routing plan as `predicted` cache
+    /// lookups.
+    pub(crate) fn record_cached_plan_lookups(&self, series: usize) {
         self.predicted.inc_by(series as u64);
     }
 

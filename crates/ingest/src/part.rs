@@ -1,23 +1,24 @@
-//! The part of a batch that goes to one shard.
+//! The part of a write batch that goes to one shard.
 
 use std::sync::Arc;
 
 use model::ShardId;
 use model::seam::{ShardBatch, Shared};
 
-/// The share of a write batch that goes to one shard.
+/// The series, samples and metadata of a write batch that go to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Part {
     pub(crate) shard: ShardId,
     pub(crate) batch: Arc<ShardBatch>,
-    /// The origin of each series of `batch`.
-    pub(crate) origins: Shared<Origin>,
+    /// For each series of `batch`, its index in the original write batch and how it was routed.
+    pub(crate) origins: Shared<SeriesOrigin>,
 }
 
-/// Where a series of a part came from.
+/// Links a series that is sent to a shard to the original write batch, and records how it was
+/// routed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Origin {
-    /// The placement key of the series.
+pub(crate) struct SeriesOrigin {
+    /// The placement key of the series: the hash of its labels from which its shard is derived.
     pub(crate) key: u64,
     /// The index of the series in the write batch.
     pub(crate) series: u32,

@@ -14,7 +14,7 @@ use model::{Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesR
 use topology::{ShardMap, family_key, placement_key};
 
 use crate::cache::CacheHit;
-use crate::part::{Origin, Part};
+use crate::part::{Part, SeriesOrigin};
 use crate::report::WriteOutcome;
 use crate::scrape_plan::CachedScrapePlan;
 use crate::text::format_batch_series;
@@ -23,43 +23,43 @@ use crate::{Ingest, Settings, histogram, validate};
 /// The maximum number of characters in an exemplar's labels, counted as in Prometheus.
 const MAX_EXEMPLAR_CHARS: usize = 128;
 
-/// The number of series at which a new part is started for the same shard. A shard splits a large
-/// part into several log entries, each of which lists all known series of the part, so without this
-/// bound the cost of a request would be quadratic.
+/// The maximum number of series in one batch to a shard; further series start a new batch. A shard
+/// splits a large batch into several log entries, each of which lists all known series of the
+/// batch, so without this bound the cost of a request would be quadratic.
 pub(crate) const MAX_PART_SERIES: usize = 1 << 15;
-/// The number of samples at which a new part is started. A part that is retried is resent from its
-/// beginning.
+/// The number of samples at which a new batch to the same shard is started, because a retry resends
+/// a batch from its beginning.
 const MAX_PART_SAMPLES: usize = 1 << 18;
 
 impl Ingest {
-    /// Splits `batch` into parts. Invalid data is counted in `outcome` and left out.
-    pub(crate) fn plan_parts(
+    /// Splits `batch` into per-shard parts. Invalid data is counted in `outcome` and left out.
+    pub(crate) fn split_by_shard(
         &self,
         batch: &WriteBatch,
         settings: &Settings,
         outcome: &mut WriteOutcome,
     ) -> Result<Vec<Part>, Failure> {
         let map = self.map.load_full();
-        if let Some(parts) = self.plan_from_cache(batch, settings, &map) {
+        if let Some(parts) = self.split_with_cached_plan(batch, settings, &map) {
             return Ok(parts);
         }
 
-        let context = self.fingerprinter.context(
+        let context = self.fingerprinter.context_for_batch(
             &batch.tenant,
             batch.decode_labels,
             settings.fingerprint_version(batch),
         );
         let fingerprint = |series: &model::seam::BatchSeries| {
-            self.fingerprinter.fingerprint(context, batch.label_region(series))
+            self.fingerprinter.compute_fingerprint(context, batch.raw_label_bytes(series))
         };
         let fingerprints: Vec<u128> = batch.series.iter().map(fingerprint).collect();
         let mut hits = Vec::with_capacity(fingerprints.len());
         let incarnations = {
             let mut cache = self.cache.lock();
-            cache.set_time(self.clock.monotonic_time());
-            let stats = cache.look_up(&fingerprints, map.epoch(), &mut hits);
-            self.metrics.record_lookups(&stats, &cache);
-            map.all_shards().into_iter().map(|shard| (shard, cache.incarnation(shard))).collect()
+            cache.update_aging_period(self.clock.monotonic_time());
+            let stats = cache.look_up_fingerprints(&fingerprints, map.epoch(), &mut hits);
+            self.metrics.record_cache_lookups(&stats, &cache);
+            map.all_shards().into_iter().map(|shard| (shard, cache.ref_incarnation(shard))).collect()
         };
 
         let now = self.clock.now_ms();
@@ -67,14 +67,14 @@ impl Ingest {
         for (index, hit) in hits.into_iter().enumerate() {
             planner.add_series(index as u32, hit, outcome);
         }
-        for replica in planner.unmerged.drain(..) {
-            self.unmerged.record(&batch.tenant, replica, now);
+        for replica in planner.undeduplicated_replicas.drain(..) {
+            self.unmerged.record_replica(&batch.tenant, replica, now);
         }
         planner.add_metadata(&batch.metadata, now);
 
         if let Some(mark) = batch.scrape {
             let owners = map.shards_in_time_range(TimeRange::closed(mark.timestamp, mark.timestamp));
-            let touched = self.targets.lock().shards_to_mark(&batch.tenant, mark.target, &owners);
+            let touched = self.targets.lock().shards_needing_scrape_mark(&batch.tenant, mark.target, &owners);
             planner.add_scrape_marks(mark, &owners, &touched);
         }
 
@@ -82,29 +82,35 @@ impl Ingest {
         if let Some(mark) = batch.scrape
             && let Some(scrape_plan) = CachedScrapePlan::new(batch, mark, settings, &map, &parts)
         {
-            self.targets.lock().cache_plan(&batch.tenant, mark.target, scrape_plan);
+            self.targets.lock().cache_scrape_plan(&batch.tenant, mark.target, scrape_plan);
         }
         Ok(parts)
     }
 
-    /// Builds the parts of a scrape from the cached plan, if it has the same series as the previous
-    /// scrape.
-    fn plan_from_cache(&self, batch: &WriteBatch, settings: &Settings, map: &ShardMap) -> Option<Vec<Part>> {
+    /// Splits a scrape by shard with the cached routing plan of its target. Returns `None` unless
+    /// the scrape has the same series as the previous one and the plan is still valid.
+    fn split_with_cached_plan(
+        &self,
+        batch: &WriteBatch,
+        settings: &Settings,
+        map: &ShardMap,
+    ) -> Option<Vec<Part>> {
         let mark = batch.scrape?;
-        let scrape_plan = self.targets.lock().cached_plan(&batch.tenant, mark.target)?;
-        let parts = scrape_plan.build_parts(batch, mark, settings, map, self.clock.now_ms())?;
+        let scrape_plan = self.targets.lock().cached_scrape_plan(&batch.tenant, mark.target)?;
+        let parts = scrape_plan.split_scrape_by_shard(batch, mark, settings, map, self.clock.now_ms())?;
         {
             let cache = self.cache.lock();
-            if parts.iter().any(|part| cache.incarnation(part.shard) != part.batch.incarnation) {
+            if parts.iter().any(|part| cache.ref_incarnation(part.shard) != part.batch.incarnation) {
                 return None;
             }
         }
-        self.metrics.record_cached_plan(batch.series.len());
+        self.metrics.record_cached_plan_lookups(batch.series.len());
         Some(parts)
     }
 
-    /// Reroutes `part` by the current shard map. The new parts carry no scrape mark, because the
-    /// new owner may have received other series of the target in another part.
+    /// Splits `part` again by the current shard map. The new parts carry no scrape mark (which
+    /// makes missing series stale), because the new owner may have received other series of the
+    /// target in another part.
     pub(crate) fn reroute_part(
         &self,
         batch: &WriteBatch,
@@ -117,7 +123,7 @@ impl Ingest {
 
         let old = &part.batch;
         let mut start = (0, 0);
-        // Exemplars are sorted by series.
+        // The exemplars are sorted by series index, so one pass assigns them to their series.
         let mut all_exemplars = old.exemplars.iter().peekable();
         for (index, (origin, series)) in part.origins.iter().zip(&old.series).enumerate() {
             let end = old.ends.get(index).map_or((0, 0), |end| (end.0 as usize, end.1 as usize));
@@ -130,8 +136,8 @@ impl Ingest {
             };
 
             planner.route_series(SeriesToRoute {
-                series: origin.series,
-                key: origin.key,
+                series_index: origin.series,
+                placement_key: origin.key,
                 cached: None,
                 labels,
                 samples: &old.samples[start.0..end.0],
@@ -163,10 +169,10 @@ pub(crate) fn decode_accepted_labels(
         .map_err(|rejection| Failure::internal(format!("invalid cached series: {}", rejection.text)))
 }
 
-/// A series with its samples, to be routed.
+/// A series of a write batch with its samples, to be routed to a shard.
 struct SeriesToRoute<'a> {
-    series: u32,
-    key: u64,
+    series_index: u32,
+    placement_key: u64,
     cached: Option<CachedSeries>,
     labels: Option<Labels>,
     samples: &'a [Sample],
@@ -178,13 +184,13 @@ struct SeriesToRoute<'a> {
     replica: Option<Arc<HaReplica>>,
 }
 
-/// The cached shard and ref of a series.
+/// The shard and series ref of a series, as found in the series cache.
 #[derive(Clone, Copy)]
 struct CachedSeries {
     shard: ShardId,
     version: Option<u16>,
-    reference: Option<SeriesRef>,
-    check: u128,
+    series_ref: Option<SeriesRef>,
+    labels_hash: u128,
 }
 
 struct Planner<'a> {
@@ -195,24 +201,24 @@ struct Planner<'a> {
     map: &'a ShardMap,
     incarnations: HashMap<ShardId, u64>,
     timestamp_bounds: (i64, i64),
-    /// The shard map version that applies within `range`.
+    /// The shard map version that applies to timestamps within `version_range`.
     version: usize,
-    range: TimeRange,
+    version_range: TimeRange,
     parts: Vec<PartBuilder>,
-    /// The index of the most recently used part.
+    /// The index in `parts` of the most recently used per-shard batch.
     last_part: usize,
     builder: LabelsBuilder,
-    /// The replica of the last new series, which the next one most likely shares.
+    /// The HA replica of the last uncached series, which the next such series most likely shares.
     last_replica: Option<Arc<HaReplica>>,
     /// The HA replicas seen in new series while deduplication is off.
-    unmerged: Vec<HaReplica>,
+    undeduplicated_replicas: Vec<HaReplica>,
     failure: Option<Failure>,
 }
 
 struct PartBuilder {
     shard: ShardId,
     batch: ShardBatch,
-    origins: Vec<Origin>,
+    origins: Vec<SeriesOrigin>,
 }
 
 impl<'a> Planner<'a> {
@@ -232,12 +238,12 @@ impl<'a> Planner<'a> {
             incarnations,
             timestamp_bounds: settings.limits.timestamp_bounds(now),
             version,
-            range,
+            version_range: range,
             parts: Vec::new(),
             last_part: 0,
             builder: LabelsBuilder::new(),
             last_replica: None,
-            unmerged: Vec::new(),
+            undeduplicated_replicas: Vec::new(),
             failure: None,
         }
     }
@@ -256,10 +262,9 @@ impl<'a> Planner<'a> {
         }
 
         let (valid_histograms, valid_exemplars);
-        if histograms
-            .iter()
-            .any(|(_, h)| histogram::is_too_fine(h) || histogram::validation_error(h).is_some())
-        {
+        if histograms.iter().any(|(_, h)| {
+            histogram::needs_resolution_reduction(h) || histogram::find_validation_error(h).is_some()
+        }) {
             valid_histograms = self.filter_valid_histograms(index, histograms, histogram_starts, outcome);
             (histograms, histogram_starts) = (&valid_histograms.0, &valid_histograms.1);
         }
@@ -269,8 +274,8 @@ impl<'a> Planner<'a> {
         }
 
         let mut item = SeriesToRoute {
-            series: index,
-            key: 0,
+            series_index: index,
+            placement_key: 0,
             cached: None,
             labels: None,
             samples,
@@ -284,17 +289,19 @@ impl<'a> Planner<'a> {
 
         match hit {
             Some(hit) => {
-                let CacheHit { key, shard, version, reference, check, replica } = hit;
-                (item.key, item.replica) = (key, replica);
-                item.cached = Some(CachedSeries { shard, version, reference, check });
+                let CacheHit { key, shard, version, series_ref: reference, labels_hash: check, replica } =
+                    hit;
+                (item.placement_key, item.replica) = (key, replica);
+                item.cached =
+                    Some(CachedSeries { shard, version, series_ref: reference, labels_hash: check });
             }
             None => match self.validate_labels(&batch.label_bytes(series)) {
                 Ok((labels, replica)) => {
-                    item.key = placement_key(&batch.tenant, &labels);
+                    item.placement_key = placement_key(&batch.tenant, &labels);
                     (item.labels, item.replica) = (Some(labels), replica);
                 }
                 Err(rejection) => {
-                    outcome.reject(rejection.reason, sample_count as u64, || rejection.text);
+                    outcome.record_rejection(rejection.reason, sample_count as u64, || rejection.text);
                     return;
                 }
             },
@@ -311,7 +318,7 @@ impl<'a> Planner<'a> {
     ) -> Result<(Labels, Option<Arc<HaReplica>>), validate::Rejection> {
         let labels = validate::decode_labels(bytes, self.batch.decode_labels, &mut self.builder)?;
         let replica = self.resolve_ha_replica(&labels);
-        let labels = if replica.is_some() { self.ha.without_replica(&labels) } else { labels };
+        let labels = if replica.is_some() { self.ha.without_replica_labels(&labels) } else { labels };
         validate::check_label_limits(
             &labels,
             self.settings.tenants.for_tenant(self.batch.tenant.as_str()),
@@ -320,12 +327,14 @@ impl<'a> Planner<'a> {
         Ok((labels, replica))
     }
 
-    /// The replica of an HA pair that sent a series, if it is to be deduplicated.
+    /// Returns the HA replica that sent a series, if the series is to be deduplicated. If
+    /// deduplication is off, only records the replica.
     fn resolve_ha_replica(&mut self, labels: &Labels) -> Option<Arc<HaReplica>> {
-        let replica = Settings::may_have_ha_replicas(self.batch).then(|| self.ha.replica_of(labels))??;
+        let replica =
+            Settings::may_have_ha_replicas(self.batch).then(|| self.ha.ha_replica_of_series(labels))??;
         if !self.ha.enabled {
-            if self.unmerged.last() != Some(&replica) {
-                self.unmerged.push(replica);
+            if self.undeduplicated_replicas.last() != Some(&replica) {
+                self.undeduplicated_replicas.push(replica);
             }
             return None;
         }
@@ -335,8 +344,8 @@ impl<'a> Planner<'a> {
         self.last_replica.clone()
     }
 
-    /// Returns the valid histograms and their start timestamps, reducing schemas that are too fine
-    /// to store.
+    /// Returns the valid histograms and their start timestamps. Histograms whose schema is too high
+    /// to store are reduced in resolution.
     fn filter_valid_histograms(
         &self,
         index: u32,
@@ -347,8 +356,8 @@ impl<'a> Planner<'a> {
         let mut valid = Vec::with_capacity(histograms.len());
         let mut valid_starts = Vec::with_capacity(starts.len());
         for (position, (timestamp, histogram)) in histograms.iter().enumerate() {
-            if let Some(problem) = histogram::validation_error(histogram) {
-                outcome.reject(RejectReason::InvalidHistogram, 1, || {
+            if let Some(problem) = histogram::find_validation_error(histogram) {
+                outcome.record_rejection(RejectReason::InvalidHistogram, 1, || {
                     format!(
                         "histogram at {timestamp} of {} {problem}",
                         format_batch_series(self.batch, index)
@@ -357,7 +366,7 @@ impl<'a> Planner<'a> {
                 continue;
             }
 
-            let kept = if histogram::is_too_fine(histogram) {
+            let kept = if histogram::needs_resolution_reduction(histogram) {
                 Arc::new(histogram::reduce_resolution(histogram))
             } else {
                 Arc::clone(histogram)
@@ -379,7 +388,7 @@ impl<'a> Planner<'a> {
             if is_within_exemplar_limit(exemplar) {
                 valid.push(exemplar.clone());
             } else {
-                outcome.reject(RejectReason::ExemplarLabels, 1, || {
+                outcome.record_rejection(RejectReason::ExemplarLabels, 1, || {
                     let series = format_batch_series(self.batch, index);
                     format!("exemplar of {series} has labels of more than {MAX_EXEMPLAR_CHARS} characters")
                 });
@@ -388,10 +397,10 @@ impl<'a> Planner<'a> {
         valid
     }
 
-    /// Adds a series to the part of its shard, splitting its samples if they span several shard map
-    /// versions.
+    /// Adds a series to the batch for its shard. Its samples are split if they span several shard
+    /// map versions.
     fn route_series(&mut self, item: SeriesToRoute<'_>) {
-        if self.select_single_version(&item) {
+        if self.try_select_single_map_version(&item) {
             self.push_series(item);
             return;
         }
@@ -433,21 +442,22 @@ impl<'a> Planner<'a> {
             });
         }
 
-        // An empty range forces a new version lookup for the next series.
-        self.range = TimeRange { after: i64::MAX, until: i64::MIN };
+        // Reset the time range to an empty one, so that the shard map version is looked up again
+        // for the next series.
+        self.version_range = TimeRange { after: i64::MAX, until: i64::MIN };
     }
 
     /// Returns whether one shard map version covers all timestamps of `item`, and if so makes it
     /// the planner's current version.
-    fn select_single_version(&mut self, item: &SeriesToRoute<'_>) -> bool {
+    fn try_select_single_map_version(&mut self, item: &SeriesToRoute<'_>) -> bool {
         let mut is_first = true;
         let mut is_covered = |planner: &mut Self, timestamp: i64| {
-            if !planner.range.contains(timestamp) {
+            if !planner.version_range.contains(timestamp) {
                 let (version, range) = planner.map.version_at(timestamp);
                 if !is_first && version != planner.version {
                     return false;
                 }
-                (planner.version, planner.range) = (version, range);
+                (planner.version, planner.version_range) = (version, range);
             }
             is_first = false;
             true
@@ -458,23 +468,24 @@ impl<'a> Planner<'a> {
             && item.exemplars.iter().all(|exemplar| is_covered(self, exemplar.timestamp))
     }
 
-    /// Appends a series to the part of its shard under the planner's current shard map version.
+    /// Appends a series to the batch for the shard that owns it in the planner's current shard map
+    /// version.
     fn push_series(&mut self, item: SeriesToRoute<'_>) {
         let version = self.version;
         let shard = match item.cached {
             Some(known) if known.version.is_some_and(|v| usize::from(v) == version) => known.shard,
-            _ => self.map.versions()[version].shard_of(item.key),
+            _ => self.map.versions()[version].shard_for_key(item.placement_key),
         };
 
         let known = item
             .cached
             .filter(|known| known.shard == shard)
-            .and_then(|known| Some((known.reference?, known.check)));
-        let (series, check) = match (known, item.labels) {
-            (Some((reference, check)), _) => (ShardSeries::Known(reference), check),
-            (None, Some(labels)) => (ShardSeries::New { labels, key: item.key }, 0),
-            (None, None) => match decode_accepted_labels(self.batch, self.settings, item.series) {
-                Ok(labels) => (ShardSeries::New { labels, key: item.key }, 0),
+            .and_then(|known| Some((known.series_ref?, known.labels_hash)));
+        let (series, labels_hash) = match (known, item.labels) {
+            (Some((series_ref, labels_hash)), _) => (ShardSeries::Known(series_ref), labels_hash),
+            (None, Some(labels)) => (ShardSeries::New { labels, key: item.placement_key }, 0),
+            (None, None) => match decode_accepted_labels(self.batch, self.settings, item.series_index) {
+                Ok(labels) => (ShardSeries::New { labels, key: item.placement_key }, 0),
                 Err(failure) => {
                     self.failure.get_or_insert(failure);
                     return;
@@ -494,7 +505,7 @@ impl<'a> Planner<'a> {
         }
 
         part.batch.series.push(series);
-        part.batch.known_check ^= check;
+        part.batch.known_series_checksum ^= labels_hash;
         part.batch.samples.extend_from_slice(item.samples);
         part.batch.starts.extend_from_slice(item.starts);
         part.batch.histograms.extend_from_slice(item.histograms);
@@ -503,34 +514,35 @@ impl<'a> Planner<'a> {
         part.batch.ends.push((part.batch.samples.len() as u32, part.batch.histograms.len() as u32));
 
         let version = u16::try_from(version).unwrap_or(u16::MAX);
-        part.origins.push(Origin { key: item.key, series: item.series, version });
+        part.origins.push(SeriesOrigin { key: item.placement_key, series: item.series_index, version });
     }
 
     fn part_for_shard(&mut self, shard: ShardId) -> &mut PartBuilder {
-        // A scrape is never split, because series missing from its part get staleness markers.
+        // A scrape is never split into several batches for one shard, because series missing from a
+        // batch would get staleness markers.
         let is_scrape = self.batch.scrape.is_some();
-        let has_room = |part: &ShardBatch| {
+        let has_capacity = |part: &ShardBatch| {
             part.series.len() < MAX_PART_SERIES
                 && part.samples.len() + part.histograms.len() < MAX_PART_SAMPLES
         };
-        let is_open = |part: &PartBuilder| part.shard == shard && (is_scrape || has_room(&part.batch));
+        let is_open = |part: &PartBuilder| part.shard == shard && (is_scrape || has_capacity(&part.batch));
 
         if !self.parts.get(self.last_part).is_some_and(is_open) {
             self.last_part = match self.parts.iter().rposition(is_open) {
                 Some(index) => index,
                 None => {
-                    // An even share is a good guess of what the part will hold.
-                    let share =
+                    // Preallocate for an even distribution of the series over the shards.
+                    let expected_series =
                         self.batch.series.len() / self.map.versions()[self.version].ranges().len() + 1;
-                    let share = share.min(MAX_PART_SERIES);
+                    let expected_series = expected_series.min(MAX_PART_SERIES);
                     self.parts.push(PartBuilder {
                         shard,
                         batch: ShardBatch {
                             tenant: Some(self.batch.tenant.clone()),
                             epoch: self.map.epoch(),
-                            series: Vec::with_capacity(share),
-                            ends: Vec::with_capacity(share),
-                            samples: Vec::with_capacity(share),
+                            series: Vec::with_capacity(expected_series),
+                            ends: Vec::with_capacity(expected_series),
+                            samples: Vec::with_capacity(expected_series),
                             min_timestamp: self.timestamp_bounds.0,
                             max_timestamp: self.timestamp_bounds.1,
                             token: self.batch.token,
@@ -538,7 +550,7 @@ impl<'a> Planner<'a> {
                             origin: self.batch.effective_origin(),
                             ..ShardBatch::default()
                         },
-                        origins: Vec::with_capacity(share),
+                        origins: Vec::with_capacity(expected_series),
                     });
                     self.parts.len() - 1
                 }
@@ -547,16 +559,17 @@ impl<'a> Planner<'a> {
         &mut self.parts[self.last_part]
     }
 
-    /// Routes each metadata entry to the shard that owns its family at `now`.
+    /// Routes each metadata entry to the shard that owns its metric family at `now`.
     fn add_metadata(&mut self, entries: &[model::MetricMetadata], now: i64) {
         for entry in entries.iter().filter(|entry| !entry.family.is_empty()) {
-            let shard = self.map.route(family_key(&self.batch.tenant, &entry.family), now);
+            let shard = self.map.route_sample(family_key(&self.batch.tenant, &entry.family), now);
             self.part_for_shard(shard).batch.metadata.push(entry.clone());
         }
     }
 
-    /// Sets the scrape mark on the parts of the `owners` of the scrape's timestamp, first creating
-    /// empty parts for the `touched` shards.
+    /// Marks the batches for the shards in `owners` as a complete scrape, so that they mark missing
+    /// series stale. First creates an empty batch for each shard in `touched` (which may hold
+    /// earlier series of the target) that has none.
     fn add_scrape_marks(&mut self, mark: model::seam::ScrapeMark, owners: &[ShardId], touched: &[ShardId]) {
         for shard in touched {
             self.part_for_shard(*shard);

@@ -1,4 +1,5 @@
-//! The outcome of a batch, merged from the router's own rejections and the shards' reports.
+//! The outcome of writing a batch, merged from the write router's own rejections and the reports of
+//! the shards.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +10,15 @@ use crate::metadata::StoredFamilies;
 use crate::part::Part;
 use crate::text::format_batch_series;
 
-/// The maximum number of rejection messages in a report.
+/// The maximum number of rejection messages in a `WriteReport`.
 const MAX_MESSAGES: usize = 5;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteOutcome {
     pub(crate) written: Counts,
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
-    /// Which metric families were stored. Only collected while metadata waits for its series.
+    /// Which metric families had series stored. Collected only when the series are sent before
+    /// their metadata.
     pub(crate) families: Option<StoredFamilies>,
     messages: Vec<String>,
     examples: BTreeMap<RejectReason, String>,
@@ -25,29 +27,34 @@ pub(crate) struct WriteOutcome {
 
 impl WriteOutcome {
     /// Counts `n` samples as rejected. `message` is only called if its result will be kept.
-    pub(crate) fn reject(&mut self, reason: RejectReason, n: u64, message: impl FnOnce() -> String) {
+    pub(crate) fn record_rejection(
+        &mut self,
+        reason: RejectReason,
+        n: u64,
+        message: impl FnOnce() -> String,
+    ) {
         *self.rejected.entry(reason).or_default() += n;
-        if self.needs_message(reason) {
-            self.add_message(reason, message());
+        if self.needs_rejection_message(reason) {
+            self.add_rejection_message(reason, message());
         }
     }
 
-    fn needs_message(&self, reason: RejectReason) -> bool {
+    fn needs_rejection_message(&self, reason: RejectReason) -> bool {
         self.messages.len() < MAX_MESSAGES || !self.examples.contains_key(&reason)
     }
 
-    fn add_message(&mut self, reason: RejectReason, message: String) {
+    fn add_rejection_message(&mut self, reason: RejectReason, message: String) {
         self.examples.entry(reason).or_insert_with(|| message.clone());
         if self.messages.len() < MAX_MESSAGES {
             self.messages.push(message);
         }
     }
 
-    /// Adds the report of `part`, a part of `batch`.
-    pub(crate) fn add_report(&mut self, batch: &WriteBatch, part: &Part, report: &ShardReport) {
+    /// Merges a shard's `report` for `part`, its share of `batch`, into the outcome.
+    pub(crate) fn merge_shard_report(&mut self, batch: &WriteBatch, part: &Part, report: &ShardReport) {
         self.written += report.written;
         if let Some(families) = &mut self.families {
-            families.add(part, report);
+            families.record_shard_report(part, report);
         }
         for (reason, n) in &report.rejected {
             *self.rejected.entry(*reason).or_default() += n;
@@ -57,9 +64,10 @@ impl WriteOutcome {
         }));
 
         for (index, timestamp, reason) in &report.rejections {
-            // Each shard gives the same long explanation.
+            // Keep only one series limit message, because each shard returns the same long
+            // explanation.
             let is_repeated = *reason == RejectReason::SeriesLimit && self.examples.contains_key(reason);
-            if is_repeated || !self.needs_message(*reason) {
+            if is_repeated || !self.needs_rejection_message(*reason) {
                 continue;
             }
 
@@ -103,7 +111,7 @@ impl WriteOutcome {
                 RejectReason::OutOfOrderExemplar | RejectReason::ExemplarWithoutSeries => "exemplar",
                 _ => "sample",
             };
-            self.add_message(*reason, format!("{kind} at {timestamp} of {series} {explanation}"));
+            self.add_rejection_message(*reason, format!("{kind} at {timestamp} of {series} {explanation}"));
         }
     }
 

@@ -8,15 +8,16 @@ use model::{Epoch, Sample, SeriesRef, ShardId, TimeRange};
 use topology::ShardMap;
 
 use crate::Settings;
-use crate::part::{Origin, Part};
+use crate::part::{Part, SeriesOrigin};
 
-/// The parts of a scrape without its values.
+/// The routing of a scrape, without its sample values: the shard and series ref of each series.
 #[derive(Debug)]
 pub(crate) struct CachedScrapePlan {
     series: WeakSeriesRef,
-    /// The epochs of the settings and of the shard map when the plan was made.
+    /// The epochs of the ingestion settings and of the shard map when this routing plan was built.
     epochs: (u64, Epoch),
-    /// Scrapes with a timestamp in this range go to the same shards.
+    /// The time range of the plan's shard map version. Scrapes with a timestamp in this range go to
+    /// the same shards.
     range: TimeRange,
     parts: Vec<CachedPart>,
 }
@@ -25,14 +26,15 @@ pub(crate) struct CachedScrapePlan {
 struct CachedPart {
     shard: ShardId,
     incarnation: u64,
-    check: u128,
+    labels_hash: u128,
     refs: Vec<SeriesRef>,
-    origins: Shared<Origin>,
+    origins: Shared<SeriesOrigin>,
 }
 
 impl CachedScrapePlan {
-    /// Builds a reusable plan from the `parts` of `batch`. Returns `None` unless every series has a
-    /// ref and exactly one float at the scrape's timestamp, or if a part has no series.
+    /// Builds a reusable routing plan from the per-shard `parts` of the scrape `batch`. Returns
+    /// `None` unless every series has a ref and exactly one float at the scrape's timestamp, and
+    /// every part has series.
     pub(crate) fn new(
         batch: &WriteBatch,
         mark: ScrapeMark,
@@ -46,7 +48,7 @@ impl CachedScrapePlan {
         let has_empty_part = parts.iter().any(|part| part.origins.is_empty());
         if has_empty_part
             || planned != batch.series.len()
-            || !has_only_scrape_floats(batch, mark)
+            || !has_one_float_per_series_at_scrape_time(batch, mark)
             || !(0..).zip(&batch.series).all(has_one_sample)
         {
             return None;
@@ -60,7 +62,7 @@ impl CachedScrapePlan {
             Some(CachedPart {
                 shard: part.shard,
                 incarnation: part.batch.incarnation,
-                check: part.batch.known_check,
+                labels_hash: part.batch.known_series_checksum,
                 refs: refs.collect::<Option<_>>()?,
                 origins: part.origins.clone(),
             })
@@ -74,7 +76,7 @@ impl CachedScrapePlan {
         })
     }
 
-    /// Whether the plan has a part for `shard`.
+    /// Whether the cached routing plan sends series to `shard`.
     pub(crate) fn has_shard(&self, shard: ShardId) -> bool {
         self.parts.iter().any(|part| part.shard == shard)
     }
@@ -84,8 +86,9 @@ impl CachedScrapePlan {
         self.series.is_dropped()
     }
 
-    /// Builds the parts of `batch`, if it has the same series and settings as the cached plan.
-    pub(crate) fn build_parts(
+    /// Splits the scrape `batch` by shard. Returns `None` unless it has the same series and
+    /// settings as the cached plan.
+    pub(crate) fn split_scrape_by_shard(
         &self,
         batch: &WriteBatch,
         mark: ScrapeMark,
@@ -96,7 +99,7 @@ impl CachedScrapePlan {
         let is_reusable = batch.has_same_series(&self.series)
             && self.epochs == (settings.epoch, map.epoch())
             && self.range.contains(mark.timestamp)
-            && has_only_scrape_floats(batch, mark);
+            && has_one_float_per_series_at_scrape_time(batch, mark);
         if !is_reusable {
             return None;
         }
@@ -109,7 +112,7 @@ impl CachedScrapePlan {
                 tenant: Some(batch.tenant.clone()),
                 epoch: map.epoch(),
                 incarnation: cached.incarnation,
-                known_check: cached.check,
+                known_series_checksum: cached.labels_hash,
                 series: cached.refs.iter().copied().map(ShardSeries::Known).collect(),
                 ends: (1..=samples.len() as u32).map(|end| (end, 0)).collect(),
                 samples,
@@ -128,7 +131,7 @@ impl CachedScrapePlan {
 }
 
 /// Whether `batch` has nothing but one float per series, all at the scrape's timestamp.
-fn has_only_scrape_floats(batch: &WriteBatch, mark: ScrapeMark) -> bool {
+fn has_one_float_per_series_at_scrape_time(batch: &WriteBatch, mark: ScrapeMark) -> bool {
     batch.samples.len() == batch.series.len()
         && batch.histograms.is_empty()
         && batch.exemplars.is_empty()

@@ -1,7 +1,8 @@
 //! Writes a scrape so that only the shards that receive its samples can delay it.
 //!
-//! Other shards may get the scrape's mark, to end series that have vanished, or metadata. If such a shard is unavailable, its
-//! part is deferred to a later scrape of the target. Sending it in the background would let newer scrapes overtake the mark.
+//! Other shards may get only metadata, or the scrape mark, which makes them mark vanished series
+//! stale. If such a shard is unavailable, its part is deferred to a later scrape of the target.
+//! Sending it in the background would let newer scrapes overtake the mark.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,31 +18,34 @@ use crate::report::WriteOutcome;
 use crate::targets::Deferred;
 use crate::{Ingest, Settings};
 
-/// How long a scrape waits for a shard that gets none of its samples. It exceeds the duration of an
-/// election.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long scrapes skip a shard after it failed, so that they can catch up.
-const BACKOFF: Duration = Duration::from_secs(10);
+/// How long a scrape waits for a shard that gets none of its samples. This is longer than a leader
+/// election takes.
+const OPTIONAL_SHARD_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long scrapes that have no samples for a shard skip it after it failed, so that they can
+/// catch up.
+const SHARD_SKIP_DURATION: Duration = Duration::from_secs(10);
 
-/// The shards that scrapes skip, and until when.
+/// The unavailable shards that scrapes without samples for them skip, each with the time at which
+/// the skipping ends.
 #[derive(Debug, Default)]
 pub(crate) struct SkippedShards(Mutex<BTreeMap<ShardId, Instant>>);
 
 impl SkippedShards {
-    fn contains(&self, shard: ShardId) -> bool {
+    fn is_skipped(&self, shard: ShardId) -> bool {
         self.0.lock().get(&shard).is_some_and(|until| Instant::now() < *until)
     }
 
-    fn insert(&self, shard: ShardId, failure: &Failure) {
-        if !self.contains(shard) {
-            self.0.lock().insert(shard, Instant::now() + BACKOFF);
+    fn skip_after_failure(&self, shard: ShardId, failure: &Failure) {
+        if !self.is_skipped(shard) {
+            self.0.lock().insert(shard, Instant::now() + SHARD_SKIP_DURATION);
             tracing::warn!(%shard, error = %failure, "deferring the staleness markers and metadata of scrapes for an unavailable shard");
         }
     }
 }
 
 impl Ingest {
-    /// Commits the parts of a scrape of `target`, or defers those without samples.
+    /// Commits a scrape of `target` to its shards. If a shard that gets no samples is unavailable,
+    /// its part is deferred to a later scrape.
     pub(crate) async fn send_scrape(
         &self,
         batch: &WriteBatch,
@@ -54,27 +58,30 @@ impl Ingest {
             parts.iter().filter(|part| !part.origins.is_empty()).map(|part| part.shard).collect();
         self.targets.lock().begin_scrape(&batch.tenant, target, &written);
 
-        // A target's final scrape has no successor to defer to, so it waits for every shard that
-        // was available until then.
+        // Nothing can be deferred from a target's final scrape, because no scrape follows it. So it
+        // waits for every shard that was available until then.
         let (optional, required): (Vec<Part>, Vec<Part>) = parts.into_iter().partition(|part| {
             part.origins.is_empty()
-                && (!written.is_empty() || self.targets.lock().is_deferred(&batch.tenant, target, part.shard))
+                && (!written.is_empty()
+                    || self.targets.lock().has_shard_missed_last_scrape(&batch.tenant, target, part.shard))
         });
 
         let attempts: Vec<_> =
-            optional.iter().map(|part| self.send_optional_part(batch, settings, part)).collect();
+            optional.iter().map(|part| self.send_part_without_samples(batch, settings, part)).collect();
         let (stored, attempts) =
-            join(self.send_all_parts(batch, settings, required, outcome), join_all(attempts)).await;
+            join(self.send_to_all_shards(batch, settings, required, outcome), join_all(attempts)).await;
         stored?;
 
         let mut deferred = Deferred::default();
         for (part, attempt) in optional.iter().zip(attempts) {
             match attempt {
                 Some(Ok(committed)) => {
-                    committed.iter().for_each(|(part, report)| outcome.add_report(batch, part, report));
+                    committed
+                        .iter()
+                        .for_each(|(part, report)| outcome.merge_shard_report(batch, part, report));
                     continue;
                 }
-                Some(Err(failure)) => self.skipped_shards.insert(part.shard, &failure),
+                Some(Err(failure)) => self.skipped_shards.skip_after_failure(part.shard, &failure),
                 None => {}
             }
             self.metrics.deferred.inc();
@@ -86,22 +93,28 @@ impl Ingest {
         Ok(())
     }
 
-    /// Sends a part without samples under a short timeout. Returns `None` if its shard is being
-    /// skipped.
-    async fn send_optional_part(
+    /// Sends only a scrape mark or metadata to a shard, with a short timeout. Returns `None` if the
+    /// shard is being skipped after a failure.
+    async fn send_part_without_samples(
         &self,
         batch: &WriteBatch,
         settings: &Settings,
         part: &Part,
     ) -> Option<Result<Vec<(Part, ShardReport)>, Failure>> {
-        if self.skipped_shards.contains(part.shard) && !batch.series.is_empty() {
+        if self.skipped_shards.is_skipped(part.shard) && !batch.series.is_empty() {
             return None;
         }
 
-        let sent =
-            timeout(TIMEOUT, self.send_to_shard(batch, settings, vec![part.clone()], Instant::now())).await;
+        let sent = timeout(
+            OPTIONAL_SHARD_TIMEOUT,
+            self.send_to_shard(batch, settings, vec![part.clone()], Instant::now()),
+        )
+        .await;
         Some(sent.unwrap_or_else(|_| {
-            Err(Failure::unavailable(format!("no response within {TIMEOUT:?}"), BACKOFF))
+            Err(Failure::unavailable(
+                format!("no response within {OPTIONAL_SHARD_TIMEOUT:?}"),
+                SHARD_SKIP_DURATION,
+            ))
         }))
     }
 }

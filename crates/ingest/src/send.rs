@@ -1,4 +1,5 @@
-//! Sends parts until they are committed or the timeout expires: all shards concurrently, the parts of each in order.
+//! Sends the per-shard parts of a write until they are committed or the timeout expires. Shards are
+//! written concurrently, and the parts for each shard in order.
 //!
 //! | shard's response | action |
 //! |---|---|
@@ -47,14 +48,15 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl Ingest {
-    /// Sets the node's limit of HTTP connections, of which held requests may use a part.
+    /// Sets the node's limit of HTTP connections. Waiting requests of HA standby replicas may use
+    /// only some of them.
     pub fn set_max_connections(&self, connections: usize) {
         self.held_requests.set_max_connections(connections);
     }
 
-    /// Commits all parts. Returns the first failure, in which case some parts may have been
-    /// committed.
-    pub(crate) async fn send_all_parts(
+    /// Commits all per-shard parts of `batch`. Returns the first failure, in which case some parts
+    /// may have been committed.
+    pub(crate) async fn send_to_all_shards(
         &self,
         batch: &WriteBatch,
         settings: &Settings,
@@ -63,7 +65,8 @@ impl Ingest {
     ) -> Result<(), Failure> {
         let start = Instant::now();
         let mut by_shard: BTreeMap<ShardId, Vec<Part>> = BTreeMap::new();
-        // A shard cannot detect a relayed request if its own part has only one HA replica.
+        // Series from several HA replicas mean that a relay combined them into one request. This is
+        // detected here, because a shard may receive the series of only one replica.
         let is_relayed =
             HaReplica::are_from_multiple_servers(parts.iter().flat_map(|part| part.batch.replicas.iter()));
         for mut part in parts.into_iter().rev() {
@@ -82,7 +85,7 @@ impl Ingest {
             match result {
                 Ok(committed) => {
                     for (part, report) in &committed {
-                        outcome.add_report(batch, part, report);
+                        outcome.merge_shard_report(batch, part, report);
                     }
                 }
                 Err(error) => {
@@ -93,8 +96,8 @@ impl Ingest {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Commits the parts of one shard, starting with the last of `pending`. Rerouting may split a
-    /// part into several.
+    /// Commits the batches in `pending` to one shard, last element first. Rerouting may split a
+    /// batch into several.
     pub(crate) async fn send_to_shard(
         &self,
         batch: &WriteBatch,
@@ -105,8 +108,8 @@ impl Ingest {
         self.send_with_retries(batch, settings, pending, start, &OnceLock::new()).await
     }
 
-    /// Commits the parts of one shard, with retries. All shards of a request share one `permit`,
-    /// which is acquired by the first that has to be held.
+    /// Commits the batches in `pending` to one shard, with retries. All shards of a request share
+    /// one `permit` for waiting as an HA standby; the first shard that has to wait acquires it.
     async fn send_with_retries<'a>(
         &'a self,
         batch: &'a WriteBatch,
@@ -128,15 +131,16 @@ impl Ingest {
             let response = response.map_err(to_timeout_failure)?;
 
             let (retry_reason, cause) = match response {
-                // Without a token these series have no other owner, so `Fenced` means that the
-                // shard's epoch changed before the entry was applied.
+                // Without a fencing token these series have no other owner, so `Fenced` means that
+                // the shard's epoch changed before the entry was applied.
                 Ok(report)
                     if batch.token.is_none() && report.rejected.contains_key(&RejectReason::Fenced) =>
                 {
                     ("its epoch has changed".to_owned(), RetryCause::WrongOwner)
                 }
-                // The exemption is not sent on the first attempt, because older nodes do not
-                // support it. They have no window either.
+                // Resend a backfill with an exemption from the out-of-order time window. The first
+                // attempt omits it, because older nodes do not support it; they have no such window
+                // either.
                 Ok(report)
                     if batch.backfill
                         && !part.batch.ignores_window
@@ -168,14 +172,15 @@ impl Ingest {
                         format!("its shard map has epoch {epoch}, this node's has {}", part.batch.epoch);
                     (reason, RetryCause::WrongOwner)
                 }
-                // Waits longer than a failover takes, and shorter than Prometheus's default
-                // `remote_timeout`.
+                // A write from an HA standby waits longer than a failover takes, but not as long as
+                // Prometheus's default `remote_timeout`.
                 Err(ShardWriteError::NotCovered) => {
-                    // The parts of a relay wait only for an entry that is being committed.
+                    // A relayed request needs no permit, because it waits only for a log entry that
+                    // is already being committed.
                     if !part.batch.is_relayed
                         && permit.get_or_init(|| self.held_requests.try_acquire(&batch.tenant)).is_none()
                     {
-                        return Err(too_many_held_error());
+                        return Err(too_many_waiting_standbys_error());
                     }
                     timeout = write_timeout(batch, settings) + settings.limits.write_timeout;
                     (
@@ -183,13 +188,14 @@ impl Ingest {
                         RetryCause::NotCovered,
                     )
                 }
-                // The writer found no leader, so an election is under way.
+                // The shard writer found no leader, so an election is under way.
                 Err(ShardWriteError::NotLeader { .. }) => {
                     ("its leader is currently unknown".to_owned(), RetryCause::Unavailable)
                 }
                 Err(ShardWriteError::Failed(failure)) => {
-                    // Invalid samples are listed in a report. These errors are between nodes, and
-                    // must not make the sender drop its samples.
+                    // Invalid samples would be listed in a report, so these codes indicate errors
+                    // between nodes. They are returned as retryable, so that the sender does not
+                    // drop its samples.
                     if matches!(failure.code, Code::Invalid | Code::Execution | Code::NotFound) {
                         return Err(Failure::unavailable(failure.message, RETRY_AFTER));
                     }
@@ -207,17 +213,19 @@ impl Ingest {
             }
 
             if reservation.is_none() {
-                // A standby routinely holds its share of the request for seconds, so that share is
-                // counted too.
+                // A write from an HA standby routinely waits for seconds, so this shard's share of
+                // the original request counts towards the memory budget too.
                 let (memory, request) = match cause {
                     RetryCause::NotCovered => (
                         &self.standby_memory,
-                        request_bytes(batch) * part.origins.len() / batch.series.len().max(1),
+                        estimate_request_bytes(batch) * part.origins.len() / batch.series.len().max(1),
                     ),
                     _ => (&self.retry_memory, 0),
                 };
-                reservation =
-                    memory.try_reserve(part_bytes(&part.batch) + request, settings.limits.retry_bytes);
+                reservation = memory.try_reserve(
+                    estimate_shard_batch_bytes(&part.batch) + request,
+                    settings.limits.retry_bytes,
+                );
                 if reservation.is_none() {
                     return Err(Failure::unavailable(
                         format!(
@@ -238,32 +246,33 @@ impl Ingest {
         Ok(committed)
     }
 
-    /// Caches the refs that the leader assigned to series that were sent with labels.
+    /// Caches the series refs that the shard's leader assigned to series that were sent with
+    /// labels.
     fn cache_new_refs(&self, batch: &WriteBatch, settings: &Settings, part: &Part, report: &ShardReport) {
         let is_new = |series: &ShardSeries| matches!(series, ShardSeries::New { .. });
         if !part.batch.series.iter().any(is_new) {
             return;
         }
 
-        let context = self.fingerprinter.context(
+        let context = self.fingerprinter.context_for_batch(
             &batch.tenant,
             batch.decode_labels,
             settings.fingerprint_version(batch),
         );
         let mut updates = Vec::new();
         let entries = part.batch.series.iter().zip(&part.origins).zip(&report.refs);
-        for (index, ((series, origin), reference)) in entries.enumerate() {
-            let (ShardSeries::New { labels, key }, Some(reference)) = (series, reference) else { continue };
+        for (index, ((series, origin), series_ref)) in entries.enumerate() {
+            let (ShardSeries::New { labels, key }, Some(series_ref)) = (series, series_ref) else { continue };
             let Some(source) = batch.series.get(origin.series as usize) else { continue };
             updates.push(CacheUpdate {
-                fingerprint: self.fingerprinter.fingerprint(context, batch.label_region(source)),
+                fingerprint: self.fingerprinter.compute_fingerprint(context, batch.raw_label_bytes(source)),
                 key: *key,
-                check: labels.hash128(),
+                labels_hash: labels.hash128(),
                 shard: part.shard,
                 epoch: part.batch.epoch,
                 version: origin.version,
                 incarnation: report.incarnation,
-                reference: *reference,
+                series_ref: *series_ref,
                 replica: part.batch.replicas.get(index).cloned().flatten(),
             });
         }
@@ -278,17 +287,17 @@ impl Ingest {
 /// Returns the timeout for writing `batch`. It grows with the size, because a large request takes
 /// long even on healthy shards.
 fn write_timeout(batch: &WriteBatch, settings: &Settings) -> Duration {
-    settings.limits.write_timeout + TIMEOUT_PER_MIB * (request_bytes(batch) >> 20) as u32
+    settings.limits.write_timeout + TIMEOUT_PER_MIB * (estimate_request_bytes(batch) >> 20) as u32
 }
 
-fn request_bytes(batch: &WriteBatch) -> usize {
+fn estimate_request_bytes(batch: &WriteBatch) -> usize {
     let bytes =
-        batch.label_resolver.as_ref().map_or(batch.buffer.len(), |spelling| spelling.total_label_bytes());
+        batch.label_resolver.as_ref().map_or(batch.buffer.len(), |resolver| resolver.total_label_bytes());
     // If labels are built on demand, the size of the buffer does not reflect the number of samples.
     bytes.max(batch.samples.len() * 16 + batch.histograms.len() * 128)
 }
 
-fn too_many_held_error() -> Failure {
+fn too_many_waiting_standbys_error() -> Failure {
     Failure::unavailable(
         "the active replica of the HA pair has not covered these samples yet, and too many requests of standbys are \
          waiting; their limit follows from --web.max-connections",
@@ -304,8 +313,8 @@ fn timeout_error(shard: ShardId, timeout: Duration, reason: &str) -> Failure {
     )
 }
 
-/// Replaces the refs of `part` with labels. Fails if the part has no refs, since the shard's
-/// response was then wrong.
+/// Replaces the series refs in `part` with full labels, after the shard reported them as unknown.
+/// Fails if the part has no refs, because that report was then wrong.
 fn replace_refs_with_labels(batch: &WriteBatch, settings: &Settings, part: Part) -> Result<Part, Failure> {
     let old = &part.batch;
     let mut series = Vec::with_capacity(old.series.len());
@@ -328,12 +337,12 @@ fn replace_refs_with_labels(batch: &WriteBatch, settings: &Settings, part: Part)
         return Err(Failure::internal(message));
     }
 
-    let batch = ShardBatch { series, incarnation: 0, known_check: 0, ..ShardBatch::clone(old) };
+    let batch = ShardBatch { series, incarnation: 0, known_series_checksum: 0, ..ShardBatch::clone(old) };
     Ok(Part { batch: Arc::new(batch), ..part })
 }
 
-/// Estimates the memory in bytes that a part occupies while it waits for a retry.
-fn part_bytes(batch: &ShardBatch) -> usize {
+/// Estimates the memory in bytes that a shard batch occupies while it waits for a retry.
+fn estimate_shard_batch_bytes(batch: &ShardBatch) -> usize {
     let labels: usize = batch
         .series
         .iter()
@@ -345,7 +354,7 @@ fn part_bytes(batch: &ShardBatch) -> usize {
     labels + batch.samples.len() * 24 + batch.histograms.len() * 512 + batch.exemplars.len() * 256
 }
 
-/// The total bytes of the parts that wait for a retry.
+/// The total size in bytes of the shard batches that wait for a retry.
 #[derive(Debug, Default)]
 pub(crate) struct RetryMemory(Arc<AtomicUsize>);
 
@@ -356,7 +365,7 @@ struct RetryReservation {
 }
 
 impl RetryMemory {
-    /// Returns the bytes that are currently reserved.
+    /// Returns the number of bytes that are currently reserved for retries.
     #[cfg(test)]
     pub(crate) fn reserved_bytes(&self) -> usize {
         self.0.load(Ordering::Relaxed)

@@ -9,8 +9,8 @@ use model::{MetricMetadata, ShardId, TenantId};
 use crate::TargetKey;
 use crate::scrape_plan::CachedScrapePlan;
 
-/// The maximum number of tracked targets. Beyond it all are dropped, which costs one round of marks
-/// to all shards.
+/// The maximum number of tracked scrape targets. Beyond it, all targets are dropped, so the next
+/// scrape of each target sends its scrape mark to all shards.
 const MAX_TARGETS: usize = 100_000;
 /// The number of scrapes between two sweeps for obsolete cached plans.
 const SWEEP_INTERVAL: u64 = 10_000;
@@ -24,7 +24,7 @@ pub(crate) struct Targets {
 #[derive(Debug, Default)]
 struct Target {
     /// The shards in which the target may have series.
-    touched: Vec<ShardId>,
+    shards_with_series: Vec<ShardId>,
     cached_plan: Option<Arc<CachedScrapePlan>>,
     deferred: Deferred,
 }
@@ -37,12 +37,19 @@ pub(crate) struct Deferred {
 }
 
 impl Targets {
-    /// Whether `shard` has missed the last scrape of `target`.
-    pub(crate) fn is_deferred(&self, tenant: &TenantId, target: u64, shard: ShardId) -> bool {
+    /// Whether `shard` was unavailable for the last scrape of `target`, so that its part was
+    /// deferred.
+    pub(crate) fn has_shard_missed_last_scrape(
+        &self,
+        tenant: &TenantId,
+        target: u64,
+        shard: ShardId,
+    ) -> bool {
         self.by_key.get(&(tenant.clone(), target)).is_some_and(|state| state.deferred.shards.contains(&shard))
     }
 
-    /// Adds the deferred metadata of `target`, except for families that have newer `metadata`.
+    /// Adds to `metadata` the metadata of `target` that an unavailable shard missed, except for
+    /// families that `metadata` already has.
     pub(crate) fn add_deferred_metadata(
         &self,
         tenant: &TenantId,
@@ -56,39 +63,51 @@ impl Targets {
             .extend(state.deferred.metadata.iter().filter(|entry| !newer.contains(&entry.family)).cloned());
     }
 
-    /// Returns those of `owners` that must receive the mark of a scrape of `target`.
-    pub(crate) fn shards_to_mark(&self, tenant: &TenantId, target: u64, owners: &[ShardId]) -> Vec<ShardId> {
+    /// Returns the shards among `owners` that may have series of `target`, and so must be notified
+    /// of its scrape to mark missing series stale.
+    pub(crate) fn shards_needing_scrape_mark(
+        &self,
+        tenant: &TenantId,
+        target: u64,
+        owners: &[ShardId],
+    ) -> Vec<ShardId> {
         match self.by_key.get(&(tenant.clone(), target)) {
-            Some(state) => owners.iter().copied().filter(|shard| state.touched.contains(shard)).collect(),
+            Some(state) => {
+                owners.iter().copied().filter(|shard| state.shards_with_series.contains(shard)).collect()
+            }
             None => owners.to_vec(),
         }
     }
 
-    /// Records that a scrape is about to write series to `shards`. They count as touched even if
-    /// the write fails.
+    /// Records that a scrape is about to write series to `shards`. They are assumed to have series
+    /// of the target even if the write fails.
     pub(crate) fn begin_scrape(&mut self, tenant: &TenantId, target: u64, shards: &[ShardId]) {
-        if let Some(Target { touched, .. }) = self.by_key.get_mut(&(tenant.clone(), target)) {
+        if let Some(Target { shards_with_series: touched, .. }) =
+            self.by_key.get_mut(&(tenant.clone(), target))
+        {
             touched.extend_from_slice(shards);
             touched.sort_unstable();
             touched.dedup();
         }
     }
 
-    /// Caches the plan of a scrape of `target`.
-    pub(crate) fn cache_plan(&mut self, tenant: &TenantId, target: u64, plan: CachedScrapePlan) {
+    /// Caches the routing plan of a scrape of `target`, for its next scrape.
+    pub(crate) fn cache_scrape_plan(&mut self, tenant: &TenantId, target: u64, plan: CachedScrapePlan) {
         if let Some(state) = self.by_key.get_mut(&(tenant.clone(), target)) {
             state.cached_plan = Some(Arc::new(plan));
         }
     }
 
-    /// Returns the cached plan of `target`, unless a shard outside the plan needs a scrape mark.
-    pub(crate) fn cached_plan(&self, tenant: &TenantId, target: u64) -> Option<Arc<CachedScrapePlan>> {
-        let Target { touched, cached_plan: plan, .. } = self.by_key.get(&(tenant.clone(), target))?;
+    /// Returns the cached routing plan of `target`, unless a shard outside the plan must be
+    /// notified of the scrape.
+    pub(crate) fn cached_scrape_plan(&self, tenant: &TenantId, target: u64) -> Option<Arc<CachedScrapePlan>> {
+        let Target { shards_with_series: touched, cached_plan: plan, .. } =
+            self.by_key.get(&(tenant.clone(), target))?;
         plan.clone().filter(|plan| touched.iter().all(|shard| plan.has_shard(*shard)))
     }
 
-    /// Records that a scrape that wrote series to `shards` is committed. Only these and the
-    /// `deferred` shards need the next mark.
+    /// Records that a scrape that wrote series to `shards` is committed. Only these shards and the
+    /// `deferred` ones must be notified of the target's next scrape.
     pub(crate) fn commit_scrape(
         &mut self,
         tenant: &TenantId,
@@ -103,7 +122,7 @@ impl Targets {
 
         shards.extend_from_slice(&deferred.shards);
         let state = self.by_key.entry(key).or_default();
-        state.touched = shards;
+        state.shards_with_series = shards;
         state.deferred = deferred;
 
         self.scrape_count += 1;
@@ -120,12 +139,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_get_marks_until_one_is_committed() {
+    fn shard_gets_scrape_marks_until_a_scrape_without_its_series_commits() {
         let tenant = TenantId::anonymous();
         let owners = [1, 2, 3, 4].map(ShardId);
         let mut targets = Targets::default();
         let ids = |targets: &Targets| {
-            targets.shards_to_mark(&tenant, 7, &owners).iter().map(|s| s.0).collect::<Vec<_>>()
+            targets.shards_needing_scrape_mark(&tenant, 7, &owners).iter().map(|s| s.0).collect::<Vec<_>>()
         };
 
         assert_eq!(ids(&targets), [1, 2, 3, 4]);
@@ -140,6 +159,6 @@ mod tests {
         assert_eq!(ids(&targets), [3]);
 
         let other = TenantId::new("other").unwrap();
-        assert_eq!(targets.shards_to_mark(&other, 7, &owners).len(), 4);
+        assert_eq!(targets.shards_needing_scrape_mark(&other, 7, &owners).len(), 4);
     }
 }

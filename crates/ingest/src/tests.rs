@@ -1,11 +1,12 @@
-//! Tests of the router over in-memory shards that record their input and fail on demand.
+//! Tests of the write router against in-memory mock shards that record their input and fail on
+//! demand.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use model::labels::push_pair;
+use model::labels::push_label_pair;
 use model::seam::fake::ManualClock;
 use model::seam::{
     BatchSeries, BoxFuture, Counts, RejectReason, SampleSink, ScrapeMark, ShardBatch, ShardReport,
@@ -33,15 +34,15 @@ enum Fault {
     UnknownRefs,
     WrongOwner,
     Failed(Failure),
-    /// Stores the batch but reports a failure.
+    /// The mock shard stores the batch but reports a failure.
     StoredButFailed,
     Hang,
-    /// Commits nothing, and rejects all samples for this reason.
+    /// The mock shard commits nothing, and rejects all samples with the given reason.
     Rejects(RejectReason),
 }
 
 #[derive(Default)]
-struct Shard {
+struct MockShard {
     incarnation: u64,
     refs: HashMap<Labels, SeriesRef>,
     by_ref: HashMap<SeriesRef, Labels>,
@@ -50,22 +51,22 @@ struct Shard {
     writes: Vec<Arc<ShardBatch>>,
 }
 
-impl Shard {
-    /// Simulates a restart of the leader, which invalidates all refs.
-    fn restart(&mut self) {
+impl MockShard {
+    /// Simulates a restart of the shard's leader, which invalidates all series refs.
+    fn restart_leader(&mut self) {
         self.incarnation += 1;
         self.refs.clear();
         self.by_ref.clear();
     }
 
-    fn labels_of(&self, series: &ShardSeries) -> Option<Labels> {
+    fn resolve_series_labels(&self, series: &ShardSeries) -> Option<Labels> {
         match series {
             ShardSeries::New { labels, .. } => Some(labels.clone()),
             ShardSeries::Known(reference) => self.by_ref.get(reference).cloned(),
         }
     }
 
-    fn write(&mut self, batch: &ShardBatch, epoch: Epoch) -> Result<ShardReport, ShardWriteError> {
+    fn apply_batch(&mut self, batch: &ShardBatch, epoch: Epoch) -> Result<ShardReport, ShardWriteError> {
         if batch.epoch < epoch {
             return Err(ShardWriteError::WrongOwner { epoch });
         }
@@ -75,24 +76,24 @@ impl Shard {
             return Err(ShardWriteError::UnknownRefs);
         }
 
-        let mut check = 0;
+        let mut labels_hash = 0;
         for series in known {
-            match self.labels_of(series) {
-                Some(labels) => check ^= labels.hash128(),
+            match self.resolve_series_labels(series) {
+                Some(labels) => labels_hash ^= labels.hash128(),
                 None => return Err(ShardWriteError::UnknownRefs),
             }
         }
-        assert_eq!(check, batch.known_check, "the router's refs do not match their labels");
+        assert_eq!(labels_hash, batch.known_series_checksum, "the router's refs do not match their labels");
         assert_eq!(batch.series.len(), batch.ends.len());
 
         let mut report = ShardReport { incarnation: self.incarnation, ..ShardReport::default() };
         let mut first = 0;
         for (index, series) in batch.series.iter().enumerate() {
-            let labels = self.labels_of(series).unwrap();
+            let labels = self.resolve_series_labels(series).unwrap();
             let next = SeriesRef(self.refs.len() as u64 + 1 + 1_000 * self.incarnation);
-            let reference = *self.refs.entry(labels.clone()).or_insert(next);
-            self.by_ref.insert(reference, labels.clone());
-            report.refs.push(Some(reference));
+            let series_ref = *self.refs.entry(labels.clone()).or_insert(next);
+            self.by_ref.insert(series_ref, labels.clone());
+            report.refs.push(Some(series_ref));
 
             let end = batch.ends[index].0 as usize;
             for sample in &batch.samples[first..end] {
@@ -123,16 +124,16 @@ impl Shard {
 }
 
 /// The mock shards of a cluster.
-struct Shards {
-    shards: Mutex<BTreeMap<ShardId, Shard>>,
-    /// The shard map as the shards see it. The router's may lag behind.
+struct MockShards {
+    shards: Mutex<BTreeMap<ShardId, MockShard>>,
+    /// The shard map that the mock shards use. The router's shard map may lag behind it.
     map: Mutex<ShardMap>,
     /// The router's shard map, updated when a shard responds with `WrongOwner`.
     routers_map: Arc<ArcSwap<ShardMap>>,
     publish_on_wrong_owner: bool,
 }
 
-impl ShardWriter for Shards {
+impl ShardWriter for MockShards {
     fn write(
         &self,
         id: ShardId,
@@ -151,7 +152,7 @@ impl ShardWriter for Shards {
                 (Arc::new(map.clone()), map.epoch())
             };
 
-            let write = || self.shards.lock().entry(id).or_default().write(&batch, epoch);
+            let write = || self.shards.lock().entry(id).or_default().apply_batch(&batch, epoch);
             match fault {
                 Some(Fault::UnknownRefs) => Err(ShardWriteError::UnknownRefs),
                 Some(Fault::WrongOwner) => Err(ShardWriteError::WrongOwner { epoch }),
@@ -183,18 +184,18 @@ impl ShardWriter for Shards {
 }
 
 struct Fixture {
-    shards: Arc<Shards>,
+    shards: Arc<MockShards>,
     ingest: Ingest,
 }
 
 impl Fixture {
     fn new(limits: Limits) -> Self {
-        Self::with_map(ShardMap::initial(4), limits, true)
+        Self::with_shard_map(ShardMap::new_initial(4), limits, true)
     }
 
-    fn with_map(map: ShardMap, limits: Limits, publish_on_wrong_owner: bool) -> Self {
+    fn with_shard_map(map: ShardMap, limits: Limits, publish_on_wrong_owner: bool) -> Self {
         let routers_map = Arc::new(ArcSwap::from_pointee(map.clone()));
-        let shards = Arc::new(Shards {
+        let shards = Arc::new(MockShards {
             shards: Mutex::default(),
             map: Mutex::new(map),
             routers_map: Arc::clone(&routers_map),
@@ -210,9 +211,9 @@ impl Fixture {
         self.shards.shards.lock().entry(ShardId(shard)).or_default().faults.extend(faults);
     }
 
-    /// Drains the batches that the shards received, as (shard, new series, known series, samples,
-    /// marked).
-    fn take_writes(&self) -> Vec<(u32, usize, usize, usize, bool)> {
+    /// Removes and returns the batches that the shards received, each as (shard, new series, known
+    /// series, samples, whether it has a scrape mark).
+    fn take_received_batches(&self) -> Vec<(u32, usize, usize, usize, bool)> {
         let mut shards = self.shards.shards.lock();
         let mut out = Vec::new();
         for (id, shard) in shards.iter_mut() {
@@ -236,7 +237,7 @@ impl Fixture {
         samples
     }
 
-    async fn write(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {
+    async fn write_batch(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {
         self.ingest.write(batch).await
     }
 }
@@ -246,11 +247,11 @@ fn series_labels(name: &str, instance: &str) -> Labels {
     Labels::from_pairs([("__name__", name), ("instance", instance), ("job", "j")]).unwrap()
 }
 
-fn shard_of(map: &ShardMap, labels: &Labels, timestamp: i64) -> u32 {
-    map.route(placement_key(&TenantId::anonymous(), labels), timestamp).0
+fn shard_for_series(map: &ShardMap, labels: &Labels, timestamp: i64) -> u32 {
+    map.route_sample(placement_key(&TenantId::anonymous(), labels), timestamp).0
 }
 
-fn make_batch(series: &[(Labels, &[(i64, f64)])]) -> WriteBatch {
+fn build_write_batch(series: &[(Labels, &[(i64, f64)])]) -> WriteBatch {
     let mut batch = WriteBatch::new(TenantId::anonymous());
     for (labels, samples) in series {
         let sample = |(timestamp, value): &(i64, f64)| Sample { timestamp: *timestamp, value: *value };
@@ -259,25 +260,25 @@ fn make_batch(series: &[(Labels, &[(i64, f64)])]) -> WriteBatch {
     batch
 }
 
-/// One sample for each of `n` targets.
-fn targets_batch(n: usize, timestamp: i64) -> WriteBatch {
+/// Returns a batch with one `up` sample at `timestamp` for each of `n` targets.
+fn batch_of_up_samples(n: usize, timestamp: i64) -> WriteBatch {
     let series: Vec<Labels> = (0..n).map(|i| series_labels("up", &format!("host-{i}:80"))).collect();
     let sample = [(timestamp, 1.0)];
-    make_batch(&series.iter().map(|labels| (labels.clone(), &sample[..])).collect::<Vec<_>>())
+    build_write_batch(&series.iter().map(|labels| (labels.clone(), &sample[..])).collect::<Vec<_>>())
 }
 
 #[tokio::test(start_paused = true)]
-async fn labels_are_sent_only_once() {
+async fn labels_are_sent_to_a_shard_once_and_refs_afterwards() {
     let fixture = Fixture::new(Limits::default());
-    let report = fixture.write(targets_batch(40, NOW)).await.unwrap();
+    let report = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
     assert_eq!(report.written.samples, 40);
-    assert!(report.is_complete());
-    let first = fixture.take_writes();
+    assert!(report.has_no_rejections());
+    let first = fixture.take_received_batches();
     assert_eq!(first.iter().map(|w| w.1).sum::<usize>(), 40);
     assert_eq!(first.len(), 4, "one part per shard: {first:?}");
 
-    fixture.write(targets_batch(40, NOW + 1)).await.unwrap();
-    let second = fixture.take_writes();
+    fixture.write_batch(batch_of_up_samples(40, NOW + 1)).await.unwrap();
+    let second = fixture.take_received_batches();
     assert_eq!(
         (second.iter().map(|w| w.1).sum::<usize>(), second.iter().map(|w| w.2).sum::<usize>()),
         (0, 40)
@@ -285,20 +286,20 @@ async fn labels_are_sent_only_once() {
     assert_eq!(fixture.stored_samples().len(), 80);
     assert_eq!(fixture.ingest.metrics.lookup_count("found"), 40);
 
-    fixture.write(targets_batch(40, NOW + 2)).await.unwrap();
+    fixture.write_batch(batch_of_up_samples(40, NOW + 2)).await.unwrap();
     assert_eq!(fixture.ingest.metrics.lookup_count("predicted"), 39);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restarted_leader_gets_labels_again() {
+async fn labels_are_resent_after_a_leader_restart() {
     let fixture = Fixture::new(Limits::default());
-    fixture.write(targets_batch(40, NOW)).await.unwrap();
-    fixture.shards.shards.lock().get_mut(&ShardId(2)).unwrap().restart();
-    fixture.take_writes();
+    fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
+    fixture.shards.shards.lock().get_mut(&ShardId(2)).unwrap().restart_leader();
+    fixture.take_received_batches();
 
-    let report = fixture.write(targets_batch(40, NOW + 1)).await.unwrap();
+    let report = fixture.write_batch(batch_of_up_samples(40, NOW + 1)).await.unwrap();
     assert_eq!(report.written.samples, 40);
-    let writes = fixture.take_writes();
+    let writes = fixture.take_received_batches();
     let shard_2_writes: Vec<_> = writes.iter().filter(|w| w.0 == 2).collect();
     assert_eq!(
         (shard_2_writes.len(), shard_2_writes[0].1, shard_2_writes[1].2),
@@ -307,35 +308,39 @@ async fn a_restarted_leader_gets_labels_again() {
     );
     assert_eq!(writes.len(), 5, "only that part was resent");
 
-    fixture.write(targets_batch(40, NOW + 2)).await.unwrap();
-    assert_eq!(fixture.take_writes().iter().map(|w| w.1).sum::<usize>(), 0, "the new refs were cached");
+    fixture.write_batch(batch_of_up_samples(40, NOW + 2)).await.unwrap();
+    assert_eq!(
+        fixture.take_received_batches().iter().map(|w| w.1).sum::<usize>(),
+        0,
+        "the new refs were cached"
+    );
     assert_eq!(fixture.stored_samples().len(), 120);
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_refs_for_part_without_refs_is_internal_error() {
+async fn unknown_refs_response_to_a_batch_without_refs_is_an_internal_error() {
     let fixture = Fixture::new(Limits::default());
     for shard in 1..=4 {
         fixture.inject_faults(shard, [Fault::UnknownRefs]);
     }
-    let failure = fixture.write(targets_batch(1, NOW)).await.unwrap_err();
+    let failure = fixture.write_batch(batch_of_up_samples(1, NOW)).await.unwrap_err();
     assert_eq!(failure.code, Code::Internal);
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_failed_part_is_retried() {
+async fn only_the_write_to_the_failed_shard_is_retried() {
     let fixture = Fixture::new(Limits::default());
     let unavailable = Failure::unavailable("no leader", Duration::from_millis(500));
     fixture.inject_faults(
         3,
         [Fault::Failed(unavailable.clone()), Fault::StoredButFailed, Fault::Failed(unavailable)],
     );
-    let report = fixture.write(targets_batch(40, NOW)).await.unwrap();
+    let report = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
     assert_eq!(report.written.samples, 40);
     let count = |shard: u32, writes: &[(u32, usize, usize, usize, bool)]| {
         writes.iter().filter(|w| w.0 == shard).count()
     };
-    let writes = fixture.take_writes();
+    let writes = fixture.take_received_batches();
     assert_eq!((count(3, &writes), writes.len()), (4, 7));
     assert_eq!(fixture.stored_samples().len(), 40);
 }
@@ -347,29 +352,30 @@ async fn write_times_out() {
     let retryable = Failure::unavailable("no leader", Duration::from_millis(500));
     fixture.inject_faults(3, std::iter::repeat_n(Fault::Failed(retryable), 1_000));
     let start = tokio::time::Instant::now();
-    let failure = fixture.write(targets_batch(40, NOW)).await.unwrap_err();
+    let failure = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err();
     assert_eq!(failure.message, "shard 3 has not committed within the write timeout of 2 s: no leader");
     assert_eq!((failure.code, failure.retry_after), (Code::Unavailable, Some(Duration::from_secs(1))));
     assert!(start.elapsed() <= limits.write_timeout);
 
     let fixture = Fixture::new(limits);
     fixture.inject_faults(1, [Fault::Hang]);
-    let failure = fixture.write(targets_batch(40, NOW)).await.unwrap_err();
+    let failure = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err();
     assert_eq!(
         failure.message,
         "shard 1 has not committed within the write timeout of 2 s: it has not responded"
     );
 
-    // The error includes the shard's last response before it stopped responding.
+    // The timeout error includes the last error that the shard returned before it stopped
+    // responding.
     let fixture = Fixture::new(limits);
     let retryable = Failure::unavailable("its node refuses connections", Duration::from_millis(500));
     fixture.inject_faults(1, [Fault::Failed(retryable), Fault::Hang]);
-    let failure = fixture.write(targets_batch(40, NOW)).await.unwrap_err();
+    let failure = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err();
     assert!(failure.message.ends_with(" s: its node refuses connections"), "{failure}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_waits_and_other_failures_are_passed_on_at_once() {
+async fn long_retry_delays_and_non_retryable_failures_are_returned_immediately() {
     for failure in [
         Failure::unavailable("the disk is full", Duration::from_secs(10)),
         Failure::new(Code::Corrupt, "the log is damaged"),
@@ -377,7 +383,7 @@ async fn long_waits_and_other_failures_are_passed_on_at_once() {
         let fixture = Fixture::new(Limits::default());
         fixture.inject_faults(2, [Fault::Failed(failure.clone())]);
         let start = tokio::time::Instant::now();
-        assert_eq!(fixture.write(targets_batch(40, NOW)).await.unwrap_err(), failure);
+        assert_eq!(fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err(), failure);
         assert!(start.elapsed() < Duration::from_millis(1));
     }
 }
@@ -387,15 +393,15 @@ async fn retries_have_bounded_memory() {
     let limits = Limits { retry_bytes: 100, ..Limits::default() };
     let fixture = Fixture::new(limits);
     fixture.inject_faults(3, [Fault::StoredButFailed]);
-    let failure = fixture.write(targets_batch(40, NOW)).await.unwrap_err();
+    let failure = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err();
     assert_eq!(failure.message, "shard 3: lost its leader; the retry buffer of 100 bytes is full");
     assert_eq!(fixture.ingest.retry_memory.reserved_bytes(), 0);
 }
 
 /// Returns a shard map with shards 1 to 4 until today, and shards 5 and 6 from tomorrow.
-fn grown_map(epoch: u64) -> ShardMap {
-    let tomorrow = topology::day_of(NOW) + 1;
-    let old = ShardMap::initial(4).versions()[0].clone();
+fn map_with_new_shards_from_tomorrow(epoch: u64) -> ShardMap {
+    let tomorrow = topology::day_of_timestamp(NOW) + 1;
+    let old = ShardMap::new_initial(4).versions()[0].clone();
     let new = vec![KeyRange { first: 0, shard: ShardId(5) }, KeyRange { first: 1 << 63, shard: ShardId(6) }];
     ShardMap::new(Epoch(epoch), SCHEME, vec![old, MapVersion::new(tomorrow, new)]).unwrap()
 }
@@ -403,19 +409,20 @@ fn grown_map(epoch: u64) -> ShardMap {
 #[tokio::test(start_paused = true)]
 async fn samples_are_routed_by_timestamp() {
     let limits = Limits { max_ahead: Duration::ZERO, ..Limits::default() };
-    let fixture = Fixture::with_map(grown_map(1), limits, true);
+    let fixture = Fixture::with_shard_map(map_with_new_shards_from_tomorrow(1), limits, true);
     let labels = series_labels("up", "a:80");
-    let boundary = (topology::day_of(NOW) + 1) * DAY_MS;
+    let boundary = (topology::day_of_timestamp(NOW) + 1) * DAY_MS;
     let samples = [(boundary - 1, 1.0), (boundary, 2.0), (boundary - 2, 0.5), (boundary + 1, 3.0)];
 
     for round in 0..2 {
-        let report = fixture.write(make_batch(&[(labels.clone(), &samples)])).await.unwrap();
+        let report = fixture.write_batch(build_write_batch(&[(labels.clone(), &samples)])).await.unwrap();
         assert_eq!(report.written.samples, 4, "round {round}");
     }
 
     let shards = fixture.shards.shards.lock();
     for (timestamp, _) in samples {
-        let shard = &shards[&ShardId(shard_of(&grown_map(1), &labels, timestamp))];
+        let shard =
+            &shards[&ShardId(shard_for_series(&map_with_new_shards_from_tomorrow(1), &labels, timestamp))];
         assert!(shard.stored.contains_key(&(labels.clone(), timestamp)));
     }
     assert_eq!(shards.values().map(|shard| shard.stored.len()).sum::<usize>(), 4);
@@ -424,41 +431,42 @@ async fn samples_are_routed_by_timestamp() {
 #[tokio::test(start_paused = true)]
 async fn write_is_rerouted_by_newer_shard_map() {
     let limits = Limits { max_ahead: Duration::ZERO, ..Limits::default() };
-    let fixture = Fixture::with_map(ShardMap::initial(4), limits, true);
-    fixture.write(targets_batch(40, NOW)).await.unwrap();
+    let fixture = Fixture::with_shard_map(ShardMap::new_initial(4), limits, true);
+    fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
 
-    *fixture.shards.map.lock() = grown_map(2);
+    *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
     let tomorrow = NOW + DAY_MS;
-    let report = fixture.write(targets_batch(40, tomorrow)).await.unwrap();
+    let report = fixture.write_batch(batch_of_up_samples(40, tomorrow)).await.unwrap();
     assert_eq!(report.written.samples, 40);
     assert_eq!(fixture.ingest.map.load().epoch(), Epoch(2));
 
     let shards = fixture.shards.shards.lock();
     for i in 0..40 {
         let labels = series_labels("up", &format!("host-{i}:80"));
-        let shard = &shards[&ShardId(shard_of(&grown_map(2), &labels, tomorrow))];
+        let shard =
+            &shards[&ShardId(shard_for_series(&map_with_new_shards_from_tomorrow(2), &labels, tomorrow))];
         assert!(shard.stored.contains_key(&(labels, tomorrow)));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_waits_for_newer_shard_map() {
-    let fixture = Fixture::with_map(ShardMap::initial(4), Limits::default(), false);
-    *fixture.shards.map.lock() = grown_map(2);
+    let fixture = Fixture::with_shard_map(ShardMap::new_initial(4), Limits::default(), false);
+    *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
     let publish = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
-        fixture.shards.routers_map.store(Arc::new(grown_map(2)));
+        fixture.shards.routers_map.store(Arc::new(map_with_new_shards_from_tomorrow(2)));
     };
-    let (report, ()) = tokio::join!(fixture.write(targets_batch(40, NOW)), publish);
+    let (report, ()) = tokio::join!(fixture.write_batch(batch_of_up_samples(40, NOW)), publish);
     assert_eq!(report.unwrap().written.samples, 40);
 
-    let fixture = Fixture::with_map(ShardMap::initial(4), Limits::default(), false);
-    *fixture.shards.map.lock() = grown_map(2);
-    let failure = fixture.write(targets_batch(1, NOW)).await.unwrap_err();
+    let fixture = Fixture::with_shard_map(ShardMap::new_initial(4), Limits::default(), false);
+    *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
+    let failure = fixture.write_batch(batch_of_up_samples(1, NOW)).await.unwrap_err();
     assert!(failure.message.ends_with("its shard map has epoch 2, this node's has 1"), "{failure}");
 }
 
-fn limit_label_names(fixture: &Fixture, max_label_names: u64) {
+fn set_max_label_names(fixture: &Fixture, max_label_names: u64) {
     let defaults = model::TenantLimits { max_label_names, ..Default::default() };
     fixture.ingest.set_tenant_limits(&Arc::new(LimitTable { defaults, ..Default::default() }));
 }
@@ -467,28 +475,28 @@ fn limit_label_names(fixture: &Fixture, max_label_names: u64) {
 async fn invalid_series_do_not_affect_valid_ones() {
     let limits = Limits { retention: Duration::from_secs(3_600), ..Limits::default() };
     let fixture = Fixture::new(limits);
-    limit_label_names(&fixture, 3);
+    set_max_label_names(&fixture, 3);
     let good = series_labels("up", "a:80");
     let over_limit = Labels::from_pairs([("__name__", "m"), ("a", "1"), ("b", "2"), ("c", "3")]).unwrap();
     let nameless = Labels::from_pairs([("a", "1")]).unwrap();
-    fixture.write(make_batch(&[(good.clone(), &[(NOW, 1.0)])])).await.unwrap();
+    fixture.write_batch(build_write_batch(&[(good.clone(), &[(NOW, 1.0)])])).await.unwrap();
 
-    let mut request = make_batch(&[
+    let mut request = build_write_batch(&[
         (good.clone(), &[(NOW, 2.0), (NOW - 4_000_000, 1.0), (NOW + 601_000, 1.0), (NOW + 1, 1.0)]),
         (over_limit, &[(NOW, 1.0), (NOW + 1, 1.0)]),
         (nameless, &[(NOW, 1.0)]),
         (good.clone(), &[]),
     ]);
     let start = request.buffer.len() as u32;
-    push_pair(&mut request.buffer, "b", "1");
-    push_pair(&mut request.buffer, "a", "1");
+    push_label_pair(&mut request.buffer, "b", "1");
+    push_label_pair(&mut request.buffer, "a", "1");
     request.series.push(BatchSeries {
         labels: start..request.buffer.len() as u32,
         samples: 0..1,
         ..Default::default()
     });
 
-    let report = fixture.write(request).await.unwrap();
+    let report = fixture.write_batch(request).await.unwrap();
     assert_eq!(report.written, Counts { samples: 1, ..Counts::default() });
     let rejected: Vec<_> = report.rejected.iter().map(|(reason, n)| (reason.as_str(), *n)).collect();
     assert_eq!(
@@ -516,17 +524,18 @@ async fn invalid_series_do_not_affect_valid_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tenants_own_replica_label_is_removed_and_does_not_count() {
+async fn tenant_specific_replica_label_is_removed_before_the_label_limit_check() {
     let fixture = Fixture::new(Limits::default());
-    fixture.ingest.set_ha(&HaConfig { enabled: true, ..HaConfig::default() });
+    fixture.ingest.set_ha_config(&HaConfig { enabled: true, ..HaConfig::default() });
     let sent = series_labels("m", "a:80").with_label("twin", "0");
     let write = async |ha_replica_label: Option<&str>| {
         let ha_replica_label = ha_replica_label.map(str::to_owned);
         let max_label_names = sent.len() as u64 - 1;
         let defaults = model::TenantLimits { max_label_names, ha_replica_label, ..Default::default() };
         fixture.ingest.set_tenant_limits(&Arc::new(LimitTable { defaults, ..Default::default() }));
-        let request = WriteBatch { is_remote_write: true, ..make_batch(&[(sent.clone(), &[(NOW, 1.0)])]) };
-        fixture.write(request).await.unwrap().is_complete()
+        let request =
+            WriteBatch { is_remote_write: true, ..build_write_batch(&[(sent.clone(), &[(NOW, 1.0)])]) };
+        fixture.write_batch(request).await.unwrap().has_no_rejections()
     };
 
     assert!(write(Some("twin")).await);
@@ -537,17 +546,17 @@ async fn a_tenants_own_replica_label_is_removed_and_does_not_count() {
 #[tokio::test(start_paused = true)]
 async fn changed_limits_apply_to_cached_series() {
     let fixture = Fixture::new(Limits::default());
-    let sample_at = |timestamp| make_batch(&[(series_labels("m", "a:80"), &[(timestamp, 1.0)])]);
-    fixture.write(sample_at(NOW)).await.unwrap();
-    limit_label_names(&fixture, 2);
-    let report = fixture.write(sample_at(NOW + 1)).await.unwrap();
+    let sample_at = |timestamp| build_write_batch(&[(series_labels("m", "a:80"), &[(timestamp, 1.0)])]);
+    fixture.write_batch(sample_at(NOW)).await.unwrap();
+    set_max_label_names(&fixture, 2);
+    let report = fixture.write_batch(sample_at(NOW + 1)).await.unwrap();
     assert_eq!(report.rejected.get(&RejectReason::LabelLimit), Some(&1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn histograms_and_exemplars_are_checked_and_routed() {
     let fixture = Fixture::new(Limits::default());
-    let mut request = make_batch(&[(series_labels("h", "a:80"), &[])]);
+    let mut request = build_write_batch(&[(series_labels("h", "a:80"), &[])]);
     let good = Histogram { integer: true, ..Histogram::default() };
     let bad = Histogram { schema: 60, ..Histogram::default() };
     request.histograms = vec![(NOW, Arc::new(good)), (NOW + 1, Arc::new(bad))];
@@ -561,7 +570,7 @@ async fn histograms_and_exemplars_are_checked_and_routed() {
     request.series[0].histograms = 0..2;
     request.series[0].exemplars = 0..2;
 
-    let report = fixture.write(request).await.unwrap();
+    let report = fixture.write_batch(request).await.unwrap();
     assert_eq!(report.written, Counts { samples: 0, histograms: 1, exemplars: 1 });
     assert_eq!(
         report.first_reasons,
@@ -573,53 +582,55 @@ async fn histograms_and_exemplars_are_checked_and_routed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn marks_go_to_every_shard_that_a_target_touched() {
+async fn scrape_marks_go_to_every_shard_that_may_have_series_of_the_target() {
     let fixture = Fixture::new(Limits::default());
     let scrape = |series: &[&str], timestamp: i64| {
         let labels: Vec<Labels> = series.iter().map(|instance| series_labels("up", instance)).collect();
         let samples = [(timestamp, 1.0)];
-        let mut request =
-            make_batch(&labels.iter().map(|labels| (labels.clone(), &samples[..])).collect::<Vec<_>>());
+        let mut request = build_write_batch(
+            &labels.iter().map(|labels| (labels.clone(), &samples[..])).collect::<Vec<_>>(),
+        );
         request.scrape = Some(ScrapeMark { target: 7, timestamp });
         request
     };
 
-    let marked = |fixture: &Fixture| {
-        let mut shards: Vec<u32> = fixture.take_writes().iter().filter(|w| w.4).map(|w| w.0).collect();
+    let take_marked_shards = |fixture: &Fixture| {
+        let mut shards: Vec<u32> =
+            fixture.take_received_batches().iter().filter(|w| w.4).map(|w| w.0).collect();
         shards.dedup();
         shards
     };
 
-    let map = ShardMap::initial(4);
-    let on_shard = |wanted: u32| {
-        let mut hosts = (0..).map(|at| format!("h{at}"));
-        hosts.find(|host| shard_of(&map, &series_labels("up", host), NOW) == wanted).unwrap()
+    let map = ShardMap::new_initial(4);
+    let host_on_shard = |wanted: u32| {
+        let mut hosts = (0..).map(|index| format!("h{index}"));
+        hosts.find(|host| shard_for_series(&map, &series_labels("up", host), NOW) == wanted).unwrap()
     };
-    let two = on_shard(2);
-    let three = on_shard(3);
+    let host_on_shard_2 = host_on_shard(2);
+    let host_on_shard_3 = host_on_shard(3);
 
-    fixture.write(scrape(&[&two], NOW)).await.unwrap();
-    assert_eq!(marked(&fixture), [1, 2, 3, 4], "the target is not tracked yet");
-    fixture.write(scrape(&[&two, &three], NOW + 1)).await.unwrap();
-    assert_eq!(marked(&fixture), [2, 3]);
-    fixture.write(scrape(&[&two], NOW + 2)).await.unwrap();
-    assert_eq!(marked(&fixture), [2, 3], "shard 3 must learn that its series are gone");
+    fixture.write_batch(scrape(&[&host_on_shard_2], NOW)).await.unwrap();
+    assert_eq!(take_marked_shards(&fixture), [1, 2, 3, 4], "the target is not tracked yet");
+    fixture.write_batch(scrape(&[&host_on_shard_2, &host_on_shard_3], NOW + 1)).await.unwrap();
+    assert_eq!(take_marked_shards(&fixture), [2, 3]);
+    fixture.write_batch(scrape(&[&host_on_shard_2], NOW + 2)).await.unwrap();
+    assert_eq!(take_marked_shards(&fixture), [2, 3], "shard 3 must be notified that its series are gone");
 
     fixture.inject_faults(3, [Fault::Failed(Failure::internal("no"))]);
-    fixture.write(scrape(&[&two, &three], NOW + 3)).await.unwrap_err();
-    marked(&fixture);
-    fixture.write(scrape(&[], NOW + 4)).await.unwrap();
-    assert_eq!(marked(&fixture), [2, 3], "shards touched by a failed write get the mark too");
-    fixture.write(scrape(&[], NOW + 5)).await.unwrap();
-    assert_eq!(marked(&fixture), [0u32; 0]);
+    fixture.write_batch(scrape(&[&host_on_shard_2, &host_on_shard_3], NOW + 3)).await.unwrap_err();
+    take_marked_shards(&fixture);
+    fixture.write_batch(scrape(&[], NOW + 4)).await.unwrap();
+    assert_eq!(take_marked_shards(&fixture), [2, 3], "shards touched by a failed write get the mark too");
+    fixture.write_batch(scrape(&[], NOW + 5)).await.unwrap();
+    assert_eq!(take_marked_shards(&fixture), [0u32; 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn untracked_flag_is_kept_per_series() {
-    let fixture = Fixture::with_map(ShardMap::initial(1), Limits::default(), true);
-    let mut request = targets_batch(3, NOW);
+async fn staleness_tracking_exemption_is_kept_per_series() {
+    let fixture = Fixture::with_shard_map(ShardMap::new_initial(1), Limits::default(), true);
+    let mut request = batch_of_up_samples(3, NOW);
     request.series[1].untracked = true;
-    fixture.write(request).await.unwrap();
+    fixture.write_batch(request).await.unwrap();
     let shards = fixture.shards.shards.lock();
     assert_eq!(shards[&ShardId(1)].writes[0].untracked, [false, true, false]);
 }
@@ -627,19 +638,19 @@ async fn untracked_flag_is_kept_per_series() {
 #[tokio::test(start_paused = true)]
 async fn metadata_goes_to_the_shard_of_its_family() {
     let fixture = Fixture::new(Limits::default());
-    let mut request = make_batch(&[]);
+    let mut request = build_write_batch(&[]);
     let families = ["up", "x_total", "y", "z", "q", ""];
     request.metadata = families
         .iter()
         .map(|family| MetricMetadata { family: (*family).into(), ..Default::default() })
         .collect();
-    fixture.write(request).await.unwrap();
+    fixture.write_batch(request).await.unwrap();
 
     let shards = fixture.shards.shards.lock();
     for (id, shard) in shards.iter() {
         for entry in shard.writes.iter().flat_map(|batch| &batch.metadata) {
             let key = family_key(&TenantId::anonymous(), &entry.family);
-            assert_eq!(ShardMap::initial(4).route(key, NOW), *id, "{}", entry.family);
+            assert_eq!(ShardMap::new_initial(4).route_sample(key, NOW), *id, "{}", entry.family);
         }
     }
     assert_eq!(shards.values().flat_map(|s| &s.writes).map(|b| b.metadata.len()).sum::<usize>(), 5);
@@ -652,11 +663,12 @@ async fn concurrent_writers_lose_no_samples() {
         let fixture = &fixture;
         async move {
             for round in 0..10 {
-                let report = fixture.write(targets_batch(200, NOW + writer * 100 + round)).await.unwrap();
+                let report =
+                    fixture.write_batch(batch_of_up_samples(200, NOW + writer * 100 + round)).await.unwrap();
                 assert_eq!(report.written.samples, 200);
                 if round == writer % 10 {
                     let id = ShardId(1 + (writer % 4) as u32);
-                    fixture.shards.shards.lock().get_mut(&id).unwrap().restart();
+                    fixture.shards.shards.lock().get_mut(&id).unwrap().restart_leader();
                 }
             }
         }
@@ -665,7 +677,7 @@ async fn concurrent_writers_lose_no_samples() {
     assert_eq!(fixture.stored_samples().len(), 16 * 10 * 200);
 }
 
-fn any_fault() -> impl Strategy<Value = Fault> {
+fn arbitrary_fault() -> impl Strategy<Value = Fault> {
     prop_oneof![
         Just(Fault::UnknownRefs),
         Just(Fault::WrongOwner),
@@ -686,7 +698,7 @@ proptest! {
         rounds in proptest::collection::vec(
             (
                 proptest::collection::vec((0usize..12, 0i64..5, 0i64..3), 0..12),
-                proptest::collection::vec((1u32..=6, any_fault()), 0..4),
+                proptest::collection::vec((1u32..=6, arbitrary_fault()), 0..4),
                 proptest::collection::vec(1u32..=6, 0..2),
             ),
             1..8,
@@ -702,10 +714,10 @@ proptest! {
 
             for (round, (samples, faults, restarts)) in rounds.iter().enumerate() {
                 if round == grow_at {
-                    *fixture.shards.map.lock() = grown_map(2);
+                    *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
                 }
                 for shard in restarts {
-                    fixture.shards.shards.lock().entry(ShardId(*shard)).or_default().restart();
+                    fixture.shards.shards.lock().entry(ShardId(*shard)).or_default().restart_leader();
                 }
                 for (shard, fault) in faults {
                     fixture.inject_faults(*shard, [fault.clone()]);
@@ -714,8 +726,9 @@ proptest! {
                 let series: Vec<(Labels, [(i64, f64); 1])> = samples
                     .iter()
                     .map(|(host, time, value)| {
-                        // A new shard map version takes effect at a boundary that no accepted
-                        // sample has passed.
+                        // Keep samples before the day boundary until the map changes: a new shard
+                        // map version only takes effect at a boundary that no accepted sample has
+                        // passed.
                         let timestamp = if round < grow_at { NOW - time * 1_000 } else { NOW + time * DAY_MS / 2 };
                         (series_labels("up", &format!("h{host}")), [(timestamp, *value as f64)])
                     })
@@ -725,8 +738,8 @@ proptest! {
                     values.push(samples[0].1.to_bits());
                 }
 
-                let request = make_batch(&series.iter().map(|(l, s)| (l.clone(), &s[..])).collect::<Vec<_>>());
-                if let Ok(report) = fixture.write(request).await {
+                let request = build_write_batch(&series.iter().map(|(l, s)| (l.clone(), &s[..])).collect::<Vec<_>>());
+                if let Ok(report) = fixture.write_batch(request).await {
                     let rejected: u64 = report.rejected.values().sum();
                     prop_assert_eq!(report.written.samples + rejected, series.len() as u64);
                     for (labels, samples) in &series {
@@ -736,7 +749,8 @@ proptest! {
                 }
             }
 
-            // Leftover faults do not affect reads.
+            // The stored samples are read directly from the mock shards, so faults that have not
+            // fired yet do not interfere.
             let stored = fixture.stored_samples();
             for (key, bits) in &stored {
                 prop_assert!(sent.get(key).is_some_and(|values| values.contains(bits)), "phantom {:?}", key);

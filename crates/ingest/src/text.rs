@@ -1,9 +1,9 @@
-//! Formats the series of a batch for messages.
+//! Formats the series of a write batch for error messages.
 
 use model::seam::WriteBatch;
 use model::{Labels, LabelsBuilder};
 
-/// The maximum number of request bytes that a message echoes, excluding the ellipsis.
+/// The maximum number of bytes of a request that an error message quotes, excluding the ellipsis.
 const MAX_ECHO_BYTES: usize = 200;
 
 /// Formats series `index` of `batch` for an error message.
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_stay_short() {
+    fn formatted_labels_are_truncated() {
         let value = "é\u{0}\"".repeat(1_000);
         let labels = Labels::from_pairs([("__name__", "m".repeat(300).as_str()), ("a", &value)]).unwrap();
         assert!(format_labels(&labels).len() <= 153, "{}", format_labels(&labels).len());

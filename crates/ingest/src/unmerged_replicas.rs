@@ -1,4 +1,5 @@
-//! Remembers the replicas of HA pairs that write while deduplication is off, to log and to list them.
+//! Tracks the replicas of HA pairs that write while deduplication is off, to warn about them and to
+//! list them.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +7,17 @@ use model::seam::{HaPairStatus, HaReplica};
 use model::{Labels, TenantId};
 use parking_lot::Mutex;
 
-/// The maximum number of tracked replicas. Further ones would add nothing to the warning.
+/// The maximum number of tracked HA replicas. Further ones would add nothing to the warning that
+/// deduplication is off.
 const MAX_REPLICAS: usize = 1000;
 
-/// When each replica last created a series, by tenant, pair and name.
+/// The time in ms at which each HA replica last created a series, keyed by tenant, HA pair and
+/// replica name.
 #[derive(Debug, Default)]
 pub(crate) struct UnmergedReplicas(Mutex<BTreeMap<(TenantId, Labels, String), i64>>);
 
 impl UnmergedReplicas {
-    pub(crate) fn record(&self, tenant: &TenantId, replica: HaReplica, now_ms: i64) {
+    pub(crate) fn record_replica(&self, tenant: &TenantId, replica: HaReplica, now_ms: i64) {
         let mut seen = self.0.lock();
         let key = (tenant.clone(), replica.pair, replica.name);
         if let Some(last_ms) = seen.get_mut(&key) {
@@ -32,8 +35,8 @@ impl UnmergedReplicas {
         self.0.lock().clear();
     }
 
-    /// Returns one status entry for each tracked replica.
-    pub(crate) fn list(&self) -> Vec<HaPairStatus> {
+    /// Returns one status entry for each HA replica that has written while deduplication is off.
+    pub(crate) fn list_statuses(&self) -> Vec<HaPairStatus> {
         let seen = self.0.lock();
         seen.iter()
             .map(|((tenant, pair, name), last_ms)| HaPairStatus {

@@ -1,24 +1,26 @@
 //! Decodes and validates the labels of a series that is not in the cache. The rules are
 //! Prometheus's: a metric name, UTF-8, no empty or repeated label names, and the label limits.
 
-use model::limits::is_report_name;
+use model::limits::is_scrape_report_or_alert_state_name;
 use model::seam::{DecodeLabels, RejectReason, WriteOrigin};
 use model::{LabelError, Labels, LabelsBuilder, TenantLimits};
 
 use crate::limits::RESERVED_LABEL;
 use crate::text::{format_labels, truncate_text};
 
-/// Label bytes beyond this length are rejected without decoding, regardless of the configured
-/// limits.
+/// The maximum size in bytes of a series' encoded labels. Larger label sets are rejected without
+/// decoding, regardless of the configured limits.
 const MAX_LABEL_BYTES: usize = 1 << 20;
 
-/// How far rule output and reports may exceed `max_label_names`: they add labels to those of a series that was accepted.
+/// The number of labels by which rule output and synthetic series such as `ALERTS` or
+/// `scrape_duration_seconds` may exceed `max_label_names`, because they add labels to those of an
+/// accepted series.
 const EXTRA_LABELS: u64 = 32;
-/// How far rule output and reports may exceed the label length limits, in bytes. The labels of an
-/// alert are expanded from templates.
+/// The number of bytes by which rule output and synthetic series such as `ALERTS` may exceed the
+/// label length limits, because the labels of an alert are expanded from templates.
 const EXTRA_LENGTH: u64 = 4096;
 
-/// Why a series is not accepted.
+/// The reason why a series is rejected, with a message for the sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rejection {
     pub(crate) reason: RejectReason,
@@ -62,7 +64,7 @@ pub(crate) fn check_label_limits(
     let exceeded_limit = |size: usize, limit: u64, extra: u64| {
         if limit == 0 || size as u64 <= limit {
             None
-        } else if origin == WriteOrigin::Rule || is_report_name(labels.metric_name()) {
+        } else if origin == WriteOrigin::Rule || is_scrape_report_or_alert_state_name(labels.metric_name()) {
             (size as u64 - limit > extra).then(|| format!("{limit} plus a reserve of {extra}"))
         } else {
             Some(limit.to_string())
@@ -111,13 +113,13 @@ fn invalid_labels_rejection(error: &LabelError, builder: &LabelsBuilder) -> Reje
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::labels::push_pair;
-    use model::seam::decode_canonical;
+    use model::labels::push_label_pair;
+    use model::seam::decode_canonical_labels;
 
-    fn assert_validation(pairs: &[(&str, &str)], expected: &str) {
+    fn assert_validation_result(pairs: &[(&str, &str)], expected: &str) {
         let mut bytes = Vec::new();
         for (name, value) in pairs {
-            push_pair(&mut bytes, name, value);
+            push_label_pair(&mut bytes, name, value);
         }
         let limits = TenantLimits {
             max_label_names: 3,
@@ -126,44 +128,44 @@ mod tests {
             ..TenantLimits::default()
         };
 
-        let checked = decode_labels(&bytes, decode_canonical, &mut LabelsBuilder::new())
+        let checked = decode_labels(&bytes, decode_canonical_labels, &mut LabelsBuilder::new())
             .and_then(|labels| check_label_limits(&labels, &limits, WriteOrigin::External).map(|()| labels));
-        let got = match checked {
+        let actual = match checked {
             Ok(labels) => format!("{labels:?}"),
             Err(rejection) => format!("{}: {}", rejection.reason.as_str(), rejection.text),
         };
-        assert_eq!(got, expected);
+        assert_eq!(actual, expected);
     }
 
     #[test]
     fn invalid_and_oversized_labels_are_rejected() {
-        assert_validation(&[("__name__", "up"), ("é", "x\n")], r#"{"__name__": "up", "é": "x\n"}"#);
-        assert_validation(&[("a", "b")], r#"invalid_labels: series {a="b"} has no metric name"#);
-        assert_validation(&[], "invalid_labels: series {} has no metric name");
-        assert_validation(
+        assert_validation_result(&[("__name__", "up"), ("é", "x\n")], r#"{"__name__": "up", "é": "x\n"}"#);
+        assert_validation_result(&[("a", "b")], r#"invalid_labels: series {a="b"} has no metric name"#);
+        assert_validation_result(&[], "invalid_labels: series {} has no metric name");
+        assert_validation_result(
             &[("__name__", "m"), ("a", "1"), ("a", "2")],
             "invalid_labels: series without a metric name: label name \"a\" appears twice",
         );
-        assert_validation(
+        assert_validation_result(
             &[("__name__", "m"), ("a", "1"), ("b", "2"), ("c", "3")],
             r#"label_limit: series m{a="1", b="2", c="3"} has 4 labels, the limit is 3 (max_label_names)"#,
         );
-        assert_validation(
+        assert_validation_result(
             &[("__name__", "m"), ("long_name", "1")],
             "label_limit: series m has a label name of 9 bytes (long_name), the limit is 8 (max_label_name_length)",
         );
-        assert_validation(
+        assert_validation_result(
             &[("__name__", "m"), ("b", "1234567890")],
             "label_limit: series m has a label value of 10 bytes (b), the limit is 9 (max_label_value_length)",
         );
 
         let big = vec![0; MAX_LABEL_BYTES + 1];
-        let rejection = decode_labels(&big, decode_canonical, &mut LabelsBuilder::new()).unwrap_err();
+        let rejection = decode_labels(&big, decode_canonical_labels, &mut LabelsBuilder::new()).unwrap_err();
         assert_eq!(rejection.text, "a series has 1048577 bytes of labels, the limit is 1048576");
     }
 
     #[test]
-    fn rule_output_and_reports_have_a_bounded_reserve() {
+    fn rule_output_and_synthetic_series_may_exceed_label_limits_by_a_margin() {
         let limits =
             TenantLimits { max_label_names: 2, max_label_value_length: 4, ..TenantLimits::default() };
         let fits = |name: &str, origin, more_labels: usize| {
@@ -184,9 +186,9 @@ mod tests {
     #[test]
     fn reserved_region_label_is_rejected() {
         let mut bytes = Vec::new();
-        push_pair(&mut bytes, "__name__", "m");
-        push_pair(&mut bytes, RESERVED_LABEL, "eu");
-        let result = decode_labels(&bytes, decode_canonical, &mut LabelsBuilder::new());
+        push_label_pair(&mut bytes, "__name__", "m");
+        push_label_pair(&mut bytes, RESERVED_LABEL, "eu");
+        let result = decode_labels(&bytes, decode_canonical_labels, &mut LabelsBuilder::new());
         assert_eq!(
             result.unwrap_err().text,
             r#"series m{__region__="eu"} has the reserved label __region__"#

@@ -23,15 +23,15 @@ pub enum Code {
     Unavailable,
     /// The shard is owned by another node, or the request was routed by an old epoch.
     WrongOwner,
-    /// The deadline passed.
+    /// The request's deadline passed before it completed.
     Timeout,
     /// The caller disconnected or cancelled the request.
     Cancelled,
     /// Stored data failed its checksum or does not decode.
     Corrupt,
-    /// The feature is not implemented.
+    /// The requested feature is not implemented.
     Unimplemented,
-    /// A bug in Isobar.
+    /// The failure is caused by a bug in Isobar.
     Internal,
 }
 
@@ -39,13 +39,14 @@ pub enum Code {
 /// occurred) and an optional retry delay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The machine-readable category.
+    /// The machine-readable category of the failure.
     pub code: Code,
-    /// The human-readable description.
+    /// The human-readable description of the failure.
     pub message: String,
-    /// How long to wait before a retry, where one makes sense.
+    /// How long the caller should wait before a retry, if the failure suggests a delay.
     pub retry_after: Option<Duration>,
-    /// The status of the HTTP response that caused it, if any. It is not sent to other nodes.
+    /// The status of the HTTP response that caused the failure, if any. The status is not sent to
+    /// other nodes.
     pub http_status: Option<u16>,
 }
 

@@ -21,7 +21,8 @@ impl Digest {
         if name == METRIC_NAME { 20_000 } else { 1_000 }
     }
 
-    /// Adds values of a label.
+    /// Adds `values` to the digest's entry for the label `name`. If the entry then exceeds
+    /// [`Self::max_values`], its values are no longer listed.
     pub fn add_values(&mut self, name: String, values: Values) {
         let limit = Self::max_values(&name);
         let existing = self.0.entry(name).or_insert_with(|| Some(BTreeSet::new()));
@@ -36,7 +37,8 @@ impl Digest {
         other.0.into_iter().for_each(|(name, values)| self.add_values(name, values));
     }
 
-    /// Returns false only if no series can satisfy `matcher`.
+    /// Whether the summarised store may hold a series that satisfies `matcher`. Returns false only
+    /// if no series can.
     pub fn may_match(&self, matcher: &Matcher) -> bool {
         matcher.matches_empty()
             || match self.0.get(matcher.name()) {
@@ -64,7 +66,7 @@ impl Digest {
         self
     }
 
-    /// Applies the result of [`Digest::changes_since`].
+    /// Updates the digest with the changes that [`Digest::changes_since`] returned.
     pub fn apply_changes(&mut self, changes: Self) {
         self.0.extend(changes.0);
         self.0.retain(|_, values| !values.as_ref().is_some_and(BTreeSet::is_empty));
@@ -98,15 +100,15 @@ mod tests {
             value in r"[x-z]{0,2}(\.\*)?",
         ) {
             let matcher = Matcher::new(name.as_str(), op, value).unwrap();
-            let mut known = Digest::default();
+            let mut incremental = Digest::default();
             for series in states {
-                let mut now = Digest::default();
-                series.iter().flatten().for_each(|(name, value)| now.add_values(name.clone(), Some([value.clone()].into())));
-                known.apply_changes(now.clone().changes_since(&known.label_hashes()));
-                prop_assert_eq!(&known, &now);
-                prop_assert_eq!(now.changes_since(&known.label_hashes()), Digest::default());
+                let mut current = Digest::default();
+                series.iter().flatten().for_each(|(name, value)| current.add_values(name.clone(), Some([value.clone()].into())));
+                incremental.apply_changes(current.clone().changes_since(&incremental.label_hashes()));
+                prop_assert_eq!(&incremental, &current);
+                prop_assert_eq!(current.changes_since(&incremental.label_hashes()), Digest::default());
                 let found = series.iter().any(|labels| matcher.matches(labels.get(&name).map_or("", String::as_str)));
-                prop_assert_eq!(known.may_match(&matcher), found || matcher.matches_empty());
+                prop_assert_eq!(incremental.may_match(&matcher), found || matcher.matches_empty());
             }
         }
     }

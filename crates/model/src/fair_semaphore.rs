@@ -59,7 +59,8 @@ impl FairSemaphore {
         queues.next_ticket += 1;
         let ticket = queues.next_ticket;
         queues.tenants.entry(tenant.clone()).or_default().waiting.insert(ticket, None);
-        // Only this request can be granted now, and it has no waker yet.
+        // Only the new request can be granted here, and it has no waker yet, so there is no task to
+        // wake.
         queues.grant_next_permit();
         FairPermit { semaphore: self.clone(), tenant: tenant.clone(), ticket }
     }
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_tenant_starts_at_once_and_gets_half_of_the_permits() {
+    fn second_tenant_gets_a_permit_immediately_and_then_half_of_all_permits() {
         let semaphore = FairSemaphore::new(4);
         let mut busy = request_permits(&semaphore, "a", 100);
         let other = request_permits(&semaphore, "b", 2);
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reserve_is_bounded_and_nothing_leaks() {
+    fn reserve_permits_are_bounded_and_all_permits_are_released_on_drop() {
         let semaphore = FairSemaphore::new(2);
         let mut permits: Vec<_> =
             (0..9).flat_map(|tenant| request_permits(&semaphore, &tenant.to_string(), 1)).collect();

@@ -17,42 +17,45 @@ pub const CUSTOM_BUCKETS_SCHEMA: i8 = -53;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ResetHint {
-    /// Unknown: the counts must be compared.
+    /// It is unknown whether the counter was reset; the counts of the two histograms must be
+    /// compared.
     #[default]
     Unknown = 0,
-    /// This is the first histogram after a reset.
+    /// This is the first histogram after a counter reset.
     Reset = 1,
-    /// There was no reset.
+    /// There was no counter reset since the previous histogram.
     NotReset = 2,
-    /// A gauge histogram: resets have no meaning.
+    /// The histogram is a gauge histogram, to which counter resets do not apply.
     Gauge = 3,
 }
 
-/// A run of consecutive buckets.
+/// A run of consecutive buckets of a native histogram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Span {
-    /// Gap to the end of the previous span, or the first index of the first span.
+    /// The gap in buckets to the end of the previous span; for the first span, the index of its
+    /// first bucket.
     pub offset: i32,
-    /// Number of consecutive buckets.
+    /// The number of consecutive buckets in the span.
     pub length: u32,
 }
 
-/// A native histogram.
+/// A native histogram sample with integer or float counts, and exponential or custom buckets.
 #[derive(Clone, Debug, Default)]
 pub struct Histogram {
-    /// Whether counts were integers when written.
+    /// Whether the histogram's counts were integers when it was written.
     pub integer: bool,
-    /// Counter-reset hint.
+    /// Whether a counter reset precedes this histogram, or whether it is a gauge histogram.
     pub reset_hint: ResetHint,
-    /// Resolution: −4 to 8, or [`CUSTOM_BUCKETS_SCHEMA`].
+    /// The bucket schema: a resolution from −4 to 8, or [`CUSTOM_BUCKETS_SCHEMA`].
     pub schema: i8,
     /// Width of the zero bucket.
     pub zero_threshold: f64,
-    /// Count in the zero bucket.
+    /// The number of observations in the zero bucket.
     pub zero_count: f64,
     /// Count of all observations.
     pub count: f64,
-    /// Sum of all observations; the staleness marker here makes the histogram a staleness marker.
+    /// The sum of all observations. If it is the staleness NaN, the histogram is a staleness
+    /// marker.
     pub sum: f64,
     /// Layout of the positive buckets.
     pub positive_spans: Vec<Span>,
@@ -67,7 +70,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Whether this is a staleness marker.
+    /// Whether this histogram is a staleness marker.
     pub fn is_stale(&self) -> bool {
         crate::is_stale(self.sum)
     }
@@ -163,15 +166,15 @@ impl Histogram {
     }
 }
 
-/// Whether each populated bucket of `before` is in `now` with at least the same count.
-fn has_no_decreased_bucket(now: (&[Span], &[f64]), before: (&[Span], &[f64])) -> bool {
-    if now.0 == before.0 && now.1.len() == before.1.len() {
-        return now.1.iter().zip(before.1).all(|(now, before)| now >= before);
+/// Whether each populated bucket of `previous` is also in `current`, with at least the same count.
+fn has_no_decreased_bucket(current: (&[Span], &[f64]), previous: (&[Span], &[f64])) -> bool {
+    if current.0 == previous.0 && current.1.len() == previous.1.len() {
+        return current.1.iter().zip(previous.1).all(|(current, previous)| current >= previous);
     }
-    let mut now = indexed_buckets(now).peekable();
-    indexed_buckets(before).filter(|(_, count)| *count != 0.0).all(|(index, count)| {
-        while now.next_if(|(at, _)| *at < index).is_some() {}
-        now.next_if(|(at, _)| *at == index).is_some_and(|(_, current_count)| current_count >= count)
+    let mut current = indexed_buckets(current).peekable();
+    indexed_buckets(previous).filter(|(_, count)| *count != 0.0).all(|(index, count)| {
+        while current.next_if(|(at, _)| *at < index).is_some() {}
+        current.next_if(|(at, _)| *at == index).is_some_and(|(_, current_count)| current_count >= count)
     })
 }
 
@@ -192,7 +195,7 @@ fn indexed_buckets<'a>((spans, buckets): (&'a [Span], &'a [f64])) -> impl Iterat
 mod tests {
     use super::*;
 
-    fn base_histogram() -> Histogram {
+    fn two_bucket_histogram() -> Histogram {
         Histogram {
             count: 6.0,
             zero_count: 1.0,
@@ -203,41 +206,43 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_continuation(change: impl FnOnce(&mut Histogram), expected: bool) {
-        let mut next = base_histogram();
+    fn assert_continues_without_reset(change: impl FnOnce(&mut Histogram), expected: bool) {
+        let mut next = two_bucket_histogram();
         change(&mut next);
-        assert_eq!(next.is_continuation_of(&base_histogram()), expected, "{next:?}");
+        assert_eq!(next.is_continuation_of(&two_bucket_histogram()), expected, "{next:?}");
     }
 
     #[test]
-    fn continuation_requires_no_lower_count_and_the_same_layout() {
-        assert_continuation(|_| {}, true);
-        assert_continuation(|h| h.count = 7.0, true);
-        assert_continuation(|h| h.count = 5.0, false);
-        assert_continuation(|h| h.zero_count = 0.0, false);
-        assert_continuation(|h| h.positive_buckets[1] = 2.0, false);
-        assert_continuation(|h| h.schema = 1, false);
-        assert_continuation(|h| h.zero_threshold = 0.5, false);
-        assert_continuation(|h| h.integer = true, false);
+    fn decreased_count_or_changed_layout_is_a_counter_reset() {
+        assert_continues_without_reset(|_| {}, true);
+        assert_continues_without_reset(|h| h.count = 7.0, true);
+        assert_continues_without_reset(|h| h.count = 5.0, false);
+        assert_continues_without_reset(|h| h.zero_count = 0.0, false);
+        assert_continues_without_reset(|h| h.positive_buckets[1] = 2.0, false);
+        assert_continues_without_reset(|h| h.schema = 1, false);
+        assert_continues_without_reset(|h| h.zero_threshold = 0.5, false);
+        assert_continues_without_reset(|h| h.integer = true, false);
 
         let spans =
             |first, second| vec![Span { offset: first, length: 1 }, Span { offset: second, length: 2 }];
-        assert_continuation(
+        assert_continues_without_reset(
             |h| (h.positive_spans, h.positive_buckets) = (spans(-1, 1), vec![9.0, 2.0, 3.0]),
             true,
         );
-        assert_continuation(
+        assert_continues_without_reset(
             |h| (h.positive_spans, h.positive_buckets) = (spans(0, 1), vec![9.0, 2.0, 3.0]),
             false,
         );
-        assert_continuation(|h| (h.positive_spans, h.positive_buckets) = (vec![], vec![]), false);
+        assert_continues_without_reset(|h| (h.positive_spans, h.positive_buckets) = (vec![], vec![]), false);
     }
 
     #[test]
     fn sample_equality_ignores_counter_reset_hints() {
-        let with_hint = |reset_hint| Histogram { reset_hint, ..base_histogram() };
+        let with_hint = |reset_hint| Histogram { reset_hint, ..two_bucket_histogram() };
         assert!(with_hint(ResetHint::Unknown).is_same_sample(&with_hint(ResetHint::NotReset)));
         assert!(!with_hint(ResetHint::Unknown).is_same_sample(&with_hint(ResetHint::Gauge)));
-        assert!(!with_hint(ResetHint::Unknown).is_same_sample(&Histogram { sum: -0.0, ..base_histogram() }));
+        assert!(
+            !with_hint(ResetHint::Unknown).is_same_sample(&Histogram { sum: -0.0, ..two_bucket_histogram() })
+        );
     }
 }

@@ -106,12 +106,12 @@ macro_rules! number_id {
 }
 
 number_id! {
-    /// A shard of the data: one Raft group. Never reused within a cluster.
+    /// The id of a shard, which is one Raft group. Ids are never reused within a cluster.
     ShardId(u32)
 }
 number_id! {
-    /// A replica of a shard: Raft's node id. Issued by the meta group for each (shard, placement) and
-    /// never used again.
+    /// The id of a shard's replica, used as the Raft node id. The meta group issues one for each
+    /// (shard, placement) and never reuses it.
     ReplicaId(u64)
 }
 number_id! {
@@ -123,6 +123,6 @@ number_id! {
     LogIndex(u64)
 }
 number_id! {
-    /// A series inside one shard: allocated by the shard's leader, never reused.
+    /// The id of a series within one shard. The shard's leader allocates it and never reuses it.
     SeriesRef(u64)
 }

@@ -11,7 +11,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 /// The label that holds the metric's name.
 pub const METRIC_NAME: &str = "__name__";
-/// The series that every scrape writes about itself, in order; the last three only with `extra_scrape_metrics`.
+/// The names of the series that report on every scrape, in order. The last three are written only
+/// with `extra_scrape_metrics`.
 pub const SCRAPE_REPORT_NAMES: [&str; 8] = [
     "up",
     "scrape_duration_seconds",
@@ -23,7 +24,8 @@ pub const SCRAPE_REPORT_NAMES: [&str; 8] = [
     "scrape_body_size_bytes",
 ];
 
-/// The label that holds the type of a series' family, where the feature `type-and-unit-labels` is on.
+/// The label that holds the type of a series' metric family, if the feature `type-and-unit-labels`
+/// is enabled.
 pub const TYPE_LABEL: &str = "__type__";
 
 /// The label that holds the unit of a series' family, if the feature `type-and-unit-labels` is
@@ -33,16 +35,16 @@ pub const UNIT_LABEL: &str = "__unit__";
 /// The reason why bytes are not canonical label bytes, or why labels do not form a valid set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
-    /// The bytes end inside a pair or hold an impossible length.
+    /// The encoded labels end inside a name/value pair or contain an impossible length.
     #[error("label bytes are truncated at offset {0}")]
     Truncated(usize),
-    /// A name or value is not UTF-8.
+    /// A label name or value is not valid UTF-8.
     #[error("label bytes are not valid UTF-8 at offset {0}")]
     NotUtf8(usize),
-    /// The pairs are not in strictly ascending order of their names.
+    /// The labels are not in strictly ascending order of their names.
     #[error("labels are not sorted at label name {0:?}")]
     NotSorted(String),
-    /// The same name appears twice.
+    /// The same label name appears twice.
     #[error("label name {0:?} appears twice")]
     Duplicate(String),
     /// A label name is empty.
@@ -53,7 +55,8 @@ pub enum LabelError {
 /// A label set. Cloning is cheap (a reference count).
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Labels(
-    /// `None` for the empty set, so that resetting a buffer for every series is cheap.
+    /// The canonical encoding of the labels; `None` for the empty set, so that resetting a buffer
+    /// for every series is cheap.
     Option<Arc<[u8]>>,
 );
 
@@ -89,24 +92,24 @@ impl Labels {
             }
             previous = Some(name);
             if !value.is_empty() {
-                push_pair(&mut bytes, name, value);
+                push_label_pair(&mut bytes, name, value);
             }
         }
         Ok(Self::from_canonical_unchecked(&bytes))
     }
 
-    /// Builds a set from `bytes`, after checking that they are canonical.
+    /// Builds a label set from its canonical encoding, after validating `bytes`.
     pub fn from_canonical(bytes: &[u8]) -> Result<Self, LabelError> {
         // The whole buffer is valid UTF-8 unless a length takes two bytes. Validating it at once is
         // much faster than validating each string.
         let text = std::str::from_utf8(bytes).unwrap_or_default();
-        let mut at = 0;
+        let mut offset = 0;
         let mut previous: Option<&str> = None;
 
-        while at < bytes.len() {
-            let start = at;
-            let name = take_str(bytes, text, &mut at)?;
-            take_str(bytes, text, &mut at)?;
+        while offset < bytes.len() {
+            let start = offset;
+            let name = take_length_prefixed_str(bytes, text, &mut offset)?;
+            take_length_prefixed_str(bytes, text, &mut offset)?;
             match previous.map(|p| p.cmp(name)) {
                 None | Some(Ordering::Less) => {}
                 Some(Ordering::Equal) => return Err(LabelError::Duplicate(name.to_owned())),
@@ -115,7 +118,7 @@ impl Labels {
             if name.is_empty() {
                 return Err(LabelError::EmptyName);
             }
-            debug_assert!(at > start, "a pair has at least its two lengths");
+            debug_assert!(offset > start, "a pair has at least its two lengths");
             previous = Some(name);
         }
         Ok(Self::from_canonical_unchecked(bytes))
@@ -123,21 +126,21 @@ impl Labels {
 
     /// Builds a set from `pairs` without validation. They must come from a valid set: sorted by
     /// name, unique, and without empty strings.
-    pub fn from_sorted<'p>(pairs: impl IntoIterator<Item = (&'p str, &'p str)>) -> Self {
+    pub fn from_sorted_pairs<'p>(pairs: impl IntoIterator<Item = (&'p str, &'p str)>) -> Self {
         let mut bytes = Vec::with_capacity(1024);
         for (name, value) in pairs {
-            push_pair(&mut bytes, name, value);
+            push_label_pair(&mut bytes, name, value);
         }
         Self::from_canonical_unchecked(&bytes)
     }
 
-    /// Returns the canonical bytes.
+    /// Returns the canonical encoding of the label set.
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_deref().unwrap_or_default()
     }
 
-    /// Iterates over the pairs in ascending order of their names.
+    /// Iterates over the labels as (name, value) pairs, in ascending order of their names.
     pub fn iter(&self) -> LabelsIter<'_> {
         let bytes = self.as_bytes();
         LabelsIter { bytes, text: std::str::from_utf8(bytes).unwrap_or_default(), offset: 0 }
@@ -146,7 +149,9 @@ impl Labels {
     /// Returns the value of label `name`, or `None` if it is absent.
     pub fn get(&self, name: &str) -> Option<&str> {
         let mut rest: &[u8] = self.as_bytes();
-        while let (Some(label_name), Some(value)) = (take_bytes(&mut rest), take_bytes(&mut rest)) {
+        while let (Some(label_name), Some(value)) =
+            (take_length_prefixed_bytes(&mut rest), take_length_prefixed_bytes(&mut rest))
+        {
             if label_name == name.as_bytes() {
                 return std::str::from_utf8(value).ok();
             }
@@ -179,7 +184,8 @@ impl Labels {
     pub fn filter_by_name(&self, mut keep: impl FnMut(&str) -> bool) -> Self {
         let canonical = self.as_bytes();
         let mut bytes = Vec::new();
-        // The offsets of the kept pairs that are not copied yet, and of the next pair.
+        // The byte offsets of the first kept label that has not been copied yet, and of the next
+        // label.
         let mut uncopied_start = 0;
         let mut pair_start = 0;
         let mut pairs = self.iter();
@@ -208,7 +214,8 @@ impl Labels {
         let mut prefix_end = 0;
         let mut suffix_start = 0;
         let mut rest = canonical;
-        while let (Some(label_name), Some(_)) = (take_bytes(&mut rest), take_bytes(&mut rest))
+        while let (Some(label_name), Some(_)) =
+            (take_length_prefixed_bytes(&mut rest), take_length_prefixed_bytes(&mut rest))
             && label_name <= name.as_bytes()
         {
             suffix_start = canonical.len() - rest.len();
@@ -220,7 +227,7 @@ impl Labels {
         let mut bytes = Vec::with_capacity(canonical.len() + name.len() + value.len() + 4);
         bytes.extend_from_slice(&canonical[..prefix_end]);
         if !value.is_empty() {
-            push_pair(&mut bytes, name, value);
+            push_label_pair(&mut bytes, name, value);
         }
         bytes.extend_from_slice(&canonical[suffix_start..]);
         Self::from_canonical_unchecked(&bytes)
@@ -241,14 +248,15 @@ impl Default for Labels {
 /// Order by pairs (name, value) as Prometheus orders label sets (`labels.Compare`).
 impl Ord for Labels {
     fn cmp(&self, other: &Self) -> Ordering {
-        // Bytes compare in the same order as strings, and were validated when the sets were built.
+        // Compare the raw bytes: they sort like the strings, and were validated when the label sets
+        // were built.
         let mut a = self.as_bytes();
         let mut b = other.as_bytes();
         // Compared sets usually share a prefix; strings within that prefix need not be compared.
         let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
         let len_after_prefix = a.len() - 8 * words.take_while(|(a, b)| a == b).count();
         loop {
-            match (take_bytes(&mut a), take_bytes(&mut b)) {
+            match (take_length_prefixed_bytes(&mut a), take_length_prefixed_bytes(&mut b)) {
                 (Some(left), Some(right)) if a.len() >= len_after_prefix || left == right => {}
                 (left, right) => return left.cmp(&right),
             }
@@ -262,7 +270,7 @@ impl PartialOrd for Labels {
     }
 }
 
-// Stored keys and fingerprints contain this output, so it must not change.
+// Stored keys and fingerprints contain this `Debug` output, so it must not change.
 impl fmt::Debug for Labels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()
@@ -278,7 +286,7 @@ impl<'a> IntoIterator for &'a Labels {
     }
 }
 
-/// Iterator over the pairs of a label set.
+/// An iterator over the (name, value) pairs of a label set.
 #[derive(Clone, Debug)]
 pub struct LabelsIter<'a> {
     bytes: &'a [u8],
@@ -290,7 +298,7 @@ pub struct LabelsIter<'a> {
 
 impl<'a> LabelsIter<'a> {
     #[inline]
-    fn next_text(&mut self) -> Option<&'a str> {
+    fn next_name_or_value(&mut self) -> Option<&'a str> {
         let length = usize::from(*self.bytes.get(self.offset)?);
         if length < 0x80
             && let Some(text) = self.text.get(self.offset + 1..self.offset + 1 + length)
@@ -298,8 +306,8 @@ impl<'a> LabelsIter<'a> {
             self.offset += 1 + length;
             return Some(text);
         }
-        // The bytes were validated when the set was built.
-        take_str(self.bytes, "", &mut self.offset).ok()
+        // Decoding cannot fail, because the bytes were validated when the label set was built.
+        take_length_prefixed_str(self.bytes, "", &mut self.offset).ok()
     }
 }
 
@@ -308,7 +316,7 @@ impl<'a> Iterator for LabelsIter<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        Some((self.next_text()?, self.next_text()?))
+        Some((self.next_name_or_value()?, self.next_name_or_value()?))
     }
 }
 
@@ -364,7 +372,7 @@ impl LabelsBuilder {
         self.pairs.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    /// Iterates over the current pairs in no particular order.
+    /// Iterates over the builder's (name, value) pairs in no particular order.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.pairs.iter().map(|(n, v)| (n.as_str(), v.as_str()))
     }
@@ -375,10 +383,10 @@ impl LabelsBuilder {
     }
 }
 
-/// Appends one pair in canonical encoding. The caller must keep the names sorted and the values
+/// Appends one label in canonical encoding. The caller must keep the names sorted and the values
 /// non-empty.
 #[inline]
-pub fn push_pair(bytes: &mut Vec<u8>, name: &str, value: &str) {
+pub fn push_label_pair(bytes: &mut Vec<u8>, name: &str, value: &str) {
     for part in [name, value] {
         let mut rest = part.len();
         while rest >= 0x80 {
@@ -390,9 +398,10 @@ pub fn push_pair(bytes: &mut Vec<u8>, name: &str, value: &str) {
     }
 }
 
-/// Consumes the next name or value of a validated set. Returns `None` at the end.
+/// Consumes the next name or value of an encoded, already validated label set. Returns `None` at
+/// the end.
 #[inline]
-fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_length_prefixed_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let mut length = 0;
     let mut shift = 0;
     loop {
@@ -409,9 +418,13 @@ fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(text)
 }
 
-/// Validates and consumes the name or value at `offset`. `valid` is either `bytes` as a string, or
-/// empty.
-fn take_str<'a>(bytes: &'a [u8], valid: &'a str, offset: &mut usize) -> Result<&'a str, LabelError> {
+/// Validates and consumes the label name or value at `offset`. `validated` is either `bytes` as a
+/// string, or empty.
+fn take_length_prefixed_str<'a>(
+    bytes: &'a [u8],
+    validated: &'a str,
+    offset: &mut usize,
+) -> Result<&'a str, LabelError> {
     let start = *offset;
     let mut len = 0usize;
     let mut shift = 0u32;
@@ -430,7 +443,7 @@ fn take_str<'a>(bytes: &'a [u8], valid: &'a str, offset: &mut usize) -> Result<&
 
     let end =
         offset.checked_add(len).filter(|end| *end <= bytes.len()).ok_or(LabelError::Truncated(start))?;
-    let text = valid
+    let text = validated
         .get(*offset..end)
         .map_or_else(|| std::str::from_utf8(&bytes[*offset..end]), Ok)
         .map_err(|_| LabelError::NotUtf8(start))?;
@@ -448,12 +461,12 @@ mod tests {
         assert_eq!(labels.iter().collect::<Vec<_>>(), [("__name__", "up"), ("job", "a")]);
         assert_eq!(labels.metric_name(), "up");
         assert_eq!(Labels::from_canonical(labels.as_bytes()).unwrap(), labels);
-        assert_eq!(Labels::from_sorted(&labels), labels);
+        assert_eq!(Labels::from_sorted_pairs(&labels), labels);
         assert_eq!((labels.get("job"), labels.get("zone")), (Some("a"), None));
     }
 
     #[test]
-    fn sets_compare_as_their_pairs_do() {
+    fn label_sets_are_ordered_like_their_name_value_pairs() {
         let long = "x".repeat(200);
         let sets: Vec<Labels> = [
             vec![],
@@ -489,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn builder_replaces_and_removes() {
+    fn builder_replaces_and_removes_labels() {
         let mut builder = LabelsBuilder::from_labels(&Labels::from_pairs([("a", "1"), ("b", "2")]).unwrap());
         builder.set("a", "9").remove("b").set("c", &"x".repeat(300));
         let labels = builder.build().unwrap();
@@ -511,9 +524,9 @@ mod tests {
             changed.remove(&name);
             assert_eq!(labels.without_label(&name), Labels::from_pairs(&changed).unwrap());
             changed.extend((!value.is_empty()).then(|| (name.clone(), value.clone())));
-            let with = labels.with_label(&name, &value);
-            assert_eq!(with, Labels::from_pairs(&changed).unwrap());
-            assert_eq!((labels.cmp(&with), with.cmp(&labels)), (pairs.cmp(&changed), changed.cmp(&pairs)));
+            let with_label = labels.with_label(&name, &value);
+            assert_eq!(with_label, Labels::from_pairs(&changed).unwrap());
+            assert_eq!((labels.cmp(&with_label), with_label.cmp(&labels)), (pairs.cmp(&changed), changed.cmp(&pairs)));
         }
     }
 }

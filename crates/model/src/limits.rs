@@ -10,18 +10,18 @@ use crate::{Labels, SCRAPE_REPORT_NAMES, TenantId};
 /// How long a series stays active after a sample that is not a staleness marker, in ms.
 pub const ACTIVE_MS: i64 = 20 * 60_000;
 
-/// The series in which alerting rules keep their state.
+/// The names of the series in which alerting rules keep their state.
 pub const ALERT_STATE_NAMES: [&str; 2] = ["ALERTS", "ALERTS_FOR_STATE"];
 
 /// The minimum default of `reserved_series` and `max_metadata`, so that a tenant with a tiny limit
 /// can still have realistic rules.
 const MIN_DERIVED_LIMIT: u64 = 20_000;
-/// Replaces `max_series` when deriving the defaults of `reserved_series` and `max_metadata`, if
-/// only other series limits are set.
+/// The value assumed for `max_series` when deriving the defaults of `reserved_series` and
+/// `max_metadata`, if only other series limits are set.
 const ASSUMED_MAX_SERIES: u64 = 1_000_000;
 
 /// Whether `name` is one of the metrics in which Prometheus reports target health or alert state.
-pub fn is_report_name(name: &str) -> bool {
+pub fn is_scrape_report_or_alert_state_name(name: &str) -> bool {
     SCRAPE_REPORT_NAMES.contains(&name) || ALERT_STATE_NAMES.contains(&name)
 }
 
@@ -48,27 +48,28 @@ pub struct TenantLimits {
     pub max_label_name_length: u64,
     /// The maximum length of a label value in bytes.
     pub max_label_value_length: u64,
-    /// The number of active series in each reserve; 0 selects the default of
+    /// The number of active series allowed in each reserve, a separate quota for series that must
+    /// be stored even at the series limits, such as rule output and `up`. 0 selects the default of
     /// [`Self::reserve_size`].
     pub reserved_series: u64,
     /// The maximum number of metric metadata entries; 0 selects the default of
     /// [`Self::metadata_limit`].
     pub max_metadata: u64,
-    /// Replaces `isobar.ha.cluster_label`.
+    /// The tenant's override of the setting `isobar.ha.cluster_label`.
     pub ha_cluster_label: Option<String>,
-    /// Replaces `isobar.ha.replica_label`.
+    /// The tenant's override of the setting `isobar.ha.replica_label`.
     pub ha_replica_label: Option<String>,
-    /// The query timeout in ms; with 0, the node's flag applies.
+    /// The query timeout in ms; with 0, the node's `--query.timeout` applies.
     pub query_timeout_ms: i64,
     /// The maximum number of samples that a query may read; 0 sets no limit for the tenant.
     pub max_query_samples: u64,
-    /// The maximum memory of a query in bytes; with 0, the node's flag applies.
+    /// The maximum memory of a query in bytes; with 0, the node's `--query.max-memory` applies.
     pub max_query_memory: u64,
     /// The maximum number of rule groups stored through the API.
     pub max_rule_groups: u64,
     /// The maximum number of rules in a group stored through the API.
     pub max_rules_per_group: u64,
-    /// The minimum interval of a group stored through the API, in ms.
+    /// The minimum evaluation interval of a rule group stored through the API, in ms.
     pub min_rule_interval: i64,
     /// The maximum number of firing alerts. The default depends on whether multi-tenancy is
     /// enabled.
@@ -116,7 +117,8 @@ impl TenantLimits {
             || !self.limits_per_label_set.is_empty()
     }
 
-    /// Returns the number of active series that each reserve holds; 0 if series are not limited.
+    /// Returns the number of active series allowed in each reserve (the separate quotas for rule
+    /// output, alert state and scrape reports); 0 if series are not limited.
     pub fn reserve_size(&self) -> u64 {
         self.configured_or_derived_limit(self.reserved_series, 1)
     }
@@ -151,13 +153,14 @@ impl TenantLimits {
 /// How much of a limit a tenant uses in the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitUsage {
-    /// The configuration key.
+    /// The configuration key of the limit, such as `max_series`.
     pub key: String,
-    /// The metric, label set or reserve, if the limit has several.
+    /// The metric, label set or series reserve that the usage refers to, if the limit applies to
+    /// several separately.
     pub scope: String,
-    /// The current usage, in the unit of the limit.
+    /// The tenant's current usage, in the unit of the limit.
     pub used: u64,
-    /// The value of the limit.
+    /// The maximum usage that the limit allows.
     pub limit: u64,
 }
 
@@ -180,18 +183,21 @@ impl LimitTable {
     /// while these are unset, so that a rolling upgrade is not reported as drift.
     pub fn comparable_text(&self) -> String {
         let Self { defaults, overrides } = self;
-        let overrides: Vec<String> =
-            overrides.iter().map(|(tenant, limits)| format!("{tenant}: {}", encode_limits(limits))).collect();
+        let overrides: Vec<String> = overrides
+            .iter()
+            .map(|(tenant, limits)| format!("{tenant}: {}", format_comparable_limits(limits)))
+            .collect();
         format!(
             "LimitTable {{ defaults: {}, overrides: {{{}}} }}",
-            encode_limits(defaults),
+            format_comparable_limits(defaults),
             overrides.join(", ")
         )
     }
 }
 
-/// One tenant's part of [`LimitTable::comparable_text`]. Other versions compute the same text, so its names must not change.
-fn encode_limits(limits: &TenantLimits) -> String {
+/// Formats one tenant's limits for [`LimitTable::comparable_text`]. Nodes of other versions compute
+/// the same text, so the field names in it must not change.
+fn format_comparable_limits(limits: &TenantLimits) -> String {
     let TenantLimits {
         max_series,
         max_series_per_metric,
@@ -253,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unset_keys_do_not_change_the_text_that_older_nodes_compare() {
+    fn unset_newer_limits_are_omitted_from_the_drift_comparison_text() {
         let expected = "LimitTable { defaults: TenantLimits { max_series: 0, max_series_per_metric: 0, \
             max_new_series_per_day: 0, limits_per_label_set: [], max_samples_per_second: 0, max_samples_burst: 0, \
             max_label_names: 0, max_label_name_length: 0, max_label_value_length: 0, max_rule_groups: 2000, \
@@ -263,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn reserves_and_metadata_follow_max_series() {
+    fn reserved_series_and_metadata_limits_are_derived_from_max_series() {
         let sizes = |max_series, reserved_series| {
             let limits = TenantLimits { max_series, reserved_series, ..TenantLimits::default() };
             (limits.reserve_size(), limits.metadata_limit())
@@ -273,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_compared_text_of_set_limits_is_stable() {
+    fn drift_comparison_text_of_configured_limits_is_stable() {
         let limits = TenantLimits {
             max_series: 1,
             max_series_per_metric: 2,

@@ -7,13 +7,13 @@ use crate::regex::{Regex, RegexError};
 /// The comparison operator of a matcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MatchOp {
-    /// `=`
+    /// `=`: the label value equals the string.
     Equal,
-    /// `!=`
+    /// `!=`: the label value differs from the string.
     NotEqual,
-    /// `=~`
+    /// `=~`: the label value matches the regular expression.
     Regex,
-    /// `!~`
+    /// `!~`: the label value does not match the regular expression.
     NotRegex,
 }
 
@@ -44,7 +44,7 @@ impl Matcher {
     pub fn new(name: impl Into<String>, op: MatchOp, value: impl Into<String>) -> Result<Self, RegexError> {
         let value = value.into();
         let regex = match op {
-            MatchOp::Regex | MatchOp::NotRegex => Some(Regex::for_matching(&value)?),
+            MatchOp::Regex | MatchOp::NotRegex => Some(Regex::compile_without_captures(&value)?),
             MatchOp::Equal | MatchOp::NotEqual => None,
         };
         Ok(Self { name: name.into(), op, value, regex })
@@ -55,7 +55,7 @@ impl Matcher {
         Self { name: name.into(), op: MatchOp::Equal, value: value.into(), regex: None }
     }
 
-    /// Returns the label name.
+    /// Returns the name of the label that the matcher tests.
     pub fn name(&self) -> &str {
         &self.name
     }

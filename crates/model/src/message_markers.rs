@@ -1,16 +1,21 @@
-//! Parts of messages that another process matches, because the protocol has no code for them.
+//! Substrings of messages that another process searches for, because the protocol has no error code
+//! for these conditions.
 //!
 //! Nodes, regions and command-line clients of other versions send and match the same texts, so they must not be reworded.
 
-/// A node has no responder for a coordination request, usually because it runs an earlier version.
+/// Marks the error of a node that has no handler for a coordination request, usually because it
+/// runs an earlier version.
 pub const NO_RESPONDER: &str = "answers nothing about";
-/// Precedes the version of a query fragment or partial result that a node cannot decode.
+/// In an error message, precedes the version of a query fragment or partial result that a node
+/// cannot decode.
 pub const UNSUPPORTED_VERSION: &str = " version ";
-/// Follows the number of samples that a node must send before it can be drained.
+/// In a message, follows the number of samples that a node must send by remote write before it can
+/// be drained.
 pub const UNSENT_SAMPLES: &str = " samples to send to remote write";
-/// Marks the notes of the cluster status about replicas that fit on no disk.
+/// Marks the cluster status notices about replicas that fit on no disk.
 pub const WAITING_FOR_SPACE: &str = "waiting for space";
-/// A remote read would return too many samples. Prometheus uses the same words.
+/// Marks the error of a remote read that would return too many samples. Prometheus uses the same
+/// words.
 pub const SAMPLE_LIMIT_EXCEEDED: &str = "exceeded sample limit";
 
 #[cfg(test)]
@@ -18,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn markers_are_those_of_earlier_versions() {
+    fn message_markers_are_unchanged_from_earlier_versions() {
         assert_eq!(NO_RESPONDER, "answers nothing about");
         assert_eq!(UNSUPPORTED_VERSION, " version ");
         assert_eq!(UNSENT_SAMPLES, " samples to send to remote write");

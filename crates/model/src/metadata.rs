@@ -4,27 +4,27 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum MetricKind {
-    /// No type was declared, or it is `untyped`.
+    /// No metric type was declared, or the type is `untyped`.
     #[default]
     Unknown = 0,
-    /// Counter.
+    /// A counter, whose value only increases until it is reset.
     Counter = 1,
-    /// Gauge.
+    /// A gauge, whose value can go up and down.
     Gauge = 2,
-    /// Histogram (classic or native).
+    /// A classic or native histogram.
     Histogram = 3,
-    /// Gauge histogram.
+    /// An OpenMetrics gauge histogram, whose bucket counts can go up and down.
     GaugeHistogram = 4,
-    /// Summary.
+    /// A summary, with precomputed quantiles, a sum and a count.
     Summary = 5,
-    /// Info.
+    /// An OpenMetrics info metric, which exposes text in its labels.
     Info = 6,
-    /// State set.
+    /// An OpenMetrics state set, a group of related boolean values.
     StateSet = 7,
 }
 
 impl MetricKind {
-    /// Returns the name that the HTTP API and OpenMetrics use.
+    /// Returns the name of the metric type in the HTTP API and OpenMetrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -56,12 +56,12 @@ impl MetricKind {
 /// Type, help and unit of one metric family of one tenant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct MetricMetadata {
-    /// The family's name.
+    /// The name of the metric family.
     pub family: String,
-    /// The metric type.
+    /// The metric type that the family declares.
     pub kind: MetricKind,
-    /// The help text.
+    /// The help text of the metric family.
     pub help: String,
-    /// The unit; empty if none was declared.
+    /// The unit of the metric family; empty if none was declared.
     pub unit: String,
 }

@@ -13,10 +13,10 @@ use std::fmt::Write;
 /// `ErrRange`.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum NumberError {
-    /// Not a number at all.
+    /// The text is not a valid number.
     #[error("invalid syntax")]
     Syntax,
-    /// Too large for a float; holds the infinity of its sign.
+    /// The number is too large for a float. Holds the infinity with the number's sign.
     #[error("value out of range")]
     Range(f64),
 }
@@ -144,8 +144,8 @@ fn push_if_non_finite(out: &mut String, value: f64) -> bool {
 /// Appends a finite number in Go's `'e'` layout: `1.5e+21`, `1e-07`.
 fn push_scientific(out: &mut String, value: f64) {
     let (digits, point) = shortest_digits(out, value);
-    for (at, digit) in digits.into_iter().enumerate() {
-        if at == 1 {
+    for (index, digit) in digits.into_iter().enumerate() {
+        if index == 1 {
             out.push('.');
         }
         out.push(char::from(digit));
@@ -161,11 +161,11 @@ fn push_scientific(out: &mut String, value: f64) {
 
 fn push_integer(out: &mut String, value: i64) {
     let mut buffer = [0u8; 20];
-    let mut at = buffer.len();
+    let mut start = buffer.len();
     let mut rest = value.unsigned_abs();
     loop {
-        at -= 1;
-        buffer[at] = b'0' + (rest % 10) as u8;
+        start -= 1;
+        buffer[start] = b'0' + (rest % 10) as u8;
         rest /= 10;
         if rest == 0 {
             break;
@@ -175,7 +175,7 @@ fn push_integer(out: &mut String, value: i64) {
     if value < 0 {
         out.push('-');
     }
-    out.extend(buffer[at..].iter().map(|b| char::from(*b)));
+    out.extend(buffer[start..].iter().map(|b| char::from(*b)));
 }
 
 /// Parses a float like Go's `strconv.ParseFloat(text, 64)`: decimal and hexadecimal floats, `_`
@@ -283,17 +283,17 @@ fn parse_hex_or_separated_float(text: &str) -> Result<f64, NumberError> {
 /// Whether every `_` is between digits, as Go requires. A base prefix counts as a digit.
 fn has_valid_separators(unsigned: &str) -> bool {
     let bytes = unsigned.as_bytes();
-    let mut at = 0;
-    let mut hex = false;
+    let mut start = 0;
+    let mut is_hex = false;
     let mut last = b'^';
     if let [b'0', letter @ (b'b' | b'B' | b'o' | b'O' | b'x' | b'X'), ..] = bytes {
-        (at, last, hex) = (2, b'0', letter.eq_ignore_ascii_case(&b'x'));
+        (start, last, is_hex) = (2, b'0', letter.eq_ignore_ascii_case(&b'x'));
     }
 
-    for byte in &bytes[at..] {
+    for byte in &bytes[start..] {
         last = match byte {
             b'0'..=b'9' => b'0',
-            b'a'..=b'f' | b'A'..=b'F' if hex => b'0',
+            b'a'..=b'f' | b'A'..=b'F' if is_hex => b'0',
             b'_' if last != b'0' => return false,
             b'_' => b'_',
             _ if last == b'_' => return false,
@@ -349,26 +349,28 @@ fn round_to_float(mantissa: u64, exponent: i64, is_truncated: bool) -> f64 {
     }
 
     let shift = mantissa.leading_zeros();
-    let normal = mantissa << shift;
-    // The value is normal × 2^(exponent − shift), its leading bit worth 2^top.
-    let top = exponent - i64::from(shift) + 63;
-    if top > 1023 {
+    let normalized = mantissa << shift;
+    // The value is `normalized` × 2^(`exponent` − `shift`), and its leading bit is worth
+    // 2^`top_exponent`.
+    let top_exponent = exponent - i64::from(shift) + 63;
+    if top_exponent > 1023 {
         return f64::INFINITY;
     }
 
-    // The number of the 64 bits that a float of this magnitude keeps.
-    let kept = if top >= -1022 { 53 } else { 53 + (top + 1022) };
+    // How many of the 64 mantissa bits a float of this magnitude can keep.
+    let kept = if top_exponent >= -1022 { 53 } else { 53 + (top_exponent + 1022) };
     if kept < 0 {
         return 0.0;
     }
 
     let dropped = (64 - kept) as u32;
-    let (high, low) = if dropped == 64 { (0, normal) } else { (normal >> dropped, normal << (64 - dropped)) };
+    let (high, low) =
+        if dropped == 64 { (0, normalized) } else { (normalized >> dropped, normalized << (64 - dropped)) };
     let half = 1u64 << 63;
     let rounds_up = low > half || low == half && (is_truncated || high & 1 == 1);
     let rounded = high + u64::from(rounds_up);
     // For normal floats, the implicit leading bit adds one to the exponent field.
-    let bits = if top >= -1022 { (((top + 1022) as u64) << 52) + rounded } else { rounded };
+    let bits = if top_exponent >= -1022 { (((top_exponent + 1022) as u64) << 52) + rounded } else { rounded };
     f64::from_bits(bits)
 }
 
@@ -491,7 +493,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_layouts_parse_back(bits: u64) {
+        fn floats_round_trip_through_every_text_format(bits: u64) {
             let value = f64::from_bits(bits);
             prop_assume!(!value.is_nan());
             let mut api = String::new();
@@ -502,7 +504,7 @@ mod tests {
         }
 
         #[test]
-        fn hex_floats_are_exact(bits in 1u64..(0x7ff << 52)) {
+        fn hex_floats_are_parsed_exactly(bits in 1u64..(0x7ff << 52)) {
             let value = f64::from_bits(bits);
             let fraction = bits & ((1 << 52) - 1);
             let field = (bits >> 52) as i64;

@@ -15,7 +15,7 @@ pub fn quote(text: &str) -> String {
 /// Appends `text` to `out`, quoted as by [`quote`].
 pub fn push_quoted(out: &mut String, text: &str) {
     out.push('"');
-    text.chars().for_each(|c| push_escaped(out, c, '"', false));
+    text.chars().for_each(|c| push_escaped_char(out, c, '"', false));
     out.push('"');
 }
 
@@ -25,7 +25,7 @@ pub fn push_quoted(out: &mut String, text: &str) {
 pub fn escape_for_terminal(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        if c == ' ' || is_printable(c) { out.push(c) } else { push_escaped(&mut out, c, '"', false) }
+        if c == ' ' || is_printable(c) { out.push(c) } else { push_escaped_char(&mut out, c, '"', false) }
     }
     out
 }
@@ -35,7 +35,7 @@ pub fn quote_bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len() + 2);
     out.push('"');
     for chunk in bytes.utf8_chunks() {
-        chunk.valid().chars().for_each(|c| push_escaped(&mut out, c, '"', false));
+        chunk.valid().chars().for_each(|c| push_escaped_char(&mut out, c, '"', false));
         for byte in chunk.invalid() {
             // Writing into a String cannot fail.
             let _ = write!(out, "\\x{byte:02x}");
@@ -47,22 +47,22 @@ pub fn quote_bytes(bytes: &[u8]) -> String {
 
 /// Returns `c` in single quotes with Go's escapes (`strconv.QuoteRune`).
 pub fn quote_char(c: char) -> String {
-    quote_with(c.encode_utf8(&mut [0; 4]), '\'', false)
+    quote_with_delimiter(c.encode_utf8(&mut [0; 4]), '\'', false)
 }
 
 /// Returns `text` between two `quote` characters. With `ascii`, all non-ASCII characters are
 /// escaped.
-pub fn quote_with(text: &str, quote: char, ascii: bool) -> String {
+pub fn quote_with_delimiter(text: &str, quote: char, ascii: bool) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push(quote);
     for c in text.chars() {
-        push_escaped(&mut out, c, quote, ascii);
+        push_escaped_char(&mut out, c, quote, ascii);
     }
     out.push(quote);
     out
 }
 
-fn push_escaped(out: &mut String, c: char, quote: char, ascii: bool) {
+fn push_escaped_char(out: &mut String, c: char, quote: char, ascii: bool) {
     if matches!(c, ' '..='~') && c != '\\' && c != quote {
         return out.push(c);
     }

@@ -22,12 +22,12 @@ use std::sync::{Arc, LazyLock};
 
 use plan::Plan;
 
-/// The maximum size of a compiled expression in bytes.
+/// The maximum size of a compiled regular expression in bytes.
 const SIZE_LIMIT: usize = 10 << 20;
 /// The maximum size of the cache of a lazy DFA in bytes.
 const DFA_SIZE_LIMIT: usize = 4 << 20;
-/// The engine's nesting limit. Each level that the parser allows can become four: a group, its
-/// alternatives, a repetition and the group around its operand.
+/// The nesting limit of the `regex` crate's engine. Each level that the parser allows can become
+/// four: a group, its alternatives, a repetition and the group around its operand.
 const NEST_LIMIT: u32 = 4 * syntax::MAX_DEPTH as u32;
 
 /// An invalid pattern. The message matches that of Go's `regexp` wherever Go also reports an error.
@@ -41,41 +41,44 @@ impl RegexError {
     }
 }
 
-/// A fully anchored expression. Cloning is cheap.
+/// A fully anchored regular expression. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Regex {
     plan: Arc<Plan>,
-    /// Shared, because a cloned engine would have to rebuild the states of its automaton.
+    /// The compiled regex engine. It is shared, because a clone would have to rebuild the states of
+    /// its automaton.
     engine: Arc<Engine>,
 }
 
 #[derive(Debug)]
 enum Engine {
-    /// The plan needs no engine, and captures were not requested.
+    /// No regex engine was compiled: a fast path decides every match, and captures were not
+    /// requested.
     None,
-    /// An engine for matching only. It is cheaper to compile, because `.*` repeats bytes.
+    /// A byte-based regex engine without captures. It is cheaper to compile, because `.*` repeats
+    /// bytes instead of characters.
     Bytes(regex::bytes::Regex),
-    /// An engine that supports captures.
+    /// A regex engine that supports capture groups.
     Text(regex::Regex),
 }
 
 impl Regex {
     /// Compiles `pattern` anchored at both ends, for matching and captures.
-    pub fn anchored(pattern: &str) -> Result<Self, RegexError> {
+    pub fn compile_anchored(pattern: &str) -> Result<Self, RegexError> {
         let tree = syntax::parse(pattern)?;
         let engine = regex::RegexBuilder::new(&translate::to_anchored_pattern(&tree, false))
             .size_limit(SIZE_LIMIT)
             .dfa_size_limit(DFA_SIZE_LIMIT)
             .nest_limit(NEST_LIMIT)
             .build()
-            .map_err(|error| engine_error(&error, pattern))?;
+            .map_err(|error| convert_compile_error(&error, pattern))?;
         Ok(Self { plan: Arc::new(plan::build_plan(&tree)), engine: Arc::new(Engine::Text(engine)) })
     }
 
-    /// Like [`Regex::anchored`], but only for matching. Patterns that need no engine are not
-    /// compiled, which saves most of the time and allows large sets of literals.
-    /// [`Regex::captures`] always returns `None`.
-    pub fn for_matching(pattern: &str) -> Result<Self, RegexError> {
+    /// Like [`Regex::compile_anchored`], but without capture groups: [`Regex::captures`] always
+    /// returns `None`. Patterns that a fast path can match are not compiled, which saves most of
+    /// the time and allows large sets of literals.
+    pub fn compile_without_captures(pattern: &str) -> Result<Self, RegexError> {
         if let Some(cached) = recent::get(pattern) {
             return Ok(cached);
         }
@@ -98,7 +101,7 @@ impl Regex {
             recent::insert(pattern, &small);
             return Ok(small);
         }
-        build(SIZE_LIMIT, DFA_SIZE_LIMIT).map_err(|error| engine_error(&error, pattern))
+        build(SIZE_LIMIT, DFA_SIZE_LIMIT).map_err(|error| convert_compile_error(&error, pattern))
     }
 
     /// Compiles `pattern` like Go's `regexp.Compile`: it matches anywhere in a text, and `.` does
@@ -113,10 +116,10 @@ impl Regex {
             .dfa_size_limit(DFA_SIZE_LIMIT)
             .nest_limit(NEST_LIMIT)
             .build()
-            .map_err(|error| engine_error(&error, pattern))
+            .map_err(|error| convert_compile_error(&error, pattern))
     }
 
-    /// Whether the whole of `text` matches.
+    /// Whether the whole of `text` matches the regular expression.
     pub fn is_match(&self, text: &str) -> bool {
         match (self.plan.match_without_engine(text), &*self.engine) {
             (Some(is_match), _) => is_match,
@@ -141,7 +144,7 @@ impl Regex {
         self.plan.literal_set()
     }
 
-    /// Returns the prefix of every matching string; empty if none is known.
+    /// Returns a literal prefix that every matching string starts with; empty if none is known.
     pub fn literal_prefix(&self) -> &str {
         self.plan.literal_prefix()
     }
@@ -152,7 +155,7 @@ impl Regex {
     }
 }
 
-fn engine_error(error: &regex::Error, pattern: &str) -> RegexError {
+fn convert_compile_error(error: &regex::Error, pattern: &str) -> RegexError {
     match error {
         regex::Error::CompiledTooBig(_) => RegexError::new("expression too large", pattern),
         other => RegexError(format!("error parsing regexp: {other}")),

@@ -15,10 +15,11 @@ pub use template::Template;
 /// Which label and metric names are valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum NameScheme {
-    /// Any non-empty UTF-8 string.
+    /// A valid name is any non-empty UTF-8 string.
     #[default]
     Utf8,
-    /// ASCII letters, digits and underscores, no leading digit; metric names may hold colons too.
+    /// A valid name has only ASCII letters, digits and underscores, and no leading digit. Metric
+    /// names may also contain colons.
     Legacy,
 }
 
@@ -44,25 +45,26 @@ pub enum Action {
     /// Sets the target label to the expanded replacement when the expression matches.
     #[default]
     Replace,
-    /// Drops label sets whose source does not match.
+    /// Drops label sets whose joined source label values do not match the regex.
     Keep,
-    /// Drops label sets whose source matches.
+    /// Drops label sets whose joined source label values match the regex.
     Drop,
-    /// Drops label sets whose source differs from the target label.
+    /// Drops label sets whose joined source label values differ from the target label's value.
     KeepEqual,
-    /// Drops label sets whose source equals the target label.
+    /// Drops label sets whose joined source label values equal the target label's value.
     DropEqual,
-    /// Sets the target label to the source's MD5 modulo `modulus`.
+    /// Sets the target label to the MD5 hash of the joined source label values, modulo `modulus`.
     HashMod,
-    /// Copies labels whose name matches to the expanded replacement.
+    /// Copies each label whose name matches the regex to the label named by the expanded
+    /// replacement.
     LabelMap,
-    /// Removes labels whose name matches.
+    /// Removes labels whose name matches the regex.
     LabelDrop,
-    /// Removes labels whose name does not match.
+    /// Removes labels whose name does not match the regex.
     LabelKeep,
-    /// Sets the target label to the source in lower case.
+    /// Sets the target label to the joined source label values in lower case.
     Lowercase,
-    /// Sets the target label to the source in upper case.
+    /// Sets the target label to the joined source label values in upper case.
     Uppercase,
 }
 
@@ -94,12 +96,12 @@ impl Action {
         Self::NAMES.iter().find(|(_, action)| *action == self).map_or("", |(name, _)| name)
     }
 
-    fn needs_target(self) -> bool {
-        matches!(self, Self::Replace | Self::HashMod) || self.has_plain_target()
+    fn needs_target_label(self) -> bool {
+        matches!(self, Self::Replace | Self::HashMod) || self.has_literal_target_label()
     }
 
     /// Whether the action's target is a plain label name and it takes no replacement.
-    fn has_plain_target(self) -> bool {
+    fn has_literal_target_label(self) -> bool {
         matches!(self, Self::Lowercase | Self::Uppercase | Self::KeepEqual | Self::DropEqual)
     }
 }
@@ -116,7 +118,7 @@ pub enum RelabelError {
     /// The action name is unknown.
     #[error("unknown relabel action {0:?}")]
     UnknownAction(String),
-    /// `hashmod` without a modulus.
+    /// A `hashmod` rule has no modulus.
     #[error("relabel configuration for hashmod requires non-zero modulus")]
     NoModulus,
     /// The action writes to a target label, but none is configured.
@@ -128,26 +130,27 @@ pub enum RelabelError {
     /// The replacement cannot produce valid label names.
     #[error("{1:?} is invalid 'replacement' for {0} action")]
     BadReplacement(Action, String),
-    /// The action takes no replacement.
+    /// A replacement is set, but the relabel action takes none.
     #[error("'replacement' can not be set for {0} action")]
     ReplacementSet(Action),
-    /// `keepequal` and `dropequal` take two fields only.
+    /// A `keepequal` or `dropequal` rule sets a field other than `source_labels` and
+    /// `target_label`.
     #[error("{0} action requires only 'source_labels' and `target_label`, and no other fields")]
     OnlySourceAndTarget(Action),
-    /// `labeldrop` and `labelkeep` take one field only.
+    /// A `labeldrop` or `labelkeep` rule sets a field other than `regex`.
     #[error("{0} action requires only 'regex', and no other fields")]
     OnlyRegex(Action),
-    /// The expression is not valid.
+    /// The rule's regular expression is invalid.
     #[error(transparent)]
     Regex(#[from] RegexError),
 }
 
-/// A rule as written, with upstream's defaults.
+/// A relabelling rule as configured, with Prometheus's defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelabelConfig {
-    /// Labels whose values are joined to form the source.
+    /// The labels whose values are joined to form the rule's input.
     pub source_labels: Vec<String>,
-    /// The separator between the joined values.
+    /// The separator between the joined source label values.
     pub separator: String,
     /// The regular expression, without anchors.
     pub regex: String,
@@ -155,9 +158,9 @@ pub struct RelabelConfig {
     pub modulus: u64,
     /// The label that is written; for `replace`, a template of its name.
     pub target_label: String,
-    /// The template of the value written.
+    /// The template of the value that the rule writes, such as `$1`.
     pub replacement: String,
-    /// The action to perform.
+    /// The relabel action to perform.
     pub action: Action,
 }
 
@@ -175,9 +178,9 @@ impl Default for RelabelConfig {
     }
 }
 
-/// The default expression.
+/// The default `regex` of a relabelling rule.
 pub const DEFAULT_REGEX: &str = "(.*)";
-/// The default replacement.
+/// The default `replacement` of a relabelling rule.
 pub const DEFAULT_REPLACEMENT: &str = "$1";
 
 /// A validated and compiled relabelling rule.
@@ -204,7 +207,7 @@ impl Rule {
     pub fn new(config: RelabelConfig, scheme: NameScheme) -> Result<Self, RelabelError> {
         validate_config(&config, scheme)?;
         Ok(Self {
-            regex: Regex::anchored(&config.regex)?,
+            regex: Regex::compile_anchored(&config.regex)?,
             target: Template::parse(&config.target_label),
             replacement: Template::parse(&config.replacement),
             scheme,
@@ -266,13 +269,13 @@ impl Rule {
 
         let Some(captures) = self.regex.captures(source) else { return };
         let mut target = String::new();
-        self.target.expand(&captures, &mut target);
+        self.target.expand_captures(&captures, &mut target);
         if !self.scheme.is_valid_label_name(&target) {
             return;
         }
 
         let mut value = String::new();
-        self.replacement.expand(&captures, &mut value);
+        self.replacement.expand_captures(&captures, &mut value);
         labels.set(&target, &value);
     }
 
@@ -283,7 +286,7 @@ impl Rule {
         for (name, value) in &pairs {
             if let Some(captures) = self.regex.captures(name) {
                 let mut new_name = String::new();
-                self.replacement.expand(&captures, &mut new_name);
+                self.replacement.expand_captures(&captures, &mut new_name);
                 labels.set(&new_name, value);
             }
         }
@@ -316,21 +319,21 @@ fn validate_config(config: &RelabelConfig, scheme: NameScheme) -> Result<(), Rel
     if action == Action::HashMod && config.modulus == 0 {
         return Err(RelabelError::NoModulus);
     }
-    if action.needs_target() && target.is_empty() {
+    if action.needs_target_label() && target.is_empty() {
         return Err(RelabelError::NoTarget(action));
     }
 
     let is_target_valid = match action {
         Action::Replace if target.contains('$') => is_valid_name_template(target, scheme),
         Action::Replace | Action::HashMod => scheme.is_valid_label_name(target),
-        _ => !action.has_plain_target() || scheme.is_valid_label_name(target),
+        _ => !action.has_literal_target_label() || scheme.is_valid_label_name(target),
     };
     if !is_target_valid {
         return Err(RelabelError::BadTarget(action, target.clone()));
     }
 
     let has_default_replacement = config.replacement == DEFAULT_REPLACEMENT;
-    if action.has_plain_target() && !has_default_replacement {
+    if action.has_literal_target_label() && !has_default_replacement {
         return Err(RelabelError::ReplacementSet(action));
     }
     if action == Action::LabelMap && !is_valid_name_template(&config.replacement, scheme) {
@@ -357,30 +360,31 @@ fn is_valid_name_template(template: &str, scheme: NameScheme) -> bool {
         return !template.is_empty();
     }
 
-    // As upstream's `relabelTargetLegacy`: words, `$name` and `${name}`, not starting with a digit.
+    // Like Prometheus's `relabelTargetLegacy`, allow word characters, `$name` and `${name}`, but no
+    // leading digit.
     let is_word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     let bytes = template.as_bytes();
-    let mut at = 0;
-    while at < bytes.len() {
-        if bytes[at] != b'$' {
-            if !is_word(bytes[at]) || (at == 0 && bytes[at].is_ascii_digit()) {
+    let mut offset = 0;
+    while offset < bytes.len() {
+        if bytes[offset] != b'$' {
+            if !is_word(bytes[offset]) || (offset == 0 && bytes[offset].is_ascii_digit()) {
                 return false;
             }
-            at += 1;
+            offset += 1;
             continue;
         }
 
-        at += 1;
-        let braced = bytes.get(at) == Some(&b'{');
-        at += usize::from(braced);
-        let start = at;
-        while at < bytes.len() && is_word(bytes[at]) {
-            at += 1;
+        offset += 1;
+        let braced = bytes.get(offset) == Some(&b'{');
+        offset += usize::from(braced);
+        let start = offset;
+        while offset < bytes.len() && is_word(bytes[offset]) {
+            offset += 1;
         }
-        if at == start || (braced && bytes.get(at) != Some(&b'}')) {
+        if offset == start || (braced && bytes.get(offset) != Some(&b'}')) {
             return false;
         }
-        at += usize::from(braced);
+        offset += usize::from(braced);
     }
     !bytes.is_empty()
 }
@@ -390,7 +394,7 @@ fn to_simple_lowercase(c: char) -> char {
     let mut lower = c.to_lowercase();
     match (lower.next(), lower.next()) {
         (Some(only), None) => only,
-        // Only İ has a longer lower case; its simple mapping is i.
+        // Only İ has a lower case of several characters; its single-character mapping is i.
         (Some(first), _) => first,
         (None, _) => c,
     }

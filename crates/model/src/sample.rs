@@ -18,19 +18,19 @@ pub fn is_stale(value: f64) -> bool {
 /// One float sample: milliseconds since the epoch, and a value of any bit pattern.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Sample {
-    /// Milliseconds since 1970-01-01 UTC.
+    /// The sample's timestamp in milliseconds since 1970-01-01 UTC.
     pub timestamp: i64,
-    /// The value; NaN payloads and −0 are kept.
+    /// The sample's value. NaN payloads and −0 are preserved.
     pub value: f64,
 }
 
 /// An exemplar: labels such as a trace id, a value and a timestamp.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Exemplar {
-    /// The exemplar's own labels.
+    /// The exemplar's own labels, such as a trace id.
     pub labels: Labels,
-    /// The observed value.
+    /// The value that the exemplar observed.
     pub value: f64,
-    /// Milliseconds since 1970-01-01 UTC.
+    /// The exemplar's timestamp in milliseconds since 1970-01-01 UTC.
     pub timestamp: i64,
 }

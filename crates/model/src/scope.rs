@@ -2,7 +2,7 @@
 
 use crate::Labels;
 
-/// The region of a series. It is added on read and never stored.
+/// The label that holds the region of a series. It is added on read and never stored.
 pub const REGION_LABEL: &str = "__region__";
 /// The name that replaces [`REGION_LABEL`] in the output of a global rule.
 pub const SOURCE_REGION_LABEL: &str = "source_region";

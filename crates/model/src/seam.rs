@@ -4,8 +4,8 @@
 //! |---|---|---|
 //! | [`SeriesSource`] | `engine` (selectors), `query` (label calls) | `storage` snapshots, merges of them in `query`, [`fake::MemorySource`] |
 //! | [`SampleSink`] | `scrape`, `api` (remote write) | `ingest`, [`fake::RecordingSink`] |
-//! | [`ShardWriter`] | `ingest` | `replication` (this node's leaders), later `rpc` (other nodes) |
-//! | [`ShardReader`] | `query` | `replication` (this node's replicas), later `rpc` |
+//! | [`ShardWriter`] | `ingest` | `replication` |
+//! | [`ShardReader`] | `query` | `replication`, and `query` for federation |
 //! | [`FragmentRunner`] | `rpc` (for other nodes) | `query` |
 //! | [`MemoryAccount`] | [`QueryBudget`] | `query` |
 //! | [`Clock`] | all crates | [`SystemClock`], [`fake::ManualClock`] |
@@ -37,7 +37,7 @@ pub use cluster::{
     ClusterStatus, ClusterView, MemberStatus, MoveStatus, PlannedMove, ReplicaStatus, ReplicaView,
     ShardStatus,
 };
-pub use delta::{ADMITTED_LATE, DELTA_RECEIPTS, DeltaOrigin, visible_start};
+pub use delta::{ADMITTED_LATE, DELTA_RECEIPTS, DeltaOrigin, user_visible_start_timestamp};
 pub use fence::{Fence, FencingToken};
 pub use ha::{HaConfig, HaFailover, HaPairStatus, HaReplica};
 pub use read::{
@@ -53,7 +53,7 @@ pub use windows::Windows;
 pub use write::{
     BatchSeries, Counts, DecodeLabels, LabelResolver, MAX_ENTRY_BYTES, RejectReason, RunningTotal,
     SampleSink, ScrapeMark, ShardBatch, ShardReport, ShardSeries, ShardWriteError, ShardWriter,
-    WeakSeriesRef, WriteBatch, WriteOrigin, WriteReport, decode_canonical,
+    WeakSeriesRef, WriteBatch, WriteOrigin, WriteReport, decode_canonical_labels,
 };
 
 /// A boxed future, so that traits with async methods stay object-safe and free of a runtime.

@@ -43,7 +43,7 @@ impl StringList {
         self.spans.iter().map(|span| &self.buffer[span.clone()])
     }
 
-    /// Appends `text`.
+    /// Appends `text` to the list.
     #[inline]
     pub fn push(&mut self, text: &str) {
         self.spans.push(self.buffer.len()..self.buffer.len() + text.len());
@@ -91,8 +91,8 @@ impl From<&StringList> for Vec<String> {
 pub struct StringSet {
     /// The strings in insertion order, which is usually a few sorted runs.
     texts: StringList,
-    /// Hashes and positions, so that the table can grow without reading the strings. Entries are
-    /// small, so that it stays in the CPU cache.
+    /// A hash table of (hash, index into `texts`) entries. Storing the hash lets the table grow
+    /// without reading the strings, and small entries keep it in the CPU cache.
     table: HashTable<(u32, u32)>,
     hasher: DefaultHashBuilder,
 }
@@ -111,8 +111,10 @@ impl StringSet {
     /// Returns the first `limit` (0 = all) strings in ascending order.
     pub fn into_sorted(self, limit: usize) -> StringList {
         let StringList { buffer, mut spans } = self.texts;
-        // The stable sort merges the runs.
-        spans.sort_by(|a, b| compare_by_words(&buffer.as_bytes()[a.clone()], &buffer.as_bytes()[b.clone()]));
+        // The stable sort is fast here, because it merges the already sorted runs.
+        spans.sort_by(|a, b| {
+            compare_eight_bytes_at_a_time(&buffer.as_bytes()[a.clone()], &buffer.as_bytes()[b.clone()])
+        });
         if limit > 0 {
             spans.truncate(limit);
         }
@@ -122,7 +124,7 @@ impl StringSet {
 
 /// Compares byte strings a word at a time, which is faster than calling `memcmp` for short strings.
 #[inline]
-fn compare_by_words(mut a: &[u8], mut b: &[u8]) -> Ordering {
+fn compare_eight_bytes_at_a_time(mut a: &[u8], mut b: &[u8]) -> Ordering {
     while let Some(((a_word, a_rest), (b_word, b_rest))) = a.split_first_chunk().zip(b.split_first_chunk()) {
         if a_word != b_word {
             return u64::from_be_bytes(*a_word).cmp(&u64::from_be_bytes(*b_word));

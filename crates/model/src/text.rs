@@ -6,18 +6,18 @@ use std::borrow::Cow;
 /// An error from decoding a text file. The message says how to fix the file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// The file has another encoding or is corrupt.
+    /// The file is not UTF-8: it has another encoding or is corrupt.
     #[error("line {line} is not UTF-8 (byte 0x{byte:02X}): save the file as UTF-8")]
     NotUtf8 {
-        /// The line number, starting at 1.
+        /// The line of the first invalid byte, starting at 1.
         line: usize,
-        /// The first invalid byte.
+        /// The first byte that is not valid UTF-8.
         byte: u8,
     },
     /// The file has a UTF-16 byte-order mark but is not valid UTF-16.
     #[error("line {line} is not valid UTF-16 despite the byte-order mark: save the file as UTF-8")]
     NotUtf16 {
-        /// The line number, starting at 1.
+        /// The line of the invalid UTF-16 sequence, starting at 1.
         line: usize,
     },
     /// The file contains a zero byte, which does not occur in text.
@@ -25,7 +25,7 @@ pub enum TextError {
         "line {line} has a zero byte: the file may be UTF-16 without a byte-order mark; save it as UTF-8"
     )]
     Zero {
-        /// The line number, starting at 1.
+        /// The line of the zero byte, starting at 1.
         line: usize,
     },
 }
@@ -39,14 +39,17 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
             let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
             let text = std::str::from_utf8(bytes).map_err(|error| {
                 let at = error.valid_up_to();
-                TextError::NotUtf8 { line: line_at(bytes, at), byte: bytes.get(at).copied().unwrap_or(0) }
+                TextError::NotUtf8 {
+                    line: line_number_at(bytes, at),
+                    byte: bytes.get(at).copied().unwrap_or(0),
+                }
             });
             Cow::Borrowed(text?)
         }
     };
 
     match text.find('\0') {
-        Some(at) => Err(TextError::Zero { line: line_at(text.as_bytes(), at) }),
+        Some(at) => Err(TextError::Zero { line: line_number_at(text.as_bytes(), at) }),
         None => Ok(text),
     }
 }
@@ -59,18 +62,20 @@ fn decode_utf16(bytes: &[u8], read: fn([u8; 2]) -> u16) -> Result<String, TextEr
     });
     let mut text = String::with_capacity(bytes.len() / 2);
     for decoded in char::decode_utf16(units) {
-        text.push(decoded.map_err(|_| TextError::NotUtf16 { line: line_at(text.as_bytes(), text.len()) })?);
+        text.push(
+            decoded.map_err(|_| TextError::NotUtf16 { line: line_number_at(text.as_bytes(), text.len()) })?,
+        );
     }
     Ok(text)
 }
 
-fn line_at(text: &[u8], offset: usize) -> usize {
+fn line_number_at(text: &[u8], offset: usize) -> usize {
     1 + text[..offset].iter().filter(|byte| **byte == b'\n').count()
 }
 
 /// Replaces the password of each URL in `text` with `xxxxx`, including URLs that are escaped as
 /// parameters of another URL.
-pub fn without_passwords(text: &str) -> Cow<'_, str> {
+pub fn mask_url_passwords(text: &str) -> Cow<'_, str> {
     // The scheme separator, the terminators of the authority, and the `:` and `@` delimiters, in
     // plain and in escaped form.
     const PLAIN: (&str, &[&str], &str, &str) = ("://", &["/", "?", "#", " ", "\"", "'"], ":", "@");
@@ -80,7 +85,7 @@ pub fn without_passwords(text: &str) -> Cow<'_, str> {
     let mut text = Cow::Borrowed(text);
     for (scheme_separator, terminators, colon, at_sign) in [PLAIN, ESCAPED] {
         let mut from = 0;
-        // Offsets stay valid, because only ASCII characters change.
+        // Offsets in the lower-case copy are valid in `text`, because only ASCII characters change.
         let mut lower = text.to_ascii_lowercase();
         while let Some(offset) = lower[from..].find(scheme_separator) {
             from += offset + scheme_separator.len();
@@ -130,12 +135,12 @@ mod tests {
                 "http://h/probe?target=https%3A%2F%2Fu%3Axxxxx%40site%2F%3Fq&x=1",
             ),
         ] {
-            assert_eq!(without_passwords(text), want);
+            assert_eq!(mask_url_passwords(text), want);
         }
     }
 
     #[test]
-    fn utf8_and_marked_utf16_are_decoded_and_others_rejected() {
+    fn only_utf8_and_utf16_with_byte_order_mark_are_decoded() {
         let utf16 = |text: &str, write: fn(u16) -> [u8; 2]| -> Vec<u8> {
             std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(write).collect()
         };

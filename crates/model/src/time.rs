@@ -7,9 +7,9 @@
 /// windows are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TimeRange {
-    /// Exclusive lower bound, ms.
+    /// The exclusive start of the time range, in ms.
     pub after: i64,
-    /// Inclusive upper bound, ms.
+    /// The inclusive end of the time range, in ms.
     pub until: i64,
 }
 
@@ -31,7 +31,7 @@ impl TimeRange {
 /// The evaluation times of a query: `start`, `start + step`, …, `count` of them. An instant query has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct StepGrid {
-    /// First evaluation time, ms.
+    /// The first evaluation time of the query, in ms.
     pub start: i64,
     /// The time between evaluations in ms; positive even if `count` is 1.
     pub step: i64,
@@ -67,21 +67,22 @@ impl StepGrid {
 /// An error from parsing a duration. The messages are those of Prometheus's `model.ParseDuration`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// The string is empty.
+    /// The duration string is empty.
     #[error("empty duration string")]
     Empty,
     /// The string is not a sequence of numbers with units, from the largest unit to the smallest.
     #[error("not a valid duration string: {0:?}")]
     Invalid(String),
-    /// The string has an unknown unit.
+    /// The duration has an unknown unit.
     #[error("unknown unit {0:?} in duration {1:?}")]
     Unit(String, String),
-    /// More than 2^63 ns, about 292 years.
+    /// The duration exceeds 2^63 ns, about 292 years.
     #[error("duration out of range")]
     Range,
 }
 
-/// Units from largest to smallest, in ms; a year always has 365 days.
+/// The duration units from largest to smallest, with their lengths in ms. A year always has 365
+/// days.
 const UNITS: [(&str, u64); 7] = [
     ("y", 365 * 86_400_000),
     ("w", 7 * 86_400_000),
@@ -176,19 +177,19 @@ pub fn format_duration(ms: i64) -> String {
 /// A calendar date and time of day in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CivilTime {
-    /// The year; proleptic Gregorian, 0 is 1 BC.
+    /// The year in the proleptic Gregorian calendar; 0 is 1 BC.
     pub year: i64,
     /// The month, 1 to 12.
     pub month: u8,
     /// The day of the month, 1 to 31.
     pub day: u8,
-    /// The hour, 0 to 23.
+    /// The hour of the day, 0 to 23.
     pub hour: u8,
-    /// The minute, 0 to 59.
+    /// The minute of the hour, 0 to 59.
     pub minute: u8,
-    /// The second, 0 to 59.
+    /// The second of the minute, 0 to 59.
     pub second: u8,
-    /// The millisecond, 0 to 999.
+    /// The millisecond of the second, 0 to 999.
     pub millisecond: u16,
     /// The day of the week; 0 = Sunday.
     pub weekday: u8,
@@ -298,24 +299,24 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
         return None;
     }
 
-    let mut at = 19;
+    let mut offset = 19;
     let mut millis = 0;
-    if matches!(bytes.get(at), Some(b'.' | b',')) {
-        let digits = bytes[at + 1..].iter().take_while(|b| b.is_ascii_digit()).count();
+    if matches!(bytes.get(offset), Some(b'.' | b',')) {
+        let digits = bytes[offset + 1..].iter().take_while(|b| b.is_ascii_digit()).count();
         if digits == 0 {
             return None;
         }
         for i in 0..3 {
-            millis = millis * 10 + if i < digits { i64::from(bytes[at + 1 + i] - b'0') } else { 0 };
+            millis = millis * 10 + if i < digits { i64::from(bytes[offset + 1 + i] - b'0') } else { 0 };
         }
-        at += 1 + digits;
+        offset += 1 + digits;
     }
 
-    let offset_minutes = match bytes.get(at..)? {
+    let offset_minutes = match bytes.get(offset..)? {
         [b'Z'] => 0,
         [sign @ (b'+' | b'-'), _, _, b':', _, _] => {
-            let hours = number(at + 1, at + 3)?;
-            let minutes = number(at + 4, at + 6)?;
+            let hours = number(offset + 1, offset + 3)?;
+            let minutes = number(offset + 4, offset + 6)?;
             if hours > 24 || minutes > 60 {
                 return None;
             }
@@ -405,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_printed_as_upstream() {
+    fn durations_are_formatted_as_in_prometheus() {
         for (ms, text) in [
             (0, "0s"),
             (324, "324ms"),
@@ -456,12 +457,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn duration_texts_parse_back(ms in 0i64..=MAX_DURATION_MS as i64) {
+        fn formatted_durations_round_trip(ms in 0i64..=MAX_DURATION_MS as i64) {
             prop_assert_eq!(parse_duration(&format_duration(ms)), Ok(ms));
         }
 
         #[test]
-        fn rfc3339_texts_parse_back(ms in -62_135_596_800_000i64..253_402_300_800_000) {
+        fn formatted_rfc3339_times_round_trip(ms in -62_135_596_800_000i64..253_402_300_800_000) {
             prop_assert_eq!(parse_rfc3339(&format_rfc3339(ms)), Some(ms));
         }
     }

@@ -16,11 +16,11 @@ pub enum VarintError {
 pub fn read(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
     match bytes.first() {
         Some(&byte) if byte < 0x80 => Ok((u64::from(byte), 1)),
-        _ => read_multi_byte(bytes),
+        _ => read_multi_byte_varint(bytes),
     }
 }
 
-fn read_multi_byte(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
+fn read_multi_byte_varint(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
     let mut value = 0;
     for (index, &byte) in bytes.iter().enumerate() {
         if index == 9 && byte > 1 {
@@ -47,8 +47,9 @@ pub fn push(out: &mut Vec<u8>, mut value: u64) {
 /// Decodes the first `len` (at most 8) bytes as a little-endian integer, for integers whose length
 /// is stored elsewhere.
 #[inline]
-pub fn read_sized(bytes: &[u8], len: usize) -> Option<u64> {
-    // A variable-length copy compiles to a function call and stalls the following load.
+pub fn read_le_uint(bytes: &[u8], len: usize) -> Option<u64> {
+    // Load a whole word and mask it if possible: a variable-length copy compiles to a function call
+    // and stalls the following load.
     match bytes.first_chunk() {
         Some(word) if len < 8 => Some(u64::from_le_bytes(*word) & ((1 << (8 * len)) - 1)),
         _ => Some(bytes.get(..len)?.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte))),
@@ -57,7 +58,7 @@ pub fn read_sized(bytes: &[u8], len: usize) -> Option<u64> {
 
 /// Appends the lowest `len` (at most 8) bytes of `value`, little endian.
 #[inline]
-pub fn push_sized(out: &mut Vec<u8>, value: u64, len: usize) {
+pub fn push_le_uint(out: &mut Vec<u8>, value: u64, len: usize) {
     let end = out.len() + len;
     out.extend_from_slice(&value.to_le_bytes());
     out.truncate(end);
@@ -80,17 +81,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sized_integers_round_trip_with_trailing_bytes() {
+    fn little_endian_integers_round_trip_with_trailing_bytes() {
         for (len, following) in (0..=8).flat_map(|len| [(len, 0), (len, 9)]) {
             let mut bytes = Vec::new();
-            push_sized(&mut bytes, 0x0807_0605_0403_0201, len);
+            push_le_uint(&mut bytes, 0x0807_0605_0403_0201, len);
             assert_eq!(bytes, [1, 2, 3, 4, 5, 6, 7, 8][..len]);
             let mut word = [0; 8];
             word[..len].copy_from_slice(&bytes);
             bytes.resize(len + following, 0xff);
-            assert_eq!(read_sized(&bytes, len), Some(u64::from_le_bytes(word)));
+            assert_eq!(read_le_uint(&bytes, len), Some(u64::from_le_bytes(word)));
         }
-        assert_eq!(read_sized(&[1, 2], 3), None);
+        assert_eq!(read_le_uint(&[1, 2], 3), None);
     }
 
     #[test]

@@ -12,9 +12,9 @@ const KEY_LABEL: &str = "__watermark__";
 /// The progress of an aggregation, as retention needs it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watermark {
-    /// The outputs of all inputs before this time are stored, ms.
+    /// The time in ms before which all inputs have been aggregated and the outputs stored.
     pub until: i64,
-    /// The metrics that rules write, which never expire as inputs.
+    /// The names of the metrics that rules write. They never expire as inputs of the aggregation.
     pub protected_names: BTreeSet<String>,
 }
 
@@ -37,7 +37,7 @@ impl Watermark {
         bytes
     }
 
-    /// The inverse of [`Self::encode`].
+    /// Decodes a watermark that [`Self::encode`] wrote. Returns `None` if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (until, names) = bytes.split_first_chunk()?;
         let names =

@@ -1,19 +1,20 @@
-//! Parts of an Alertmanager configuration: the contents of an `AlertmanagerConfig`, restricted to the alerts
-//! of its namespace.
+//! Converts an `AlertmanagerConfig` object to sections of an Alertmanager configuration, restricted
+//! to the alerts of the object's namespace.
 
 use serde_json::{Map, Value, json};
 
 use crate::Object;
 use crate::convert::{Converter, is_unset};
 
-/// The keys whose values are lists of `{key, value}` in objects, but maps in `alertmanager.yml`.
+/// The keys whose values are lists of `{key, value}` in `AlertmanagerConfig` objects, but maps in
+/// `alertmanager.yml`.
 const KEY_VALUE_LIST_KEYS: [&str; 3] = ["custom_fields", "details", "headers"];
 /// The keys of integrations that have a different name in `alertmanager.yml`.
 const RENAMED_KEYS: [(&str, &str); 3] =
     [("pager_duty_image_configs", "images"), ("pager_duty_link_configs", "links"), ("url_secret", "url")];
 /// The keys of integrations whose URL can come from a secret, which often ends with a newline.
 const URL_KEYS: [&str; 3] = ["api_url", "url", "webhook_url"];
-/// The known fields of a route.
+/// The fields that a route of an `AlertmanagerConfig` may have.
 const ROUTE_FIELDS: [&str; 10] = [
     "activeTimeIntervals",
     "continue",
@@ -29,7 +30,10 @@ const ROUTE_FIELDS: [&str; 10] = [
 const MATCHER_FIELDS: [&str; 4] = ["matchType", "name", "regex", "value"];
 
 /// Returns the sections that `object` adds to the Alertmanager configuration.
-pub(crate) fn convert_config(object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
+pub(crate) fn convert_alertmanager_config(
+    object: &Object,
+    converter: &Converter<'_>,
+) -> Result<Value, String> {
     let spec = &object.spec;
     let list = |key: &str| spec[key].as_array().into_iter().flatten();
     let namespace_matcher = format!("namespace={}", quote_value(&object.namespace));
@@ -51,7 +55,8 @@ pub(crate) fn convert_config(object: &Object, converter: &Converter<'_>) -> Resu
     let mut route_matchers = convert_matchers(&spec["route"]["matchers"])?;
     route_matchers.push(namespace_matcher);
     top_route["matchers"] = json!(route_matchers);
-    // Routes of other objects may match the same alerts.
+    // Force `continue: true`, because the routes of other `AlertmanagerConfig` objects may match
+    // the same alerts.
     top_route["continue"] = json!(true);
     parts["route"] = top_route;
 
@@ -140,11 +145,11 @@ fn convert_receiver(from: &Value, object: &Object, converter: &Converter<'_>) ->
     let mut receiver = Map::new();
     receiver.insert("name".into(), qualified_name(&from["name"], object));
     for (key, originals) in from.as_object().into_iter().flatten().filter(|(key, _)| *key != "name") {
-        let Some((key, mut integrations)) = converter.convert_entry(key, originals)? else { continue };
+        let Some((key, mut integrations)) = converter.convert_field(key, originals)? else { continue };
         for (index, integration) in integrations.as_array_mut().into_iter().flatten().enumerate() {
             let Some(integration) = integration.as_object_mut() else { continue };
             rename_integration_fields(integration, &key);
-            adjust_integration(integration, &originals[index], &key);
+            apply_operator_integration_fixups(integration, &originals[index], &key);
         }
         receiver.insert(key, integrations);
     }
@@ -182,14 +187,14 @@ fn rename_integration_fields(map: &mut Map<String, Value>, kind: &str) {
 
 /// Applies the operator's conversions that go beyond renaming. `original` is the integration as it
 /// appears in the object.
-fn adjust_integration(map: &mut Map<String, Value>, original: &Value, kind: &str) {
+fn apply_operator_integration_fixups(map: &mut Map<String, Value>, original: &Value, kind: &str) {
     for key in URL_KEYS {
         if let Some(Value::String(url)) = map.get_mut(key) {
             *url = url.trim().to_owned();
         }
     }
 
-    // A secret takes precedence over a file.
+    // A value from a Kubernetes Secret takes precedence over the corresponding `*_file` setting.
     for key in ["bot_token", "token", "user_key"] {
         if map.contains_key(key) {
             map.remove(&format!("{key}_file"));
@@ -197,7 +202,8 @@ fn adjust_integration(map: &mut Map<String, Value>, original: &Value, kind: &str
     }
 
     if kind == "email_configs" {
-        // An empty `html` disables that part.
+        // Keep an empty `html` or `text` field, because an empty `html` disables the HTML part of
+        // the email.
         for key in ["html", "text"].into_iter().filter(|key| original[key] == "") {
             map.insert(key.into(), "".into());
         }

@@ -5,7 +5,8 @@ use serde_json::{Map, Value};
 
 use crate::secrets::{SecretKind, Secrets};
 
-/// The keys that have a different name in configuration files.
+/// The keys whose name in Prometheus or Alertmanager configuration files is not simply the
+/// snake-case form of the Kubernetes field name.
 const RENAMED_KEYS: [(&str, &str); 12] = [
     ("bearer_token_secret", "bearer_token"),
     ("digital_ocean_sd_configs", "digitalocean_sd_configs"),
@@ -23,7 +24,7 @@ const RENAMED_KEYS: [(&str, &str); 12] = [
 /// The keys of maps whose entries are named by users, and so are not converted to snake case.
 const USER_NAMED_MAP_KEYS: [&str; 6] =
     ["attributes", "endpoint_params", "labels", "node_meta", "params", "proxy_connect_header"];
-/// Keys whose values are converted to lower case.
+/// The configuration keys whose values are converted to lower case.
 const LOWER_CASE_KEYS: [&str; 6] =
     ["action", "availability", "thread_by_date", "metric_name_validation_scheme", "role", "scheme"];
 
@@ -36,8 +37,8 @@ pub(crate) struct Converter<'a> {
 }
 
 impl Converter<'_> {
-    /// Converts those of `keys` that are set in `from`, and inserts them under their names in
-    /// configuration files.
+    /// Converts the fields listed in `keys` that are set in `from`, and inserts them into `into`
+    /// under their configuration file names.
     pub(crate) fn copy_fields(
         &self,
         from: &Value,
@@ -45,15 +46,16 @@ impl Converter<'_> {
         into: &mut Map<String, Value>,
     ) -> Result<(), String> {
         for key in keys {
-            if let Some((name, value)) = self.convert_entry(key, &from[*key])? {
+            if let Some((name, value)) = self.convert_field(key, &from[*key])? {
                 into.insert(name, value);
             }
         }
         Ok(())
     }
 
-    /// Converts a key and its value. Returns `None` if the value is unset.
-    pub(crate) fn convert_entry(&self, key: &str, value: &Value) -> Result<Option<(String, Value)>, String> {
+    /// Converts a field of a Kubernetes object to a configuration key and value. Returns `None` if
+    /// the value is unset.
+    pub(crate) fn convert_field(&self, key: &str, value: &Value) -> Result<Option<(String, Value)>, String> {
         let name = to_snake_case(key);
         let name = RENAMED_KEYS.iter().find(|(from, _)| *from == name).map_or(name, |(_, to)| (*to).into());
         if !self.allow_files && (name.ends_with("_file") || name == "files") && !is_unset(value) {
@@ -93,7 +95,7 @@ impl Converter<'_> {
                     return Ok(text);
                 }
                 let entries =
-                    map.iter().filter_map(|(key, value)| self.convert_entry(key, value).transpose());
+                    map.iter().filter_map(|(key, value)| self.convert_field(key, value).transpose());
                 Ok(Value::Object(entries.collect::<Result<_, String>>()?))
             }
             other => Ok(other.clone()),
@@ -182,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities_become_numbers() {
+    fn kubernetes_quantities_are_parsed_as_numbers() {
         for text in ["1.1", "1100m", "+1100000u", "11e-1", "0.0011k", ".11E1"] {
             assert_eq!(parse_quantity(text), Some(1.1), "{text}");
         }

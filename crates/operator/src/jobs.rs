@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 use crate::Object;
 use crate::convert::Converter;
 use crate::relabel::{
-    convert_relabelings, copy_label, copy_label_if_set, drop_terminated_pods, format_selector, keep_matching,
-    sanitize_label_name, save_job_name, selector_rules, set_label,
+    convert_relabelings, copy_label_if_set_rule, copy_label_rule, drop_terminated_pods_rule, format_selector,
+    keep_matching_targets_rule, sanitize_label_name, save_job_name_rule, selector_rules, set_label_rule,
 };
 
 /// The fields that configure the HTTP client and its authentication, in any kind of object.
@@ -61,12 +61,12 @@ pub(crate) fn convert_service_monitor(
         _ => ("endpoints", "__meta_kubernetes_endpoint"),
     };
 
-    let mut jobs = endpoint_jobs(object, converter, "endpoints", role, |endpoint, rules| {
+    let mut jobs = build_endpoint_jobs(object, converter, "endpoints", role, |endpoint, rules| {
         if !has_role_selector(spec) {
             rules.extend(selector_rules(&spec["selector"], "service")?);
         }
         if let Some(port) = non_empty_text(&endpoint["port"]) {
-            rules.push(keep_matching(&format!("{prefix}_port_name"), &port));
+            rules.push(keep_matching_targets_rule(&format!("{prefix}_port_name"), &port));
         } else {
             rules.extend(container_port_rule(&endpoint["targetPort"]));
         }
@@ -84,10 +84,10 @@ pub(crate) fn convert_service_monitor(
             ("pod_name", "pod"),
             ("pod_container_name", "container"),
         ] {
-            rules.push(copy_label(&format!("__meta_kubernetes_{source}"), label));
+            rules.push(copy_label_rule(&format!("__meta_kubernetes_{source}"), label));
         }
         if endpoint["filterRunning"] != json!(false) {
-            rules.push(drop_terminated_pods());
+            rules.push(drop_terminated_pods_rule());
         }
 
         add_target_label_rules(&spec["targetLabels"], "service", rules);
@@ -110,9 +110,9 @@ pub(crate) fn convert_service_monitor(
 /// Returns a job for each endpoint of a `PodMonitor`.
 pub(crate) fn convert_pod_monitor(object: &Object, converter: &Converter<'_>) -> Result<Vec<Value>, String> {
     let spec = &object.spec;
-    endpoint_jobs(object, converter, "podMetricsEndpoints", "pod", |endpoint, rules| {
+    build_endpoint_jobs(object, converter, "podMetricsEndpoints", "pod", |endpoint, rules| {
         if endpoint["filterRunning"] != json!(false) {
-            rules.push(drop_terminated_pods());
+            rules.push(drop_terminated_pods_rule());
         }
         if !has_role_selector(spec) {
             rules.extend(selector_rules(&spec["selector"], "pod")?);
@@ -120,9 +120,11 @@ pub(crate) fn convert_pod_monitor(object: &Object, converter: &Converter<'_>) ->
 
         let number = non_empty_text(&endpoint["portNumber"]).filter(|number| number != "0");
         rules.extend(match (non_empty_text(&endpoint["port"]), number) {
-            (Some(name), _) => Some(keep_matching("__meta_kubernetes_pod_container_port_name", &name)),
+            (Some(name), _) => {
+                Some(keep_matching_targets_rule("__meta_kubernetes_pod_container_port_name", &name))
+            }
             (None, Some(number)) => {
-                Some(keep_matching("__meta_kubernetes_pod_container_port_number", &number))
+                Some(keep_matching_targets_rule("__meta_kubernetes_pod_container_port_number", &number))
             }
             (None, None) => container_port_rule(&endpoint["targetPort"]),
         });
@@ -130,10 +132,10 @@ pub(crate) fn convert_pod_monitor(object: &Object, converter: &Converter<'_>) ->
         for (source, label) in
             [("namespace", "namespace"), ("pod_container_name", "container"), ("pod_name", "pod")]
         {
-            rules.push(copy_label(&format!("__meta_kubernetes_{source}"), label));
+            rules.push(copy_label_rule(&format!("__meta_kubernetes_{source}"), label));
         }
         add_target_label_rules(&spec["podTargetLabels"], "pod", rules);
-        rules.push(set_label("job", &format!("{}/{}", object.namespace, object.name)));
+        rules.push(set_label_rule("job", &format!("{}/{}", object.namespace, object.name)));
         add_job_label_rule(spec, "pod", rules);
         Ok(())
     })
@@ -169,9 +171,9 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
     }
     job.insert("params".into(), Value::Object(params));
 
-    let mut rules = vec![save_job_name()];
+    let mut rules = vec![save_job_name_rule()];
     if let Some(name) = non_empty_text(&spec["jobName"]) {
-        rules.push(set_label("job", &name));
+        rules.push(set_label_rule("job", &name));
     }
 
     let static_config = &spec["targets"]["staticConfig"];
@@ -183,7 +185,7 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
             "static_configs".into(),
             json!([{ "targets": static_config["static"], "labels": labels }]),
         );
-        rules.push(copy_label("__address__", "__param_target"));
+        rules.push(copy_label_rule("__address__", "__param_target"));
     } else if ingress.is_object() {
         rules.extend(selector_rules(&ingress["selector"], "ingress")?);
         job.insert("kubernetes_sd_configs".into(), kubernetes_sd_configs(object, ingress, "ingress")?);
@@ -191,21 +193,21 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
             "source_labels": ["__meta_kubernetes_ingress_scheme", "__address__", "__meta_kubernetes_ingress_path"],
             "regex": "(.+);(.+);(.+)", "target_label": "__param_target", "replacement": "${1}://${2}${3}",
         }));
-        rules.push(copy_label("__meta_kubernetes_namespace", "namespace"));
-        rules.push(copy_label("__meta_kubernetes_ingress_name", "ingress"));
-        rules.push(copy_label("__address__", "__tmp_ingress_address"));
+        rules.push(copy_label_rule("__meta_kubernetes_namespace", "namespace"));
+        rules.push(copy_label_rule("__meta_kubernetes_ingress_name", "ingress"));
+        rules.push(copy_label_rule("__address__", "__tmp_ingress_address"));
     } else {
         return Err("targets has neither staticConfig nor ingress".into());
     }
 
-    rules.push(copy_label("__param_target", "instance"));
-    rules.push(set_label("__address__", &url));
+    rules.push(copy_label_rule("__param_target", "instance"));
+    rules.push(set_label_rule("__address__", &url));
     rules.extend(convert_relabelings(if static_config.is_object() {
         &static_config["relabelingConfigs"]
     } else {
         &ingress["relabelingConfigs"]
     }));
-    Ok(finish_job(job, rules, &spec["metricRelabelings"]))
+    Ok(add_relabel_configs(job, rules, &spec["metricRelabelings"]))
 }
 
 /// Returns the job of a `ScrapeConfig`, whose fields map almost directly to those of configuration
@@ -216,27 +218,28 @@ pub(crate) fn convert_scrape_config(object: &Object, converter: &Converter<'_>) 
     let handled_separately = ["jobName", "metricRelabelings", "relabelings", "scrapeClass"];
     for (key, value) in spec.as_object().into_iter().flatten() {
         if !handled_separately.contains(&key.as_str()) {
-            job.extend(converter.convert_entry(key, value)?);
+            job.extend(converter.convert_field(key, value)?);
         }
     }
 
-    // The schema requires `authorization` for IONOS, even with `oauth2`.
+    // Remove `authorization` from IONOS discovery that uses `oauth2`; it is present only because
+    // the CRD schema requires it.
     let ionos = job.get_mut("ionos_sd_configs").and_then(Value::as_array_mut).into_iter().flatten();
     for config in ionos.filter_map(Value::as_object_mut).filter(|config| config.contains_key("oauth2")) {
         config.remove("authorization");
     }
 
-    let mut rules = vec![save_job_name()];
+    let mut rules = vec![save_job_name_rule()];
     if let Some(name) = non_empty_text(&spec["jobName"]) {
-        rules.push(set_label("job", &name));
+        rules.push(set_label_rule("job", &name));
     }
     rules.extend(convert_relabelings(&spec["relabelings"]));
-    Ok(finish_job(job, rules, &spec["metricRelabelings"]))
+    Ok(add_relabel_configs(job, rules, &spec["metricRelabelings"]))
 }
 
 /// Returns a job for each endpoint in the list `key`. `add_target_rules` adds the relabelling rules
 /// that turn discovered objects into targets.
-fn endpoint_jobs(
+fn build_endpoint_jobs(
     object: &Object,
     converter: &Converter<'_>,
     key: &str,
@@ -252,17 +255,17 @@ fn endpoint_jobs(
         insert_if_set(&mut job, "metrics_path", &endpoint["path"]);
         job.insert("kubernetes_sd_configs".into(), kubernetes_sd_configs(object, &object.spec, role)?);
 
-        let mut rules = vec![save_job_name()];
+        let mut rules = vec![save_job_name_rule()];
         add_target_rules(endpoint, &mut rules)?;
         let port = non_empty_text(&endpoint["port"]).or_else(|| non_empty_text(&endpoint["targetPort"]));
-        rules.extend(port.map(|port| set_label("endpoint", &port)));
+        rules.extend(port.map(|port| set_label_rule("endpoint", &port)));
         rules.extend(convert_relabelings(&endpoint["relabelings"]));
-        Ok(finish_job(job, rules, &endpoint["metricRelabelings"]))
+        Ok(add_relabel_configs(job, rules, &endpoint["metricRelabelings"]))
     });
     jobs.collect()
 }
 
-/// Creates a job with its name and the [`SHARED_JOB_FIELDS`] of `spec`.
+/// Creates a scrape job with its name and the [`SHARED_JOB_FIELDS`] of `spec`.
 fn new_job(
     object: &Object,
     kind: &str,
@@ -283,7 +286,7 @@ fn new_job(
     Ok(job)
 }
 
-fn finish_job(mut job: Job, rules: Vec<Value>, metric_relabelings: &Value) -> Value {
+fn add_relabel_configs(mut job: Job, rules: Vec<Value>, metric_relabelings: &Value) -> Value {
     job.insert("relabel_configs".into(), rules.into());
     let metric_relabelings = convert_relabelings(metric_relabelings);
     if !metric_relabelings.is_empty() {
@@ -314,7 +317,8 @@ fn kubernetes_sd_configs(object: &Object, spec: &Value, role: &str) -> Result<Va
     Ok(json!([config]))
 }
 
-/// Returns whether the API server selects the objects, instead of relabelling rules.
+/// Returns whether the monitor's label selector is evaluated by the Kubernetes API server
+/// (`RoleSelector`) instead of by relabelling rules.
 fn has_role_selector(spec: &Value) -> bool {
     spec["selectorMechanism"] == "RoleSelector"
 }
@@ -323,14 +327,14 @@ fn has_role_selector(spec: &Value) -> bool {
 fn add_target_label_rules(names: &Value, object: &str, rules: &mut Vec<Value>) {
     for name in names.as_array().into_iter().flatten().filter_map(Value::as_str) {
         let name = sanitize_label_name(name);
-        rules.push(copy_label_if_set(&format!("__meta_kubernetes_{object}_label_{name}"), &name));
+        rules.push(copy_label_if_set_rule(&format!("__meta_kubernetes_{object}_label_{name}"), &name));
     }
 }
 
 /// Adds a rule that takes the `job` label from the label that `jobLabel` names, if it is set.
 fn add_job_label_rule(spec: &Value, object: &str, rules: &mut Vec<Value>) {
     if let Some(label) = non_empty_text(&spec["jobLabel"]) {
-        rules.push(copy_label_if_set(
+        rules.push(copy_label_if_set_rule(
             &format!("__meta_kubernetes_{object}_label_{}", sanitize_label_name(&label)),
             "job",
         ));
@@ -342,7 +346,7 @@ fn add_job_label_rule(spec: &Value, object: &str, rules: &mut Vec<Value>) {
 fn container_port_rule(port: &Value) -> Option<Value> {
     let attribute = if port.is_number() { "number" } else { "name" };
     let port = non_empty_text(port).filter(|port| port != "0")?;
-    Some(keep_matching(&format!("__meta_kubernetes_pod_container_port_{attribute}"), &port))
+    Some(keep_matching_targets_rule(&format!("__meta_kubernetes_pod_container_port_{attribute}"), &port))
 }
 
 fn insert_if_set(job: &mut Job, key: &str, value: &Value) {
@@ -351,7 +355,7 @@ fn insert_if_set(job: &mut Job, key: &str, value: &Value) {
     }
 }
 
-/// Returns a non-empty string, or a number formatted as a string.
+/// Returns a JSON string or number as text. Returns `None` for an empty string or any other value.
 fn non_empty_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()).filter(|text| !text.is_empty()),

@@ -1,4 +1,5 @@
-//! Kubelet targets without the Service that the operator maintains for them (`--kubelet-service`).
+//! Discovers kubelet targets without the Service that the Prometheus Operator maintains for them
+//! (`--kubelet-service`).
 //!
 //! A job that would select this Service discovers the nodes instead, and relabels them to look like
 //! its endpoints. That needs no write access, and cannot go stale like a Service that the operator
@@ -54,7 +55,8 @@ pub(crate) fn add_kubelet_targets(
 ) {
     let port = endpoint["port"].as_str().unwrap_or_default();
     let port_number = match port {
-        // Nodes report this port themselves.
+        // Keep the discovered port, because each Kubernetes node reports its kubelet's HTTPS port
+        // itself.
         "https-metrics" => "${2}",
         "http-metrics" => "10255",
         "cadvisor" => "4194",
@@ -66,7 +68,8 @@ pub(crate) fn add_kubelet_targets(
 
     let meta = |name: &str| format!("__meta_kubernetes_{name}");
     let kind = format!("{prefix}_address_target_kind");
-    // The rules recognize nodes by their empty namespace, so the namespace label is set last.
+    // The relabelling rules recognize node targets by their empty namespace, so the namespace label
+    // is set last.
     let on_nodes = |source: &str, regex: &str, target: &str, value: &str| json!({"source_labels": [meta("namespace"), source], "regex": format!(";{regex}"), "target_label": target, "replacement": value});
     let set = |target: &str, value: &str| on_nodes(&meta("node_name"), "(.+)", target, value);
 
@@ -100,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_are_evaluated_against_the_service() {
+    fn monitor_selectors_are_matched_against_the_kubelet_service() {
         let selected = |namespaces: Value, selector: Value| {
             let spec = json!({"namespaceSelector": namespaces, "selector": selector});
             let object = Object {

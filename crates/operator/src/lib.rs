@@ -24,46 +24,46 @@ use convert::Converter;
 pub use secrets::{SecretKind, SecretRef, Secrets};
 pub use watcher::{Operator, OperatorConfig, SCRAPE_KINDS};
 
-/// The supported kinds of objects.
+/// The supported kinds of Prometheus Operator objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// Scrapes the endpoints of services.
+    /// An object that selects Kubernetes Services whose endpoints are scraped.
     ServiceMonitor,
-    /// Scrapes pods.
+    /// An object that selects pods to scrape.
     PodMonitor,
-    /// Probes targets through a prober, such as the blackbox exporter.
+    /// An object that lists targets to probe through a prober, such as the blackbox exporter.
     Probe,
-    /// A scrape job with any kind of service discovery.
+    /// An object that defines a scrape job with any kind of service discovery.
     ScrapeConfig,
-    /// Rule groups.
+    /// An object that defines recording and alerting rule groups.
     PrometheusRule,
-    /// Routes and receivers for the alerts of a namespace.
+    /// An object that defines Alertmanager routes and receivers for the alerts of its namespace.
     AlertmanagerConfig,
-    /// Sloth's SLOs.
+    /// An object that defines service level objectives (SLOs) in the format of Sloth.
     PrometheusServiceLevel,
 }
 
 /// The parts of a Kubernetes object that the conversion needs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Object {
-    /// The kind of the object.
+    /// The Kubernetes kind of the object, such as `ServiceMonitor`.
     pub kind: Kind,
-    /// The namespace of the object.
+    /// The Kubernetes namespace of the object.
     pub namespace: String,
-    /// The name of the object.
+    /// The Kubernetes name of the object (`metadata.name`).
     pub name: String,
     /// The `spec` field of the object.
     pub spec: Value,
 }
 
-/// The configuration text that an object was converted to.
+/// The configuration text that a Prometheus Operator object was converted to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConvertedObject {
-    /// A file for `scrape_config_files`.
+    /// Scrape jobs, in the format of a file listed in `scrape_config_files`.
     Jobs(String),
-    /// A file for `rule_files`.
+    /// Rule groups, in the format of a file listed in `rule_files`.
     Rules(String),
-    /// A file for `isobar.slo_files`.
+    /// SLO definitions, in the format of a file listed in `isobar.slo_files`.
     Slos(String),
     /// Sections of an Alertmanager configuration file: `route`, `receivers`, `inhibit_rules`,
     /// `time_intervals`.
@@ -71,7 +71,7 @@ pub enum ConvertedObject {
 }
 
 impl Kind {
-    /// All supported kinds.
+    /// All supported kinds of Prometheus Operator objects.
     pub const ALL: [Self; 7] = [
         Self::ServiceMonitor,
         Self::PodMonitor,
@@ -120,7 +120,7 @@ impl Object {
     ///
     /// # Errors
     /// Returns the reason why the object cannot be used.
-    pub fn convert(
+    pub fn convert_to_config(
         &self,
         secrets: &Secrets,
         allow_files: bool,
@@ -137,9 +137,9 @@ impl Object {
             Kind::PrometheusServiceLevel => {
                 ConvertedObject::Slos(json!({"kind": self.kind.as_str(), "spec": self.spec}).to_string())
             }
-            Kind::AlertmanagerConfig => {
-                ConvertedObject::Alerting(alerting::convert_config(self, &converter)?.to_string())
-            }
+            Kind::AlertmanagerConfig => ConvertedObject::Alerting(
+                alerting::convert_alertmanager_config(self, &converter)?.to_string(),
+            ),
         })
     }
 }

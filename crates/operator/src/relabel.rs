@@ -1,36 +1,38 @@
-//! Relabelling rules: those defined in objects, and those generated from label selectors.
+//! Builds relabelling rules: those defined in Prometheus Operator objects, and those generated from
+//! label selectors.
 
 use serde_json::{Map, Value, json};
 
 /// Returns the operator's first rule of every job, which saves the original job name in a temporary
 /// label.
-pub(crate) fn save_job_name() -> Value {
+pub(crate) fn save_job_name_rule() -> Value {
     json!({ "source_labels": ["job"], "target_label": "__tmp_prometheus_job_name" })
 }
 
-/// Returns a rule that copies `source` to `target` unless it is empty.
-pub(crate) fn copy_label_if_set(source: &str, target: &str) -> Value {
+/// Returns a relabelling rule that copies the label `source` to `target`, unless `source` is empty.
+pub(crate) fn copy_label_if_set_rule(source: &str, target: &str) -> Value {
     json!({ "source_labels": [source], "target_label": target, "regex": "(.+)", "replacement": "${1}" })
 }
 
-/// Returns a rule that copies `source` to `target`, even if it is empty.
-pub(crate) fn copy_label(source: &str, target: &str) -> Value {
+/// Returns a relabelling rule that copies the label `source` to `target`, even if `source` is
+/// empty.
+pub(crate) fn copy_label_rule(source: &str, target: &str) -> Value {
     json!({ "source_labels": [source], "target_label": target })
 }
 
-/// Returns a rule that sets `target` to the constant `text`.
-pub(crate) fn set_label(target: &str, text: &str) -> Value {
+/// Returns a relabelling rule that sets the label `target` to the constant `text`.
+pub(crate) fn set_label_rule(target: &str, text: &str) -> Value {
     // Escape dollar signs, which refer to capture groups in a replacement.
     json!({ "target_label": target, "replacement": text.replace('$', "$$") })
 }
 
-/// Returns a rule that drops terminated pods.
-pub(crate) fn drop_terminated_pods() -> Value {
+/// Returns a relabelling rule that drops terminated pods.
+pub(crate) fn drop_terminated_pods_rule() -> Value {
     json!({ "action": "drop", "source_labels": ["__meta_kubernetes_pod_phase"], "regex": "(Failed|Succeeded)" })
 }
 
 /// Returns a rule that keeps only the targets whose `source` label matches `text`.
-pub(crate) fn keep_matching(source: &str, text: &str) -> Value {
+pub(crate) fn keep_matching_targets_rule(source: &str, text: &str) -> Value {
     json!({ "action": "keep", "source_labels": [source], "regex": text })
 }
 

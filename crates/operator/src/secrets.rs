@@ -1,4 +1,4 @@
-//! The known contents of secrets and config maps.
+//! The contents of the Kubernetes Secrets and ConfigMaps that have been loaded so far.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The kind of Kubernetes object that a reference points to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SecretKind {
-    /// A secret.
+    /// A Kubernetes Secret.
     Secret,
-    /// A config map.
+    /// A Kubernetes ConfigMap.
     ConfigMap,
 }
 
@@ -29,8 +29,9 @@ impl Secrets {
         self.loaded.insert(reference, contents);
     }
 
-    /// Returns and clears the references that were looked up but are not loaded yet.
-    pub fn take_missing(&mut self) -> BTreeSet<SecretRef> {
+    /// Returns and clears the Secrets and ConfigMaps that a conversion looked up but that are not
+    /// loaded yet.
+    pub fn take_missing_references(&mut self) -> BTreeSet<SecretRef> {
         std::mem::take(self.missing.get_mut())
     }
 

@@ -1,4 +1,5 @@
-//! The translation of each kind of object, compared with the operator's output.
+//! Tests that each kind of object is converted to the configuration that the Prometheus Operator
+//! generates.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ fn test_secrets() -> Secrets {
 }
 
 fn convert_to_json(kind: Kind, spec: Value) -> Value {
-    let text = match test_object(kind, spec).convert(&test_secrets(), true, None).unwrap() {
+    let text = match test_object(kind, spec).convert_to_config(&test_secrets(), true, None).unwrap() {
         ConvertedObject::Jobs(text)
         | ConvertedObject::Rules(text)
         | ConvertedObject::Slos(text)
@@ -186,7 +187,7 @@ fn probe_scrapes_the_prober_for_each_target() {
     assert_eq!(ingress["kubernetes_sd_configs"][0]["role"], "ingress");
 
     let error = test_object(Kind::Probe, json!({"prober": {"url": "x"}}))
-        .convert(&test_secrets(), true, None)
+        .convert_to_config(&test_secrets(), true, None)
         .unwrap_err();
     assert!(error.contains("neither staticConfig nor ingress"), "{error}");
 }
@@ -292,29 +293,35 @@ fn unloaded_secrets_are_requested_and_missing_keys_are_reported() {
     };
 
     let mut secrets = Secrets::default();
-    monitor("k").convert(&secrets, true, None).unwrap();
+    monitor("k").convert_to_config(&secrets, true, None).unwrap();
     let reference = (SecretKind::Secret, "shop".to_owned(), "later".to_owned());
-    assert_eq!(secrets.take_missing().into_iter().collect::<Vec<_>>(), std::slice::from_ref(&reference));
+    assert_eq!(
+        secrets.take_missing_references().into_iter().collect::<Vec<_>>(),
+        std::slice::from_ref(&reference)
+    );
 
     secrets.insert(reference.clone(), Ok(BTreeMap::from([("k".into(), "v".into())])));
-    assert!(monitor("k").convert(&secrets, true, None).is_ok() && secrets.take_missing().is_empty());
-    let error = monitor("other").convert(&secrets, true, None).unwrap_err();
+    assert!(
+        monitor("k").convert_to_config(&secrets, true, None).is_ok()
+            && secrets.take_missing_references().is_empty()
+    );
+    let error = monitor("other").convert_to_config(&secrets, true, None).unwrap_err();
     assert_eq!(error, "\"later\" in namespace \"shop\" has no key \"other\"");
 
     secrets.insert(reference, Err("forbidden".into()));
-    assert_eq!(monitor("k").convert(&secrets, true, None).unwrap_err(), "forbidden");
+    assert_eq!(monitor("k").convert_to_config(&secrets, true, None).unwrap_err(), "forbidden");
 }
 
 #[test]
-fn files_of_the_node_can_be_forbidden() {
+fn file_references_are_rejected_unless_allow_files_is_set() {
     let spec = json!({"endpoints": [{"bearerTokenFile": "/var/run/token", "tlsConfig": {"caFile": "/ca"}}]});
     let monitor = test_object(Kind::ServiceMonitor, spec);
-    assert!(monitor.convert(&test_secrets(), true, None).is_ok());
-    let error = monitor.convert(&test_secrets(), false, None).unwrap_err();
+    assert!(monitor.convert_to_config(&test_secrets(), true, None).is_ok());
+    let error = monitor.convert_to_config(&test_secrets(), false, None).unwrap_err();
     assert!(error.contains("allow_files"), "{error}");
 
     let error = test_object(Kind::ScrapeConfig, json!({"scrapeClass": "x"}))
-        .convert(&test_secrets(), true, None)
+        .convert_to_config(&test_secrets(), true, None)
         .unwrap_err();
     assert!(error.contains("scrapeClass"), "{error}");
 }
@@ -368,7 +375,7 @@ fn child_routes_are_decoded_as_by_the_operator() {
     );
     assert_eq!(converted["time_intervals"][0]["time_intervals"], json!([{"years": ["2030"]}]));
 
-    let error = test_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}}))).convert(
+    let error = test_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}}))).convert_to_config(
         &test_secrets(),
         true,
         None,
@@ -377,7 +384,7 @@ fn child_routes_are_decoded_as_by_the_operator() {
 }
 
 #[test]
-fn a_role_selector_replaces_the_selecting_rules() {
+fn role_selector_replaces_the_selector_relabel_rules() {
     let expressions = json!([{"key": "b", "operator": "NotIn", "values": ["x", "y"]}, {"key": "c", "operator": "DoesNotExist"}]);
     let spec = json!({
         "selectorMechanism": "RoleSelector", "selector": {"matchLabels": {"a": "1"}, "matchExpressions": expressions},
@@ -415,5 +422,5 @@ fn scrape_config_values_are_normalized() {
 
     let error =
         test_object(Kind::Probe, json!({"prober": {"url": "p"}, "nativeHistogramMinBucketFactor": "x"}));
-    assert!(error.convert(&test_secrets(), true, None).unwrap_err().contains("is not a quantity"));
+    assert!(error.convert_to_config(&test_secrets(), true, None).unwrap_err().contains("is not a quantity"));
 }

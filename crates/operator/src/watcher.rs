@@ -20,15 +20,17 @@ use events::{ObjectRef, Rejections};
 /// The object kinds that produce scrape jobs. A process that evaluates no rules needs only these.
 pub const SCRAPE_KINDS: [Kind; 4] = [Kind::ServiceMonitor, Kind::PodMonitor, Kind::Probe, Kind::ScrapeConfig];
 
-/// How often secrets and the installed kinds are polled: secrets are not watched, and kinds may be
-/// installed later.
+/// How often Kubernetes Secrets and the installed custom resource kinds are polled: Secrets are not
+/// watched, and kinds may be installed later.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay before a failed request to the Kubernetes API server is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// How long changes to objects are collected before they are applied.
+/// The debounce delay: how long changes to Prometheus Operator objects are collected before they
+/// are applied.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(500);
 
-/// Each object with the configuration that it was converted to, or the conversion error.
+/// Each Prometheus Operator object with the configuration that it was converted to, or the
+/// conversion error.
 type ConvertedObjects = Vec<(ObjectRef, Result<ConvertedObject, String>)>;
 
 /// The contents of Secrets and ConfigMaps as they were last read.
@@ -42,13 +44,13 @@ struct State {
 /// Where to find Prometheus Operator objects, and which of them to select.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OperatorConfig {
-    /// How the API server is reached.
+    /// The address of the Kubernetes API server and the credentials for it.
     pub access: Access,
-    /// The namespaces to select objects from; empty = all.
+    /// The Kubernetes namespaces to select Operator objects from; empty means all namespaces.
     pub namespaces: Vec<String>,
     /// A Kubernetes label selector for the objects; empty = all.
     pub selector: String,
-    /// Whether objects may refer to files on the node that reads them.
+    /// Whether Prometheus Operator objects may refer to files on the node that reads them.
     pub allow_files: bool,
     /// The namespace and name of the Service through which ServiceMonitors select the kubelets. It
     /// need not exist.
@@ -63,14 +65,16 @@ pub struct Operator {
     /// The operator section of the active configuration.
     config: watch::Sender<Option<OperatorConfig>>,
     objects: Mutex<ConvertedObjects>,
-    /// The objects that were skipped when the configuration was last loaded, with the reasons.
+    /// The Prometheus Operator objects that were skipped when the configuration was last loaded,
+    /// with the reasons.
     rejected: watch::Sender<Rejections>,
     secret_cache: Mutex<SecretCache>,
     object_counts: Family<State, Gauge>,
 }
 
 impl Operator {
-    /// Creates an instance that watches no objects yet.
+    /// Creates a watcher of Prometheus Operator objects. It watches nothing until its configuration
+    /// is set.
     pub fn new(kinds: &'static [Kind], discovery: discovery::Context, registry: &mut Registry) -> Self {
         let object_counts = Family::default();
         registry.register(
@@ -131,7 +135,8 @@ impl Operator {
         let secrets = cache.iter().filter(|((store, secret_namespace, _), _)| {
             *store == SecretKind::Secret && secret_namespace == namespace
         });
-        // Shorter values would match parts of words.
+        // Redact only secret values of at least six bytes, because shorter ones would match parts
+        // of words.
         let values = secrets
             .flat_map(|(_, data)| data.values())
             .map(|value| value.trim())
@@ -143,7 +148,8 @@ impl Operator {
         })
     }
 
-    /// Sets the configuration that selects which objects [`Operator::watch_and_report`] watches.
+    /// Sets the configuration that selects which objects
+    /// [`Operator::watch_objects_and_report_rejections`] watches.
     pub fn set_config(&self, config: Option<&OperatorConfig>) {
         self.config.send_if_modified(|current| {
             let has_changed = current.as_ref() != config;
@@ -156,7 +162,7 @@ impl Operator {
 
     /// Calls `reload` whenever the converted objects change, and reports rejected ones as
     /// Kubernetes events. Never returns.
-    pub async fn watch_and_report<F: Future<Output = Result<(), String>>>(
+    pub async fn watch_objects_and_report_rejections<F: Future<Output = Result<(), String>>>(
         &self,
         reload: impl Fn() -> F,
     ) -> Infallible {
@@ -184,16 +190,18 @@ impl Operator {
             tokio::select! {
                 converted = next => {
                     *self.objects.lock() = converted;
-                    // `reload` logs and counts its own outcome.
+                    // The result can be ignored, because the reload callback logs and counts it.
                     let _ = reload().await;
                 }
-                // This cannot fail, because the sender lives as long as `self`.
+                // Waiting for a configuration change cannot fail, because the channel's sender
+                // lives as long as `self`.
                 _ = config_updates.changed() => active_watch = None,
             }
         }
     }
 
-    /// Waits until the converted objects differ from the current ones, and returns them.
+    /// Waits until the converted Prometheus Operator objects differ from those in use, and returns
+    /// the new ones.
     async fn wait_for_changed_objects(
         &self,
         config: &OperatorConfig,
@@ -201,21 +209,22 @@ impl Operator {
     ) -> ConvertedObjects {
         loop {
             if let Some(watch) = active_watch {
-                let is_change = tokio::time::timeout(REFRESH_INTERVAL, watch.changed()).await.is_ok();
+                let is_change = tokio::time::timeout(REFRESH_INTERVAL, watch.wait_for_change()).await.is_ok();
                 if is_change {
                     tokio::time::sleep(DEBOUNCE_DELAY).await;
                 }
             }
 
             let kinds: Vec<CustomKind> = self.kinds.iter().map(|kind| kind.api_resource()).collect();
-            // Existing watches continue, and newly installed kinds are watched too.
+            // Starting the watch again keeps the existing Kubernetes watches, and adds watches for
+            // newly installed resource kinds.
             let started =
                 Watch::start(&self.discovery, &config.access, &kinds, &config.namespaces, &config.selector)
                     .await;
 
             match started {
                 Ok(watch) => {
-                    if active_watch.is_none() && watch.kinds().is_empty() {
+                    if active_watch.is_none() && watch.served_kinds().is_empty() {
                         tracing::warn!("the Kubernetes cluster has no Prometheus Operator objects yet");
                     }
                     let converted = self.convert_objects(active_watch.insert(watch), config).await;
@@ -236,7 +245,7 @@ impl Operator {
     async fn convert_objects(&self, watch: &Watch, config: &OperatorConfig) -> ConvertedObjects {
         let kind_of =
             |resource: CustomKind| self.kinds.iter().copied().find(|kind| kind.api_resource() == resource);
-        let found = watch.objects().into_iter().filter_map(
+        let found = watch.snapshot_objects().into_iter().filter_map(
             |(resource, CustomObject { namespace, name, uid, spec })| {
                 let kind = kind_of(resource)?;
                 let reference = ObjectRef { kind, namespace: namespace.clone(), name: name.clone(), uid };
@@ -250,12 +259,12 @@ impl Operator {
             let converted = found.iter().map(|(reference, object)| {
                 (
                     reference.clone(),
-                    object.convert(&secrets, config.allow_files, config.kubelet_service.as_ref()),
+                    object.convert_to_config(&secrets, config.allow_files, config.kubelet_service.as_ref()),
                 )
             });
             let converted = converted.collect();
 
-            let wanted = secrets.take_missing();
+            let wanted = secrets.take_missing_references();
             if wanted.is_empty() {
                 return converted;
             }

@@ -8,18 +8,18 @@ use model::Matcher;
 /// A half-open range of byte offsets in the query text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Span {
-    /// The offset of the first byte.
+    /// The offset of the span's first byte in the query text.
     pub start: u32,
-    /// The offset one past the last byte.
+    /// The offset one past the span's last byte.
     pub end: u32,
 }
 
 /// The type of an expression's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ValueType {
-    /// One float per step.
+    /// A scalar: one float per step.
     Scalar,
-    /// One string.
+    /// A string value, the same at every step.
     String,
     /// An instant vector: series with one sample per step.
     Vector,
@@ -27,7 +27,7 @@ pub enum ValueType {
     Matrix,
 }
 
-/// An expression.
+/// A PromQL expression: a node of the syntax tree.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Expr {
     /// The kind of expression, with its operands.
@@ -41,7 +41,7 @@ pub struct Expr {
 pub enum ExprKind {
     /// A number literal, which may be written as a duration.
     Number {
-        /// The value; in seconds for a duration.
+        /// The literal's value; in seconds if it was written as a duration.
         value: f64,
         /// Whether the literal was written as a duration.
         is_duration: bool,
@@ -55,15 +55,15 @@ pub enum ExprKind {
     Selector(Box<Selector>),
     /// A range vector selector.
     Matrix(Box<MatrixSelector>),
-    /// A subquery.
+    /// A subquery, such as `rate(a[5m])[1h:1m]`.
     Subquery(Box<Subquery>),
     /// A function call.
     Call(Box<Call>),
-    /// An aggregation.
+    /// An aggregation, such as `sum by (job) (a)`.
     Aggregate(Box<Aggregate>),
     /// A binary operation.
     Binary(Box<Binary>),
-    /// `-` or `+` before an expression; `true` = minus.
+    /// A unary `-` or `+` before an expression; the flag is true for `-`.
     Unary(bool, Box<Expr>),
     /// An expression in parentheses.
     Paren(Box<Expr>),
@@ -73,30 +73,31 @@ pub enum ExprKind {
 /// time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum At {
-    /// `@ 123.4`, in ms.
+    /// An `@` modifier with a literal time such as `@ 123.4`, stored in ms.
     Time(i64),
-    /// `@ start()`.
+    /// `@ start()`: evaluates at the start of the query's range.
     Start,
-    /// `@ end()`.
+    /// `@ end()`: evaluates at the end of the query's range.
     End,
 }
 
 /// The `offset` and `@` modifiers of a selector or subquery.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Modifiers {
-    /// Offset in ms (negative looks ahead). Meaningless while `offset_expr` is set and not yet resolved.
+    /// The `offset` modifier in ms; a negative offset looks ahead. Meaningless while `offset_expr`
+    /// is set and not yet resolved.
     pub offset_ms: i64,
     /// The offset, if it is a duration expression, such as one that depends on the query's step or
     /// range.
     pub offset_expr: Option<DurationExpr>,
-    /// The `@` modifier.
+    /// The `@` modifier, which fixes the evaluation time.
     pub at: Option<At>,
 }
 
 /// How a range selector treats the ends of its window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Extended {
-    /// Neither `anchored` nor `smoothed`.
+    /// The selector is neither `anchored` nor `smoothed`.
     #[default]
     None,
     /// `anchored`: the last sample before the range supplies the value at its start.
@@ -105,7 +106,7 @@ pub enum Extended {
     Smoothed,
 }
 
-/// `name{matchers}` with modifiers.
+/// An instant vector selector, `name{matchers}`, with its modifiers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Selector {
     /// The metric name as written before the braces, or else empty. As in Prometheus, a quoted name
@@ -119,31 +120,31 @@ pub struct Selector {
     pub extended: Extended,
 }
 
-/// A selector with a range.
+/// A range vector selector, such as `a[5m]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MatrixSelector {
     /// The selector; its modifiers are those written after the brackets.
     pub selector: Selector,
     /// The span of the selector without range and modifiers.
     pub selector_span: Span,
-    /// Range in ms. Meaningless while `range_expr` is set and not yet resolved.
+    /// The selector's range in ms. Meaningless while `range_expr` is set and not yet resolved.
     pub range_ms: i64,
-    /// The range, if it is a duration expression.
+    /// The selector's range, if it is written as a duration expression.
     pub range_expr: Option<DurationExpr>,
 }
 
-/// `expr[range:step]`.
+/// A subquery, `expr[range:step]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Subquery {
-    /// The inner expression.
+    /// The expression that the subquery evaluates at each of its steps.
     pub expr: Expr,
-    /// Range in ms, as in [`MatrixSelector`].
+    /// The subquery's range in ms. Meaningless while `range_expr` is set and not yet resolved.
     pub range_ms: i64,
-    /// The range, if it is a duration expression.
+    /// The subquery's range, if it is written as a duration expression.
     pub range_expr: Option<DurationExpr>,
-    /// The step in ms; 0 for the server's default.
+    /// The subquery's step in ms; 0 for the server's default.
     pub step_ms: i64,
-    /// The step, if it is a duration expression.
+    /// The subquery's step, if it is written as a duration expression.
     pub step_expr: Option<DurationExpr>,
     /// The `offset` and `@` modifiers.
     pub modifiers: Modifiers,
@@ -163,36 +164,36 @@ pub struct DurationExpr {
 pub enum DurationKind {
     /// A literal in seconds, and whether it was written as a duration.
     Number(f64, bool),
-    /// `step()`.
+    /// `step()`: the step of the query.
     Step,
-    /// `range()`.
+    /// `range()`: the length of the query's time range.
     Range,
-    /// `-x` (`true`) or `+x`.
+    /// A duration with a unary sign; the flag is true for `-` and false for `+`.
     Unary(bool, Box<DurationExpr>),
-    /// `x op y`.
+    /// A binary operation on two durations.
     Binary(DurationOp, Box<DurationExpr>, Box<DurationExpr>),
-    /// `(x)`.
+    /// A duration expression in parentheses.
     Paren(Box<DurationExpr>),
 }
 
 /// Operators of duration expressions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DurationOp {
-    /// `+`
+    /// Addition in a duration expression: `+`.
     Add,
-    /// `-`
+    /// Subtraction in a duration expression: `-`.
     Sub,
-    /// `*`
+    /// Multiplication in a duration expression: `*`.
     Mul,
-    /// `/`
+    /// Division in a duration expression: `/`.
     Div,
-    /// `%`
+    /// Modulo in a duration expression: `%`.
     Mod,
-    /// `^`
+    /// Exponentiation in a duration expression: `^`.
     Pow,
-    /// `min_of(x, y)`
+    /// The smaller of two durations: `min_of(x, y)`.
     MinOf,
-    /// `max_of(x, y)`
+    /// The larger of two durations: `max_of(x, y)`.
     MaxOf,
 }
 
@@ -201,51 +202,51 @@ pub enum DurationOp {
 pub struct Call {
     /// The called function. The type checker validates the arguments against its signature.
     pub function: &'static crate::functions::Function,
-    /// The arguments as written.
+    /// The arguments of the call, as written.
     pub args: Vec<Expr>,
 }
 
 /// Aggregation operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AggregateOp {
-    /// `sum`
+    /// The `sum` aggregation.
     Sum,
-    /// `avg`
+    /// The `avg` aggregation.
     Avg,
-    /// `min`
+    /// The `min` aggregation.
     Min,
-    /// `max`
+    /// The `max` aggregation.
     Max,
-    /// `count`
+    /// The `count` aggregation.
     Count,
-    /// `group`
+    /// The `group` aggregation.
     Group,
-    /// `stddev`
+    /// The `stddev` aggregation.
     Stddev,
-    /// `stdvar`
+    /// The `stdvar` aggregation.
     Stdvar,
-    /// `topk`
+    /// The `topk` aggregation.
     Topk,
-    /// `bottomk`
+    /// The `bottomk` aggregation.
     Bottomk,
-    /// `quantile`
+    /// The `quantile` aggregation.
     Quantile,
-    /// `count_values`
+    /// The `count_values` aggregation.
     CountValues,
-    /// `limitk`
+    /// The `limitk` aggregation.
     Limitk,
-    /// `limit_ratio`
+    /// The `limit_ratio` aggregation.
     LimitRatio,
 }
 
-/// An aggregation.
+/// An aggregation expression with its operator, parameter and grouping.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Aggregate {
-    /// The operator.
+    /// The aggregation operator, such as `sum`.
     pub op: AggregateOp,
     /// The vector expression that is aggregated.
     pub expr: Expr,
-    /// The parameter of `topk` and others.
+    /// The parameter before the vector, for aggregations such as `topk` and `quantile`.
     pub param: Option<Expr>,
     /// The labels of `by` or `without`, as written.
     pub grouping: Vec<String>,
@@ -256,45 +257,45 @@ pub struct Aggregate {
 /// Binary operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BinaryOp {
-    /// `+`
+    /// The addition operator `+`.
     Add,
-    /// `-`
+    /// The subtraction operator `-`.
     Sub,
-    /// `*`
+    /// The multiplication operator `*`.
     Mul,
-    /// `/`
+    /// The division operator `/`.
     Div,
-    /// `%`
+    /// The modulo operator `%`.
     Mod,
-    /// `^`
+    /// The exponentiation operator `^`.
     Pow,
-    /// `atan2`
+    /// The arithmetic operator `atan2`.
     Atan2,
-    /// `==`
+    /// The comparison operator `==`.
     Eq,
-    /// `!=`
+    /// The comparison operator `!=`.
     Ne,
-    /// `>`
+    /// The comparison operator `>`.
     Gt,
-    /// `<`
+    /// The comparison operator `<`.
     Lt,
-    /// `>=`
+    /// The comparison operator `>=`.
     Ge,
-    /// `<=`
+    /// The comparison operator `<=`.
     Le,
-    /// `and`
+    /// The set operator `and` (intersection).
     And,
-    /// `or`
+    /// The set operator `or` (union).
     Or,
-    /// `unless`
+    /// The set operator `unless` (difference).
     Unless,
-    /// `</`: trim a histogram's upper part
+    /// The operator `</`, which trims the upper part of a histogram.
     TrimUpper,
-    /// `>/`: trim a histogram's lower part
+    /// The operator `>/`, which trims the lower part of a histogram.
     TrimLower,
 }
 
-/// How many series of each side may match.
+/// The cardinality of a vector matching: how many series of each operand may match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Cardinality {
     /// One-to-one matching, the default.
@@ -310,7 +311,7 @@ pub enum Cardinality {
 /// How series of two vectors are matched.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VectorMatching {
-    /// How many series of each side may match.
+    /// How many series of each operand may match each other.
     pub cardinality: Cardinality,
     /// The labels of `on` or `ignoring`.
     pub labels: Vec<String>,
@@ -327,7 +328,7 @@ pub struct VectorMatching {
 /// A binary operation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Binary {
-    /// The operator.
+    /// The binary operator, such as `+` or `and`.
     pub op: BinaryOp,
     /// The left operand.
     pub lhs: Expr,
@@ -352,7 +353,7 @@ impl ValueType {
 
     /// Returns the name that documentation and messages use: `instant vector`, `range vector`,
     /// `scalar` or `string`.
-    pub fn documented_name(self) -> &'static str {
+    pub fn name_in_messages(self) -> &'static str {
         match self {
             Self::Vector => "instant vector",
             Self::Matrix => "range vector",
@@ -532,7 +533,7 @@ impl Expr {
         }
     }
 
-    /// Like [`Expr::children`], but mutable.
+    /// Returns mutable references to the direct subexpressions, in the order of [`Expr::children`].
     pub fn children_mut(&mut self) -> Vec<&mut Expr> {
         match &mut self.kind {
             ExprKind::Number { .. }
@@ -552,7 +553,7 @@ impl Expr {
 
     /// Returns all selectors in the expression from left to right, each with its range in ms if it
     /// is a range selector.
-    pub fn selectors(&self) -> Vec<(&Selector, Option<i64>)> {
+    pub fn all_selectors(&self) -> Vec<(&Selector, Option<i64>)> {
         let mut found = Vec::new();
         self.collect_selectors(&mut found);
         found

@@ -13,7 +13,7 @@ use crate::error::Diagnostics;
 use crate::quote::quote;
 
 /// Type-checks `expr`, which was parsed from `text` without syntax errors.
-pub(crate) fn check(text: &str, expr: &mut Expr, diagnostics: &mut Diagnostics) {
+pub(crate) fn type_check(text: &str, expr: &mut Expr, diagnostics: &mut Diagnostics) {
     Checker { text, diagnostics }.check_expr(expr);
 }
 
@@ -22,7 +22,8 @@ struct Checker<'a> {
     diagnostics: &'a mut Diagnostics,
 }
 
-/// A binary operation without its left operand, of which only the span is kept.
+/// A binary operation that waits for its left operand to be type-checked. Only the span of that
+/// operand is kept.
 struct PendingBinary<'e> {
     op: BinaryOp,
     left_span: Span,
@@ -50,7 +51,7 @@ impl Checker<'_> {
             ExprKind::Unary(_, inner) => {
                 let got = self.check_expr(inner);
                 if !matches!(got, ValueType::Scalar | ValueType::Vector) {
-                    let got = quote(got.documented_name());
+                    let got = quote(got.name_in_messages());
                     let message = format!(
                         "unary expression only allowed on expressions of type scalar or instant vector, got {got}"
                     );
@@ -91,8 +92,8 @@ impl Checker<'_> {
         if got != expected {
             let message = format!(
                 "expected type {} in {context}, got {}",
-                expected.documented_name(),
-                got.documented_name()
+                expected.name_in_messages(),
+                got.name_in_messages()
             );
             self.diagnostics.push(expr.span, message);
         }
@@ -132,14 +133,14 @@ impl Checker<'_> {
 
         let mut got = self.check_expr(expr);
         while let Some(operation) = operations.pop() {
-            got = self.check_binary(operation, got);
+            got = self.check_binary_operation(operation, got);
         }
         got
     }
 
     /// Checks one binary operation whose left operand has already been checked and has the type
     /// `left`.
-    fn check_binary(&mut self, operation: PendingBinary<'_>, left: ValueType) -> ValueType {
+    fn check_binary_operation(&mut self, operation: PendingBinary<'_>, left: ValueType) -> ValueType {
         let PendingBinary { op, left_span, rhs, matching, return_bool, span } = operation;
         let right = self.check_expr(rhs);
         let operator = self.operator_span(left_span, rhs.span);
@@ -259,8 +260,8 @@ impl Checker<'_> {
             if got != *type_ {
                 let message = format!(
                     "expected type {} in call to function {name}, got {}",
-                    type_.documented_name(),
-                    got.documented_name()
+                    type_.name_in_messages(),
+                    got.name_in_messages()
                 );
                 self.diagnostics.push(arg_span, message);
             }
@@ -273,7 +274,7 @@ impl Checker<'_> {
         if got != ValueType::Vector {
             let message = format!(
                 "expected type instant vector in call to function \"info\", got {}",
-                got.documented_name()
+                got.name_in_messages()
             );
             self.diagnostics.push(call_span, message);
         }

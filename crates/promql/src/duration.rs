@@ -16,7 +16,7 @@ pub struct DurationExprError {
     pub start: u32,
     /// The offset one past the expression's last byte.
     pub end: u32,
-    /// The description of the error.
+    /// The reason why the duration expression has no valid value.
     pub message: &'static str,
 }
 
@@ -30,7 +30,7 @@ pub struct QueryTimes {
 }
 
 impl DurationExpr {
-    /// Evaluates the expression to seconds.
+    /// Evaluates the duration expression to seconds.
     pub fn evaluate_seconds(&self, times: QueryTimes) -> Result<f64, DurationExprError> {
         Ok(match &self.kind {
             DurationKind::Number(seconds, _) => *seconds,
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn expressions_become_literals() {
+    fn duration_expressions_are_resolved_to_literals() {
         for (text, expected) in [
             ("a[step()]", "a[10s]"),
             ("a[(1 + (step() - 5) * 2)]", "a[11s]"),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn values_out_of_bounds_are_errors_with_offsets() {
+    fn invalid_duration_values_are_reported_with_their_byte_offsets() {
         for (text, message) in [
             ("a[5 - step()]", "2:12: duration must be greater than 0"),
             ("a[1 / (step() - 10)]", "2:18: division by zero"),

@@ -12,7 +12,7 @@ use crate::ast::Span;
 pub struct ParseError {
     /// The part of the query text that the error refers to.
     pub span: Span,
-    /// The message, without the position.
+    /// The error message, without the position.
     pub message: String,
     /// The line and column at which the span starts.
     pub place: LineColumn,
@@ -21,9 +21,9 @@ pub struct ParseError {
 /// A line and a column, both from 1; the column counts bytes. Prints as `line:column`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LineColumn {
-    /// The line; 0 when the text is empty.
+    /// The line number, starting at 1; 0 if the text is empty.
     pub line: u32,
-    /// The column, in bytes.
+    /// The column number, counted in bytes from 1; 0 if the text is empty.
     pub column: u32,
 }
 
@@ -50,8 +50,9 @@ impl fmt::Display for LineColumn {
     }
 }
 
-/// All errors in one text (at least one), in the order in which Prometheus reports them. Displays
-/// as the first error.
+/// The errors found in one query text, in the order in which Prometheus reports them. The parser
+/// returns at least one and at most `MAX_ERRORS`, and looks no further after a syntax error that
+/// aborts parsing. Displays as the first error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParseErrors(pub Vec<ParseError>);
 
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_count_lines_and_bytes() {
+    fn byte_offsets_convert_to_line_and_byte_column() {
         let text = "sum(\n  é +\n)";
         let check =
             |offset, expected: &str| assert_eq!(LineColumn::from_offset(text, offset).to_string(), expected);

@@ -24,14 +24,14 @@ use crate::ast::ValueType::{self, Matrix, Scalar, String, Vector};
 /// The signature and properties of a PromQL function.
 #[derive(Debug, PartialEq)]
 pub struct Function {
-    /// The name in PromQL.
+    /// The function's name in PromQL.
     pub name: &'static str,
-    /// The types of the arguments.
+    /// The types of the function's arguments.
     pub args: &'static [ValueType],
     /// How often the last argument may occur. 0: exactly once; n > 0: zero to n times; −1: any
     /// number of times.
     pub variadic: i32,
-    /// The return type.
+    /// The type that the function returns.
     pub returns: ValueType,
     /// Whether the function needs the feature `promql-experimental-functions`.
     pub experimental: bool,
@@ -54,56 +54,56 @@ pub enum Action {
     Histogram(HistogramFn),
     /// Reduces the samples of a range to one value.
     Range(RangeFn),
-    /// Returns a scalar.
+    /// The function returns a scalar, as `time()` does.
     Scalar(ScalarFn),
     /// Returns a time parameter of the query, which is known before the evaluation.
     Query(QueryFn),
-    /// `absent`
+    /// The PromQL function `absent`.
     Absent,
-    /// `absent_over_time`
+    /// The PromQL function `absent_over_time`.
     AbsentOverTime,
-    /// `clamp`
+    /// The PromQL function `clamp`.
     Clamp,
-    /// `clamp_max`
+    /// The PromQL function `clamp_max`.
     ClampMax,
-    /// `clamp_min`
+    /// The PromQL function `clamp_min`.
     ClampMin,
-    /// `histogram_fraction`
+    /// The PromQL function `histogram_fraction`.
     HistogramFraction,
-    /// `histogram_quantile`
+    /// The PromQL function `histogram_quantile`.
     HistogramQuantile,
-    /// `histogram_quantiles`
+    /// The PromQL function `histogram_quantiles`.
     HistogramQuantiles,
-    /// `info`
+    /// The PromQL function `info`.
     Info,
-    /// `label_join`
+    /// The PromQL function `label_join`.
     LabelJoin,
-    /// `label_replace`
+    /// The PromQL function `label_replace`.
     LabelReplace,
-    /// `round`
+    /// The PromQL function `round`.
     Round,
-    /// `sort`
+    /// The PromQL function `sort`.
     Sort,
-    /// `sort_by_label`
+    /// The PromQL function `sort_by_label`.
     SortByLabel,
-    /// `sort_by_label_desc`
+    /// The PromQL function `sort_by_label_desc`.
     SortByLabelDesc,
-    /// `sort_desc`
+    /// The PromQL function `sort_desc`.
     SortDesc,
-    /// `start_timestamp`
+    /// The PromQL function `start_timestamp`.
     StartTimestamp,
-    /// `timestamp`
+    /// The PromQL function `timestamp`.
     Timestamp,
-    /// `vector`
+    /// The PromQL function `vector`.
     Vector,
 }
 
 /// Whether a function's result depends on the evaluation time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeDependence {
-    /// The result depends only on the arguments.
+    /// The function's result depends only on its arguments.
     Steady,
-    /// The result also depends on the step's time.
+    /// The function's result also depends on the evaluation time of the step.
     Timed,
 }
 
@@ -117,11 +117,12 @@ pub enum Scope {
     QueryTimes,
     /// The function needs the samples of one series in a range.
     EachWindow,
-    /// The function needs one value at a time.
+    /// The function maps each value independently of all other series.
     EachValue,
     /// The function needs all buckets of one classic histogram.
     Buckets,
-    /// Like [`Scope::Buckets`], but the function also sets a label, which may make series collide.
+    /// The function needs all buckets of one classic histogram and also sets a label, which may
+    /// make series collide.
     BucketsToLabel,
     /// The function needs all series at once.
     AllSeries,
@@ -136,7 +137,7 @@ pub enum Scope {
     InfoSeries,
 }
 
-/// Functions of one float.
+/// The PromQL functions that map each float sample to a float, such as `abs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum FloatFn {
@@ -165,7 +166,7 @@ pub enum FloatFn {
     Sgn,
 }
 
-/// Functions of a date.
+/// The PromQL functions that extract a date component from a timestamp, such as `hour`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum DateFn {
@@ -179,7 +180,7 @@ pub enum DateFn {
     Year,
 }
 
-/// Functions of one native histogram.
+/// The PromQL functions that map each native histogram to a float, such as `histogram_count`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum HistogramFn {
@@ -190,7 +191,8 @@ pub enum HistogramFn {
     Stddev,
 }
 
-/// Functions of the samples of one series in a range.
+/// The PromQL functions that reduce the samples of one series in a range to a value, such as
+/// `rate`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum RangeFn {
@@ -256,7 +258,7 @@ impl RangeFn {
 }
 
 /// Returns the function called `name`, which is case-sensitive.
-pub fn lookup(name: &str) -> Option<&'static Function> {
+pub fn lookup_function(name: &str) -> Option<&'static Function> {
     FUNCTIONS.binary_search_by(|f| f.name.cmp(name)).ok().map(|index| &FUNCTIONS[index])
 }
 
@@ -265,7 +267,7 @@ pub fn all_functions() -> &'static [Function] {
     &FUNCTIONS
 }
 
-const fn function(
+const fn define_function(
     name: &'static str,
     args: &'static [ValueType],
     variadic: i32,
@@ -278,39 +280,39 @@ const fn function(
 }
 
 impl Function {
-    const fn experimental(self) -> Self {
+    const fn mark_experimental(self) -> Self {
         Self { experimental: true, ..self }
     }
 }
 
-/// The function table, sorted by name because [`lookup`] uses binary search.
+/// The table of PromQL functions, sorted by name because [`lookup_function`] uses binary search.
 static FUNCTIONS: [Function; 91] = [
-    function("abs", &[Vector], 0, Vector, Float(F::Abs), Steady, EachValue),
-    function("absent", &[Vector], 0, Vector, Action::Absent, Steady, AllSeries),
-    function("absent_over_time", &[Matrix], 0, Vector, Action::AbsentOverTime, Steady, AllSamples),
-    function("acos", &[Vector], 0, Vector, Float(F::Acos), Steady, EachValue),
-    function("acosh", &[Vector], 0, Vector, Float(F::Acosh), Steady, EachValue),
-    function("asin", &[Vector], 0, Vector, Float(F::Asin), Steady, EachValue),
-    function("asinh", &[Vector], 0, Vector, Float(F::Asinh), Steady, EachValue),
-    function("atan", &[Vector], 0, Vector, Float(F::Atan), Steady, EachValue),
-    function("atanh", &[Vector], 0, Vector, Float(F::Atanh), Steady, EachValue),
-    function("avg_over_time", &[Matrix], 0, Vector, Range(R::AvgOverTime), Steady, EachWindow),
-    function("ceil", &[Vector], 0, Vector, Float(F::Ceil), Steady, EachValue),
-    function("changes", &[Matrix], 0, Vector, Range(R::Changes), Steady, EachWindow),
-    function("clamp", &[Vector, Scalar, Scalar], 0, Vector, Action::Clamp, Steady, EachValue),
-    function("clamp_max", &[Vector, Scalar], 0, Vector, Action::ClampMax, Steady, EachValue),
-    function("clamp_min", &[Vector, Scalar], 0, Vector, Action::ClampMin, Steady, EachValue),
-    function("cos", &[Vector], 0, Vector, Float(F::Cos), Steady, EachValue),
-    function("cosh", &[Vector], 0, Vector, Float(F::Cosh), Steady, EachValue),
-    function("count_over_time", &[Matrix], 0, Vector, Range(R::CountOverTime), Steady, EachWindow),
-    function("day_of_month", &[Vector], 1, Vector, Date(D::DayOfMonth), Timed, EachValue),
-    function("day_of_week", &[Vector], 1, Vector, Date(D::DayOfWeek), Timed, EachValue),
-    function("day_of_year", &[Vector], 1, Vector, Date(D::DayOfYear), Timed, EachValue),
-    function("days_in_month", &[Vector], 1, Vector, Date(D::DaysInMonth), Timed, EachValue),
-    function("deg", &[Vector], 0, Vector, Float(F::Deg), Steady, EachValue),
-    function("delta", &[Matrix], 0, Vector, Range(R::Delta), Steady, EachWindow),
-    function("deriv", &[Matrix], 0, Vector, Range(R::Deriv), Steady, EachWindow),
-    function(
+    define_function("abs", &[Vector], 0, Vector, Float(F::Abs), Steady, EachValue),
+    define_function("absent", &[Vector], 0, Vector, Action::Absent, Steady, AllSeries),
+    define_function("absent_over_time", &[Matrix], 0, Vector, Action::AbsentOverTime, Steady, AllSamples),
+    define_function("acos", &[Vector], 0, Vector, Float(F::Acos), Steady, EachValue),
+    define_function("acosh", &[Vector], 0, Vector, Float(F::Acosh), Steady, EachValue),
+    define_function("asin", &[Vector], 0, Vector, Float(F::Asin), Steady, EachValue),
+    define_function("asinh", &[Vector], 0, Vector, Float(F::Asinh), Steady, EachValue),
+    define_function("atan", &[Vector], 0, Vector, Float(F::Atan), Steady, EachValue),
+    define_function("atanh", &[Vector], 0, Vector, Float(F::Atanh), Steady, EachValue),
+    define_function("avg_over_time", &[Matrix], 0, Vector, Range(R::AvgOverTime), Steady, EachWindow),
+    define_function("ceil", &[Vector], 0, Vector, Float(F::Ceil), Steady, EachValue),
+    define_function("changes", &[Matrix], 0, Vector, Range(R::Changes), Steady, EachWindow),
+    define_function("clamp", &[Vector, Scalar, Scalar], 0, Vector, Action::Clamp, Steady, EachValue),
+    define_function("clamp_max", &[Vector, Scalar], 0, Vector, Action::ClampMax, Steady, EachValue),
+    define_function("clamp_min", &[Vector, Scalar], 0, Vector, Action::ClampMin, Steady, EachValue),
+    define_function("cos", &[Vector], 0, Vector, Float(F::Cos), Steady, EachValue),
+    define_function("cosh", &[Vector], 0, Vector, Float(F::Cosh), Steady, EachValue),
+    define_function("count_over_time", &[Matrix], 0, Vector, Range(R::CountOverTime), Steady, EachWindow),
+    define_function("day_of_month", &[Vector], 1, Vector, Date(D::DayOfMonth), Timed, EachValue),
+    define_function("day_of_week", &[Vector], 1, Vector, Date(D::DayOfWeek), Timed, EachValue),
+    define_function("day_of_year", &[Vector], 1, Vector, Date(D::DayOfYear), Timed, EachValue),
+    define_function("days_in_month", &[Vector], 1, Vector, Date(D::DaysInMonth), Timed, EachValue),
+    define_function("deg", &[Vector], 0, Vector, Float(F::Deg), Steady, EachValue),
+    define_function("delta", &[Matrix], 0, Vector, Range(R::Delta), Steady, EachWindow),
+    define_function("deriv", &[Matrix], 0, Vector, Range(R::Deriv), Steady, EachWindow),
+    define_function(
         "double_exponential_smoothing",
         &[Matrix, Scalar, Scalar],
         0,
@@ -319,14 +321,14 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         EachWindow,
     )
-    .experimental(),
-    function("end", &[], 0, Scalar, Query(Q::End), Steady, QueryTimes).experimental(),
-    function("exp", &[Vector], 0, Vector, Float(F::Exp), Steady, EachValue),
-    function("first_over_time", &[Matrix], 0, Vector, Range(R::FirstOverTime), Steady, EachWindow),
-    function("floor", &[Vector], 0, Vector, Float(F::Floor), Steady, EachValue),
-    function("histogram_avg", &[Vector], 0, Vector, Histogram(H::Avg), Steady, EachValue),
-    function("histogram_count", &[Vector], 0, Vector, Histogram(H::Count), Steady, EachValue),
-    function(
+    .mark_experimental(),
+    define_function("end", &[], 0, Scalar, Query(Q::End), Steady, QueryTimes).mark_experimental(),
+    define_function("exp", &[Vector], 0, Vector, Float(F::Exp), Steady, EachValue),
+    define_function("first_over_time", &[Matrix], 0, Vector, Range(R::FirstOverTime), Steady, EachWindow),
+    define_function("floor", &[Vector], 0, Vector, Float(F::Floor), Steady, EachValue),
+    define_function("histogram_avg", &[Vector], 0, Vector, Histogram(H::Avg), Steady, EachValue),
+    define_function("histogram_count", &[Vector], 0, Vector, Histogram(H::Count), Steady, EachValue),
+    define_function(
         "histogram_fraction",
         &[Scalar, Scalar, Vector],
         0,
@@ -335,8 +337,16 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         Buckets,
     ),
-    function("histogram_quantile", &[Scalar, Vector], 0, Vector, Action::HistogramQuantile, Steady, Buckets),
-    function(
+    define_function(
+        "histogram_quantile",
+        &[Scalar, Vector],
+        0,
+        Vector,
+        Action::HistogramQuantile,
+        Steady,
+        Buckets,
+    ),
+    define_function(
         "histogram_quantiles",
         &[Vector, String, Scalar, Scalar],
         9,
@@ -345,17 +355,19 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         BucketsToLabel,
     )
-    .experimental(),
-    function("histogram_stddev", &[Vector], 0, Vector, Histogram(H::Stddev), Steady, EachValue),
-    function("histogram_stdvar", &[Vector], 0, Vector, Histogram(H::Stdvar), Steady, EachValue),
-    function("histogram_sum", &[Vector], 0, Vector, Histogram(H::Sum), Steady, EachValue),
-    function("hour", &[Vector], 1, Vector, Date(D::Hour), Timed, EachValue),
-    function("idelta", &[Matrix], 0, Vector, Range(R::Idelta), Steady, EachWindow),
-    function("increase", &[Matrix], 0, Vector, Range(R::Increase), Steady, EachWindow),
-    function("info", &[Vector, Vector], 1, Vector, Action::Info, Steady, InfoSeries).experimental(),
-    function("integral", &[Matrix, Scalar], 1, Vector, Range(R::Integral), Steady, EachWindow).experimental(),
-    function("irate", &[Matrix], 0, Vector, Range(R::Irate), Steady, EachWindow),
-    function(
+    .mark_experimental(),
+    define_function("histogram_stddev", &[Vector], 0, Vector, Histogram(H::Stddev), Steady, EachValue),
+    define_function("histogram_stdvar", &[Vector], 0, Vector, Histogram(H::Stdvar), Steady, EachValue),
+    define_function("histogram_sum", &[Vector], 0, Vector, Histogram(H::Sum), Steady, EachValue),
+    define_function("hour", &[Vector], 1, Vector, Date(D::Hour), Timed, EachValue),
+    define_function("idelta", &[Matrix], 0, Vector, Range(R::Idelta), Steady, EachWindow),
+    define_function("increase", &[Matrix], 0, Vector, Range(R::Increase), Steady, EachWindow),
+    define_function("info", &[Vector, Vector], 1, Vector, Action::Info, Steady, InfoSeries)
+        .mark_experimental(),
+    define_function("integral", &[Matrix, Scalar], 1, Vector, Range(R::Integral), Steady, EachWindow)
+        .mark_experimental(),
+    define_function("irate", &[Matrix], 0, Vector, Range(R::Irate), Steady, EachWindow),
+    define_function(
         "label_join",
         &[Vector, String, String, String],
         -1,
@@ -364,7 +376,7 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         NewLabels,
     ),
-    function(
+    define_function(
         "label_replace",
         &[Vector, String, String, String, String],
         0,
@@ -373,23 +385,32 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         NewLabels,
     ),
-    function("last_over_time", &[Matrix], 0, Vector, Range(R::LastOverTime), Steady, EachWindow),
-    function("ln", &[Vector], 0, Vector, Float(F::Ln), Steady, EachValue),
-    function("log10", &[Vector], 0, Vector, Float(F::Log10), Steady, EachValue),
-    function("log2", &[Vector], 0, Vector, Float(F::Log2), Steady, EachValue),
-    function("mad_over_time", &[Matrix], 0, Vector, Range(R::MadOverTime), Steady, EachWindow).experimental(),
-    function("max_of", &[Scalar, Scalar], 0, Scalar, Action::Scalar(S::MaxOf), Steady, Nothing)
-        .experimental(),
-    function("max_over_time", &[Matrix], 0, Vector, Range(R::MaxOverTime), Steady, EachWindow),
-    function("min_of", &[Scalar, Scalar], 0, Scalar, Action::Scalar(S::MinOf), Steady, Nothing)
-        .experimental(),
-    function("min_over_time", &[Matrix], 0, Vector, Range(R::MinOverTime), Steady, EachWindow),
-    function("minute", &[Vector], 1, Vector, Date(D::Minute), Timed, EachValue),
-    function("month", &[Vector], 1, Vector, Date(D::Month), Timed, EachValue),
-    function("pi", &[], 0, Scalar, Action::Scalar(S::Pi), Steady, Nothing),
-    function("predict_linear", &[Matrix, Scalar], 0, Vector, Range(R::PredictLinear), Timed, EachWindow),
-    function("present_over_time", &[Matrix], 0, Vector, Range(R::PresentOverTime), Steady, EachWindow),
-    function(
+    define_function("last_over_time", &[Matrix], 0, Vector, Range(R::LastOverTime), Steady, EachWindow),
+    define_function("ln", &[Vector], 0, Vector, Float(F::Ln), Steady, EachValue),
+    define_function("log10", &[Vector], 0, Vector, Float(F::Log10), Steady, EachValue),
+    define_function("log2", &[Vector], 0, Vector, Float(F::Log2), Steady, EachValue),
+    define_function("mad_over_time", &[Matrix], 0, Vector, Range(R::MadOverTime), Steady, EachWindow)
+        .mark_experimental(),
+    define_function("max_of", &[Scalar, Scalar], 0, Scalar, Action::Scalar(S::MaxOf), Steady, Nothing)
+        .mark_experimental(),
+    define_function("max_over_time", &[Matrix], 0, Vector, Range(R::MaxOverTime), Steady, EachWindow),
+    define_function("min_of", &[Scalar, Scalar], 0, Scalar, Action::Scalar(S::MinOf), Steady, Nothing)
+        .mark_experimental(),
+    define_function("min_over_time", &[Matrix], 0, Vector, Range(R::MinOverTime), Steady, EachWindow),
+    define_function("minute", &[Vector], 1, Vector, Date(D::Minute), Timed, EachValue),
+    define_function("month", &[Vector], 1, Vector, Date(D::Month), Timed, EachValue),
+    define_function("pi", &[], 0, Scalar, Action::Scalar(S::Pi), Steady, Nothing),
+    define_function(
+        "predict_linear",
+        &[Matrix, Scalar],
+        0,
+        Vector,
+        Range(R::PredictLinear),
+        Timed,
+        EachWindow,
+    ),
+    define_function("present_over_time", &[Matrix], 0, Vector, Range(R::PresentOverTime), Steady, EachWindow),
+    define_function(
         "quantile_over_time",
         &[Scalar, Matrix],
         0,
@@ -398,43 +419,51 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         EachWindow,
     ),
-    function("rad", &[Vector], 0, Vector, Float(F::Rad), Steady, EachValue),
-    function("range", &[], 0, Scalar, Query(Q::Range), Steady, QueryTimes).experimental(),
-    function("rate", &[Matrix], 0, Vector, Range(R::Rate), Steady, EachWindow),
-    function("resets", &[Matrix], 0, Vector, Range(R::Resets), Steady, EachWindow),
-    function("round", &[Vector, Scalar], 1, Vector, Action::Round, Steady, EachValue),
-    function("scalar", &[Vector], 0, Scalar, Action::Scalar(S::FromVector), Steady, AllSeries),
-    function("sgn", &[Vector], 0, Vector, Float(F::Sgn), Steady, EachValue),
-    function("sin", &[Vector], 0, Vector, Float(F::Sin), Steady, EachValue),
-    function("sinh", &[Vector], 0, Vector, Float(F::Sinh), Steady, EachValue),
-    function("sort", &[Vector], 0, Vector, Action::Sort, Steady, AllSeries),
-    function("sort_by_label", &[Vector, String], -1, Vector, Action::SortByLabel, Steady, AllSeries)
-        .experimental(),
-    function("sort_by_label_desc", &[Vector, String], -1, Vector, Action::SortByLabelDesc, Steady, AllSeries)
-        .experimental(),
-    function("sort_desc", &[Vector], 0, Vector, Action::SortDesc, Steady, AllSeries),
-    function("sqrt", &[Vector], 0, Vector, Float(F::Sqrt), Steady, EachValue),
-    function("start", &[], 0, Scalar, Query(Q::Start), Steady, QueryTimes).experimental(),
-    function("start_timestamp", &[Vector], 0, Vector, Action::StartTimestamp, Steady, EachValue)
-        .experimental(),
-    function("stddev_over_time", &[Matrix], 0, Vector, Range(R::StddevOverTime), Steady, EachWindow),
-    function("stdvar_over_time", &[Matrix], 0, Vector, Range(R::StdvarOverTime), Steady, EachWindow),
-    function("step", &[], 0, Scalar, Query(Q::Step), Steady, QueryTimes).experimental(),
-    function("sum_over_time", &[Matrix], 0, Vector, Range(R::SumOverTime), Steady, EachWindow),
-    function("tan", &[Vector], 0, Vector, Float(F::Tan), Steady, EachValue),
-    function("tanh", &[Vector], 0, Vector, Float(F::Tanh), Steady, EachValue),
-    function("time", &[], 0, Scalar, Action::Scalar(S::Time), Timed, Nothing),
-    function("timestamp", &[Vector], 0, Vector, Action::Timestamp, Timed, EachValue),
-    function("ts_of_first_over_time", &[Matrix], 0, Vector, Range(R::TsOfFirst), Steady, EachWindow)
-        .experimental(),
-    function("ts_of_last_over_time", &[Matrix], 0, Vector, Range(R::TsOfLast), Steady, EachWindow)
-        .experimental(),
-    function("ts_of_max_over_time", &[Matrix], 0, Vector, Range(R::TsOfMax), Steady, EachWindow)
-        .experimental(),
-    function("ts_of_min_over_time", &[Matrix], 0, Vector, Range(R::TsOfMin), Steady, EachWindow)
-        .experimental(),
-    function("vector", &[Scalar], 0, Vector, Action::Vector, Steady, NewSeries),
-    function("year", &[Vector], 1, Vector, Date(D::Year), Timed, EachValue),
+    define_function("rad", &[Vector], 0, Vector, Float(F::Rad), Steady, EachValue),
+    define_function("range", &[], 0, Scalar, Query(Q::Range), Steady, QueryTimes).mark_experimental(),
+    define_function("rate", &[Matrix], 0, Vector, Range(R::Rate), Steady, EachWindow),
+    define_function("resets", &[Matrix], 0, Vector, Range(R::Resets), Steady, EachWindow),
+    define_function("round", &[Vector, Scalar], 1, Vector, Action::Round, Steady, EachValue),
+    define_function("scalar", &[Vector], 0, Scalar, Action::Scalar(S::FromVector), Steady, AllSeries),
+    define_function("sgn", &[Vector], 0, Vector, Float(F::Sgn), Steady, EachValue),
+    define_function("sin", &[Vector], 0, Vector, Float(F::Sin), Steady, EachValue),
+    define_function("sinh", &[Vector], 0, Vector, Float(F::Sinh), Steady, EachValue),
+    define_function("sort", &[Vector], 0, Vector, Action::Sort, Steady, AllSeries),
+    define_function("sort_by_label", &[Vector, String], -1, Vector, Action::SortByLabel, Steady, AllSeries)
+        .mark_experimental(),
+    define_function(
+        "sort_by_label_desc",
+        &[Vector, String],
+        -1,
+        Vector,
+        Action::SortByLabelDesc,
+        Steady,
+        AllSeries,
+    )
+    .mark_experimental(),
+    define_function("sort_desc", &[Vector], 0, Vector, Action::SortDesc, Steady, AllSeries),
+    define_function("sqrt", &[Vector], 0, Vector, Float(F::Sqrt), Steady, EachValue),
+    define_function("start", &[], 0, Scalar, Query(Q::Start), Steady, QueryTimes).mark_experimental(),
+    define_function("start_timestamp", &[Vector], 0, Vector, Action::StartTimestamp, Steady, EachValue)
+        .mark_experimental(),
+    define_function("stddev_over_time", &[Matrix], 0, Vector, Range(R::StddevOverTime), Steady, EachWindow),
+    define_function("stdvar_over_time", &[Matrix], 0, Vector, Range(R::StdvarOverTime), Steady, EachWindow),
+    define_function("step", &[], 0, Scalar, Query(Q::Step), Steady, QueryTimes).mark_experimental(),
+    define_function("sum_over_time", &[Matrix], 0, Vector, Range(R::SumOverTime), Steady, EachWindow),
+    define_function("tan", &[Vector], 0, Vector, Float(F::Tan), Steady, EachValue),
+    define_function("tanh", &[Vector], 0, Vector, Float(F::Tanh), Steady, EachValue),
+    define_function("time", &[], 0, Scalar, Action::Scalar(S::Time), Timed, Nothing),
+    define_function("timestamp", &[Vector], 0, Vector, Action::Timestamp, Timed, EachValue),
+    define_function("ts_of_first_over_time", &[Matrix], 0, Vector, Range(R::TsOfFirst), Steady, EachWindow)
+        .mark_experimental(),
+    define_function("ts_of_last_over_time", &[Matrix], 0, Vector, Range(R::TsOfLast), Steady, EachWindow)
+        .mark_experimental(),
+    define_function("ts_of_max_over_time", &[Matrix], 0, Vector, Range(R::TsOfMax), Steady, EachWindow)
+        .mark_experimental(),
+    define_function("ts_of_min_over_time", &[Matrix], 0, Vector, Range(R::TsOfMin), Steady, EachWindow)
+        .mark_experimental(),
+    define_function("vector", &[Scalar], 0, Vector, Action::Vector, Steady, NewSeries),
+    define_function("year", &[Vector], 1, Vector, Date(D::Year), Timed, EachValue),
 ];
 
 #[cfg(test)]
@@ -445,9 +474,9 @@ mod tests {
     fn table_is_sorted_and_lookup_finds_every_function() {
         assert!(all_functions().is_sorted_by(|a, b| a.name < b.name));
         for function in all_functions() {
-            assert_eq!(lookup(function.name), Some(function));
+            assert_eq!(lookup_function(function.name), Some(function));
         }
-        assert_eq!(lookup("Rate"), None);
-        assert_eq!(lookup("holt_winters"), None);
+        assert_eq!(lookup_function("Rate"), None);
+        assert_eq!(lookup_function("holt_winters"), None);
     }
 }

@@ -8,12 +8,12 @@ use model::regex::is_letter;
 
 use crate::ast::{BinaryOp, Span};
 use crate::quote::{quote, quote_char};
-use crate::token::{Keyword, Kind, Token, lookup_duration_word, lookup_keyword};
+use crate::token::{Keyword, Kind, Token, lookup_duration_function, lookup_keyword};
 
 /// The position and message of a lexical error.
 pub(crate) type LexError = (Span, String);
 
-/// A lexer over one text.
+/// The PromQL lexer for one query text.
 pub(crate) struct Lexer<'a> {
     text: &'a str,
     pos: usize,
@@ -53,7 +53,7 @@ impl<'a> Lexer<'a> {
         if self.brace_open {
             return self.lex_in_braces();
         }
-        if self.duration_only { self.lex_in_brackets() } else { self.lex_statement() }
+        if self.duration_only { self.lex_start_of_duration_expr() } else { self.lex_statement() }
     }
 
     fn skip_whitespace_and_comments(&mut self) {
@@ -75,17 +75,17 @@ impl<'a> Lexer<'a> {
         self.text.as_bytes().get(self.pos).copied()
     }
 
-    fn peek(&self) -> Option<char> {
+    fn peek_char(&self) -> Option<char> {
         self.text[self.pos..].chars().next()
     }
 
-    fn bump(&mut self) -> Option<char> {
-        let c = self.peek()?;
+    fn next_char(&mut self) -> Option<char> {
+        let c = self.peek_char()?;
         self.pos += c.len_utf8();
         Some(c)
     }
 
-    fn accept(&mut self, byte: u8) -> bool {
+    fn consume_byte_if(&mut self, byte: u8) -> bool {
         let found = self.peek_byte() == Some(byte);
         self.pos += usize::from(found);
         found
@@ -100,7 +100,7 @@ impl<'a> Lexer<'a> {
     }
 
     fn lex_statement(&mut self) -> Result<Token, LexError> {
-        let Some(c) = self.bump() else {
+        let Some(c) = self.next_char() else {
             return match () {
                 () if self.paren_depth != 0 => self.error_at(self.start, "unclosed left parenthesis".into()),
                 () if self.bracket_open => self.error_at(self.start, "unclosed left bracket".into()),
@@ -117,23 +117,23 @@ impl<'a> Lexer<'a> {
             '-' => Kind::Operator(BinaryOp::Sub),
             '^' => Kind::Operator(BinaryOp::Pow),
             '@' => Kind::At,
-            '=' if self.accept(b'=') => Kind::Operator(BinaryOp::Eq),
+            '=' if self.consume_byte_if(b'=') => Kind::Operator(BinaryOp::Eq),
             '=' if self.peek_byte() == Some(b'~') => {
                 return self.error_at(self.start, "unexpected character after '=': '~'".into());
             }
             '=' => Kind::Equal,
-            '!' if self.accept(b'=') => Kind::Operator(BinaryOp::Ne),
+            '!' if self.consume_byte_if(b'=') => Kind::Operator(BinaryOp::Ne),
             '!' => {
                 return self.error_at(
                     self.start,
-                    format!("unexpected character after '!': {}", quote_char_or_eof(self.peek())),
+                    format!("unexpected character after '!': {}", quote_char_or_eof(self.peek_char())),
                 );
             }
-            '<' if self.accept(b'=') => Kind::Operator(BinaryOp::Le),
-            '<' if self.accept(b'/') => Kind::Operator(BinaryOp::TrimUpper),
+            '<' if self.consume_byte_if(b'=') => Kind::Operator(BinaryOp::Le),
+            '<' if self.consume_byte_if(b'/') => Kind::Operator(BinaryOp::TrimUpper),
             '<' => Kind::Operator(BinaryOp::Lt),
-            '>' if self.accept(b'=') => Kind::Operator(BinaryOp::Ge),
-            '>' if self.accept(b'/') => Kind::Operator(BinaryOp::TrimLower),
+            '>' if self.consume_byte_if(b'=') => Kind::Operator(BinaryOp::Ge),
+            '>' if self.consume_byte_if(b'/') => Kind::Operator(BinaryOp::TrimLower),
             '>' => Kind::Operator(BinaryOp::Gt),
             '0'..='9' => return self.lex_number_or_duration(),
             '.' if self.peek_byte().is_some_and(|b| b.is_ascii_digit()) => {
@@ -154,8 +154,8 @@ impl<'a> Lexer<'a> {
             }
             '[' => {
                 self.bracket_open = true;
-                // As in Prometheus, `got_duration` is not reset here. The error message for a later
-                // `[:5m]` depends on it.
+                // As in Prometheus, `got_duration` is not reset at an opening bracket. The error
+                // message for a later `[:5m]` depends on that.
                 self.got_colon = false;
                 self.duration_only = true;
                 Kind::LeftBracket
@@ -206,16 +206,16 @@ impl<'a> Lexer<'a> {
     }
 
     fn lex_duration_word(&mut self) -> Option<Kind> {
-        while self.peek_byte().is_some_and(is_alpha) {
+        while self.peek_byte().is_some_and(is_letter_or_underscore) {
             self.pos += 1;
         }
-        lookup_duration_word(&self.text[self.start..self.pos])
+        lookup_duration_function(&self.text[self.start..self.pos])
     }
 
     /// Lexes a token between `[` and the first number, where only the start of a duration
     /// expression is allowed.
-    fn lex_in_brackets(&mut self) -> Result<Token, LexError> {
-        let Some(c) = self.bump() else {
+    fn lex_start_of_duration_expr(&mut self) -> Result<Token, LexError> {
+        let Some(c) = self.next_char() else {
             return self.error_at(self.start, "unexpected end of input in duration expression".into());
         };
 
@@ -273,21 +273,21 @@ impl<'a> Lexer<'a> {
     }
 
     fn lex_in_braces(&mut self) -> Result<Token, LexError> {
-        let Some(c) = self.bump() else {
+        let Some(c) = self.next_char() else {
             return self.error_at(self.start, "unexpected end of input inside braces".into());
         };
 
         let kind = match c {
             ',' => Kind::Comma,
             '"' | '\'' | '`' => return self.lex_string(c),
-            '=' if self.accept(b'~') => Kind::EqualRegex,
+            '=' if self.consume_byte_if(b'~') => Kind::EqualRegex,
             '=' => Kind::Equal,
-            '!' if self.accept(b'~') => Kind::NotRegex,
-            '!' if self.accept(b'=') => Kind::Operator(BinaryOp::Ne),
+            '!' if self.consume_byte_if(b'~') => Kind::NotRegex,
+            '!' if self.consume_byte_if(b'=') => Kind::Operator(BinaryOp::Ne),
             '!' => {
                 let message = format!(
                     "unexpected character after '!' inside braces: {}",
-                    quote_char_or_eof(self.peek())
+                    quote_char_or_eof(self.peek_char())
                 );
                 return self.error_at(self.start, message);
             }
@@ -297,8 +297,8 @@ impl<'a> Lexer<'a> {
                 Kind::RightBrace
             }
             _ if self.starts_name(c) => {
-                while self.peek().is_some_and(|c| self.continues_name(c)) {
-                    self.bump();
+                while self.peek_char().is_some_and(|c| self.continues_name(c)) {
+                    self.next_char();
                 }
                 Kind::Identifier
             }
@@ -311,7 +311,7 @@ impl<'a> Lexer<'a> {
     }
 
     fn starts_name(&self, c: char) -> bool {
-        u8::try_from(c).is_ok_and(is_alpha) || self.utf8_names && !c.is_ascii() && is_letter(c)
+        u8::try_from(c).is_ok_and(is_letter_or_underscore) || self.utf8_names && !c.is_ascii() && is_letter(c)
     }
 
     fn continues_name(&self, c: char) -> bool {
@@ -319,13 +319,14 @@ impl<'a> Lexer<'a> {
     }
 
     fn lex_name_or_keyword(&mut self) -> Result<Token, LexError> {
-        while self.peek().is_some_and(|c| c == ':' || self.continues_name(c)) {
-            self.bump();
+        while self.peek_char().is_some_and(|c| c == ':' || self.continues_name(c)) {
+            self.next_char();
         }
 
         let word = &self.text[self.start..self.pos];
         let kind = match lookup_keyword(word) {
-            // Metrics may be called `fill` too, so these are keywords only before a parenthesis.
+            // A metric may also be called `fill`, so the `fill` modifiers are keywords only before
+            // a parenthesis.
             Some(Kind::Keyword(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight))
                 if !self.text[self.pos..].trim_start_matches([' ', '\t', '\n', '\r']).starts_with('(') =>
             {
@@ -342,7 +343,7 @@ impl<'a> Lexer<'a> {
     fn lex_string(&mut self, quote: char) -> Result<Token, LexError> {
         let raw = quote == '`';
         loop {
-            match self.bump() {
+            match self.next_char() {
                 Some(c) if c == quote => return self.emit_token(Kind::String),
                 None if raw => return self.error_at(self.start, "unterminated raw string".into()),
                 None => return self.error_at(self.start, "unterminated quoted string".into()),
@@ -356,7 +357,7 @@ impl<'a> Lexer<'a> {
 
     /// Lexes the rest of an escape sequence after its backslash.
     fn lex_escape(&mut self, quote: char) -> Result<(), LexError> {
-        let (digits, base, max) = match self.bump() {
+        let (digits, base, max) = match self.next_char() {
             Some('a' | 'b' | 'f' | 'n' | 'r' | 't' | 'v' | '\\') => return Ok(()),
             Some(c) if c == quote => return Ok(()),
             Some('0'..='7') => {
@@ -375,7 +376,7 @@ impl<'a> Lexer<'a> {
 
         let mut code: u32 = 0;
         for _ in 0..digits {
-            let Some(c) = self.bump() else {
+            let Some(c) = self.next_char() else {
                 return self.error_at(self.start, "escape sequence not terminated".into());
             };
             let Some(digit) = c.to_digit(base) else {
@@ -409,14 +410,14 @@ impl<'a> Lexer<'a> {
     /// Consumes a number, and returns `false` if the text cannot be one. The parser does the full
     /// validation.
     fn scan_number(&mut self) -> bool {
-        let mut hex = false;
-        if self.accept(b'0') && (self.accept(b'x') || self.accept(b'X')) {
-            self.accept(b'_');
-            hex = true;
+        let mut is_hex = false;
+        if self.consume_byte_if(b'0') && (self.consume_byte_if(b'x') || self.consume_byte_if(b'X')) {
+            self.consume_byte_if(b'_');
+            is_hex = true;
         }
 
-        let is_digit = |b: u8| b.is_ascii_digit() || hex && b.is_ascii_hexdigit();
-        self.accept(b'.');
+        let is_digit = |b: u8| b.is_ascii_digit() || is_hex && b.is_ascii_hexdigit();
+        self.consume_byte_if(b'.');
         if self.peek_byte().is_some_and(is_digit) {
             self.pos += 1;
         }
@@ -435,7 +436,7 @@ impl<'a> Lexer<'a> {
                         self.pos += 1;
                         return false;
                     }
-                    if hex {
+                    if is_hex {
                         return false;
                     }
                 }
@@ -467,7 +468,7 @@ impl<'a> Lexer<'a> {
             }
         }
 
-        !self.peek_byte().is_some_and(|b| is_alpha(b) || b.is_ascii_digit())
+        !self.peek_byte().is_some_and(|b| is_letter_or_underscore(b) || b.is_ascii_digit())
     }
 
     /// Whether the text ends or has an invalid character after an exponent or separator. Such a
@@ -490,7 +491,7 @@ impl<'a> Lexer<'a> {
             let found = lexer.peek_byte().is_some_and(|b| units.contains(&b));
             lexer.pos += usize::from(found);
             if found {
-                lexer.accept(b's');
+                lexer.consume_byte_if(b's');
             }
             found
         };
@@ -508,13 +509,14 @@ impl<'a> Lexer<'a> {
         }
 
         // Consume an invalid trailing character, so that the error message includes it.
-        let has_invalid_suffix = self.peek_byte().is_some_and(|b| is_alpha(b) || b.is_ascii_digit());
+        let has_invalid_suffix =
+            self.peek_byte().is_some_and(|b| is_letter_or_underscore(b) || b.is_ascii_digit());
         self.pos += usize::from(has_invalid_suffix);
         !has_invalid_suffix
     }
 }
 
-fn is_alpha(byte: u8) -> bool {
+fn is_letter_or_underscore(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || byte == b'_'
 }
 

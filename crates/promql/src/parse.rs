@@ -25,18 +25,21 @@ use crate::token::{Kind, Token};
 /// The experimental syntax that the parser accepts, and its size limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ParseOptions {
-    /// Experimental functions and aggregations (feature `promql-experimental-functions`).
+    /// Whether experimental functions and aggregations are accepted (feature
+    /// `promql-experimental-functions`).
     pub experimental_functions: bool,
-    /// `fill`, `fill_left`, `fill_right` (feature `promql-binop-fill-modifiers`).
+    /// Whether the modifiers `fill`, `fill_left` and `fill_right` are accepted (feature
+    /// `promql-binop-fill-modifiers`).
     pub fill_modifiers: bool,
-    /// Unicode letters and dots in unquoted names (feature `promql-unquoted-utf8-names`).
+    /// Whether unquoted names may contain Unicode letters and dots (feature
+    /// `promql-unquoted-utf8-names`).
     pub unquoted_utf8_names: bool,
     /// The limits on the size and depth of a query.
     pub limits: Limits,
 }
 
 impl ParseOptions {
-    /// All features enabled, with the default limits.
+    /// Parser options with all experimental features enabled and the default limits.
     pub const ALL: Self = Self {
         experimental_functions: true,
         fill_modifiers: true,
@@ -59,7 +62,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// 1 MiB of text, 200 levels, 1,000 operators.
+    /// The default query limits: 1 MiB of text, 200 nesting levels and 1,000 operators.
     pub const DEFAULT: Self = Self { max_length: 1 << 20, max_depth: 200, max_operators: 1000 };
 }
 
@@ -74,7 +77,7 @@ pub fn parse(text: &str, options: &ParseOptions) -> Result<Expr, ParseErrors> {
     let mut parser = Parser::new(text, options);
     let expr = parser.read_first_token().and_then(|()| {
         if parser.token.kind == Kind::Eof {
-            return parser.abort(Span::default(), "no expression found in input");
+            return parser.abort_with_error(Span::default(), "no expression found in input");
         }
         let expr = parser.parse_expr(0)?;
         parser.expect_end()?;
@@ -83,10 +86,10 @@ pub fn parse(text: &str, options: &ParseOptions) -> Result<Expr, ParseErrors> {
 
     match expr {
         Ok(mut expr) if parser.diagnostics.is_empty() => {
-            crate::check::check(text, &mut expr, &mut parser.diagnostics);
-            parser.finish(Ok(expr))
+            crate::check::type_check(text, &mut expr, &mut parser.diagnostics);
+            parser.into_result(Ok(expr))
         }
-        other => parser.finish(other),
+        other => parser.into_result(other),
     }
 }
 
@@ -100,7 +103,7 @@ pub fn parse_selector(text: &str, options: &ParseOptions) -> Result<Vec<Matcher>
         parser.expect_end()?;
         Ok(selector.0.matchers)
     });
-    parser.finish(matchers)
+    parser.into_result(matchers)
 }
 
 /// Parses the labels of a metric such as `up{job="a"}` or `{"a.b", "c.d"="e"}`.
@@ -111,7 +114,7 @@ pub fn parse_metric(text: &str, options: &ParseOptions) -> Result<Labels, ParseE
         parser.expect_end()?;
         Ok(labels)
     });
-    parser.finish(labels)
+    parser.into_result(labels)
 }
 
 /// Signals that a syntax error has been recorded and parsing cannot continue.
@@ -134,7 +137,7 @@ impl ErrorContext {
     }
 }
 
-/// The state of one parse.
+/// The state of the parser while it parses one query text.
 pub(crate) struct Parser<'a> {
     pub(crate) text: &'a str,
     options: &'a ParseOptions,
@@ -169,21 +172,21 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Checks the length and reads the first token.
+    /// Checks the query's length against its limit and reads the first token.
     pub(crate) fn read_first_token(&mut self) -> ParseResult<()> {
         let length = self.text.len();
         let limit = self.options.limits.max_length.min(u32::MAX as usize);
         if length > limit {
-            return self.abort(
+            return self.abort_with_error(
                 Span::default(),
                 format!("the text has {length} bytes, the limit is {limit} (--query.max-length)"),
             );
         }
-        self.advance().map(|_| ())
+        self.consume_token().map(|_| ())
     }
 
-    /// Returns `result`, or the recorded errors if there are any.
-    pub(crate) fn finish<T>(self, result: ParseResult<T>) -> Result<T, ParseErrors> {
+    /// Ends parsing and returns `result`, or the recorded parse errors if there are any.
+    pub(crate) fn into_result<T>(self, result: ParseResult<T>) -> Result<T, ParseErrors> {
         match result {
             Ok(value) if self.diagnostics.is_empty() => Ok(value),
             _ => Err(self.diagnostics.into_errors(self.text)),
@@ -191,11 +194,11 @@ impl<'a> Parser<'a> {
     }
 
     /// Consumes and returns the look-ahead token, and reads the next one.
-    fn advance(&mut self) -> ParseResult<Token> {
+    fn consume_token(&mut self) -> ParseResult<Token> {
         let consumed = self.token;
         self.last_end = consumed.span.end;
         self.token = self.lexer.next_token().unwrap_or_else(|(span, message)| {
-            // The error is reported only when the parser reaches this token, so that errors in
+            // A lexical error is reported only when the parser reaches its token, so that errors in
             // earlier tokens come first.
             self.lex_error = Some(message);
             Token { kind: Kind::Error, span }
@@ -204,17 +207,17 @@ impl<'a> Parser<'a> {
     }
 
     /// Consumes the next token if it is of `kind`, and returns whether it did.
-    fn accept(&mut self, kind: Kind) -> ParseResult<bool> {
+    fn consume_token_if(&mut self, kind: Kind) -> ParseResult<bool> {
         let found = self.token.kind == kind;
         if found {
-            self.advance()?;
+            self.consume_token()?;
         }
         Ok(found)
     }
 
     /// Consumes the next token, which must be of `kind`.
-    fn expect(&mut self, kind: Kind, context: Option<ErrorContext>) -> ParseResult<Token> {
-        if self.token.kind == kind { self.advance() } else { self.unexpected_token(context) }
+    fn expect_token(&mut self, kind: Kind, context: Option<ErrorContext>) -> ParseResult<Token> {
+        if self.token.kind == kind { self.consume_token() } else { self.unexpected_token(context) }
     }
 
     fn expect_end(&mut self) -> ParseResult<()> {
@@ -228,9 +231,10 @@ impl<'a> Parser<'a> {
     /// Records an error for the unexpected look-ahead token and aborts parsing.
     fn unexpected_token<T>(&mut self, context: Option<ErrorContext>) -> ParseResult<T> {
         if let Some(message) = self.lex_error.take() {
-            return self.abort(self.token.span, message);
+            return self.abort_with_error(self.token.span, message);
         }
-        let mut message = format!("unexpected {}", self.token.describe(self.span_text(self.token.span)));
+        let mut message =
+            format!("unexpected {}", self.token.describe_for_error(self.span_text(self.token.span)));
         match context {
             Some(ErrorContext { construct, expected }) => {
                 message.push_str(&format!(" in {construct}, expected {expected}"));
@@ -238,10 +242,10 @@ impl<'a> Parser<'a> {
             None if self.open_aggregations > 0 => message.push_str(" in aggregation"),
             None => {}
         }
-        self.abort(self.token.span, message)
+        self.abort_with_error(self.token.span, message)
     }
 
-    fn abort<T>(&mut self, span: Span, message: impl Into<String>) -> ParseResult<T> {
+    fn abort_with_error<T>(&mut self, span: Span, message: impl Into<String>) -> ParseResult<T> {
         self.diagnostics.push(span, message);
         Err(ParseAborted)
     }
@@ -250,7 +254,7 @@ impl<'a> Parser<'a> {
     fn parse_nested<T>(&mut self, inner: impl FnOnce(&mut Self) -> ParseResult<T>) -> ParseResult<T> {
         let limit = self.options.limits.max_depth;
         if self.depth >= limit {
-            return self.abort(
+            return self.abort_with_error(
                 self.token.span,
                 format!("the expression nests deeper than the limit of {limit} levels (--query.max-depth)"),
             );
@@ -266,7 +270,7 @@ impl<'a> Parser<'a> {
         let limit = self.options.limits.max_operators;
         self.operators += 1;
         if self.operators > limit {
-            return self.abort(
+            return self.abort_with_error(
                 span,
                 format!(
                     "the expression has more operators than the limit of {limit} (--query.max-operators)"

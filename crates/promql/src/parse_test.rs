@@ -1,4 +1,5 @@
-//! Valid input, invalid input and its error messages, spans and limits. No input may crash the parser.
+//! Tests of the parser: valid input, invalid input and its error messages, spans and limits. No
+//! input may crash the parser.
 
 use proptest::prelude::*;
 
@@ -320,7 +321,7 @@ fn all_errors_are_reported_in_order() {
 }
 
 #[test]
-fn features_are_off_by_default() {
+fn experimental_syntax_is_rejected_by_default() {
     for (text, message) in [
         ("info(a)", "1:1: parse error: function \"info\" is not enabled"),
         (
@@ -371,7 +372,7 @@ fn every_node_has_the_span_of_its_text() {
 }
 
 #[test]
-fn depth_operators_and_length_are_limited() {
+fn nesting_depth_operator_count_and_query_length_are_limited() {
     let deep = "the expression nests deeper than the limit of 200 levels (--query.max-depth)";
     let wide = "the expression has more operators than the limit of 1000 (--query.max-operators)";
     for (text, message) in [
@@ -577,7 +578,7 @@ fn count_binary_operators(expr: &Expr) -> usize {
 
 /// If `text` parses, asserts that its printed and prettified forms parse back to the same canonical
 /// text.
-fn check_fixed_point(text: &str) {
+fn assert_printing_round_trips(text: &str) {
     let Ok(expr) = parse(text, &ParseOptions::ALL) else { return };
     let printed = expr.to_string();
     let reparsed =
@@ -600,7 +601,7 @@ proptest! {
 
     #[test]
     fn arbitrary_text_never_panics(text in ".{0,60}") {
-        check_fixed_point(&text);
+        assert_printing_round_trips(&text);
         let _ = parse_selector(&text, &STABLE);
         let _ = parse_metric(&text, &STABLE);
         let _ = crate::parse_series(&text, &STABLE);
@@ -608,18 +609,18 @@ proptest! {
 
     #[test]
     fn random_tokens_never_panic(text in random_tokens()) {
-        check_fixed_point(&text);
+        assert_printing_round_trips(&text);
     }
 
     #[test]
-    fn canonical_text_is_a_fixed_point(text in random_expression()) {
-        check_fixed_point(&text);
+    fn canonical_text_is_unchanged_by_parsing_and_printing(text in random_expression()) {
+        assert_printing_round_trips(&text);
     }
 
     #[test]
     fn mutated_queries_never_panic(text in random_expression(), cut in 0usize..80, piece in proptest::sample::select(PIECES)) {
         let offset = text.char_indices().map(|(offset, _)| offset).nth(cut % (text.len() + 1)).unwrap_or(text.len());
-        check_fixed_point(&text[..offset]);
-        check_fixed_point(&format!("{}{piece}{}", &text[..offset], &text[offset..]));
+        assert_printing_round_trips(&text[..offset]);
+        assert_printing_round_trips(&format!("{}{piece}{}", &text[..offset], &text[offset..]));
     }
 }

@@ -30,9 +30,9 @@ struct Prettifier {
 impl Prettifier {
     /// Writes `expr`, which begins a line, at indentation `level`.
     fn write_expr(&mut self, expr: &Expr, level: usize) -> fmt::Result {
-        let line = self.try_single_line(expr);
-        // Prometheus does not indent a subquery that fits. An expression that starts with a
-        // subexpression leaves the indentation to it.
+        let line = self.try_format_on_one_line(expr);
+        // Prometheus does not indent a subquery that fits on a line. An expression that starts with
+        // a subexpression lets that subexpression write the indentation.
         let child_indents = line.is_none() && matches!(expr.kind, ExprKind::Binary(_));
         if !child_indents && !matches!(expr.kind, ExprKind::Subquery(_)) {
             self.write_indent(level);
@@ -108,7 +108,7 @@ impl Prettifier {
     }
 
     /// Returns the text of `expr` if it fits on one line. Stops printing as soon as it does not.
-    fn try_single_line(&self, expr: &Expr) -> Option<String> {
+    fn try_format_on_one_line(&self, expr: &Expr) -> Option<String> {
         // Avoid deep recursion into a long operator chain: each level adds at least one byte, so a
         // deeper one cannot fit.
         let mut leftmost = expr;

@@ -53,7 +53,7 @@ impl fmt::Display for Selector {
 }
 
 /// Whether `name` is a valid label name without quotes.
-fn is_plain_name(name: &str, style: Style) -> bool {
+fn is_valid_unquoted_name(name: &str, style: Style) -> bool {
     let is_start = |c: char| {
         c.is_ascii_alphabetic() || c == '_' || style.unquoted_utf8_names && !c.is_ascii() && is_letter(c)
     };
@@ -61,9 +61,9 @@ fn is_plain_name(name: &str, style: Style) -> bool {
     name.starts_with(is_start) && name.chars().all(is_part)
 }
 
-/// Whether the text of `offset` ends by itself, so that a following operator is not parsed as part
-/// of it. See `parse/duration.rs`.
-fn is_self_delimiting(offset: &DurationExpr) -> bool {
+/// Whether the printed `offset` expression has an unambiguous end, so that a following operator is
+/// not parsed as part of it. See `parse/duration.rs`.
+fn is_self_delimiting_offset(offset: &DurationExpr) -> bool {
     let is_atom = |duration: &DurationExpr| match &duration.kind {
         DurationKind::Number(..) | DurationKind::Step | DurationKind::Range => true,
         DurationKind::Binary(op, ..) => matches!(op, DurationOp::MinOf | DurationOp::MaxOf),
@@ -87,7 +87,7 @@ fn begins_with_parenthesis(offset: &DurationExpr) -> bool {
     }
 }
 
-/// Writes trees to `out`.
+/// Prints PromQL syntax trees as text to `out`.
 pub(crate) struct Printer<'w> {
     pub(crate) out: &'w mut dyn Write,
     pub(crate) style: Style,
@@ -183,7 +183,7 @@ impl Printer<'_> {
     }
 
     fn write_label_name(&mut self, name: &str) -> fmt::Result {
-        if is_plain_name(name, self.style) {
+        if is_valid_unquoted_name(name, self.style) {
             self.out.write_str(name)
         } else {
             self.out.write_str(&quote(name))
@@ -197,12 +197,12 @@ impl Printer<'_> {
             self.out.write_str(" bool")?;
         }
         match &binary.matching {
-            Some(matching) => self.write_matching(matching),
+            Some(matching) => self.write_vector_matching(matching),
             None => Ok(()),
         }
     }
 
-    fn write_matching(&mut self, matching: &VectorMatching) -> fmt::Result {
+    fn write_vector_matching(&mut self, matching: &VectorMatching) -> fmt::Result {
         let group = match matching.cardinality {
             Cardinality::ManyToOne => Some(" group_left ("),
             Cardinality::OneToMany => Some(" group_right ("),
@@ -239,7 +239,7 @@ impl Printer<'_> {
         self.write_name_and_matchers(selector)?;
         self.write_modifiers(&selector.modifiers, |p| {
             p.write_at_modifier(&selector.modifiers)?;
-            p.write_extended_modifier(selector.extended)
+            p.write_anchored_or_smoothed(selector.extended)
         })
     }
 
@@ -250,7 +250,7 @@ impl Printer<'_> {
         self.out.write_char(']')?;
         let selector = &matrix.selector;
         self.write_modifiers(&selector.modifiers, |p| {
-            p.write_extended_modifier(selector.extended)?;
+            p.write_anchored_or_smoothed(selector.extended)?;
             p.write_at_modifier(&selector.modifiers)
         })
     }
@@ -274,7 +274,7 @@ impl Printer<'_> {
         modifiers: &Modifiers,
         write_others: impl FnOnce(&mut Self) -> fmt::Result,
     ) -> fmt::Result {
-        if modifiers.offset_expr.as_ref().is_some_and(|offset| !is_self_delimiting(offset)) {
+        if modifiers.offset_expr.as_ref().is_some_and(|offset| !is_self_delimiting_offset(offset)) {
             self.write_offset(modifiers)?;
             write_others(self)
         } else {
@@ -291,7 +291,7 @@ impl Printer<'_> {
     }
 
     fn write_name_and_matchers(&mut self, selector: &Selector) -> fmt::Result {
-        // A name that needs quotes is printed as a matcher.
+        // A metric name that needs quotes is printed as a `__name__` matcher.
         let plain = self.style.unquoted_utf8_names
             || selector.name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':'));
         let is_name_matcher = |m: &&Matcher| {
@@ -327,7 +327,7 @@ impl Printer<'_> {
         self.out.write_char('}')
     }
 
-    fn write_extended_modifier(&mut self, extended: Extended) -> fmt::Result {
+    fn write_anchored_or_smoothed(&mut self, extended: Extended) -> fmt::Result {
         match extended {
             Extended::None => Ok(()),
             Extended::Anchored => self.out.write_str(" anchored"),
@@ -352,7 +352,7 @@ impl Printer<'_> {
         match &modifiers.offset_expr {
             Some(offset) => {
                 self.out.write_str(" offset ")?;
-                if is_self_delimiting(offset) || begins_with_parenthesis(offset) {
+                if is_self_delimiting_offset(offset) || begins_with_parenthesis(offset) {
                     return self.write_duration_expr(offset);
                 }
                 self.out.write_char('(')?;
@@ -400,7 +400,7 @@ impl Printer<'_> {
     /// Formats a matcher in PromQL syntax, with Go's quoting.
     fn format_matcher(&self, matcher: &Matcher) -> String {
         let name = matcher.name();
-        let name = if is_plain_name(name, self.style) { name.to_owned() } else { quote(name) };
+        let name = if is_valid_unquoted_name(name, self.style) { name.to_owned() } else { quote(name) };
         format!("{name}{}{}", matcher.op().as_str(), quote(matcher.value()))
     }
 }

@@ -21,25 +21,26 @@ use values::ValueParser;
 /// The maximum number of values that one description may expand to.
 pub const MAX_VALUES: u64 = 64 << 20;
 
-/// A series and its evenly spaced values.
+/// A parsed series description from a test script: the labels of a series and its evenly spaced
+/// values.
 #[derive(Clone, Debug)]
 pub struct SeriesDescription {
-    /// The labels, including the metric name.
+    /// The labels of the series, including the metric name.
     pub labels: Labels,
-    /// The values, in order.
+    /// The values and repetitions of the series description, in order.
     pub items: Vec<SeriesItem>,
 }
 
 /// One value of a series description.
 #[derive(Clone, Debug)]
 pub enum SeriesValue {
-    /// `_`: no sample.
+    /// `_`: the series has no sample at this step.
     Omitted,
-    /// A float; `stale` is the staleness marker.
+    /// A float sample; `stale` stands for the staleness marker.
     Float(f64),
-    /// A native histogram.
+    /// A native histogram sample, written as `{{…}}`.
     Histogram {
-        /// The histogram.
+        /// The value of the histogram sample.
         histogram: Box<Histogram>,
         /// Whether the counter reset hint was written explicitly, so that an expected result must
         /// match it.
@@ -47,14 +48,15 @@ pub enum SeriesValue {
     },
 }
 
-/// A single value, or a repetition that expands to several.
+/// One item of a series description: a single value, or a repetition such as `1+2x10` that expands
+/// to several.
 #[derive(Clone, Debug)]
 pub struct SeriesItem {
-    /// The first value.
+    /// The first value of the repetition, or the item's only value.
     pub first: SeriesValue,
     /// The increment from one value to the next; `None` if all values are equal.
     pub change: Option<SeriesChange>,
-    /// The number of values; at least 1, except for `_x0`.
+    /// The number of values that the item expands to; at least 1, except for `_x0`.
     pub count: u64,
 }
 
@@ -65,7 +67,7 @@ pub enum SeriesChange {
     Float(f64),
     /// A histogram that is added to or subtracted from the previous one.
     Histogram {
-        /// Whether `by` is subtracted instead of added.
+        /// Whether the histogram `by` is subtracted from the previous value instead of added to it.
         subtract: bool,
         /// The histogram to add or subtract.
         by: Box<Histogram>,
@@ -75,16 +77,16 @@ pub enum SeriesChange {
 impl SeriesDescription {
     /// Expands all repetitions into single values. `combine` adds two histograms, or subtracts them
     /// if its flag is set.
-    pub fn expand(
+    pub fn expand_values(
         &self,
         combine: &mut dyn FnMut(&Histogram, &Histogram, bool) -> Result<Histogram, String>,
     ) -> Result<Vec<SeriesValue>, String> {
-        self.expand_first(u64::MAX, combine)
+        self.expand_first_values(u64::MAX, combine)
     }
 
-    /// Like [`Self::expand`], but stops after `limit` values. Fails if the result would have more
-    /// than [`MAX_VALUES`].
-    pub fn expand_first(
+    /// Expands repetitions like [`Self::expand_values`], but stops after `limit` values. Fails if
+    /// the result would have more than [`MAX_VALUES`].
+    pub fn expand_first_values(
         &self,
         limit: u64,
         combine: &mut dyn FnMut(&Histogram, &Histogram, bool) -> Result<Histogram, String>,
@@ -128,7 +130,7 @@ impl SeriesDescription {
 /// Parses a series description.
 pub fn parse_series(text: &str, options: &ParseOptions) -> Result<SeriesDescription, ParseErrors> {
     let text = text.trim_end();
-    let metric_end = metric_length(text);
+    let metric_end = leading_metric_length(text);
     let mut parser = Parser::new(&text[..metric_end], options);
     let labels = match parser.read_first_token().and_then(|()| parser.parse_metric_labels()) {
         Ok(labels) if parser.diagnostics.is_empty() => labels,
@@ -136,7 +138,7 @@ pub fn parse_series(text: &str, options: &ParseOptions) -> Result<SeriesDescript
     };
 
     let mut values = ValueParser::new(text, metric_end);
-    match values.parse_all() {
+    match values.parse_all_items() {
         Ok(items) => Ok(SeriesDescription { labels, items }),
         Err((offset, message)) => {
             let mut diagnostics = parser.diagnostics;
@@ -148,7 +150,7 @@ pub fn parse_series(text: &str, options: &ParseOptions) -> Result<SeriesDescript
 
 /// Returns the length of the metric at the start of `text`: up to the closing brace, or to the
 /// first space if there are no braces.
-fn metric_length(text: &str) -> usize {
+fn leading_metric_length(text: &str) -> usize {
     let bytes = text.as_bytes();
     let is_blank = |b: &u8| matches!(b, b' ' | b'\t' | b'\n' | b'\r');
     let start = bytes.iter().position(|b| !is_blank(b)).unwrap_or(bytes.len());

@@ -1,11 +1,11 @@
-//! Series descriptions and start-timestamp lines.
+//! Tests of parsing series descriptions and start-timestamp lines.
 
 use model::Histogram;
 
 use crate::series::{SeriesValue, parse_start_timestamps};
 use crate::{ParseOptions, parse_series};
 
-fn format_value(value: &SeriesValue) -> String {
+fn format_series_value(value: &SeriesValue) -> String {
     match value {
         SeriesValue::Omitted => "_".to_owned(),
         SeriesValue::Float(v) if model::is_stale(*v) => "stale".to_owned(),
@@ -21,8 +21,13 @@ fn format_value(value: &SeriesValue) -> String {
     }
 }
 
-/// Adds or subtracts only the counts, which is enough to verify the order of operations.
-fn combine_counts(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
+/// Adds or subtracts only the total counts of two histograms, which is enough to verify the order
+/// of operations.
+fn add_or_subtract_histogram_counts(
+    a: &Histogram,
+    b: &Histogram,
+    subtract: bool,
+) -> Result<Histogram, String> {
     let sign = if subtract { -1.0 } else { 1.0 };
     Ok(Histogram { count: a.count + sign * b.count, ..a.clone() })
 }
@@ -30,12 +35,17 @@ fn combine_counts(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histog
 fn assert_expands_to(text: &str, labels: &[(&str, &str)], values: &str) {
     let series = parse_series(text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{text}: {e}"));
     assert_eq!(series.labels.iter().collect::<Vec<_>>(), labels, "{text}");
-    let shown: Vec<String> = series.expand(&mut combine_counts).unwrap().iter().map(format_value).collect();
+    let shown: Vec<String> = series
+        .expand_values(&mut add_or_subtract_histogram_counts)
+        .unwrap()
+        .iter()
+        .map(format_series_value)
+        .collect();
     assert_eq!(shown.join(" "), values, "{text}");
 }
 
 #[test]
-fn float_values_expand() {
+fn float_series_descriptions_expand_to_their_values() {
     let up = &[("__name__", "up")][..];
     assert_expands_to("up 1 -2.5 .5 1e3 0", up, "1 -2.5 0.5 1000 0");
     assert_expands_to("up 1+2x3 _ _x2 stale", up, "1 3 5 7 _ _ _ stale");
@@ -52,7 +62,7 @@ fn float_values_expand() {
 }
 
 #[test]
-fn histogram_literals_expand() {
+fn histogram_series_descriptions_expand_to_their_values() {
     let h = &[("__name__", "h")][..];
     assert_expands_to("h {{}} {{ }}", h, "{s0 c0 +[]@0 -[]} {s0 c0 +[]@0 -[]}");
     assert_expands_to(
@@ -73,7 +83,7 @@ fn histogram_literals_expand() {
     assert_eq!(histogram.custom_values.as_deref(), Some(&[5.0, 10.0][..]));
 
     let mixed = parse_series("h {{schema:2}}+{{schema:1}}x1", &ParseOptions::ALL).unwrap();
-    let error = mixed.expand(&mut combine_counts).unwrap_err();
+    let error = mixed.expand_values(&mut add_or_subtract_histogram_counts).unwrap_err();
     assert_eq!(error, "error combining histograms: cannot merge from schema 1 to 2");
 }
 
@@ -132,11 +142,11 @@ fn start_timestamp_lines_parse() {
 }
 
 #[test]
-fn only_the_expanded_values_count_against_the_limit() {
+fn value_limit_applies_only_to_values_that_are_actually_expanded() {
     let series = parse_series("up 0 1+1x99999999999 5", &ParseOptions::ALL).unwrap();
     let mut no_histograms = |_: &_, _: &_, _| Err(String::new());
-    let first = series.expand_first(3, &mut no_histograms).unwrap();
+    let first = series.expand_first_values(3, &mut no_histograms).unwrap();
     assert_eq!(format!("{first:?}"), "[Float(0.0), Float(1.0), Float(2.0)]");
-    let error = series.expand(&mut no_histograms).unwrap_err();
+    let error = series.expand_values(&mut no_histograms).unwrap_err();
     assert_eq!(error, "the series has more values than the limit of 67108864");
 }

@@ -24,19 +24,20 @@ pub(crate) enum Kind {
     Number,
     Duration,
     String,
-    /// `=`
+    /// `=`, the equality matcher or the separator in a label set.
     Equal,
-    /// `=~`
+    /// `=~`, the regex matcher.
     EqualRegex,
-    /// `!~`
+    /// `!~`, the negated regex matcher.
     NotRegex,
-    /// `@`
+    /// `@`, which begins an `@` modifier.
     At,
     /// A binary operator. `!=` is also a matcher operator.
     Operator(BinaryOp),
     Aggregator(AggregateOp),
     Keyword(Keyword),
-    /// Words that are functions, or parts of `@` and of duration expressions.
+    /// A contextual keyword such as `start` or `step`: a function name that is also special after
+    /// `@` or in a duration expression.
     Word(Word),
 }
 
@@ -118,7 +119,7 @@ pub(crate) fn lookup_keyword(word: &str) -> Option<Kind> {
         b"bool" => Kind::Keyword(Keyword::Bool),
         b"inf" | b"nan" => Kind::Number,
         _ => {
-            return lookup_duration_word(word).or(match &*lower {
+            return lookup_duration_function(word).or(match &*lower {
                 b"start" => Some(Kind::Word(Word::Start)),
                 b"end" => Some(Kind::Word(Word::End)),
                 _ => None,
@@ -128,7 +129,7 @@ pub(crate) fn lookup_keyword(word: &str) -> Option<Kind> {
 }
 
 /// Returns the token kind of `word` if it is a function of duration expressions, ignoring case.
-pub(crate) fn lookup_duration_word(word: &str) -> Option<Kind> {
+pub(crate) fn lookup_duration_function(word: &str) -> Option<Kind> {
     let words =
         [("step", Word::Step), ("range", Word::Range), ("max_of", Word::MaxOf), ("min_of", Word::MinOf)];
     words.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)).map(|(_, kind)| Kind::Word(*kind))
@@ -177,7 +178,7 @@ impl Kind {
 
 impl Token {
     /// Describes the token for error messages. `text` is its source text.
-    pub(crate) fn describe(&self, text: &str) -> String {
+    pub(crate) fn describe_for_error(&self, text: &str) -> String {
         match self.kind {
             Kind::Eof => "end of input".to_owned(),
             Kind::Identifier => format!("identifier {}", quote(text)),

@@ -17,7 +17,7 @@ fn scripts_dir() -> Option<PathBuf> {
 }
 
 /// Returns the query of an `eval` line.
-fn eval_query(line: &str) -> Option<&str> {
+fn query_from_eval_line(line: &str) -> Option<&str> {
     let mut words = line.splitn(2, char::is_whitespace);
     if !words.next()?.starts_with("eval") {
         return None;
@@ -45,7 +45,7 @@ fn eval_query(line: &str) -> Option<&str> {
 }
 
 #[test]
-fn every_script_parses() {
+fn every_upstream_promql_test_script_parses() {
     let Some(dir) = scripts_dir() else {
         println!(
             "skipped: tier upstream: ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value"
@@ -76,7 +76,7 @@ fn every_script_parses() {
         let mut loading = false;
         for (number, line) in text.lines().map(str::trim).enumerate() {
             let location = || format!("{}:{}", path.display(), number + 1);
-            if let Some(query) = eval_query(line) {
+            if let Some(query) = query_from_eval_line(line) {
                 loading = false;
                 queries += 1;
                 match parse(query, &options) {

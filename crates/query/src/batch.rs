@@ -14,9 +14,9 @@ use model::{ShardId, StepGrid};
 use tokio::time::Instant;
 
 use crate::distributed::candidates::{self, SelectorScope};
-use crate::distributed::fan_out::are_all_local;
+use crate::distributed::fan_out::are_all_shards_local;
 use crate::distributed::snapshot;
-use crate::distributed::union::Union;
+use crate::distributed::union::ShardUnion;
 use crate::error::QueryError;
 use crate::frontend::{Frontend, Options};
 use crate::memory::Account;
@@ -44,8 +44,8 @@ impl Frontend {
         options: &Options,
     ) -> Vec<TimedResult> {
         // With the query log enabled, the expressions run separately so that each gets a log line.
-        if texts.len() > 1 && !self.inner().log.is_enabled() {
-            match self.with_metrics("rules", self.evaluate_batch_locally(texts, time_ms, options)).await {
+        if texts.len() > 1 && !self.inner().query_log.is_enabled() {
+            match self.run_with_metrics("rules", self.evaluate_batch_locally(texts, time_ms, options)).await {
                 Ok(Some(results)) => return results,
                 Ok(None) => {}
                 Err(error) => return texts.iter().map(|_| (Err(error.clone()), Duration::ZERO)).collect(),
@@ -72,25 +72,25 @@ impl Frontend {
         let call = self.begin_call("rules", texts.join("; "), options);
         let run = async {
             let grid = StepGrid::instant(time_ms);
-            let context = self.eval_context(options, time_ms, true, Arc::clone(&call.budget));
-            let exprs: Vec<_> = texts.iter().map(|text| self.parse(text)).collect();
+            let context = self.new_eval_context(options, time_ms, true, Arc::clone(&call.budget));
+            let exprs: Vec<_> = texts.iter().map(|text| self.parse_expr(text)).collect();
 
             let reader = self.reader();
             let (shards_by_expr, cache): (Vec<(Vec<ShardId>, bool)>, _) = {
                 let EvalContext { lookback_ms, subquery_step_ms, .. } = context;
-                let needs =
+                let scopes_of_expr =
                     |expr| candidates::selector_scopes(expr, grid, time_ms, lookback_ms, subquery_step_ms);
-                let needs: Vec<Vec<SelectorScope<'_>>> =
-                    exprs.iter().map(|expr| expr.as_ref().map(needs).unwrap_or_default()).collect();
-                let shards = |needs: &Vec<SelectorScope<'_>>| {
-                    let shards = candidates::candidate_shards(reader, &call.tenant, needs);
+                let scopes_by_expr: Vec<Vec<SelectorScope<'_>>> =
+                    exprs.iter().map(|expr| expr.as_ref().map(scopes_of_expr).unwrap_or_default()).collect();
+                let find_shards = |scopes: &Vec<SelectorScope<'_>>| {
+                    let shards = candidates::candidate_shards(reader, &call.tenant, scopes);
                     let overlapping =
-                        shards.len() > 1 && reader.shards_may_overlap(candidates::covering_range(needs));
+                        shards.len() > 1 && reader.shards_may_overlap(candidates::covering_range(scopes));
                     (shards, overlapping)
                 };
                 (
-                    needs.iter().map(shards).collect(),
-                    Arc::new(SelectCache::for_selectors(needs.iter().flatten())),
+                    scopes_by_expr.iter().map(find_shards).collect(),
+                    Arc::new(SelectCache::for_selectors(scopes_by_expr.iter().flatten())),
                 )
             };
 
@@ -98,35 +98,40 @@ impl Frontend {
                 shards_by_expr.iter().flat_map(|(shards, _)| shards).copied().collect();
             all_shards.sort_unstable();
             all_shards.dedup();
-            if !are_all_local(&reader.group_shards_by_node(&all_shards)) {
+            if !are_all_shards_local(&reader.group_shards_by_node(&all_shards)) {
                 return Ok(None);
             }
 
             exprs.iter().flatten().for_each(|expr| self.count_expr_reads(&call.tenant, expr));
-            let permit = self.evaluation_pool().acquire(&call.tenant, call.deadline).await?;
-            inner.metrics.queue.observe(permit.waited.as_secs_f64());
-            let snapshots =
-                snapshot::take_with_retries(reader, &all_shards, call.level, call.deadline, &inner.metrics)
-                    .await?;
+            let permit = self.evaluation_pool().acquire_permit(&call.tenant, call.deadline).await?;
+            inner.metrics.queue.observe(permit.wait_time.as_secs_f64());
+            let snapshots = snapshot::take_snapshots_with_retries(
+                reader,
+                &all_shards,
+                call.level,
+                call.deadline,
+                &inner.metrics,
+            )
+            .await?;
 
             let source = |(shards, overlapping): (Vec<ShardId>, bool)| {
                 let snapshot_of =
                     |shard| all_shards.binary_search(&shard).ok().map(|index| Arc::clone(&snapshots[index]));
                 let sources: Vec<Arc<dyn SeriesSource>> =
                     shards.into_iter().filter_map(snapshot_of).collect();
-                CachingSource { source: Union::new(sources, overlapping), cache: Arc::clone(&cache) }
+                CachingSource { source: ShardUnion::new(sources, overlapping), cache: Arc::clone(&cache) }
             };
-            let sources: Vec<CachingSource<Union>> = shards_by_expr.into_iter().map(source).collect();
+            let sources: Vec<CachingSource<ShardUnion>> = shards_by_expr.into_iter().map(source).collect();
 
             let budgets: Vec<_> =
-                texts.iter().map(|_| self.new_budget(&call.tenant, call.limits.query)).collect();
+                texts.iter().map(|_| self.new_query_budget(&call.tenant, call.limits.query)).collect();
             let _cancel_on_drop =
                 CancelOnDrop(budgets.iter().map(|(budget, _)| Arc::clone(budget)).collect());
 
             let metrics = inner.metrics.clone();
             let work = move || {
                 let evaluate_one = |expr: Result<_, QueryError>,
-                                    source: CachingSource<Union>,
+                                    source: CachingSource<ShardUnion>,
                                     budget: Arc<QueryBudget>,
                                     account: Arc<Account>| {
                     let started = Instant::now();
@@ -135,10 +140,10 @@ impl Frontend {
                         let result =
                             engine::evaluate(&expr, grid, &source, &context).map_err(model::Failure::from)?;
                         budget.check_sample_limit()?;
-                        account.keep_result(budget.used_bytes())?;
+                        account.hold_result_memory(budget.used_bytes())?;
                         Ok(result.value)
                     });
-                    metrics.samples.inc_by(budget.samples());
+                    metrics.samples.inc_by(budget.samples_read());
                     (value, started.elapsed())
                 };
 
@@ -147,8 +152,11 @@ impl Frontend {
                     .map(|((expr, source), (budget, account))| evaluate_one(expr, source, budget, account))
                     .collect())
             };
-            self.evaluation_pool().run(permit, call.deadline, &call.budget, work).await.map(Some)
+            self.evaluation_pool()
+                .run_on_compute_thread(permit, call.deadline, &call.budget, work)
+                .await
+                .map(Some)
         };
-        call.run_attempt(run).await
+        call.run_cancellable_attempt(run).await
     }
 }

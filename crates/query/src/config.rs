@@ -1,4 +1,5 @@
-//! Settings of the frontend as plain values. The `server` crate fills them from flags and files.
+//! Settings of the query frontend as plain values. The `server` crate fills them from flags and
+//! files.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ pub struct Config {
     pub max_points: i64,
     /// The memory limit of one query in bytes; 0 = no limit. Default 1 GiB.
     pub max_memory_bytes: u64,
-    /// The memory that all queries share. No limit by default.
+    /// The memory budget that all queries on this node share. No limit by default.
     pub memory: crate::QueryMemory,
     /// How far back an instant selector looks for a sample, ms. Default 5 m.
     pub lookback_ms: i64,
@@ -31,7 +32,7 @@ pub struct Config {
     pub active_file: Option<std::path::PathBuf>,
     /// The experimental syntax that the parser accepts, and its limits per query.
     pub parser: promql::ParseOptions,
-    /// Features that change results.
+    /// The query engine's feature flags that change the results of queries.
     pub features: engine::Features,
 }
 

@@ -17,18 +17,18 @@ pub enum QueryError {
     /// The query cannot be evaluated on this data, or exceeded a limit.
     #[error("{0}")]
     Execution(String),
-    /// The deadline passed.
+    /// The query's deadline has passed.
     #[error("{0}")]
     Timeout(String),
     /// The caller disconnected, or an operator cancelled the query.
     #[error("{0}")]
     Cancelled(String),
-    /// A shard or a permit is temporarily unavailable; a retry may succeed.
+    /// A shard, or capacity to run the query, is temporarily unavailable; a retry may succeed.
     #[error("{message}")]
     Unavailable {
         /// Describes the unavailable resource.
         message: String,
-        /// How long to wait before a retry.
+        /// How long the client should wait before it retries the query.
         retry_after: Duration,
     },
     /// A bug in Isobar, or corrupt data.
@@ -37,8 +37,9 @@ pub enum QueryError {
 }
 
 impl QueryError {
-    /// Returns the value of the `error` label under which the error is counted.
-    pub(crate) fn kind(&self) -> &'static str {
+    /// Returns the value of the `error` label under which this error is counted in the query
+    /// metrics.
+    pub(crate) fn metric_label_value(&self) -> &'static str {
         match self {
             Self::Parse(_) | Self::Invalid(_) => "bad_data",
             Self::Execution(_) => "execution",

@@ -38,13 +38,13 @@ use model::{Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, Shard
 use crate::distributed::lookup::{LOOKUP_TAG, Lookup};
 use digests::Digests;
 use foreign::Store;
-use gate::{Gate, RequestClass};
+use gate::{RegionGate, RequestClass};
 use local::LocalRegion;
 use missing_regions::Warnings;
 use region_label::RegionLabelledSource;
 use transport::{REGION_LABEL, RegionLink};
 
-/// A region of a federation.
+/// A cluster or third-party store that is queried as one region of a federation.
 #[derive(Clone)]
 pub struct Region {
     /// The configured name of the region.
@@ -52,28 +52,31 @@ pub struct Region {
     /// The value of [`REGION_LABEL`] that is added to the region's series: its own name, or that of
     /// the region that it replicates. `None` leaves the series unchanged.
     pub label: Option<String>,
-    /// Whether another region may have the same series, with the same label.
+    /// Whether another region replicates this one, and so may have the same series with the same
+    /// region label.
     pub has_replicas: bool,
     /// Whether the region is itself a frontend over further regions.
     pub is_federation: bool,
     /// Whether the region runs Isobar, and so has an Alertmanager API.
     pub is_isobar: bool,
-    /// The label digests with which queries can skip the region, if enabled.
+    /// Summaries of the region's label values, with which a query can skip the region; `None` if
+    /// disabled.
     pub digests: Option<Arc<Digests>>,
     /// The HTTP interface of the region.
     pub link: Arc<dyn RegionLink>,
     /// Whether a query fails without this region, unless a partial response was requested.
     pub required: bool,
-    /// Whether this node has privileges in the region that its clients, or those of other regions,
-    /// may not have.
+    /// Whether this node authenticates to the region, and so may have privileges there that its own
+    /// clients, or those of other regions, do not have.
     pub has_credentials: bool,
-    /// See [`RegionConfig::trust_silences`](crate::RegionConfig::trust_silences).
+    /// Whether the silences of this region are forwarded to regions that need credentials. See
+    /// [`RegionConfig::trust_silences`](crate::RegionConfig::trust_silences).
     pub trust_silences: bool,
     /// Sends fragments and lookups to the region, limiting their concurrency and duration.
-    gate: Arc<Gate>,
-    /// The series of the region as they are stored, for raw reads.
+    gate: Arc<RegionGate>,
+    /// The region's series without the region label, for reads of raw samples.
     pub raw: Arc<dyn SeriesSource>,
-    /// The source behind `raw`, if the region is a store other than Isobar.
+    /// The third-party store that `raw` reads from, if the region does not run Isobar.
     store: Option<Arc<Store>>,
 }
 
@@ -88,16 +91,17 @@ impl Region {
         }
     }
 
-    fn label_pair(&self) -> Option<(String, String)> {
+    fn region_label_pair(&self) -> Option<(String, String)> {
         Some((REGION_LABEL.to_owned(), self.label.clone()?))
     }
 
-    /// Returns false only if the region certainly has no matching series.
+    /// Whether the region may have series that match `matchers` in `range`. Returns `false` only if
+    /// it certainly has none.
     fn may_have_series(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> bool {
         let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
         self.label.as_ref().is_none_or(|label| {
             region_matchers.all(|matcher| matcher.matches(label))
-                || global_series::selects_only_global(matchers)
+                || global_series::selects_only_global_rule_series(matchers)
         }) && !self.digests.as_ref().is_some_and(|digests| digests.excludes_selector(tenant, matchers, range))
     }
 }
@@ -107,7 +111,7 @@ impl Region {
 pub struct LocalCluster {
     /// The region name of the cluster, if one is configured.
     pub name: Option<String>,
-    /// Returns the cluster id, once it is assigned.
+    /// Returns the ID of the local cluster, or `None` until one is assigned.
     pub id: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
 }
 
@@ -131,7 +135,7 @@ impl Federation {
         Self { local_reader, local, regions: ArcSwap::default() }
     }
 
-    /// The id of this cluster.
+    /// Returns the ID of the local cluster, or `None` until one is assigned.
     pub fn cluster_id(&self) -> Option<u64> {
         (self.local.id)()
     }
@@ -146,7 +150,7 @@ impl Federation {
         self.regions.load().1.iter().find(is_local).cloned()
     }
 
-    /// The region label that queries show on the series of this cluster.
+    /// Returns the region label that query results show on the series of this cluster.
     pub fn local_region(&self) -> LocalRegion {
         match (&self.find_local_region(), &self.local.name) {
             (Some(Region { label: Some(name), .. }), _) | (_, Some(name)) => LocalRegion::Named(name.clone()),
@@ -173,9 +177,9 @@ impl Federation {
     }
 }
 
-/// Re-encodes `request` so that `label` is added to all series that it reads. Also returns its
-/// tenant and class.
-fn with_region_label(
+/// Re-encodes `request` so that the region label `label` is added to all series that it reads. Also
+/// returns the request's tenant and class (lookup, rule or query).
+fn add_region_label_to_request(
     request: &[u8],
     label: Option<(String, String)>,
 ) -> Result<(TenantId, RequestClass, Vec<u8>), Failure> {
@@ -196,7 +200,7 @@ fn with_region_label(
 struct RawRegionSource(Region);
 
 impl RawRegionSource {
-    fn name_region_in_error<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
+    fn add_region_name_to_error<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
         outcome.map_err(|failure| {
             let verb = if failure.code == Code::Unavailable { "is not available" } else { "says" };
             Failure { message: format!("region {} {verb}: {}", self.0.name, failure.message), ..failure }
@@ -206,15 +210,15 @@ impl RawRegionSource {
 
 impl SeriesSource for RawRegionSource {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.name_region_in_error(self.0.raw.select(request))
+        self.add_region_name_to_error(self.0.raw.select(request))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        self.name_region_in_error(self.0.raw.series(request, limit))
+        self.add_region_name_to_error(self.0.raw.series(request, limit))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        self.name_region_in_error(self.0.raw.label_names(request, limit))
+        self.add_region_name_to_error(self.0.raw.label_names(request, limit))
     }
 
     fn label_values(
@@ -223,23 +227,23 @@ impl SeriesSource for RawRegionSource {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        self.name_region_in_error(self.0.raw.label_values(request, name, limit))
+        self.add_region_name_to_error(self.0.raw.label_values(request, name, limit))
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        self.name_region_in_error(self.0.raw.exemplars(request))
+        self.add_region_name_to_error(self.0.raw.exemplars(request))
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        self.name_region_in_error(self.0.raw.metadata(tenant, family))
+        self.add_region_name_to_error(self.0.raw.metadata(tenant, family))
     }
 }
 
 impl ShardReader for Federation {
-    fn shards(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
+    fn shards_for_selector(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
         let regions = self.regions.load();
         if regions.1.is_empty() {
-            return self.local_reader.shards(tenant, matchers, range);
+            return self.local_reader.shards_for_selector(tenant, matchers, range);
         }
         let candidates =
             (0..).zip(&regions.1).filter(|(_, region)| region.may_have_series(tenant, matchers, range));
@@ -256,7 +260,7 @@ impl ShardReader for Federation {
             return self.local_reader.snapshot(shard, level);
         }
         let found = regions.1.get(shard.0 as usize).map(|region| {
-            let label = region.label_pair();
+            let label = region.region_label_pair();
             Arc::new(RegionLabelledSource::new(Box::new(RawRegionSource(region.clone())), label))
                 as Arc<dyn SeriesSource>
         });
@@ -270,7 +274,8 @@ impl ShardReader for Federation {
 
     fn epoch(&self) -> Epoch {
         let regions = self.regions.load();
-        // Regions that change while a query runs are chosen again, like shards.
+        // The number of configuration changes serves as the epoch, so a running query selects its
+        // regions again if they change, as it does with shards.
         if regions.1.is_empty() { self.local_reader.epoch() } else { Epoch(regions.0) }
     }
 
@@ -298,7 +303,8 @@ impl ShardReader for Federation {
     }
 
     fn retry_timeout(&self) -> Duration {
-        // A region retries its own shards, and an unreachable region is detected immediately.
+        // Requests to regions are not retried: a region retries its own shards, and an unreachable
+        // region is detected immediately.
         if self.regions.load().1.is_empty() { self.local_reader.retry_timeout() } else { Duration::ZERO }
     }
 
@@ -324,10 +330,11 @@ impl ShardReader for Federation {
                 return Err(Failure::new(Code::WrongOwner, "the regions have changed"));
             };
 
-            let (tenant, class, request) = with_region_label(&fragment, region.label_pair())?;
+            let (tenant, class, request) =
+                add_region_label_to_request(&fragment, region.region_label_pair())?;
             let warnings = Warnings::default();
-            let mut response = region.gate.request(tenant, class, request, warnings.clone()).await?;
-            warnings.append_to(&mut response);
+            let mut response = region.gate.send_request(tenant, class, request, warnings.clone()).await?;
+            warnings.append_as_trailer(&mut response);
             response.extend_from_slice(&region.gate.timeout().as_secs_f64().to_le_bytes());
             Ok(response)
         })

@@ -1,4 +1,5 @@
-//! The entry point, with one method per kind of request: parse, admit, snapshot, evaluate.
+//! The query frontend, the entry point of all queries. It parses a request, admits it, takes
+//! snapshots of the shards and evaluates it.
 
 mod analyze;
 mod call;
@@ -19,8 +20,10 @@ use tokio::time::Instant;
 pub(crate) use self::call::CallContext;
 use crate::config::Config;
 use crate::distributed::candidates::{self, SelectorScope};
-use crate::distributed::fan_out::{FanOut, NodeShards, are_all_local, failed_due_to_shard_move, has_regions};
-use crate::distributed::union::Union;
+use crate::distributed::fan_out::{
+    FanOut, NodeShards, are_all_shards_local, failed_due_to_shard_move, reads_from_regions,
+};
+use crate::distributed::union::ShardUnion;
 use crate::distributed::{explain, snapshot};
 use crate::error::QueryError;
 use crate::federation::Federation;
@@ -29,14 +32,14 @@ use crate::federation::missing_regions::MissingRegions;
 use crate::log::{LoggedQuery, Origin, QueryLog};
 use crate::memory::ResultMemory;
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
-use crate::scheduler::active::{ActiveQuery, ActiveTable};
+use crate::scheduler::active::{ActiveQuery, ActiveQueryTable};
 use crate::scheduler::pool::{Permit, PermitPool};
 use crate::scheduler::region_reads::RegionReadPools;
 use crate::scheduler::threads::Priority;
 use crate::stats::{NetworkStats, QueryStats, StepSamples, Timings};
 use crate::syntax_tree;
 
-/// The tenant, limits and other options of one request.
+/// The tenant, limits and other options of one query or lookup request.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The tenant whose series are read.
@@ -45,24 +48,26 @@ pub struct Options {
     pub timeout: Option<Duration>,
     /// The lookback delta in ms. The configured one applies if this is absent or not positive.
     pub lookback_ms: Option<i64>,
-    /// How fresh the data must be.
+    /// The consistency level of the read, which determines how fresh the data must be.
     pub read_level: ReadLevel,
     /// Whether start timestamps indicate counter resets. The configured feature applies if this is
     /// absent.
     pub use_start_timestamps: Option<bool>,
-    /// Where the request came from, for the query log.
+    /// The HTTP client and endpoint of the request, for the query log.
     pub origin: Option<Origin>,
-    /// Count samples by step, see [`QueryStats::steps`].
-    pub per_step: bool,
+    /// Whether to count the samples of each evaluation step, see [`QueryStats::steps`].
+    pub per_step_stats: bool,
     /// Collects the regions that are missing from a partial response. If unset, a response is
     /// complete or an error.
     pub missing_regions: Option<MissingRegions>,
     /// Whether this is a raw read by a multi-region frontend. It uses a separate pool, because that
     /// frontend's queries may hold all query permits on this node while they wait for it.
     pub for_frontend: bool,
-    /// A raw read for the server's own purposes, which does not count as a use of its metrics.
+    /// Whether this is a raw read for the server's own purposes, which does not count towards the
+    /// usage statistics of the metrics that it reads.
     pub is_internal: bool,
-    /// Keeps the result in the node's memory budget for as long as the caller has it.
+    /// Keeps the query result charged to the node's memory budget for as long as the caller holds
+    /// it.
     pub memory: ResultMemory,
 }
 
@@ -77,7 +82,7 @@ impl Options {
             read_level,
             use_start_timestamps: None,
             origin: None,
-            per_step: false,
+            per_step_stats: false,
             missing_regions: None,
             for_frontend: false,
             is_internal: false,
@@ -89,11 +94,11 @@ impl Options {
 /// The result of a query.
 #[derive(Debug)]
 pub struct QueryOutcome {
-    /// The value, which is always a matrix for a range query.
+    /// The PromQL result, which is always a matrix for a range query.
     pub value: Value,
-    /// The deduplicated warnings and infos.
+    /// The deduplicated warning and info annotations of the query.
     pub annotations: Vec<Annotation>,
-    /// The cost of the query.
+    /// The timings, sample counts and memory usage of the query.
     pub stats: QueryStats,
 }
 
@@ -107,7 +112,7 @@ pub struct Frontend {
     local_federation: Option<Arc<Federation>>,
     priority: Priority,
     is_for_global_rules: bool,
-    /// If set, restricts queries to this shard, to measure its cost.
+    /// If set, queries read only this shard, so that the cost of the shard can be measured.
     only_shard: Option<ShardId>,
     /// The remote store behind `reader`, if it reads from another server.
     pub(crate) store: Option<Arc<Store>>,
@@ -122,28 +127,29 @@ pub(crate) struct Inner {
     /// UI never waits for dashboards.
     evaluation_pool: PermitPool,
     lookup_pool: PermitPool,
-    /// Permits for parts of distributed queries, local or remote. See `runner.rs` for why they are
-    /// separate.
+    /// Permits for the leaf parts of distributed queries, started by this node or another. See
+    /// `runner.rs` for why they have a separate pool.
     leaf_pool: PermitPool,
     /// Rules have their own evaluation and leaf pools, so that they never queue behind ad-hoc
     /// queries.
     rule_evaluation_pool: PermitPool,
     rule_leaf_pool: PermitPool,
-    /// Global rules have no other limit on their concurrency, and must not delay local rules.
+    /// Permits for global rules, which have no other limit on their concurrency and must not delay
+    /// local rules.
     global_rule_pool: PermitPool,
     region_reads: RegionReadPools,
-    pub(crate) active: Arc<ActiveTable>,
-    pub(crate) log: QueryLog,
-    pub(crate) reads: parking_lot::Mutex<std::collections::BTreeMap<TenantId, crate::MetricReads>>,
+    pub(crate) active_queries: Arc<ActiveQueryTable>,
+    pub(crate) query_log: QueryLog,
+    pub(crate) metric_reads: parking_lot::Mutex<std::collections::BTreeMap<TenantId, crate::MetricReads>>,
     pub(crate) metrics: Metrics,
 }
 
-/// Returns the sample counts per step, if they were collected.
-fn step_samples(counts: Option<&StepCounts>) -> Vec<StepSamples> {
+/// Returns the sample counts of each evaluation step, or an empty list if they were not collected.
+fn samples_per_step(counts: Option<&StepCounts>) -> Vec<StepSamples> {
     let Some(counts) = counts else { return Vec::new() };
     let to_step_samples =
         |(step, (all, new))| StepSamples { time: counts.grid().time_at(step), total: all, new };
-    counts.counts().into_iter().enumerate().map(to_step_samples).collect()
+    counts.counts_by_step().into_iter().enumerate().map(to_step_samples).collect()
 }
 
 impl Frontend {
@@ -155,7 +161,7 @@ impl Frontend {
         registry: &mut Registry,
     ) -> Self {
         let metrics = Metrics::register(registry, config.max_concurrency);
-        config.memory.register(registry);
+        config.memory.register_metrics(registry);
 
         let pool =
             |priority| PermitPool::new(config.max_concurrency, config.max_queued, priority, metrics.clone());
@@ -170,9 +176,9 @@ impl Frontend {
             rule_leaf_pool: pool(Priority::Normal),
             global_rule_pool: pool(Priority::Normal),
             region_reads: RegionReadPools::default(),
-            active: Arc::new(ActiveTable::from_config(&config)),
-            log: QueryLog::default(),
-            reads: parking_lot::Mutex::default(),
+            active_queries: Arc::new(ActiveQueryTable::from_config(&config)),
+            query_log: QueryLog::default(),
+            metric_reads: parking_lot::Mutex::default(),
             metrics,
             config,
         };
@@ -221,7 +227,7 @@ impl Frontend {
         &self.inner
     }
 
-    /// Returns the settings of the frontend.
+    /// Returns the configuration of the query frontend.
     pub fn config(&self) -> &Config {
         &self.inner.config
     }
@@ -230,7 +236,7 @@ impl Frontend {
     /// call reopens the file. If it cannot be opened, the call fails and the previous log stays in
     /// use.
     pub fn set_query_log(&self, path: Option<&std::path::Path>) -> std::io::Result<()> {
-        self.inner.log.set_file(path, &self.inner.metrics)
+        self.inner.query_log.set_log_file(path, &self.inner.metrics)
     }
 
     /// Returns the permit pool for evaluations at this frontend's priority.
@@ -250,8 +256,8 @@ impl Frontend {
         }
     }
 
-    /// Returns the permit pool for a raw read of `scopes`, or `None` unless this frontend reads
-    /// regions.
+    /// Returns the permit pool for a raw read of `scopes`, or `None` if this is not a multi-region
+    /// frontend.
     pub(crate) fn region_read_pool(
         &self,
         tenant: &TenantId,
@@ -260,7 +266,7 @@ impl Frontend {
         let Inner { config, metrics, region_reads, .. } = &*self.inner;
         let create =
             || PermitPool::new(config.max_concurrency, config.max_queued, self.priority, metrics.clone());
-        has_regions(self.reader()).then(|| {
+        reads_from_regions(self.reader()).then(|| {
             region_reads.get_or_create(
                 (candidates::candidate_shards(self.reader(), tenant, scopes), self.priority),
                 create,
@@ -269,7 +275,7 @@ impl Frontend {
     }
 
     /// Returns the frontend that evaluates a part of another node's query.
-    pub(crate) fn for_part(&self, is_rule: bool) -> Self {
+    pub(crate) fn for_remote_query_part(&self, is_rule: bool) -> Self {
         if is_rule { self.clone().with_rule_priority() } else { self.clone() }
     }
 
@@ -287,7 +293,7 @@ impl Frontend {
         options: &Options,
     ) -> Result<QueryOutcome, QueryError> {
         let run = self.execute_query("instant", text, StepGrid::instant(time_ms), time_ms, true, options);
-        self.with_metrics("instant", run).await
+        self.run_with_metrics("instant", run).await
     }
 
     /// Evaluates the query `text` at `start_ms`, `start_ms + step_ms`, … up to `end_ms`. The step
@@ -317,7 +323,7 @@ impl Frontend {
 
         let grid = StepGrid::range(start_ms, end_ms, step_ms);
         let run = self.execute_query("range", text, grid, end_ms, false, options);
-        self.with_metrics("range", run).await
+        self.run_with_metrics("range", run).await
     }
 
     /// Returns the plan of the query `text` from `start_ms` to `end_ms` as JSON: its parts, its
@@ -337,25 +343,29 @@ impl Frontend {
         }
 
         let grid = StepGrid::range(start_ms, end_ms, step_ms);
-        let expr = self.parse(text)?;
-        let context =
-            self.eval_context(options, end_ms, false, QueryBudget::new(self.inner.config.max_memory_bytes));
+        let expr = self.parse_expr(text)?;
+        let context = self.new_eval_context(
+            options,
+            end_ms,
+            false,
+            QueryBudget::new(self.inner.config.max_memory_bytes),
+        );
         let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
         explain::explain_plan(self.reader(), &expr, grid, &context, &groups, overlapping)
     }
 
     /// Returns the running queries, oldest first.
     pub fn active_queries(&self) -> Vec<ActiveQuery> {
-        self.inner.active.list()
+        self.inner.active_queries.list_queries()
     }
 
-    /// Cancels query `id`. Returns false if there is no such query.
-    pub fn cancel(&self, id: u64) -> bool {
-        self.inner.active.cancel(id)
+    /// Cancels the running query `id`. Returns false if there is no such query.
+    pub fn cancel_query(&self, id: u64) -> bool {
+        self.inner.active_queries.cancel_query(id)
     }
 
     /// Parses the expression `text` under the parser's limits.
-    pub(crate) fn parse(&self, text: &str) -> Result<Expr, QueryError> {
+    pub(crate) fn parse_expr(&self, text: &str) -> Result<Expr, QueryError> {
         let mut expr =
             promql::parse(text, &self.inner.config.parser).map_err(|e| QueryError::Parse(e.to_string()))?;
         if let Some(federation) = &self.local_federation {
@@ -371,7 +381,7 @@ impl Frontend {
 
     /// Returns the matchers of each selector of the expression `text`, in order.
     pub fn extract_selectors(&self, text: &str) -> Result<Vec<Vec<Matcher>>, QueryError> {
-        let expr = self.parse(text)?;
+        let expr = self.parse_expr(text)?;
         let scopes = candidates::selector_scopes(&expr, StepGrid::instant(0), 0, 0, 1);
         Ok(scopes
             .iter()
@@ -382,12 +392,12 @@ impl Frontend {
 
     /// Formats the query `text` in canonical form over several lines.
     pub fn format_query(&self, text: &str) -> Result<String, QueryError> {
-        Ok(promql::prettify(&self.parse(text)?))
+        Ok(promql::prettify(&self.parse_expr(text)?))
     }
 
     /// Returns the syntax tree of `text` as JSON, in Prometheus's format.
     pub fn syntax_tree(&self, text: &str) -> Result<serde_json::Value, QueryError> {
-        Ok(syntax_tree::expr_json(&self.parse(text)?))
+        Ok(syntax_tree::expr_to_json(&self.parse_expr(text)?))
     }
 
     async fn execute_query(
@@ -401,19 +411,26 @@ impl Frontend {
     ) -> Result<QueryOutcome, QueryError> {
         let mut call =
             self.begin_call_with_limits(kind, text.to_owned(), options, self.tenant_limits(&options.tenant));
-        let expr = Arc::new(self.parse(text)?);
+        let expr = Arc::new(self.parse_expr(text)?);
         self.count_expr_reads(&call.tenant, &expr);
 
         let result = loop {
             let result = call
-                .run_attempt(self.run_attempt(&call, Arc::clone(&expr), grid, end_ms, is_instant, options))
+                .run_cancellable_attempt(self.run_query_attempt(
+                    &call,
+                    Arc::clone(&expr),
+                    grid,
+                    end_ms,
+                    is_instant,
+                    options,
+                ))
                 .await;
             if let Some(result) = call.finish_or_restart(result).await {
                 break result.map_err(|error| Self::add_timeout_details(error, &call, options));
             }
         };
 
-        if self.inner.log.is_enabled() {
+        if self.inner.query_log.is_enabled() {
             self.log_query(&call, text, grid, end_ms, options, &result);
         }
         result
@@ -444,7 +461,7 @@ impl Frontend {
             Ok(outcome) => outcome.stats.clone(),
             Err(_) => QueryStats {
                 timings: Timings { exec_total: call.started.elapsed().as_secs_f64(), ..Timings::default() },
-                samples: call.budget.samples(),
+                samples: call.budget.samples_read(),
                 peak_bytes: call.budget.peak_bytes(),
                 ..QueryStats::default()
             },
@@ -461,10 +478,10 @@ impl Frontend {
             error: result.as_ref().err(),
             stats: &stats,
         };
-        self.inner.log.write(&logged, &self.inner.metrics);
+        self.inner.query_log.enqueue_entry(&logged, &self.inner.metrics);
     }
 
-    async fn run_attempt(
+    async fn run_query_attempt(
         &self,
         call: &CallContext,
         expr: Arc<Expr>,
@@ -474,80 +491,94 @@ impl Frontend {
         options: &Options,
     ) -> Result<QueryOutcome, QueryError> {
         let inner = &self.inner;
-        let parsed = call.started.elapsed();
+        let parse_time = call.started.elapsed();
 
-        let permit = self.evaluation_pool().acquire(&call.tenant, call.deadline).await?;
-        let queue = permit.waited;
-        inner.metrics.queue.observe(queue.as_secs_f64());
+        let permit = self.evaluation_pool().acquire_permit(&call.tenant, call.deadline).await?;
+        let queue_time = permit.wait_time;
+        inner.metrics.queue.observe(queue_time.as_secs_f64());
 
-        let preparing = Instant::now();
-        let context = self.eval_context(options, end_ms, is_instant, Arc::clone(&call.budget));
+        let preparation_start = Instant::now();
+        let context = self.new_eval_context(options, end_ms, is_instant, Arc::clone(&call.budget));
         let mut permit = Some(permit);
-        let steps = call.per_step.then(|| Arc::new(StepCounts::new(grid)));
+        let steps = call.per_step_stats.then(|| Arc::new(StepCounts::new(grid)));
         let context = EvalContext { step_counts: steps.clone(), ..context };
 
-        let (result, network, shards, prepared, evaluated) = loop {
+        let (result, network, shards, preparation_time, evaluation_time) = loop {
             let permit = match permit.take() {
                 Some(permit) => permit,
-                None => self.evaluation_pool().acquire(&call.tenant, call.deadline).await?,
+                None => self.evaluation_pool().acquire_permit(&call.tenant, call.deadline).await?,
             };
             let epoch = self.reader.epoch();
             let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
             let shards: u64 = groups.iter().map(|(_, shards)| shards.len() as u64).sum();
 
-            if are_all_local(&groups) {
+            if are_all_shards_local(&groups) {
                 let local_shards: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
                 let source = self.snapshot_shards(&local_shards, overlapping, call).await?;
-                let prepared = preparing.elapsed();
-                let evaluating = Instant::now();
+                let preparation_time = preparation_start.elapsed();
+                let evaluation_start = Instant::now();
                 let result = self
                     .evaluate_locally(permit, Arc::clone(&expr), grid, source, context.clone(), call)
                     .await;
                 if failed_due_to_shard_move(self.reader(), &local_shards, &result) {
                     continue;
                 }
-                break (result?, NetworkStats::default(), shards, prepared, evaluating.elapsed());
+                break (
+                    result?,
+                    NetworkStats::default(),
+                    shards,
+                    preparation_time,
+                    evaluation_start.elapsed(),
+                );
             }
 
-            let prepared = preparing.elapsed();
-            let evaluating = Instant::now();
-            call.active.write_to_file();
+            let preparation_time = preparation_start.elapsed();
+            let evaluation_start = Instant::now();
+            call.active.record_in_active_query_file();
             let fan_out = self.new_fan_out(call, epoch);
             let distributed =
                 fan_out.evaluate_query(&expr, grid, &context, groups, overlapping, permit).await?;
-            // `None` means that the shard map has changed, so the shards are chosen again.
+            // The fan-out returns `None` if the shard map has changed. The loop then locates the
+            // shards again.
             if let Some(distributed) = distributed {
-                break (distributed.result, distributed.network, shards, prepared, evaluating.elapsed());
+                break (
+                    distributed.result,
+                    distributed.network,
+                    shards,
+                    preparation_time,
+                    evaluation_start.elapsed(),
+                );
             }
         };
 
-        inner.metrics.samples.inc_by(call.budget.samples());
+        inner.metrics.samples.inc_by(call.budget.samples_read());
         let stats = QueryStats {
             timings: Timings {
-                eval_total: (parsed + prepared + evaluated).as_secs_f64(),
+                eval_total: (parse_time + preparation_time + evaluation_time).as_secs_f64(),
                 result_sort: 0.0,
-                preparation: prepared.as_secs_f64(),
-                inner_eval: evaluated.as_secs_f64(),
-                queue: queue.as_secs_f64(),
+                preparation: preparation_time.as_secs_f64(),
+                inner_eval: evaluation_time.as_secs_f64(),
+                queue: queue_time.as_secs_f64(),
                 exec_total: call.started.elapsed().as_secs_f64(),
             },
-            samples: call.budget.samples(),
+            samples: call.budget.samples_read(),
             peak_bytes: call.budget.peak_bytes(),
             shards,
             network,
-            steps: step_samples(steps.as_deref()),
+            steps: samples_per_step(steps.as_deref()),
         };
         let annotations = result.annotations.iter().cloned().collect();
         Ok(QueryOutcome { value: result.value, annotations, stats })
     }
 
-    /// Evaluates over this node's shards alone, as one source.
+    /// Evaluates `expr` over `source`, the union of the local shards, without involving other
+    /// nodes.
     async fn evaluate_locally(
         &self,
         permit: Permit,
         expr: Arc<Expr>,
         grid: StepGrid,
-        source: Union,
+        source: ShardUnion,
         context: EvalContext,
         call: &CallContext,
     ) -> Result<engine::EvalResult, QueryError> {
@@ -561,11 +592,11 @@ impl Frontend {
         if may_be_small && let Some(result) = self.evaluation_pool().try_run_inline(&call.budget, &work) {
             return result;
         }
-        call.active.write_to_file();
-        self.evaluation_pool().run(permit, call.deadline, &call.budget, work).await
+        call.active.record_in_active_query_file();
+        self.evaluation_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
     }
 
-    pub(crate) fn eval_context(
+    pub(crate) fn new_eval_context(
         &self,
         options: &Options,
         end_ms: i64,
@@ -643,7 +674,7 @@ impl Frontend {
         &self,
         scopes: &[SelectorScope<'_>],
         call: &CallContext,
-    ) -> Result<Union, QueryError> {
+    ) -> Result<ShardUnion, QueryError> {
         let reader = self.reader();
         let shards = candidates::candidate_shards(reader, &call.tenant, scopes);
         let overlapping = shards.len() > 1 && reader.shards_may_overlap(candidates::covering_range(scopes));
@@ -658,15 +689,20 @@ impl Frontend {
         shards: &[ShardId],
         overlapping: bool,
         call: &CallContext,
-    ) -> Result<Union, QueryError> {
+    ) -> Result<ShardUnion, QueryError> {
         let inner = &self.inner;
-        let snapshots =
-            snapshot::take_with_retries(self.reader(), shards, call.level, call.deadline, &inner.metrics)
-                .await?;
-        Ok(Union::new(snapshots, overlapping))
+        let snapshots = snapshot::take_snapshots_with_retries(
+            self.reader(),
+            shards,
+            call.level,
+            call.deadline,
+            &inner.metrics,
+        )
+        .await?;
+        Ok(ShardUnion::new(snapshots, overlapping))
     }
 
-    pub(crate) async fn with_metrics<T>(
+    pub(crate) async fn run_with_metrics<T>(
         &self,
         kind: &'static str,
         run: impl Future<Output = Result<T, QueryError>>,
@@ -686,7 +722,7 @@ impl Frontend {
         let result = run.await;
         metrics.duration.get_or_create(&KindLabel { kind }).observe(started.elapsed().as_secs_f64());
         if let Err(error) = &result {
-            metrics.failures.get_or_create(&ErrorLabel { error: error.kind() }).inc();
+            metrics.failures.get_or_create(&ErrorLabel { error: error.metric_label_value() }).inc();
         }
         result
     }
@@ -708,10 +744,10 @@ mod tests {
 
     use super::*;
 
-    struct Empty;
+    struct EmptyReader;
 
-    impl ShardReader for Empty {
-        fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
+    impl ShardReader for EmptyReader {
+        fn shards_for_selector(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
             vec![ShardId(0)]
         }
 
@@ -725,15 +761,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rules_have_their_own_permits_and_normal_priority() {
+    async fn rules_use_separate_permit_pool_and_normal_thread_priority() {
         let config = Config { max_concurrency: 1, max_queued: 0, ..Config::default() };
-        let queries =
-            Frontend::new(Arc::new(Empty), config, Arc::new(SystemClock::new()), &mut Registry::default());
+        let queries = Frontend::new(
+            Arc::new(EmptyReader),
+            config,
+            Arc::new(SystemClock::new()),
+            &mut Registry::default(),
+        );
         let rules = queries.clone().with_rule_priority();
         let options = Options::for_tenant(TenantId::anonymous());
         let deadline = Instant::now() + Duration::from_secs(60);
 
-        let held = queries.evaluation_pool().acquire(&TenantId::anonymous(), deadline).await.unwrap();
+        let held = queries.evaluation_pool().acquire_permit(&TenantId::anonymous(), deadline).await.unwrap();
         assert!(matches!(
             queries.instant_query("vector(1)", 0, &options).await,
             Err(QueryError::Unavailable { .. })
@@ -752,9 +792,10 @@ mod tests {
         for (frontend, expected) in [(rules, base_niceness), (queries, (base_niceness + 10).min(19))] {
             let pool = frontend.evaluation_pool();
             let budget = QueryBudget::unlimited();
-            let permit = pool.acquire(&TenantId::anonymous(), deadline).await.unwrap();
-            let niceness =
-                pool.run(permit, deadline, &budget, || Ok(rustix::process::nice(0).unwrap())).await;
+            let permit = pool.acquire_permit(&TenantId::anonymous(), deadline).await.unwrap();
+            let niceness = pool
+                .run_on_compute_thread(permit, deadline, &budget, || Ok(rustix::process::nice(0).unwrap()))
+                .await;
             assert_eq!(niceness.unwrap(), expected);
         }
     }

@@ -16,17 +16,17 @@ use crate::error::QueryError;
 use crate::metrics::Metrics;
 use crate::stats::QueryStats;
 
-/// The maximum number of lines that wait to be written.
+/// The maximum number of query log lines that are queued for the writer thread.
 const QUEUE_CAPACITY: usize = 4_096;
 
-/// Where a query came from.
+/// The HTTP request that a query came from, as recorded in the query log.
 #[derive(Clone, Debug, Default)]
 pub struct Origin {
-    /// Address of the client, without its port.
+    /// The IP address of the client, without the port.
     pub client: String,
-    /// Method of the request.
+    /// The HTTP method of the query request.
     pub method: String,
-    /// Path of the request.
+    /// The URL path of the query request.
     pub path: String,
 }
 
@@ -59,7 +59,7 @@ impl QueryLog {
     /// Writes to `path` from now on, or disables the log with `None`. The file is reopened even if
     /// the path is the same, to release a rotated file. If it cannot be opened, the call fails and
     /// the previous log stays in use.
-    pub(crate) fn set_file(&self, path: Option<&Path>, metrics: &Metrics) -> io::Result<()> {
+    pub(crate) fn set_log_file(&self, path: Option<&Path>, metrics: &Metrics) -> io::Result<()> {
         let opened = match path {
             None => None,
             Some(path) => Some(spawn_writer(path, metrics)?),
@@ -72,11 +72,11 @@ impl QueryLog {
         self.writer.read().is_some()
     }
 
-    /// Queues a line for the writer thread.
-    pub(crate) fn write(&self, logged: &LoggedQuery<'_>, metrics: &Metrics) {
+    /// Queues the log line of a query for the writer thread.
+    pub(crate) fn enqueue_entry(&self, logged: &LoggedQuery<'_>, metrics: &Metrics) {
         let writer = self.writer.read();
         let Some(writer) = writer.as_ref() else { return };
-        match writer.lines.try_send(format_line(logged)) {
+        match writer.lines.try_send(format_log_line(logged)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
                 metrics.log_failures.inc();
@@ -117,7 +117,7 @@ fn append_line(mut file: &File, line: &str) -> io::Result<()> {
     file.write_all(line.as_bytes())
 }
 
-fn format_line(logged: &LoggedQuery<'_>) -> String {
+fn format_log_line(logged: &LoggedQuery<'_>) -> String {
     let mut fields = Map::new();
     fields.insert("time".into(), time::format_rfc3339(logged.now_ms).into());
     fields.insert("level".into(), "INFO".into());
@@ -125,15 +125,15 @@ fn format_line(logged: &LoggedQuery<'_>) -> String {
 
     let params = json!({
         "query": logged.query,
-        "start": rfc3339_ms(logged.start_ms),
-        "end": rfc3339_ms(logged.end_ms),
+        "start": format_rfc3339_millis(logged.start_ms),
+        "end": format_rfc3339_millis(logged.end_ms),
         "step": logged.step_ms / 1_000,
     });
     fields.insert("params".into(), params);
     if let Some(error) = logged.error {
         fields.insert("error".into(), error.to_string().into());
     }
-    fields.insert("stats".into(), stats_json(logged.stats));
+    fields.insert("stats".into(), query_stats_to_json(logged.stats));
 
     // Queries are not traced. Prometheus writes all-zero ids for untraced queries.
     fields.insert("spanID".into(), "0".repeat(16).into());
@@ -147,7 +147,7 @@ fn format_line(logged: &LoggedQuery<'_>) -> String {
 }
 
 /// Formats a time with exactly three fractional digits, as Prometheus writes the times of a query.
-fn rfc3339_ms(ms: i64) -> String {
+fn format_rfc3339_millis(ms: i64) -> String {
     let text = time::format_rfc3339(ms);
     let Some(body) = text.strip_suffix('Z') else { return text };
     match body.split_once('.') {
@@ -156,7 +156,7 @@ fn rfc3339_ms(ms: i64) -> String {
     }
 }
 
-fn stats_json(stats: &QueryStats) -> Value {
+fn query_stats_to_json(stats: &QueryStats) -> Value {
     let timings = &stats.timings;
     json!({
         "timings": {
@@ -201,14 +201,14 @@ mod tests {
             stats: &QueryStats::default(),
         };
 
-        log.write(&logged, &metrics);
+        log.enqueue_entry(&logged, &metrics);
         assert!(!path.try_exists().unwrap());
-        log.set_file(Some(&path), &metrics).unwrap();
-        log.write(&logged, &metrics);
-        log.write(&logged, &metrics);
+        log.set_log_file(Some(&path), &metrics).unwrap();
+        log.enqueue_entry(&logged, &metrics);
+        log.enqueue_entry(&logged, &metrics);
 
         // Disabling the log stops the writer once the queue is drained.
-        log.set_file(None, &metrics).unwrap();
+        log.set_log_file(None, &metrics).unwrap();
         let contents = std::iter::repeat_with(|| std::fs::read_to_string(&path).unwrap());
         let text = contents.take(1_000_000).find(|text| text.lines().count() == 2).unwrap();
 
@@ -222,7 +222,10 @@ mod tests {
         assert!(first["stats"]["timings"]["execTotalTime"].is_number());
         assert_eq!(metrics.log_failures.get(), 0);
 
-        assert!(log.set_file(Some(dir.path()), &metrics).is_err(), "a directory cannot be opened as the log");
+        assert!(
+            log.set_log_file(Some(dir.path()), &metrics).is_err(),
+            "a directory cannot be opened as the log"
+        );
         assert!(!log.is_enabled());
     }
 }

@@ -1,9 +1,10 @@
 //! The memory budget that all queries of a node share.
 //!
-//! A query takes memory as it grows, through its [`Account`]. If the budget is exhausted, the
-//! [`ledger`] selects the queries that yield, which may include the requesting one. Those stop,
-//! free everything, and wait to be restarted (`frontend/call.rs`). A query that holds memory waits
-//! only for queries that are already stopping, so there is no deadlock.
+//! A query reserves memory as it grows, through its [`Account`]. If the budget is exhausted, the
+//! [`ledger`] selects queries to preempt (they "yield", in metrics and logs), which may include the
+//! requesting one. Those stop, free all their memory, and wait to be restarted
+//! (`frontend/call.rs`). A query that holds memory waits only for queries that are already
+//! stopping, so there is no deadlock.
 
 mod account;
 mod ledger;
@@ -41,18 +42,18 @@ pub struct QueryMemory(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     budget: u64,
-    /// The process size in bytes that queries must not cause it to exceed.
-    ceiling: u64,
+    /// The resident size of the process, in bytes, up to which queries may allocate memory.
+    max_process_bytes: u64,
     resident_bytes: fn() -> Option<u64>,
     /// Returns the allocator's unused pages to the kernel.
     purge: fn(),
     state: Mutex<State>,
-    /// Notified when memory is freed, or a query has to yield.
+    /// Notified when memory is freed, or when a query is preempted to free its memory.
     changed: Condvar,
     next_id: AtomicU64,
     held: Gauge,
     capacity: Gauge,
-    yields: Family<[(&'static str, String); 2], Counter>,
+    preemptions: Family<[(&'static str, String); 2], Counter>,
     log: LogLimit,
 }
 
@@ -60,10 +61,11 @@ struct Shared {
 struct State {
     ledger: Ledger,
     measured_at: Option<Instant>,
-    /// The peak bytes held in the current window and in the previous one.
+    /// The peak bytes held by queries in the current `PEAK_WINDOW` and in the previous one.
     peaks: [u64; 2],
     window_start: Instant,
-    /// The bytes that queries have taken or freed since the last purge.
+    /// The bytes that queries have reserved or freed since the allocator last returned its unused
+    /// pages to the kernel.
     turnover: u64,
 }
 
@@ -74,7 +76,7 @@ fn resident_bytes() -> Option<u64> {
     kib.trim_end_matches("kB").trim().parse::<u64>().ok().map(|kib| kib << 10)
 }
 
-/// The default budget is unlimited.
+/// The default query memory budget is unlimited.
 impl Default for QueryMemory {
     fn default() -> Self {
         Self::with_memory_probe(1 << 60, u64::MAX, || None, || ())
@@ -82,8 +84,9 @@ impl Default for QueryMemory {
 }
 
 impl QueryMemory {
-    /// Queries share `budget` bytes, or less while that would take the process above 90 % of `node_bytes`. `purge` returns
-    /// the allocator's unused pages to the kernel.
+    /// Creates a memory budget of `budget` bytes for all queries. It shrinks while using it all
+    /// would take the process above 90 % of `node_bytes`. `purge` returns the allocator's unused
+    /// pages to the kernel.
     pub fn new(budget: u64, node_bytes: u64, purge: fn()) -> Self {
         Self::with_memory_probe(budget, node_bytes / 10 * 9, resident_bytes, purge)
     }
@@ -103,7 +106,7 @@ impl QueryMemory {
         };
         Self(Arc::new(Shared {
             budget,
-            ceiling,
+            max_process_bytes: ceiling,
             resident_bytes,
             purge,
             state: Mutex::new(state),
@@ -111,13 +114,13 @@ impl QueryMemory {
             next_id: AtomicU64::new(0),
             held: Gauge::default(),
             capacity: Gauge::default(),
-            yields: Family::default(),
+            preemptions: Family::default(),
             log: LogLimit::default(),
         }))
     }
 
-    pub(crate) fn register(&self, registry: &mut Registry) {
-        let Shared { held, capacity, yields, .. } = &*self.0;
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let Shared { held, capacity, preemptions: yields, .. } = &*self.0;
         let help = "Memory that queries and their unsent results hold";
         registry.register("isobar_query_memory_bytes", help, held.clone());
         let help =
@@ -128,24 +131,27 @@ impl QueryMemory {
         drop(self.0.lock_and_update_capacity());
     }
 
-    /// Opens the account of a new query. Rules take precedence over all other queries.
+    /// Opens the memory account of a new query. Rule queries take precedence over all other
+    /// queries.
     pub(crate) fn open_account(&self, tenant: &TenantId, is_rule: bool) -> Arc<Account> {
         Account::new(Arc::clone(&self.0), tenant.clone(), is_rule, None)
     }
 
-    /// An upper estimate of the process's resident memory that is due to queries, bytes. The allocator keeps what one query
-    /// has freed for a moment, while the next may already have taken as much again.
+    /// Returns an upper estimate of the process's resident memory that is due to queries, in bytes.
+    /// The allocator briefly retains the memory that one query has freed, while the next query may
+    /// already have allocated as much again.
     pub fn resident_bytes_estimate(&self) -> u64 {
         let mut state = self.0.state.lock();
-        self.0.record_total(&mut state);
+        self.0.record_memory_usage(&mut state);
         2 * state.peaks[0].max(state.peaks[1])
     }
 
-    /// Stops queries when the rest of the process grows into their memory. Never returns.
+    /// Periodically preempts queries if the rest of the process needs the memory that they hold.
+    /// Never returns.
     pub async fn watch_memory_pressure(self) {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            self.0.preempt_over_capacity();
+            self.0.preempt_queries_over_capacity();
         }
     }
 }
@@ -167,22 +173,22 @@ impl Shared {
             // Queries always keep an eighth of the budget, because they are needed to investigate a
             // node that is short of memory.
             state.ledger.capacity =
-                self.ceiling.saturating_sub(non_query_bytes).clamp(self.budget / 8, self.budget);
+                self.max_process_bytes.saturating_sub(non_query_bytes).clamp(self.budget / 8, self.budget);
             self.capacity.set(state.ledger.capacity.cast_signed());
         }
         state
     }
 
-    fn preempt_over_capacity(&self) {
+    fn preempt_queries_over_capacity(&self) {
         let mut state = self.lock_and_update_capacity();
         for id in state.ledger.select_victims_over_capacity() {
             self.preempt_query(&mut state, id);
         }
     }
 
-    /// Updates the gauge, the peaks and the turnover. Must be called after each change to the held
-    /// memory.
-    fn record_total(&self, state: &mut State) {
+    /// Updates the memory gauge, the peak usage and the turnover. Must be called after each change
+    /// to the memory that queries hold.
+    fn record_memory_usage(&self, state: &mut State) {
         let total = state.ledger.held_bytes();
         let now = Instant::now();
         if now - state.window_start >= PEAK_WINDOW {
@@ -193,12 +199,14 @@ impl Shared {
         state.turnover += before.abs_diff(total);
     }
 
-    /// Purges the allocator after enough turnover. Must be called before a query allocates memory
-    /// that others have freed. The allocator keeps freed pages for a second, and only for the
-    /// threads of one arena, so queries that take turns would occupy several times the budget.
-    /// Growth counts too, because a purge skips an arena that the allocator's background thread is
-    /// working on.
-    fn purge_freed(&self, mut state: MutexGuard<'_, State>) {
+    /// Returns the allocator's unused pages to the kernel once queries have reserved or freed an
+    /// eighth of the budget since the last purge. Must be called before a query allocates memory
+    /// that others have freed.
+    ///
+    /// The allocator keeps freed pages for a second, and only for the threads of one arena, so
+    /// queries that take turns would occupy several times the budget. Reservations count too,
+    /// because a purge skips an arena that the allocator's background thread is working on.
+    fn purge_allocator_if_due(&self, mut state: MutexGuard<'_, State>) {
         if state.turnover >= self.budget / 8 {
             state.turnover = 0;
             drop(state);
@@ -208,16 +216,16 @@ impl Shared {
 
     fn preempt_query(&self, state: &mut State, id: u64) {
         let Some(holder) = state.ledger.holders.get_mut(&id) else { return };
-        let stage = if holder.is_delivering() { "response" } else { "evaluation" };
+        let stage = if holder.is_sending_result() { "response" } else { "evaluation" };
         let now = Instant::now();
-        holder.phase = Phase::Yielding { since: now };
-        holder.signal.raise(holder.bytes);
+        holder.phase = Phase::Preempted { since: now };
+        holder.signal.signal_preemption(holder.bytes);
         self.changed.notify_all();
 
         let tenant = holder.tenant.as_str();
         let bytes = holder.bytes;
-        self.yields.get_or_create(&[("tenant", tenant.to_owned()), ("stage", stage.to_owned())]).inc();
-        if let Some(count) = self.log.record_and_take_if_due(1, now.into_std()) {
+        self.preemptions.get_or_create(&[("tenant", tenant.to_owned()), ("stage", stage.to_owned())]).inc();
+        if let Some(count) = self.log.count_events_and_take_if_log_due(1, now.into_std()) {
             tracing::warn!(
                 count,
                 tenant,

@@ -1,4 +1,5 @@
-//! Counts which metrics queries, rules and raw reads select. Label lookups do not count.
+//! Counts how often each metric is read by queries, rules and raw reads. Label lookups do not
+//! count.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,38 +11,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::frontend::Frontend;
 
-/// The size limits of one tenant's record, which is replicated as a whole.
+/// The maximum size in bytes of one tenant's read statistics, which are replicated as a whole.
 const MAX_BYTES: usize = 2 << 20;
 const MAX_SELECTORS: usize = 500;
-/// The size of an entry in bytes, excluding its key.
+/// The bytes that one entry of the read statistics takes, excluding its key.
 const ENTRY_BYTES: usize = 24;
-/// How long reads are retained, in ms.
-const RETENTION: i64 = 90 * 86_400_000;
+/// How long the read statistics of a metric are retained after its last read, in ms.
+const RETENTION_MS: i64 = 90 * 86_400_000;
 
-/// The number of reads, and the time of the last one in ms.
+/// The number of times that a metric was read, and the Unix time of the last read in ms.
 pub type ReadCount = (u64, i64);
 
-/// The reads of one tenant.
+/// The statistics of how often one tenant's metrics have been read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetricReads {
-    /// When counting began, in ms.
+    /// The Unix time in ms since which metric reads have been counted.
     pub since: i64,
-    /// The reads of each metric name.
+    /// The read count and last read time of each metric name.
     pub names: BTreeMap<String, ReadCount>,
-    /// The reads of selectors that do not name a single metric, by selector text.
+    /// The read counts of selectors that do not name a single metric, by selector text.
     pub selectors: BTreeMap<String, ReadCount>,
-    /// When a read was last dropped because the record was full, in ms.
+    /// The Unix time in ms at which a read last went uncounted because the statistics were at their
+    /// size limit.
     pub overflowed_at: Option<i64>,
     bytes: usize,
 }
 
 impl MetricReads {
-    /// Creates an empty record that starts at `since`.
+    /// Creates empty read statistics that count from the Unix time `since`, in ms.
     pub fn new(since: i64) -> Self {
         Self { since, ..Self::default() }
     }
 
-    fn add_count(&mut self, is_name: bool, key: &str, (count, last_read): ReadCount) {
+    fn add_read_count(&mut self, is_name: bool, key: &str, (count, last_read): ReadCount) {
         let has_room =
             self.bytes + key.len() < MAX_BYTES && (is_name || self.selectors.len() < MAX_SELECTORS);
         let entries = if is_name { &mut self.names } else { &mut self.selectors };
@@ -58,36 +60,37 @@ impl MetricReads {
     fn record_read(&mut self, matchers: &[Matcher], now: i64) {
         let name_matchers = || matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
         if let Some(name) = name_matchers().find(|matcher| matcher.op() == MatchOp::Equal) {
-            return self.add_count(true, name.value(), (1, now));
+            return self.add_read_count(true, name.value(), (1, now));
         }
 
-        // Dashboard variables make countless variants of the other matchers.
+        // If the selector has a metric name pattern, keep only its name matchers, because dashboard
+        // variables create countless variants of the others.
         let has_pattern =
             name_matchers().any(|matcher| matcher.op() == MatchOp::Regex && !matcher.matches("_"));
         let kept = matchers
             .iter()
             .filter(|m| if has_pattern { m.name() == METRIC_NAME } else { m.name() != crate::REGION_LABEL });
-        let mut texts: Vec<String> = kept.map(matcher_text).collect();
+        let mut texts: Vec<String> = kept.map(format_matcher).collect();
         texts.push(format!("{METRIC_NAME}!=\"\""));
-        self.add_count(false, &format!("{{{}}}", texts.join(",")), (1, now));
+        self.add_read_count(false, &format!("{{{}}}", texts.join(",")), (1, now));
     }
 
-    /// Adds the reads of `other` that have not expired at `now`.
-    pub fn merge(&mut self, other: &Self, now: i64) {
-        let oldest = now - RETENTION;
+    /// Adds the read counts of `other` that are still within the retention period at `now`.
+    pub fn merge_unexpired_reads(&mut self, other: &Self, now: i64) {
+        let oldest = now - RETENTION_MS;
         self.since = self.since.min(other.since).max(oldest);
         self.overflowed_at = self.overflowed_at.max(other.overflowed_at).filter(|time| *time >= oldest);
         for (is_name, entries) in [(true, &other.names), (false, &other.selectors)] {
             entries
                 .iter()
                 .filter(|(_, reads)| reads.1 >= oldest)
-                .for_each(|(key, reads)| self.add_count(is_name, key, *reads));
+                .for_each(|(key, reads)| self.add_read_count(is_name, key, *reads));
         }
     }
 }
 
 /// Formats a matcher as PromQL, quoting its name if required.
-pub fn matcher_text(matcher: &Matcher) -> String {
+pub fn format_matcher(matcher: &Matcher) -> String {
     let is_plain = model::relabel::NameScheme::Legacy.is_valid_label_name(matcher.name());
     let name = if is_plain { matcher.name().to_owned() } else { golang::quote(matcher.name()) };
     format!("{name}{}{}", matcher.op().as_str(), golang::quote(matcher.value()))
@@ -101,7 +104,7 @@ fn collect_selectors<'e>(expr: &'e Expr, found: &mut Vec<Cow<'e, [Matcher]>>) {
         ExprKind::Matrix(matrix) => found.push(matrix.selector.matchers.as_slice().into()),
         ExprKind::Call(call) if call.function.action == Action::Info => {
             call.args.iter().take(1).for_each(|base| collect_selectors(base, found));
-            let label_selectors = call.args.get(1).into_iter().flat_map(|labels| labels.selectors());
+            let label_selectors = call.args.get(1).into_iter().flat_map(|labels| labels.all_selectors());
             let names = label_selectors
                 .flat_map(|(selector, _)| &selector.matchers)
                 .filter(|matcher| matcher.name() == METRIC_NAME);
@@ -115,21 +118,25 @@ impl Frontend {
     pub(crate) fn count_expr_reads(&self, tenant: &TenantId, expr: &Expr) {
         let mut selectors = Vec::new();
         collect_selectors(expr, &mut selectors);
-        self.count_reads(tenant, selectors.iter().map(|matchers| &**matchers));
+        self.count_selector_reads(tenant, selectors.iter().map(|matchers| &**matchers));
     }
 
-    pub(crate) fn count_reads<'m>(&self, tenant: &TenantId, selectors: impl Iterator<Item = &'m [Matcher]>) {
+    pub(crate) fn count_selector_reads<'m>(
+        &self,
+        tenant: &TenantId,
+        selectors: impl Iterator<Item = &'m [Matcher]>,
+    ) {
         let now = self.inner().clock.now_ms();
-        let mut reads = self.inner().reads.lock();
+        let mut reads = self.inner().metric_reads.lock();
         for matchers in selectors.filter(|matchers| !matchers.is_empty()) {
             reads.entry(tenant.clone()).or_insert_with(|| MetricReads::new(now)).record_read(matchers, now);
         }
     }
 
-    /// Calls `visit` with the reads counted on this node. It should remove those that it stores
-    /// elsewhere.
-    pub fn with_reads<T>(&self, visit: impl FnOnce(&mut BTreeMap<TenantId, MetricReads>) -> T) -> T {
-        visit(&mut self.inner().reads.lock())
+    /// Calls `visit` with the metric read statistics collected on this node. `visit` should remove
+    /// the entries that it stores elsewhere.
+    pub fn with_metric_reads<T>(&self, visit: impl FnOnce(&mut BTreeMap<TenantId, MetricReads>) -> T) -> T {
+        visit(&mut self.inner().metric_reads.lock())
     }
 }
 
@@ -137,12 +144,12 @@ impl Frontend {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Vec<Matcher> {
+    fn parse_matchers(text: &str) -> Vec<Matcher> {
         promql::parse_selector(text, &promql::ParseOptions::default()).unwrap()
     }
 
     #[test]
-    fn info_reads_the_info_metrics() {
+    fn info_function_counts_as_read_of_info_metrics() {
         for (text, expected) in [
             ("sum(info(rate(a[5m])))", "a target_info"),
             ("info(a, {version=~'.+'})", "a target_info"),
@@ -160,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_are_kept_by_name_or_selector_within_bounds_and_expire() {
+    fn read_counts_are_keyed_by_name_or_selector_bounded_and_expire() {
         let mut reads = MetricReads::new(0);
         for text in [
             "a{x='1'}",
@@ -169,19 +176,23 @@ mod tests {
             "{__name__=~'b.*',x='2'}",
             "{__name__=~'.+','x.y'='\\n'}",
         ] {
-            reads.record_read(&parse(text), 5);
+            reads.record_read(&parse_matchers(text), 5);
         }
         assert_eq!(reads.names["a"], (2, 5));
         assert_eq!(
-            reads.selectors.iter().map(|(text, reads)| (parse(text).len(), reads.0)).collect::<Vec<_>>(),
+            reads
+                .selectors
+                .iter()
+                .map(|(text, reads)| (parse_matchers(text).len(), reads.0))
+                .collect::<Vec<_>>(),
             [(3, 1), (2, 2)]
         );
 
-        (0..MAX_SELECTORS).for_each(|i| reads.record_read(&parse(&format!("{{x='{i}'}}")), 6));
+        (0..MAX_SELECTORS).for_each(|i| reads.record_read(&parse_matchers(&format!("{{x='{i}'}}")), 6));
         assert_eq!((reads.selectors.len(), reads.overflowed_at), (MAX_SELECTORS, Some(6)));
 
-        let mut later = MetricReads::new(RETENTION);
-        later.merge(&reads, RETENTION + 7);
+        let mut later = MetricReads::new(RETENTION_MS);
+        later.merge_unexpired_reads(&reads, RETENTION_MS + 7);
         assert_eq!(later, MetricReads::new(7));
     }
 }

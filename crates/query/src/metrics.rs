@@ -1,4 +1,4 @@
-//! The frontend's metrics.
+//! The Prometheus metrics that the query frontend exports.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -7,19 +7,19 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-/// Kind of call: `instant`, `range`, `labels` …
+/// The metric label for the kind of request, such as `instant`, `range` or `labels`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct KindLabel {
     pub(crate) kind: &'static str,
 }
 
-/// The reason why a call failed, as one of Prometheus's error types.
+/// The metric label for the reason why a query failed, as one of Prometheus's error types.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ErrorLabel {
     pub(crate) error: &'static str,
 }
 
-/// Handles of the frontend's metrics.
+/// The counters, gauges and histograms that the query frontend updates.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     pub(crate) duration: Family<KindLabel, Histogram, fn() -> Histogram>,
@@ -38,7 +38,8 @@ fn duration_histogram() -> Histogram {
 }
 
 impl Metrics {
-    /// Registers the metrics. `max_concurrency` is exported under Prometheus's metric name.
+    /// Creates and registers the query metrics. `max_concurrency` is exported as
+    /// `prometheus_engine_queries_concurrent_max`.
     pub(crate) fn register(registry: &mut Registry, max_concurrency: usize) -> Self {
         let metrics = Self {
             duration: Family::new_with_constructor(duration_histogram),
@@ -78,7 +79,8 @@ impl Metrics {
             metrics.snapshot_retries.clone(),
         );
 
-        // These metrics were part of a release, but their mechanisms no longer exist.
+        // These deprecated metrics are always 0. They are still exported because a release included
+        // them.
         let deprecated = "Deprecated: always 0";
         registry.register("isobar_query_idle_class", deprecated, <Gauge>::default());
         registry.register("isobar_query_starvations", deprecated, <Counter>::default());
@@ -87,7 +89,7 @@ impl Metrics {
         registry.register(
             "isobar_query_throttled_seconds",
             "Time for which long queries were throttled to keep the process below its CPU limit",
-            crate::scheduler::throttle::throttled_seconds(),
+            crate::scheduler::throttle::throttled_seconds_counter(),
         );
         registry.register(
             "prometheus_engine_query_log_failures",

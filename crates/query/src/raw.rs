@@ -1,6 +1,7 @@
-//! Raw samples for remote read and federation. The caller's function receives one series at a time on a pool thread and
-//! returns how many bytes it retains, which count against the query's memory limit. What the function has done cannot be
-//! undone, so a read that has to yield its memory is not restarted: it fails, to be retried by its caller.
+//! Reads raw samples for remote read and federation. The caller's function receives one series at a
+//! time on a compute thread and returns how many bytes it retains, which count against the query's
+//! memory limit. The function's effects cannot be undone, so a read that is preempted to free
+//! memory is not restarted: it fails, to be retried by its caller.
 
 use std::sync::Arc;
 
@@ -14,12 +15,12 @@ use crate::frontend::{Frontend, Options};
 /// The maximum number of selectors shown in the list of active queries.
 const MAX_SHOWN_SELECTORS: usize = 20;
 
-/// One selector of a raw read.
+/// One selector of a read of raw samples, with its time range.
 #[derive(Clone, Debug)]
 pub struct RawSelection {
     /// The matchers that a series must all satisfy. An empty list selects every series.
     pub matchers: Vec<Matcher>,
-    /// The time range of the samples.
+    /// The time range from which samples are read.
     pub range: TimeRange,
 }
 
@@ -36,10 +37,10 @@ impl Frontend {
         accumulator: A,
         visit: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
     ) -> Result<A, QueryError> {
-        self.with_metrics(kind, self.run_select(kind, selections, options, accumulator, visit)).await
+        self.run_with_metrics(kind, self.run_raw_select(kind, selections, options, accumulator, visit)).await
     }
 
-    async fn run_select<A: Send + 'static>(
+    async fn run_raw_select<A: Send + 'static>(
         &self,
         kind: &'static str,
         mut selections: Vec<RawSelection>,
@@ -53,17 +54,18 @@ impl Frontend {
         let selectors: Vec<&[Matcher]> =
             selections.iter().map(|selection| selection.matchers.as_slice()).collect();
         if !options.is_internal {
-            self.count_reads(&options.tenant, selectors.iter().copied());
+            self.count_selector_reads(&options.tenant, selectors.iter().copied());
         }
 
-        // The limits of a tenant's queries must not stall its aggregations or imports.
+        // Internal reads and rules use the node's limits, because a tenant's query limits must not
+        // stall its aggregations or imports.
         let mut limits = self.node_limits();
         if !options.is_internal && !limits.query.is_rule {
             limits = self.tenant_limits(&options.tenant);
         }
         let text = crate::frontend::format_selectors(&selectors[..selectors.len().min(MAX_SHOWN_SELECTORS)]);
         let call = self.begin_call_with_limits(kind, text, options, limits);
-        call.active.write_to_file();
+        call.active.record_in_active_query_file();
 
         let run = async {
             let scopes: Vec<SelectorScope<'_>> = selections
@@ -73,7 +75,7 @@ impl Frontend {
             let region_pool = self.region_read_pool(&call.tenant, &scopes);
             let local_pool = if options.for_frontend { self.leaf_pool() } else { self.evaluation_pool() };
             let pool = region_pool.as_deref().unwrap_or(local_pool);
-            let permit = pool.acquire(&call.tenant, call.deadline).await?;
+            let permit = pool.acquire_permit(&call.tenant, call.deadline).await?;
 
             let source = self.snapshot_for_selectors(&scopes, &call).await?;
             drop(scopes);
@@ -94,14 +96,14 @@ impl Frontend {
                         request.budget.count_samples(data.timestamps.len() as u64);
                         let retained_bytes = visit(&mut accumulator, index, &data)?;
                         request.budget.charge_memory(retained_bytes)?;
-                        request.budget.check()?;
+                        request.budget.check_may_continue()?;
                     }
                 }
                 Ok(accumulator)
             };
-            pool.run(permit, call.deadline, &call.budget, work).await
+            pool.run_on_compute_thread(permit, call.deadline, &call.budget, work).await
         };
-        call.run_attempt(run).await
+        call.run_cancellable_attempt(run).await
     }
 }
 

@@ -12,16 +12,19 @@ use parking_lot::Mutex;
 
 use crate::distributed::candidates::SelectorScope;
 
-/// The size limit of the cache in bytes. Selections that do not fit are read again.
+/// The size limit of the selection cache in bytes. The series of a selector that do not fit are
+/// read from storage again.
 const MAX_CACHE_BYTES: usize = 16 << 20;
 
 /// Cached series, keyed by the text of their matchers and their time range.
 type CachedSelections = HashMap<(String, TimeRange), Arc<[SeriesData]>>;
 
-/// Caches selections for the later expressions of a batch, which must read the same snapshots.
+/// Caches the series that a selector returned for the later expressions of a batch, which must read
+/// the same snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct SelectCache {
-    /// The texts of the matchers that several selectors share.
+    /// The matchers, as text, that occur in more than one selector of the batch. Only their series
+    /// are cached.
     repeated: HashSet<String>,
     selections: Mutex<CachedSelections>,
     bytes: AtomicUsize,
@@ -47,20 +50,21 @@ impl SelectCache {
 fn matchers_key(matchers: &[Matcher]) -> String {
     let mut text = String::new();
     for matcher in matchers {
-        // Writing into a String cannot fail.
+        // The result is ignored because writing to a `String` cannot fail.
         let _ = write!(text, "{matcher},");
     }
     text
 }
 
 /// Estimates the memory of a series in bytes.
-fn estimate_bytes(data: &SeriesData) -> usize {
+fn estimate_series_bytes(data: &SeriesData) -> usize {
     let samples = 8 * (data.timestamps.len() + data.values.len() + data.starts.len());
     let histograms: usize = data.histograms.iter().map(|(_, h)| 256 + 8 * h.positive_buckets.len()).sum();
     size_of::<SeriesData>() + data.labels.as_bytes().len() + samples + histograms
 }
 
-/// The source of one expression, which serves repeated selections from a shared cache.
+/// The series source of one expression in a batch, which serves repeated selectors from the batch's
+/// shared cache.
 pub(crate) struct CachingSource<S> {
     pub(crate) source: S,
     pub(crate) cache: Arc<SelectCache>,
@@ -123,7 +127,7 @@ struct CachingIter<'a> {
 }
 
 impl CachingIter<'_> {
-    fn discard_buffered(&mut self) {
+    fn discard_buffered_series(&mut self) {
         self.key = None;
         self.buffered = Vec::new();
         self.cache.bytes.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
@@ -132,8 +136,9 @@ impl CachingIter<'_> {
 
 impl Drop for CachingIter<'_> {
     fn drop(&mut self) {
-        // The consumer may stop before the end.
-        self.discard_buffered();
+        // Release the series that were buffered for the cache, in case the consumer stopped before
+        // the last one.
+        self.discard_buffered_series();
     }
 }
 
@@ -141,12 +146,12 @@ impl SeriesIter for CachingIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         if self.source.next_series(out)? {
             if self.key.is_some() {
-                let series_bytes = estimate_bytes(out);
+                let series_bytes = estimate_series_bytes(out);
                 self.bytes += series_bytes;
                 if self.cache.bytes.fetch_add(series_bytes, Ordering::Relaxed) + series_bytes
                     > MAX_CACHE_BYTES
                 {
-                    self.discard_buffered();
+                    self.discard_buffered_series();
                 } else {
                     self.buffered.push(out.clone());
                 }
@@ -162,7 +167,7 @@ impl SeriesIter for CachingIter<'_> {
     }
 }
 
-/// Replays cached series.
+/// An iterator over the cached series of a selector.
 struct ReplayIter {
     series: Arc<[SeriesData]>,
     next: usize,
@@ -171,7 +176,7 @@ struct ReplayIter {
 
 impl SeriesIter for ReplayIter {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
-        self.request.budget.check()?;
+        self.request.budget.check_may_continue()?;
         out.clear();
         let Some(data) = self.series.get(self.next) else { return Ok(false) };
         self.next += 1;
@@ -220,7 +225,7 @@ mod tests {
         }
     }
 
-    fn counting_source(series: usize) -> CountingSource {
+    fn new_counting_source(series: usize) -> CountingSource {
         let mut source = MemorySource::new();
         for index in 0..series {
             let index = index.to_string();
@@ -232,7 +237,12 @@ mod tests {
     }
 
     /// Reads up to `limit` series of the selector, and returns their number.
-    fn count_selected(source: &dyn SeriesSource, matcher: &Matcher, until: i64, limit: usize) -> usize {
+    fn count_selected_series(
+        source: &dyn SeriesSource,
+        matcher: &Matcher,
+        until: i64,
+        limit: usize,
+    ) -> usize {
         let request = SelectRequest {
             tenant: TenantId::anonymous(),
             matchers: vec![matcher.clone()],
@@ -253,7 +263,7 @@ mod tests {
 
     #[test]
     fn only_repeated_selections_are_cached() {
-        let counting = counting_source(3);
+        let counting = new_counting_source(3);
         let a = [Matcher::equal("__name__", "a")];
         let b = [Matcher::equal("__name__", "b")];
         let range = TimeRange { after: 0, until: 2 };
@@ -262,18 +272,22 @@ mod tests {
         let source = || CachingSource { source: &counting, cache: Arc::clone(&cache) };
         let take_select_count = || counting.1.swap(0, Ordering::Relaxed);
 
-        assert_eq!(count_selected(&source(), &a[0], 2, 1), 1);
+        assert_eq!(count_selected_series(&source(), &a[0], 2, 1), 1);
         assert_eq!(
-            (count_selected(&source(), &a[0], 2, 9), take_select_count()),
+            (count_selected_series(&source(), &a[0], 2, 9), take_select_count()),
             (3, 2),
             "a partially read selection is not cached"
         );
-        assert_eq!((count_selected(&source(), &a[0], 2, 9), take_select_count()), (3, 0));
-        assert_eq!((count_selected(&source(), &a[0], 1, 9), take_select_count()), (3, 1), "another range");
+        assert_eq!((count_selected_series(&source(), &a[0], 2, 9), take_select_count()), (3, 0));
+        assert_eq!(
+            (count_selected_series(&source(), &a[0], 1, 9), take_select_count()),
+            (3, 1),
+            "another range"
+        );
         assert_eq!(
             (
-                count_selected(&source(), &b[0], 2, 9),
-                count_selected(&source(), &b[0], 2, 9),
+                count_selected_series(&source(), &b[0], 2, 9),
+                count_selected_series(&source(), &b[0], 2, 9),
                 take_select_count()
             ),
             (0, 0, 2)
@@ -282,7 +296,7 @@ mod tests {
 
     #[test]
     fn oversized_selection_is_not_cached() {
-        let counting = counting_source(2);
+        let counting = new_counting_source(2);
         let a = [Matcher::equal("__name__", "a")];
         let range = TimeRange { after: 0, until: 2 };
         let cache = Arc::new(SelectCache::for_selectors(
@@ -291,7 +305,10 @@ mod tests {
         cache.bytes.store(MAX_CACHE_BYTES - 200, Ordering::Relaxed);
         let source = CachingSource { source: &counting, cache: Arc::clone(&cache) };
 
-        assert_eq!((count_selected(&source, &a[0], 2, 9), count_selected(&source, &a[0], 2, 9)), (2, 2));
+        assert_eq!(
+            (count_selected_series(&source, &a[0], 2, 9), count_selected_series(&source, &a[0], 2, 9)),
+            (2, 2)
+        );
         assert_eq!(counting.1.load(Ordering::Relaxed), 2);
         assert_eq!(
             cache.bytes.load(Ordering::Relaxed),

@@ -1,19 +1,20 @@
-//! The cost of a query, as returned for the parameter `stats`.
+//! The statistics of a query, which the HTTP API returns if the `stats` parameter is set.
 
 /// The durations of the phases of one query in seconds, named as in Prometheus.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Timings {
-    /// Parsing, snapshots and evaluation, excluding the wait for a permit.
+    /// The seconds spent on parsing, snapshots and evaluation, excluding the time in the query
+    /// queue.
     pub eval_total: f64,
-    /// Sorting of the result.
+    /// The seconds spent sorting the query result.
     pub result_sort: f64,
-    /// Taking the snapshots of the shards.
+    /// The seconds spent taking snapshots of the shards that the query reads.
     pub preparation: f64,
-    /// Evaluating the expression.
+    /// The seconds spent evaluating the PromQL expression.
     pub inner_eval: f64,
-    /// Waiting for a permit.
+    /// The seconds that the query waited in the queue for a permit to run.
     pub queue: f64,
-    /// The whole query, from admission to result.
+    /// The seconds that the whole query took, from admission to result.
     pub exec_total: f64,
 }
 
@@ -22,57 +23,61 @@ pub struct Timings {
 pub struct StepSamples {
     /// The evaluation time of the step, in ms.
     pub time: i64,
-    /// All samples that the step read, including the whole window of a range. Samples for
-    /// `absent_over_time` and the labels of `info` are not counted.
+    /// The number of samples that the evaluation step read, including the whole window of a range
+    /// selector. Samples for `absent_over_time` and the labels of `info` are not counted.
     pub total: u64,
-    /// The samples that the previous step did not read.
+    /// The number of samples that this evaluation step read and the previous step did not.
     pub new: u64,
 }
 
-/// The cost of a query.
+/// The timings, sample counts, memory usage and network traffic of a query.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct QueryStats {
     /// The durations of the query's phases.
     pub timings: Timings,
-    /// Samples that the evaluation touched.
+    /// The number of samples that the query read.
     pub samples: u64,
-    /// The peak memory use in bytes.
+    /// The peak memory usage of the query in bytes.
     pub peak_bytes: u64,
-    /// Shards that took part.
+    /// The number of shards that the query read.
     pub shards: u64,
-    /// The traffic between nodes.
+    /// The network traffic that the query caused between nodes.
     pub network: NetworkStats,
-    /// The sample counts per step. Empty unless [`crate::Options::per_step`] is set.
+    /// The sample counts of each evaluation step. Empty unless [`crate::Options::per_step_stats`]
+    /// is set.
     pub steps: Vec<StepSamples>,
 }
 
 /// The traffic between nodes for one query. All zero if the local node served it alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkStats {
-    /// The nodes or regions that took part, including the local node if it has any of the shards.
+    /// The number of nodes or regions that served the query, including the local node if it has any
+    /// of the shards.
     pub nodes: u64,
-    /// Fragments sent to other nodes.
+    /// The number of query fragments (pushed-down subexpressions) that were sent to other nodes.
     pub fragments: u64,
-    /// The total size of the sent fragments in bytes.
+    /// The total size in bytes of the query fragments sent to other nodes.
     pub fragment_bytes: u64,
-    /// Bytes of the partials that came back.
+    /// The total size in bytes of the partial results that other nodes returned.
     pub partial_bytes: u64,
-    /// Series that were transferred raw, because their part of the query cannot be split exactly.
+    /// The number of series whose raw samples were transferred, because their part of the query
+    /// cannot be split exactly across nodes.
     pub moved_series: u64,
-    /// The share of `partial_bytes` that raw series make up.
+    /// The bytes of `partial_bytes` that are raw series rather than evaluated results.
     pub moved_bytes: u64,
     /// The number of retried requests to nodes or regions.
     pub retries: u64,
     /// Whether the query was evaluated again with less pushdown, for example over raw series to get
     /// the exact error.
     pub was_reevaluated: bool,
-    /// The cost per region, for a query over regions.
+    /// The traffic and wait time of each region, for a multi-region query.
     pub regions: std::collections::BTreeMap<String, RegionCost>,
 }
 
 impl NetworkStats {
-    /// Adds the traffic with further nodes or regions.
-    pub(crate) fn add(&mut self, other: Self) {
+    /// Adds the traffic counters of `other`, which covers further nodes or regions of the same
+    /// query.
+    pub(crate) fn add_traffic(&mut self, other: Self) {
         self.fragments += other.fragments;
         self.fragment_bytes += other.fragment_bytes;
         self.partial_bytes += other.partial_bytes;
@@ -83,12 +88,13 @@ impl NetworkStats {
     }
 }
 
-/// The cost of one region for a query.
+/// The traffic and wait time that a multi-region query had with one region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RegionCost {
-    /// The bytes of the fragments sent to the region.
+    /// The size in bytes of the query fragments sent to the region.
     pub fragment_bytes: u64,
-    /// The bytes of the region's partials or, for another store, of its responses.
+    /// The size in bytes of the partial results that the region returned or, for a third-party
+    /// store, of its responses.
     pub partial_bytes: u64,
     /// How long the query waited for the region's responses.
     pub waited: std::time::Duration,

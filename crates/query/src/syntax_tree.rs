@@ -8,7 +8,7 @@ use promql::ast::{
 use serde_json::{Value, json};
 
 /// Converts `expr` to its JSON syntax tree. The recursion depth is bounded by the parser.
-pub(crate) fn expr_json(expr: &Expr) -> Value {
+pub(crate) fn expr_to_json(expr: &Expr) -> Value {
     match &expr.kind {
         ExprKind::Number { value, .. } => {
             json!({"type": "numberLiteral", "val": number::format_float(*value)})
@@ -16,25 +16,25 @@ pub(crate) fn expr_json(expr: &Expr) -> Value {
         ExprKind::String(text) => json!({"type": "stringLiteral", "val": text}),
         ExprKind::Bytes(bytes) => json!({"type": "stringLiteral", "val": String::from_utf8_lossy(bytes)}),
         ExprKind::Selector(selector) => {
-            let mut node = selector_json(selector);
+            let mut node = selector_to_json(selector);
             node["type"] = "vectorSelector".into();
             node
         }
         ExprKind::Matrix(matrix) => {
-            let mut node = selector_json(&matrix.selector);
+            let mut node = selector_to_json(&matrix.selector);
             node["type"] = "matrixSelector".into();
             node["range"] = matrix.range_ms.into();
-            node["rangeExpr"] = optional_duration(matrix.range_expr.as_ref());
+            node["rangeExpr"] = optional_duration_to_json(matrix.range_expr.as_ref());
             node
         }
         ExprKind::Subquery(subquery) => {
-            let mut node = modifiers_json(&subquery.modifiers);
+            let mut node = modifiers_to_json(&subquery.modifiers);
             node["type"] = "subquery".into();
-            node["expr"] = expr_json(&subquery.expr);
+            node["expr"] = expr_to_json(&subquery.expr);
             node["range"] = subquery.range_ms.into();
-            node["rangeExpr"] = optional_duration(subquery.range_expr.as_ref());
+            node["rangeExpr"] = optional_duration_to_json(subquery.range_expr.as_ref());
             node["step"] = subquery.step_ms.into();
-            node["stepExpr"] = optional_duration(subquery.step_expr.as_ref());
+            node["stepExpr"] = optional_duration_to_json(subquery.step_expr.as_ref());
             node
         }
         ExprKind::Call(call) => {
@@ -47,34 +47,34 @@ pub(crate) fn expr_json(expr: &Expr) -> Value {
                     "variadic": function.variadic,
                     "returnType": function.returns.as_str(),
                 },
-                "args": call.args.iter().map(expr_json).collect::<Vec<_>>(),
+                "args": call.args.iter().map(expr_to_json).collect::<Vec<_>>(),
             })
         }
         ExprKind::Aggregate(aggregate) => json!({
             "type": "aggregation",
             "op": aggregate.op.as_str(),
-            "expr": expr_json(&aggregate.expr),
-            "param": aggregate.param.as_ref().map(expr_json),
+            "expr": expr_to_json(&aggregate.expr),
+            "param": aggregate.param.as_ref().map(expr_to_json),
             "grouping": aggregate.grouping,
             "without": aggregate.without,
         }),
         ExprKind::Binary(binary) => json!({
             "type": "binaryExpr",
             "op": binary.op.as_str(),
-            "lhs": expr_json(&binary.lhs),
-            "rhs": expr_json(&binary.rhs),
-            "matching": binary.matching.as_ref().map(matching_json),
+            "lhs": expr_to_json(&binary.lhs),
+            "rhs": expr_to_json(&binary.rhs),
+            "matching": binary.matching.as_ref().map(vector_matching_to_json),
             "bool": binary.return_bool,
         }),
         ExprKind::Unary(minus, inner) => {
-            json!({"type": "unaryExpr", "op": if *minus { "-" } else { "+" }, "expr": expr_json(inner)})
+            json!({"type": "unaryExpr", "op": if *minus { "-" } else { "+" }, "expr": expr_to_json(inner)})
         }
-        ExprKind::Paren(inner) => json!({"type": "parenExpr", "expr": expr_json(inner)}),
+        ExprKind::Paren(inner) => json!({"type": "parenExpr", "expr": expr_to_json(inner)}),
     }
 }
 
-fn selector_json(selector: &Selector) -> Value {
-    let mut node = modifiers_json(&selector.modifiers);
+fn selector_to_json(selector: &Selector) -> Value {
+    let mut node = modifiers_to_json(&selector.modifiers);
     node["name"] = selector.name.as_str().into();
     let matcher = |m: &Matcher| json!({"name": m.name(), "value": m.value(), "type": m.op().as_str()});
     node["matchers"] = selector.matchers.iter().map(matcher).collect();
@@ -83,7 +83,7 @@ fn selector_json(selector: &Selector) -> Value {
     node
 }
 
-fn modifiers_json(modifiers: &Modifiers) -> Value {
+fn modifiers_to_json(modifiers: &Modifiers) -> Value {
     let (timestamp, edge) = match modifiers.at {
         Some(At::Time(time)) => (Some(time), None),
         Some(At::Start) => (None, Some("start")),
@@ -92,13 +92,13 @@ fn modifiers_json(modifiers: &Modifiers) -> Value {
     };
     json!({
         "offset": modifiers.offset_ms,
-        "offsetExpr": optional_duration(modifiers.offset_expr.as_ref()),
+        "offsetExpr": optional_duration_to_json(modifiers.offset_expr.as_ref()),
         "timestamp": timestamp,
         "startOrEnd": edge,
     })
 }
 
-fn matching_json(matching: &VectorMatching) -> Value {
+fn vector_matching_to_json(matching: &VectorMatching) -> Value {
     let cardinality = match matching.cardinality {
         Cardinality::OneToOne => "one-to-one",
         Cardinality::ManyToOne => "many-to-one",
@@ -114,11 +114,11 @@ fn matching_json(matching: &VectorMatching) -> Value {
     })
 }
 
-fn optional_duration(duration: Option<&DurationExpr>) -> Value {
-    duration.map_or(Value::Null, duration_json)
+fn optional_duration_to_json(duration: Option<&DurationExpr>) -> Value {
+    duration.map_or(Value::Null, duration_expr_to_json)
 }
 
-fn duration_json(duration: &DurationExpr) -> Value {
+fn duration_expr_to_json(duration: &DurationExpr) -> Value {
     let node = |op: &str, lhs: Value, rhs: Value| json!({"type": "durationExpr", "op": op, "lhs": lhs, "rhs": rhs, "wrapped": false});
     match &duration.kind {
         DurationKind::Number(value, is_duration) => {
@@ -127,12 +127,15 @@ fn duration_json(duration: &DurationExpr) -> Value {
         DurationKind::Step => node("step", Value::Null, Value::Null),
         DurationKind::Range => node("range", Value::Null, Value::Null),
         DurationKind::Unary(minus, inner) => {
-            node(if *minus { "-" } else { "+" }, Value::Null, duration_json(inner))
+            node(if *minus { "-" } else { "+" }, Value::Null, duration_expr_to_json(inner))
         }
-        DurationKind::Binary(op, lhs, rhs) => node(op.as_str(), duration_json(lhs), duration_json(rhs)),
+        DurationKind::Binary(op, lhs, rhs) => {
+            node(op.as_str(), duration_expr_to_json(lhs), duration_expr_to_json(rhs))
+        }
         DurationKind::Paren(inner) => {
-            let mut wrapped = duration_json(inner);
-            // A literal in parentheses is shown as if it had a sign.
+            let mut wrapped = duration_expr_to_json(inner);
+            // As in Prometheus, a duration literal in parentheses is represented as a unary plus
+            // around the literal.
             if let DurationKind::Number(..) = inner.kind {
                 wrapped = node("+", Value::Null, wrapped);
             }
@@ -146,14 +149,15 @@ fn duration_json(duration: &DurationExpr) -> Value {
 mod tests {
     use super::*;
 
-    fn assert_tree(text: &str, expected: &Value) {
+    fn assert_syntax_tree(text: &str, expected: &Value) {
         let expr = promql::parse(text, &promql::ParseOptions::ALL).unwrap();
-        assert_eq!(&expr_json(&expr), expected, "{text}");
+        assert_eq!(&expr_to_json(&expr), expected, "{text}");
     }
 
     #[test]
-    fn trees_have_the_shape_that_clients_read() {
-        assert_tree("1", &json!({"type": "numberLiteral", "val": "1"}));
+    fn syntax_tree_json_has_the_shape_that_clients_expect() {
+        assert_syntax_tree("1", &json!({"type": "numberLiteral", "val": "1"}));
+
         let selector = |name: &str| {
             json!({
                 "type": "vectorSelector", "name": name, "offset": 60_000, "offsetExpr": null, "timestamp": null,
@@ -164,8 +168,9 @@ mod tests {
                 ],
             })
         };
-        assert_tree(r#"up{job=~"a.*"} offset 1m"#, &selector("up"));
-        assert_tree(
+        assert_syntax_tree(r#"up{job=~"a.*"} offset 1m"#, &selector("up"));
+
+        assert_syntax_tree(
             "a + on (x) group_left (y) -b",
             &json!({
                 "type": "binaryExpr", "op": "+", "bool": false,
@@ -183,7 +188,7 @@ mod tests {
     }
 
     /// Returns the JSON node of a selector for the metric `x`, with `changes` applied.
-    fn selector_node(kind: &str, changes: &Value) -> Value {
+    fn expected_selector_json(kind: &str, changes: &Value) -> Value {
         let mut node = json!({
             "type": kind, "name": "x", "offset": 0, "offsetExpr": null, "timestamp": null, "startOrEnd": null,
             "anchored": false, "smoothed": false, "matchers": [{"name": "__name__", "type": "=", "value": "x"}],
@@ -193,81 +198,91 @@ mod tests {
         node
     }
 
-    fn number_node(value: &str, written_as_duration: bool) -> Value {
+    fn expected_number_json(value: &str, written_as_duration: bool) -> Value {
         json!({"type": "numberLiteral", "val": value, "duration": written_as_duration})
     }
 
-    fn duration_node(op: &str, lhs: &Value, rhs: &Value, wrapped: bool) -> Value {
+    fn expected_duration_json(op: &str, lhs: &Value, rhs: &Value, wrapped: bool) -> Value {
         json!({"type": "durationExpr", "op": op, "lhs": lhs, "rhs": rhs, "wrapped": wrapped})
     }
 
-    /// Each kind of node and each field, as `translate_ast.go` of Prometheus 3.14 writes them.
+    /// Checks each kind of syntax tree node and each field against `translate_ast.go` of Prometheus
+    /// 3.14.
     #[test]
-    fn every_kind_of_node_is_shown_as_upstream_shows_it() {
+    fn json_of_every_ast_node_kind_matches_prometheus() {
         let null = Value::Null;
-        let plain = selector_node("vectorSelector", &json!({}));
-        assert_tree("\"a\\n\"", &json!({"type": "stringLiteral", "val": "a\n"}));
-        assert_tree("-1e-7", &json!({"type": "numberLiteral", "val": "-0.0000001"}));
-        assert_tree("Inf", &json!({"type": "numberLiteral", "val": "+Inf"}));
-        assert_tree("1m", &json!({"type": "numberLiteral", "val": "60"}));
-        assert_tree("(x)", &json!({"type": "parenExpr", "expr": plain}));
-        assert_tree("-x", &json!({"type": "unaryExpr", "op": "-", "expr": plain}));
-        assert_tree("+x", &json!({"type": "unaryExpr", "op": "+", "expr": plain}));
-        assert_tree(
+        let plain = expected_selector_json("vectorSelector", &json!({}));
+        assert_syntax_tree("\"a\\n\"", &json!({"type": "stringLiteral", "val": "a\n"}));
+        assert_syntax_tree("-1e-7", &json!({"type": "numberLiteral", "val": "-0.0000001"}));
+        assert_syntax_tree("Inf", &json!({"type": "numberLiteral", "val": "+Inf"}));
+        assert_syntax_tree("1m", &json!({"type": "numberLiteral", "val": "60"}));
+        assert_syntax_tree("(x)", &json!({"type": "parenExpr", "expr": plain}));
+        assert_syntax_tree("-x", &json!({"type": "unaryExpr", "op": "-", "expr": plain}));
+        assert_syntax_tree("+x", &json!({"type": "unaryExpr", "op": "+", "expr": plain}));
+        assert_syntax_tree(
             "x @ 1.5 offset -1m",
-            &selector_node("vectorSelector", &json!({"timestamp": 1500, "offset": -60_000})),
+            &expected_selector_json("vectorSelector", &json!({"timestamp": 1500, "offset": -60_000})),
         );
-        assert_tree("x @ end()", &selector_node("vectorSelector", &json!({"startOrEnd": "end"})));
+        assert_syntax_tree(
+            "x @ end()",
+            &expected_selector_json("vectorSelector", &json!({"startOrEnd": "end"})),
+        );
 
         let range = |changes: &Value| {
-            let mut node = selector_node("matrixSelector", changes);
+            let mut node = expected_selector_json("matrixSelector", changes);
             for (name, value) in [("range", json!(300_000)), ("rangeExpr", Value::Null)] {
                 node.as_object_mut().unwrap().entry(name).or_insert(value);
             }
             node
         };
-        assert_tree("x[5m]", &range(&json!({})));
-        assert_tree("x[5m] smoothed @ start()", &range(&json!({"smoothed": true, "startOrEnd": "start"})));
+        assert_syntax_tree("x[5m]", &range(&json!({})));
+        assert_syntax_tree(
+            "x[5m] smoothed @ start()",
+            &range(&json!({"smoothed": true, "startOrEnd": "start"})),
+        );
 
-        let step = duration_node("step", &null, &null, false);
-        let sum = duration_node("+", &step, &number_node("60", true), false);
-        assert_tree(
+        let step = expected_duration_json("step", &null, &null, false);
+        let sum = expected_duration_json("+", &step, &expected_number_json("60", true), false);
+        assert_syntax_tree(
             "x[step() + 1m] anchored",
             &range(&json!({"range": 0, "rangeExpr": sum, "anchored": true})),
         );
-        let wrapped = duration_node("+", &null, &number_node("5", false), true);
-        assert_tree(
+        let wrapped = expected_duration_json("+", &null, &expected_number_json("5", false), true);
+        assert_syntax_tree(
             "x offset -(5)",
-            &selector_node(
+            &expected_selector_json(
                 "vectorSelector",
-                &json!({"offsetExpr": duration_node("-", &null, &wrapped, false)}),
+                &json!({"offsetExpr": expected_duration_json("-", &null, &wrapped, false)}),
             ),
         );
-        assert_tree(
+        assert_syntax_tree(
             "x offset +step()",
-            &selector_node("vectorSelector", &json!({"offsetExpr": duration_node("+", &null, &step, false)})),
+            &expected_selector_json(
+                "vectorSelector",
+                &json!({"offsetExpr": expected_duration_json("+", &null, &step, false)}),
+            ),
         );
-        let least = duration_node(
+        let least = expected_duration_json(
             "min_of",
-            &duration_node("range", &null, &null, false),
-            &number_node("10", true),
+            &expected_duration_json("range", &null, &null, false),
+            &expected_number_json("10", true),
             false,
         );
-        assert_tree(
+        assert_syntax_tree(
             "x offset min_of(range(), 10s)",
-            &selector_node("vectorSelector", &json!({"offsetExpr": least})),
+            &expected_selector_json("vectorSelector", &json!({"offsetExpr": least})),
         );
 
-        assert_tree(
+        assert_syntax_tree(
             "(x)[1h:(step() * 2)] offset 1m",
             &json!({
                 "type": "subquery", "expr": {"type": "parenExpr", "expr": plain}, "range": 3_600_000, "rangeExpr": null,
                 "offset": 60_000, "offsetExpr": null, "step": 0,
-                "stepExpr": duration_node("*", &step, &number_node("2", false), true), "timestamp": null, "startOrEnd": null,
+                "stepExpr": expected_duration_json("*", &step, &expected_number_json("2", false), true), "timestamp": null, "startOrEnd": null,
             }),
         );
 
-        assert_tree(
+        assert_syntax_tree(
             "label_join(x, \"a\", \",\")",
             &json!({
                 "type": "call",
@@ -276,41 +291,41 @@ mod tests {
                 "args": [plain, {"type": "stringLiteral", "val": "a"}, {"type": "stringLiteral", "val": ","}],
             }),
         );
-        assert_tree(
+        assert_syntax_tree(
             "time()",
             &json!({"type": "call", "args": [],
             "func": {"name": "time", "argTypes": [], "variadic": 0, "returnType": "scalar"}}),
         );
 
-        assert_tree(
+        assert_syntax_tree(
             "limitk without (a) (2, x)",
             &json!({"type": "aggregation", "op": "limitk", "expr": plain, "grouping": ["a"], "without": true,
                     "param": {"type": "numberLiteral", "val": "2"}}),
         );
-        assert_tree(
+        assert_syntax_tree(
             "sum(x)",
             &json!({"type": "aggregation", "op": "sum", "expr": plain, "grouping": [], "without": false, "param": null}),
         );
 
         let matching = |card: &str, lhs: Value, rhs: Value| json!({"card": card, "labels": [], "on": false, "include": [], "fillValues": {"lhs": lhs, "rhs": rhs}});
         let binary = |op: &str, matching: Value, rhs: Value, returns_bool: bool| json!({"type": "binaryExpr", "op": op, "lhs": plain, "rhs": rhs, "matching": matching, "bool": returns_bool});
-        assert_tree(
+        assert_syntax_tree(
             "x </ 1",
             &binary("</", null.clone(), json!({"type": "numberLiteral", "val": "1"}), false),
         );
-        assert_tree(
+        assert_syntax_tree(
             "x == bool x",
             &binary("==", matching("one-to-one", null.clone(), null.clone()), plain.clone(), true),
         );
-        assert_tree(
+        assert_syntax_tree(
             "x unless x",
             &binary("unless", matching("many-to-many", null.clone(), null.clone()), plain.clone(), false),
         );
-        assert_tree(
+        assert_syntax_tree(
             "x + fill_right(0.5) x",
             &binary("+", matching("one-to-one", null.clone(), json!(0.5)), plain.clone(), false),
         );
-        assert_tree(
+        assert_syntax_tree(
             "x * fill(-1) x",
             &binary("*", matching("one-to-one", json!(-1.0), json!(-1.0)), plain.clone(), false),
         );

@@ -15,28 +15,28 @@ use query::{Config, Frontend, Leaf, Options, QueryError, QueryOutcome};
 
 const SHARDS: u32 = 8;
 
-/// The state shared by all test nodes: the series, and the leaves through which they reach each
-/// other.
+/// The state shared by all test nodes: the series, and each node's `Leaf`, which evaluates the
+/// query fragments that other nodes send.
 struct Cluster {
     shards: Vec<Arc<MemorySource>>,
     nodes: u64,
     leaves: OnceLock<Vec<Leaf>>,
     epoch: AtomicU64,
     overlapping: bool,
-    /// The number of fragments that fail before one succeeds.
-    failures: AtomicU32,
+    /// The number of upcoming fragment requests that fail with an injected error.
+    remaining_failures: AtomicU32,
 }
 
-/// The cluster as one of its nodes sees it.
+/// One test node's view of the cluster's shards.
 struct Reader {
     cluster: Arc<Cluster>,
     node: u64,
-    /// For how many more reads this node's shard map epoch is stale.
+    /// The number of upcoming calls to `epoch` that return an outdated shard map epoch.
     stale_reads: AtomicU64,
 }
 
 impl ShardReader for Reader {
-    fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
+    fn shards_for_selector(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         (0..SHARDS).map(ShardId).collect()
     }
 
@@ -85,8 +85,10 @@ impl ShardReader for Reader {
         node: NodeId,
         fragment: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        let fails =
-            self.cluster.failures.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+        let fails = self
+            .cluster
+            .remaining_failures
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         let leaf = self.cluster.leaves.get().expect("the leaves are initialized")[node.0 as usize].clone();
         Box::pin(async move {
             if fails.is_ok() {
@@ -132,7 +134,7 @@ fn build_cluster(nodes: u64, overlapping: bool, config: &Config) -> Nodes {
         leaves: OnceLock::new(),
         epoch: AtomicU64::new(5),
         overlapping,
-        failures: AtomicU32::new(0),
+        remaining_failures: AtomicU32::new(0),
     });
 
     let mut built = Nodes { cluster: Arc::clone(&cluster), readers: Vec::new(), frontends: Vec::new() };
@@ -150,12 +152,12 @@ fn build_cluster(nodes: u64, overlapping: bool, config: &Config) -> Nodes {
     built
 }
 
-fn options() -> Options {
+fn default_query_options() -> Options {
     Options::for_tenant(TenantId::anonymous())
 }
 
 async fn run_range_query(frontend: &Frontend, text: &str) -> Result<QueryOutcome, QueryError> {
-    frontend.range_query(text, 300_000, 1_170_000, 30_000, &options()).await
+    frontend.range_query(text, 300_000, 1_170_000, 30_000, &default_query_options()).await
 }
 
 const QUERIES: [&str; 7] = [
@@ -171,12 +173,12 @@ const QUERIES: [&str; 7] = [
 #[tokio::test]
 async fn three_nodes_match_a_single_node_and_report_network_stats() {
     for overlapping in [false, true] {
-        let one = build_cluster(0, overlapping, &Config::default());
-        let three = build_cluster(3, overlapping, &Config::default());
+        let single_node = build_cluster(0, overlapping, &Config::default());
+        let three_nodes = build_cluster(3, overlapping, &Config::default());
         for text in QUERIES {
-            let expected = run_range_query(&one.frontends[0], text).await.unwrap();
+            let expected = run_range_query(&single_node.frontends[0], text).await.unwrap();
             assert_eq!(expected.stats.network, query::NetworkStats::default());
-            for frontend in &three.frontends {
+            for frontend in &three_nodes.frontends {
                 let outcome = run_range_query(frontend, text).await.unwrap();
                 assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value), "{text}");
                 assert_eq!(outcome.annotations, expected.annotations, "{text}");
@@ -197,78 +199,84 @@ async fn three_nodes_match_a_single_node_and_report_network_stats() {
 
 #[tokio::test]
 async fn evaluation_errors_match_a_single_node() {
-    let one = build_cluster(0, false, &Config::default());
-    let three = build_cluster(3, false, &Config::default());
+    let single_node = build_cluster(0, false, &Config::default());
+    let three_nodes = build_cluster(3, false, &Config::default());
     for text in ["c_total * on (job) d_total", "c_total * ignoring (le) {__name__=~\"c_total|d_total\"}"] {
-        let expected = run_range_query(&one.frontends[0], text).await.unwrap_err();
-        let error = run_range_query(&three.frontends[1], text).await.unwrap_err();
+        let expected = run_range_query(&single_node.frontends[0], text).await.unwrap_err();
+        let error = run_range_query(&three_nodes.frontends[1], text).await.unwrap_err();
         assert_eq!(error.to_string(), expected.to_string());
         assert!(matches!(error, QueryError::Execution(_)), "{error:?}");
     }
 }
 
 #[tokio::test]
-async fn labels_and_metadata_are_joined_over_the_nodes() {
-    let one = build_cluster(0, false, &Config::default());
-    let three = build_cluster(3, false, &Config::default());
+async fn label_and_metadata_lookups_merge_results_of_all_nodes() {
+    let single_node = build_cluster(0, false, &Config::default());
+    let three_nodes = build_cluster(3, false, &Config::default());
     let selector = || vec![vec![Matcher::new("__name__", MatchOp::Regex, "c.*").unwrap()]];
-    let one = &one.frontends[0];
-    let three = &three.frontends[2];
+    let single_node = &single_node.frontends[0];
+    let three_nodes = &three_nodes.frontends[2];
     let names = |f: &Frontend| {
         let f = f.clone();
-        async move { f.label_names(Vec::new(), TimeRange::ALL, 0, &options()).await.unwrap() }
+        async move { f.label_names(Vec::new(), TimeRange::ALL, 0, &default_query_options()).await.unwrap() }
     };
 
-    assert_eq!(names(three).await, names(one).await);
-    let values = three.label_values("instance", selector(), TimeRange::ALL, 5, &options()).await.unwrap();
+    assert_eq!(names(three_nodes).await, names(single_node).await);
+    let values = three_nodes
+        .label_values("instance", selector(), TimeRange::ALL, 5, &default_query_options())
+        .await
+        .unwrap();
     assert_eq!(Vec::from(&values), ["i0", "i1", "i10", "i11", "i2"]);
 
-    let mut series = three.series(selector(), TimeRange::ALL, 0, &options()).await.unwrap();
-    let mut expected = one.series(selector(), TimeRange::ALL, 0, &options()).await.unwrap();
+    let mut series =
+        three_nodes.lookup_series(selector(), TimeRange::ALL, 0, &default_query_options()).await.unwrap();
+    let mut expected =
+        single_node.lookup_series(selector(), TimeRange::ALL, 0, &default_query_options()).await.unwrap();
     series.sort();
     expected.sort();
     assert_eq!(series, expected);
-    assert!(three.metadata(None, &options()).await.unwrap().is_empty());
+    assert!(three_nodes.lookup_metadata(None, &default_query_options()).await.unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn timed_failing_node_is_retried_and_missing_shard_is_named() {
-    let three = build_cluster(3, false, &Config::default());
-    let expected = run_range_query(&three.frontends[0], QUERIES[0]).await.unwrap();
+    let three_nodes = build_cluster(3, false, &Config::default());
+    let expected = run_range_query(&three_nodes.frontends[0], QUERIES[0]).await.unwrap();
 
-    three.cluster.failures.store(3, Ordering::SeqCst);
-    let outcome = run_range_query(&three.frontends[0], QUERIES[0]).await.unwrap();
+    three_nodes.cluster.remaining_failures.store(3, Ordering::SeqCst);
+    let outcome = run_range_query(&three_nodes.frontends[0], QUERIES[0]).await.unwrap();
     assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value));
     assert_eq!(outcome.stats.network.retries, 3);
 
-    three.cluster.failures.store(u32::MAX, Ordering::SeqCst);
-    let options = Options { timeout: Some(std::time::Duration::from_millis(200)), ..options() };
-    let error = three.frontends[0].instant_query("c_total", 600_000, &options).await.unwrap_err();
+    three_nodes.cluster.remaining_failures.store(u32::MAX, Ordering::SeqCst);
+    let options = Options { timeout: Some(std::time::Duration::from_millis(200)), ..default_query_options() };
+    let error = three_nodes.frontends[0].instant_query("c_total", 600_000, &options).await.unwrap_err();
     let QueryError::Unavailable { message, .. } = error else { panic!("{error:?}") };
     assert!(message.starts_with("shards ") && message.contains("no leader"), "{message}");
 }
 
 #[tokio::test]
 async fn fragments_are_rejected_until_shard_maps_agree() {
-    let three = build_cluster(3, false, &Config::default());
-    let expected = run_range_query(&three.frontends[0], QUERIES[1]).await.unwrap();
+    let three_nodes = build_cluster(3, false, &Config::default());
+    let expected = run_range_query(&three_nodes.frontends[0], QUERIES[1]).await.unwrap();
 
-    // The requesting node is behind: the shards are chosen again when it has caught up.
-    three.readers[0].stale_reads.store(2, Ordering::SeqCst);
-    let outcome = run_range_query(&three.frontends[0], QUERIES[1]).await.unwrap();
+    // If the requesting node has an outdated shard map, it locates the shards again once it has
+    // caught up.
+    three_nodes.readers[0].stale_reads.store(2, Ordering::SeqCst);
+    let outcome = run_range_query(&three_nodes.frontends[0], QUERIES[1]).await.unwrap();
     assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value));
 
-    // Another node is behind: the request to it is retried.
-    three.readers[1].stale_reads.store(2, Ordering::SeqCst);
-    let outcome = run_range_query(&three.frontends[0], QUERIES[1]).await.unwrap();
+    // If another node has an outdated shard map, the request to that node is retried.
+    three_nodes.readers[1].stale_reads.store(2, Ordering::SeqCst);
+    let outcome = run_range_query(&three_nodes.frontends[0], QUERIES[1]).await.unwrap();
     assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value));
     assert!(outcome.stats.network.retries > 0);
 }
 
 #[tokio::test]
-async fn garbage_is_rejected_and_a_small_budget_stops_a_fragment() {
-    let three = build_cluster(3, false, &Config::default());
-    let leaf = &three.cluster.leaves.get().unwrap()[0];
+async fn malformed_fragment_is_rejected_and_memory_limit_applies_to_fragments() {
+    let three_nodes = build_cluster(3, false, &Config::default());
+    let leaf = &three_nodes.cluster.leaves.get().unwrap()[0];
     for bytes in [vec![], vec![1, 1, 7], vec![0xf1, b'{'], vec![200; 50]] {
         let failure = leaf.run_encoded_fragment(bytes.clone()).await.unwrap_err();
         assert!(
@@ -285,17 +293,19 @@ async fn garbage_is_rejected_and_a_small_budget_stops_a_fragment() {
 
 #[tokio::test]
 async fn explain_lists_the_serving_nodes() {
-    let three = build_cluster(3, false, &Config::default());
-    let plan =
-        three.frontends[0].explain_query("sum(c_total) + 1", 0, 60_000, 15_000, &options()).await.unwrap();
+    let three_nodes = build_cluster(3, false, &Config::default());
+    let plan = three_nodes.frontends[0]
+        .explain_query("sum(c_total) + 1", 0, 60_000, 15_000, &default_query_options())
+        .await
+        .unwrap();
     assert_eq!(plan["distributed"], true);
     assert_eq!(plan["root"], "part_0 + 1");
     assert_eq!(plan["places"].as_array().unwrap().len(), 3);
     assert_eq!(plan["places"][1]["node"], 1);
 }
 
-/// A node that serves the first `local_shards` shards until it takes a snapshot. Reading that
-/// snapshot then fails.
+/// Simulates shards that move during a read: the first `local_shards` shards are local until a
+/// snapshot is taken, and reading that snapshot then fails.
 struct MovingShardsReader {
     others: Arc<Reader>,
     local_shards: AtomicU32,
@@ -329,8 +339,8 @@ impl SeriesSource for MovedShard {
 }
 
 impl ShardReader for MovingShardsReader {
-    fn shards(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
-        self.others.shards(tenant, matchers, range)
+    fn shards_for_selector(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
+        self.others.shards_for_selector(tenant, matchers, range)
     }
 
     fn snapshot(&self, _: ShardId, _: ReadLevel) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
@@ -378,7 +388,7 @@ async fn shards_that_move_during_a_read_are_read_from_their_new_node() {
 }
 
 #[tokio::test]
-async fn the_limits_of_a_tenant_replace_the_flags_on_all_nodes() {
+async fn tenant_limits_override_flags_on_all_nodes() {
     let limit_table = |limits| Arc::new(model::LimitTable { defaults: limits, ..Default::default() });
     for nodes in [0, 3] {
         let test_cluster =
@@ -394,9 +404,9 @@ async fn the_limits_of_a_tenant_replace_the_flags_on_all_nodes() {
                 max_query_samples,
                 ..Default::default()
             });
-            test_cluster.frontends.iter().for_each(|frontend| frontend.set_limits(&limits));
+            test_cluster.frontends.iter().for_each(|frontend| frontend.set_tenant_limits(&limits));
             let found = test_cluster.frontends[0]
-                .range_query("c_total", 0, 1_200_000, 15_000, &options())
+                .range_query("c_total", 0, 1_200_000, 15_000, &default_query_options())
                 .await
                 .err();
             assert_eq!(found.is_some(), error.is_some(), "{found:?}");
@@ -407,34 +417,38 @@ async fn the_limits_of_a_tenant_replace_the_flags_on_all_nodes() {
         }
     }
 
-    let one = build_cluster(0, false, &Config::default());
-    one.frontends[0]
-        .set_limits(&limit_table(model::TenantLimits { query_timeout_ms: 1, ..Default::default() }));
+    let single_node = build_cluster(0, false, &Config::default());
+    single_node.frontends[0]
+        .set_tenant_limits(&limit_table(model::TenantLimits { query_timeout_ms: 1, ..Default::default() }));
     let endless = "sum_over_time(quantile_over_time(0.5, vector(time() % 7)[1d:1s])[1d:1s])";
-    let error = one.frontends[0].instant_query(endless, 0, &options()).await.unwrap_err();
+    let error =
+        single_node.frontends[0].instant_query(endless, 0, &default_query_options()).await.unwrap_err();
     assert!(error.to_string().contains("limit 1ms (query_timeout)"), "{error}");
 }
 
 #[tokio::test]
-async fn a_rule_takes_the_memory_of_ad_hoc_queries_on_other_nodes() {
+async fn rule_query_preempts_ad_hoc_queries_on_other_nodes() {
     const BUDGET: u64 = 8 << 20;
-    let three = build_cluster(
+    let three_nodes = build_cluster(
         3,
         false,
         &Config { memory: query::QueryMemory::new(BUDGET, u64::MAX, || ()), ..Config::default() },
     );
     let text = "sum(sort(c_total))";
     let grid = (0, 1_000_000, 100);
-    // A response of the same tenant fills the budget, which these nodes share.
-    let slow_client = options();
-    three.frontends[0].instant_query("vector(1)", 0, &slow_client).await.unwrap();
+    // An unsent response of the same tenant fills the memory budget, which all test nodes share.
+    let slow_client = default_query_options();
+    three_nodes.frontends[0].instant_query("vector(1)", 0, &slow_client).await.unwrap();
     let response = slow_client.memory.hold_for_response(Some(BUDGET), 0).unwrap().unwrap();
 
-    let impatient = Options { timeout: Some(std::time::Duration::from_millis(300)), ..options() };
-    assert!(three.frontends[0].range_query(text, grid.0, grid.1, grid.2, &impatient).await.is_err());
+    let short_timeout =
+        Options { timeout: Some(std::time::Duration::from_millis(300)), ..default_query_options() };
+    assert!(
+        three_nodes.frontends[0].range_query(text, grid.0, grid.1, grid.2, &short_timeout).await.is_err()
+    );
 
-    let aborted = tokio::spawn(async move { response.wait_for_yield().await });
-    let rules = three.frontends[0].clone().with_rule_priority();
-    rules.range_query(text, grid.0, grid.1, grid.2, &options()).await.unwrap();
+    let aborted = tokio::spawn(async move { response.wait_for_preemption().await });
+    let rules = three_nodes.frontends[0].clone().with_rule_priority();
+    rules.range_query(text, grid.0, grid.1, grid.2, &default_query_options()).await.unwrap();
     aborted.await.unwrap();
 }

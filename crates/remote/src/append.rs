@@ -1,4 +1,5 @@
-//! Encodes a batch as a record: its accepted samples, and staleness markers for series that a target no longer has.
+//! Encodes a write batch as a record of the remote write queue: its accepted samples, and staleness
+//! markers for series that a scrape target no longer has.
 
 use formats::remote_write::encode;
 use model::seam::{RejectReason, WriteBatch, WriteReport};
@@ -7,13 +8,13 @@ use model::{Sample, stale_nan};
 use crate::record::{Item, Writer};
 use crate::series_table::SeriesTable;
 
-/// The maximum number of rejection messages in a report.
-const MAX_REASONS: usize = 3;
+/// The maximum number of rejection messages in a `WriteReport`.
+const MAX_REJECTION_REASONS: usize = 3;
 
-/// The result of encoding one batch.
+/// The result of encoding one write batch as a queue record.
 #[derive(Debug, Default)]
 pub(crate) struct AppendOutcome {
-    /// The report for the writer of the batch.
+    /// The counts of written and rejected samples, returned to the sender of the batch.
     pub(crate) report: WriteReport,
     /// The number of samples and histograms in the record, including staleness markers.
     pub(crate) samples: u32,
@@ -32,16 +33,18 @@ pub(crate) fn encode_batch(
 ) -> AppendOutcome {
     let mut outcome = AppendOutcome::default();
 
-    // Metadata comes first, so that it is known when the first samples are sent.
+    // Metadata is written before the samples, so that it is available when the first samples are
+    // sent.
     for metadata in &batch.metadata {
         writer.write_item(&Item::Metadata(metadata.clone()));
     }
 
     let mut tracked = Vec::with_capacity(if batch.scrape.is_some() { batch.series.len() } else { 0 });
     let mut untracked = Vec::new();
-    // If a scrape has the same series as the previous one, their numbers are reused without
-    // hashing.
-    let cached_numbers = batch.scrape.map_or(Vec::new(), |mark| table.cached_numbers(mark.target, batch));
+    // If a scrape has the same series as the previous scrape, the series numbers are reused without
+    // hashing the labels.
+    let cached_numbers =
+        batch.scrape.map_or(Vec::new(), |mark| table.cached_series_numbers(mark.target, batch));
     for (index, batch_series) in batch.series.iter().enumerate() {
         let range = |range: &std::ops::Range<u32>| range.start as usize..range.end as usize;
         let samples = range(&batch_series.samples);
@@ -54,13 +57,13 @@ pub(crate) fn encode_batch(
 
         let series = match cached_numbers
             .get(index)
-            .map_or_else(|| table.get_or_assign_number(batch, batch_series), |number| Ok(*number))
+            .map_or_else(|| table.get_or_assign_series_number(batch, batch_series), |number| Ok(*number))
         {
             Ok(series) => series,
             Err(error) => {
                 *outcome.report.rejected.entry(RejectReason::InvalidLabels).or_default() +=
                     u64::from(count).max(1);
-                if outcome.report.first_reasons.len() < MAX_REASONS {
+                if outcome.report.first_reasons.len() < MAX_REJECTION_REASONS {
                     outcome.report.first_reasons.push(error.to_string());
                 }
                 continue;
@@ -108,7 +111,8 @@ pub(crate) fn encode_batch(
     outcome
 }
 
-/// Writes the definition of a series number, unless the segment already has it.
+/// Writes the labels that the series number stands for, unless the segment already defines that
+/// number.
 fn write_series_definition(
     number: u32,
     table: &mut SeriesTable,
@@ -116,7 +120,7 @@ fn write_series_definition(
     writer: &mut Writer,
     outcome: &mut AppendOutcome,
 ) {
-    if let Some(labels) = table.mark_defined(number, segment) {
+    if let Some(labels) = table.mark_series_defined(number, segment) {
         let len_before = writer.out.len();
         writer.write_item(&Item::Series { number, labels: labels.as_bytes() });
         outcome.definition_bytes += (writer.out.len() - len_before) as u64;
@@ -157,10 +161,12 @@ mod tests {
         for timestamp in 1..2_000 {
             if random_below(8) == 0 {
                 segment += 1;
-                tables.iter_mut().for_each(|table| table.remove_unused(segment - 1, timestamp));
+                tables
+                    .iter_mut()
+                    .for_each(|table| table.remove_unused_series_and_targets(segment - 1, timestamp));
             }
 
-            // Mostly the first list.
+            // Pick the first series list most of the time, so that the cache gets hits.
             let mut shared = lists[random_below(8).saturating_sub(4) as usize].clone();
             let mark = ScrapeMark { target: random_below(2), timestamp };
             shared.scrape = Some(mark);
@@ -170,14 +176,14 @@ mod tests {
                 ..shared.clone()
             };
 
-            cache_hits += usize::from(!tables[0].cached_numbers(mark.target, &shared).is_empty());
-            assert!(tables[1].cached_numbers(mark.target, &unshared).is_empty());
-            let [a, b] = [(&shared, 0), (&unshared, 1)].map(|(batch, table)| {
+            cache_hits += usize::from(!tables[0].cached_series_numbers(mark.target, &shared).is_empty());
+            assert!(tables[1].cached_series_numbers(mark.target, &unshared).is_empty());
+            let [cached_record, uncached_record] = [(&shared, 0), (&unshared, 1)].map(|(batch, table)| {
                 let mut writer = Writer::default();
                 let outcome = encode_batch(batch, &mut tables[table], segment, &mut writer);
                 (writer.out, outcome.samples, outcome.report.written)
             });
-            assert_eq!(a, b);
+            assert_eq!(cached_record, uncached_record);
         }
         assert!(cache_hits > 500, "{cache_hits}");
     }

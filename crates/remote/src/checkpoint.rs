@@ -25,21 +25,21 @@ pub(crate) async fn run_checkpoint_loop(
     let Sender { outstanding, metrics, destination, .. } = &*sender;
     let mut ticks = tokio::time::interval(CHECKPOINT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut is_last = false;
+    let mut is_last_checkpoint = false;
     let mut has_failed = false;
 
-    while !is_last {
+    while !is_last_checkpoint {
         tokio::select! {
-            () = done.cancelled() => is_last = true,
+            () = done.cancelled() => is_last_checkpoint = true,
             _ = ticks.tick() => {}
-            () = outstanding.progress.advanced.notified() => if !outstanding.is_urgent() { continue },
+            () = outstanding.progress.advanced.notified() => if !outstanding.is_batching_suspended() { continue },
         }
 
-        let mark = outstanding.progress.cursor();
+        let mark = outstanding.progress.resume_position();
         metrics.set_unacknowledged_samples(outstanding.end.borrow().samples.saturating_sub(mark.samples));
         if mark != stored {
             let path = cursor::file_path(&dir, &destination.settings.name);
-            let written = tokio::task::spawn_blocking(move || cursor::store_mark(&path, mark)).await;
+            let written = tokio::task::spawn_blocking(move || cursor::store_cursor_file(&path, mark)).await;
             match written.unwrap_or_else(|error| Err(error.into())) {
                 Ok(()) => (stored, has_failed) = (mark, false),
                 Err(_) if has_failed => {}
@@ -50,8 +50,8 @@ pub(crate) async fn run_checkpoint_loop(
             }
         }
 
-        // Confirm even after a failed write: a full disk on this node must not block the other
-        // nodes.
-        outstanding.confirm_before(mark.position);
+        // Mark the sent records as confirmed even if saving the cursor failed: a full disk on this
+        // node must not block the other nodes.
+        outstanding.confirm_records_before(mark.position);
     }
 }

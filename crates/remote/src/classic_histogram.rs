@@ -8,7 +8,7 @@ use formats::format_float;
 use formats::remote_write::encode::{PreparedSeries, Version};
 use model::{Histogram, Labels, LabelsBuilder, METRIC_NAME, Sample, stale_nan};
 
-/// The classic series of a histogram: buckets, count, sum.
+/// The classic series that represent one histogram, in the order `_bucket`, `_count`, `_sum`.
 #[derive(Debug)]
 pub(crate) struct ClassicSeries {
     bounds: Arc<[f64]>,
@@ -16,7 +16,7 @@ pub(crate) struct ClassicSeries {
 }
 
 /// A sample of a classic histogram series, with its series.
-pub(crate) type Part = (Arc<PreparedSeries>, Sample);
+pub(crate) type ClassicSample = (Arc<PreparedSeries>, Sample);
 
 impl ClassicSeries {
     fn new(histogram_labels: &Labels, bounds: &Arc<[f64]>, version: Version) -> Self {
@@ -27,7 +27,8 @@ impl ClassicSeries {
             if let Some(bound) = bound {
                 labels.set("le", &format_bucket_bound(bound));
             }
-            // The labels are valid because those of the histogram are.
+            // Building cannot fail: these labels are derived from the histogram's labels, which are
+            // valid.
             Arc::new(PreparedSeries::new(labels.build().unwrap_or_default(), version))
         };
 
@@ -38,19 +39,19 @@ impl ClassicSeries {
     }
 
     /// Returns a staleness marker at `timestamp` (ms) for each of the classic series.
-    pub(crate) fn into_stale_markers(self, timestamp: i64) -> Vec<Part> {
+    pub(crate) fn into_stale_markers(self, timestamp: i64) -> Vec<ClassicSample> {
         let marker = Sample { timestamp, value: stale_nan() };
         self.series.into_iter().map(|series| (series, marker)).collect()
     }
 
     /// Converts a histogram of the series `source` to classic samples, and updates `cached`, the
     /// classic series used so far. Returns `None` if the histogram has no custom buckets.
-    pub(crate) fn convert_histogram(
+    pub(crate) fn convert_to_classic_samples(
         cached: &mut Option<Self>,
         source: &PreparedSeries,
         (timestamp, histogram): (i64, &Histogram),
         version: Version,
-    ) -> Option<Vec<Part>> {
+    ) -> Option<Vec<ClassicSample>> {
         if histogram.is_stale() {
             return cached.take().map(|cached| cached.into_stale_markers(timestamp));
         }
@@ -120,15 +121,15 @@ mod tests {
         }
     }
 
-    fn format_samples(parts: &[Part]) -> String {
-        let part = |(series, sample): &Part| {
+    fn format_samples(parts: &[ClassicSample]) -> String {
+        let format_sample = |(series, sample): &ClassicSample| {
             let labels = series.labels();
             let value = if model::is_stale(sample.value) { "end".into() } else { sample.value.to_string() };
             let name = labels.get(METRIC_NAME).unwrap();
             let le = labels.get("le").unwrap_or("-");
             format!("{name} {le} {value}")
         };
-        parts.iter().map(part).collect::<Vec<_>>().join(", ")
+        parts.iter().map(format_sample).collect::<Vec<_>>().join(", ")
     }
 
     #[test]
@@ -137,8 +138,13 @@ mod tests {
             PreparedSeries::new(Labels::from_pairs([("__name__", "t"), ("job", "j")]).unwrap(), Version::V1);
         let mut cached = None;
         let mut convert = |timestamp, histogram: &Histogram| {
-            ClassicSeries::convert_histogram(&mut cached, &source, (timestamp, histogram), Version::V1)
-                .map(|parts| format_samples(&parts))
+            ClassicSeries::convert_to_classic_samples(
+                &mut cached,
+                &source,
+                (timestamp, histogram),
+                Version::V1,
+            )
+            .map(|parts| format_samples(&parts))
         };
 
         assert_eq!(

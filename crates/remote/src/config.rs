@@ -81,7 +81,7 @@ impl Default for Settings {
 /// A remote write endpoint: its settings and its transport.
 #[derive(Clone)]
 pub struct Destination {
-    /// The settings of the endpoint.
+    /// The URL, protocol and queue settings of the remote write endpoint.
     pub settings: Settings,
     /// Sends requests to the endpoint. A new configuration with the same transport and settings
     /// does not restart the queue.
@@ -98,9 +98,9 @@ impl fmt::Debug for Destination {
 /// transport adds.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The message, compressed with snappy.
+    /// The remote write protobuf message, compressed with snappy.
     pub body: Bytes,
-    /// The protocol version of the message.
+    /// The remote write protocol version of `body`.
     pub version: Version,
     /// The number of earlier attempts to send this request.
     pub attempt: u32,
@@ -109,18 +109,18 @@ pub struct Request {
 /// The response of a remote write endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EndpointResponse {
-    /// The HTTP status.
+    /// The HTTP status code of the response.
     pub status: u16,
-    /// `Retry-After`, or empty.
+    /// The value of the `Retry-After` header, or an empty string if there is none.
     pub retry_after: String,
     /// The numbers of samples, histograms and exemplars written, if the endpoint reports them.
     pub written: Option<[u64; 3]>,
-    /// The beginning of the body.
+    /// The beginning of the response body.
     pub text: String,
 }
 
 /// Delivers requests to a remote write endpoint.
 pub trait Transport: Send + Sync {
     /// Sends a request once. The error describes why no response was received.
-    fn send(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>>;
+    fn send_request(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>>;
 }

@@ -1,4 +1,5 @@
-//! The position up to which an endpoint has received everything: one small file per endpoint, replaced as a whole.
+//! The cursor of a remote write endpoint: the queue position up to which the endpoint has received
+//! all samples. Each cursor is stored in a small file that is replaced as a whole.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -18,19 +19,22 @@ pub(crate) struct QueueMark {
     pub(crate) samples: u64,
 }
 
-const SUFFIX: &str = ".cursor";
+const CURSOR_FILE_SUFFIX: &str = ".cursor";
 
 /// Returns the path of the cursor file of the endpoint `name`.
 pub(crate) fn file_path(dir: &Path, name: &str) -> PathBuf {
-    dir.join(format!("{:016x}{SUFFIX}", xxh3_64(name.as_bytes())))
+    dir.join(format!("{:016x}{CURSOR_FILE_SUFFIX}", xxh3_64(name.as_bytes())))
 }
 
 /// Removes the cursor files of all endpoints other than `names`.
-pub(crate) fn remove_all_except<'a>(dir: &Path, names: impl Iterator<Item = &'a str>) -> io::Result<()> {
+pub(crate) fn remove_cursor_files_except<'a>(
+    dir: &Path,
+    names: impl Iterator<Item = &'a str>,
+) -> io::Result<()> {
     let kept: BTreeSet<PathBuf> = names.map(|name| file_path(dir, name)).collect();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
-        if path.to_string_lossy().ends_with(SUFFIX) && !kept.contains(&path) {
+        if path.to_string_lossy().ends_with(CURSOR_FILE_SUFFIX) && !kept.contains(&path) {
             std::fs::remove_file(path)?;
         }
     }
@@ -39,7 +43,7 @@ pub(crate) fn remove_all_except<'a>(dir: &Path, names: impl Iterator<Item = &'a 
 
 /// Loads a cursor file, or returns `None` if it does not exist. An invalid file yields the start of
 /// the queue, so samples may be resent but none are skipped.
-pub(crate) fn load_mark(path: &Path) -> io::Result<Option<QueueMark>> {
+pub(crate) fn load_cursor_file(path: &Path) -> io::Result<Option<QueueMark>> {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -57,7 +61,7 @@ pub(crate) fn load_mark(path: &Path) -> io::Result<Option<QueueMark>> {
 }
 
 /// Atomically replaces a cursor file. The new content is synced to disk before this returns.
-pub(crate) fn store_mark(path: &Path, mark: QueueMark) -> io::Result<()> {
+pub(crate) fn store_cursor_file(path: &Path, mark: QueueMark) -> io::Result<()> {
     let temp_path = path.with_extension("new");
     let mut file = File::create(&temp_path)?;
     writeln!(file, "{} {} {}", mark.position.segment, mark.position.offset, mark.samples)?;
@@ -65,8 +69,8 @@ pub(crate) fn store_mark(path: &Path, mark: QueueMark) -> io::Result<()> {
     std::fs::rename(temp_path, path)
 }
 
-/// Tracks the requests that await a final response. Everything before the oldest of them has been
-/// delivered.
+/// Tracks the remote write requests that await a final response. All samples queued before the
+/// oldest of these requests have been delivered.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     state: Mutex<State>,
@@ -76,9 +80,9 @@ pub(crate) struct Progress {
 
 #[derive(Debug, Default)]
 struct State {
-    read: QueueMark,
-    open: BTreeSet<(QueueMark, u64)>,
-    requests: u64,
+    read_mark: QueueMark,
+    pending_requests: BTreeSet<(QueueMark, u64)>,
+    request_count: u64,
 }
 
 /// A handle to a request that awaits its final response.
@@ -86,30 +90,31 @@ struct State {
 pub(crate) struct PendingRequest(QueueMark, u64);
 
 impl Progress {
-    /// Records that everything before `mark` has been put into requests.
-    pub(crate) fn set_read_mark(&self, mark: QueueMark) {
-        self.state.lock().read = mark;
+    /// Records that all samples before the queue position `mark` have been put into requests.
+    pub(crate) fn set_read_position(&self, mark: QueueMark) {
+        self.state.lock().read_mark = mark;
     }
 
-    /// Registers a request whose first sample comes from the record at `mark`.
+    /// Registers a pending request whose first sample comes from the record at the queue position
+    /// `mark`.
     pub(crate) fn begin_request(&self, mark: QueueMark) -> PendingRequest {
         let mut state = self.state.lock();
-        state.requests += 1;
-        let request = PendingRequest(mark, state.requests);
-        state.open.insert((request.0, request.1));
+        state.request_count += 1;
+        let request = PendingRequest(mark, state.request_count);
+        state.pending_requests.insert((request.0, request.1));
         request
     }
 
     /// Records that a request got its final response and will not be sent again.
     pub(crate) fn finish_request(&self, request: PendingRequest) {
-        self.state.lock().open.remove(&(request.0, request.1));
+        self.state.lock().pending_requests.remove(&(request.0, request.1));
         self.advanced.notify_one();
     }
 
     /// Returns the position from which sending must resume after a restart.
-    pub(crate) fn cursor(&self) -> QueueMark {
+    pub(crate) fn resume_position(&self) -> QueueMark {
         let state = self.state.lock();
-        state.open.first().map_or(state.read, |(mark, _)| *mark)
+        state.pending_requests.first().map_or(state.read_mark, |(mark, _)| *mark)
     }
 }
 
@@ -117,36 +122,36 @@ impl Progress {
 mod tests {
     use super::*;
 
-    fn mark(offset: u64) -> QueueMark {
+    fn queue_mark_at_offset(offset: u64) -> QueueMark {
         QueueMark { position: Position { segment: 1, offset }, samples: offset }
     }
 
     #[test]
-    fn the_cursor_waits_for_the_oldest_request() {
+    fn cursor_does_not_advance_past_the_oldest_pending_request() {
         let progress = Progress::default();
-        let first = progress.begin_request(mark(1));
-        let second = progress.begin_request(mark(1));
-        progress.set_read_mark(mark(5));
-        let third = progress.begin_request(mark(5));
+        let first = progress.begin_request(queue_mark_at_offset(1));
+        let second = progress.begin_request(queue_mark_at_offset(1));
+        progress.set_read_position(queue_mark_at_offset(5));
+        let third = progress.begin_request(queue_mark_at_offset(5));
         progress.finish_request(second);
-        assert_eq!(progress.cursor(), mark(1));
+        assert_eq!(progress.resume_position(), queue_mark_at_offset(1));
         progress.finish_request(first);
-        assert_eq!(progress.cursor(), mark(5));
-        progress.set_read_mark(mark(9));
+        assert_eq!(progress.resume_position(), queue_mark_at_offset(5));
+        progress.set_read_position(queue_mark_at_offset(9));
         progress.finish_request(third);
-        assert_eq!(progress.cursor(), mark(9));
+        assert_eq!(progress.resume_position(), queue_mark_at_offset(9));
     }
 
     #[test]
     fn a_cursor_round_trips_and_an_invalid_one_resets_to_the_start() {
         let dir = tempfile::tempdir().unwrap();
         let file = file_path(dir.path(), "a");
-        assert_eq!(load_mark(&file).unwrap(), None);
-        store_mark(&file, mark(7)).unwrap();
-        assert_eq!(load_mark(&file).unwrap(), Some(mark(7)));
+        assert_eq!(load_cursor_file(&file).unwrap(), None);
+        store_cursor_file(&file, queue_mark_at_offset(7)).unwrap();
+        assert_eq!(load_cursor_file(&file).unwrap(), Some(queue_mark_at_offset(7)));
         std::fs::write(&file, "7").unwrap();
-        assert_eq!(load_mark(&file).unwrap(), Some(QueueMark::default()));
-        remove_all_except(dir.path(), ["b"].into_iter()).unwrap();
-        assert_eq!(load_mark(&file).unwrap(), None);
+        assert_eq!(load_cursor_file(&file).unwrap(), Some(QueueMark::default()));
+        remove_cursor_files_except(dir.path(), ["b"].into_iter()).unwrap();
+        assert_eq!(load_cursor_file(&file).unwrap(), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The entry to the queue: waiting batches are written together.
+//! Accepts batches for the remote write queue, and writes all waiting batches to disk together.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,10 +12,11 @@ use crate::cursor::Progress;
 use crate::journal::{Journal, QueueEnd};
 use crate::metrics::Metrics;
 
-/// The maximum number of waiting batches. Further writers wait for room.
+/// The maximum number of batches waiting to be written to the queue. Further writers block until
+/// there is capacity.
 const MAX_PENDING_BATCHES: usize = 256;
-/// How long scrape batches wait for others to share one `fdatasync`. No client waits for a scrape
-/// to be written.
+/// How long scrape batches wait for further batches, so that they share one `fdatasync`. The delay
+/// is harmless because no client waits for a scrape to be written.
 const LINGER: Duration = Duration::from_millis(50);
 /// How often to check for targets that have not been scraped since the restart.
 const MISSING_TARGET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,7 +44,7 @@ impl Intake {
         metrics: Metrics,
     ) -> (Self, watch::Receiver<QueueEnd>) {
         let (jobs, incoming) = mpsc::channel(MAX_PENDING_BATCHES);
-        let (end_sender, end_receiver) = watch::channel(journal.end());
+        let (end_sender, end_receiver) = watch::channel(journal.queue_end());
         tokio::spawn(run_append_loop(journal, incoming, end_sender, endpoint_progress, metrics));
         (Self(jobs), end_receiver)
     }
@@ -92,7 +93,10 @@ async fn run_append_loop(
         let min_cursor = {
             let mut endpoint_progress = endpoint_progress.lock();
             endpoint_progress.retain(|progress| progress.strong_count() > 0);
-            endpoint_progress.iter().filter_map(|progress| Some(progress.upgrade()?.cursor().position)).min()
+            endpoint_progress
+                .iter()
+                .filter_map(|progress| Some(progress.upgrade()?.resume_position().position))
+                .min()
         };
 
         let work = tokio::task::spawn_blocking(move || {
@@ -109,15 +113,16 @@ async fn run_append_loop(
         journal = returned_journal;
 
         metrics.queue_bytes.set(journal.total_bytes() as i64);
-        end.send_replace(journal.end());
+        end.send_replace(journal.queue_end());
         match written {
             Ok(reports) => {
                 let sum = |field: fn(&WriteReport) -> u64| reports.iter().map(field).sum();
                 let counts =
                     [sum(|r| r.written.samples), sum(|r| r.written.histograms), sum(|r| r.written.exemplars)];
-                metrics.record_incoming(counts, journal.end().max_timestamp);
+                metrics.record_incoming(counts, journal.queue_end().max_timestamp);
                 for (report, responder) in reports.into_iter().zip(responders) {
-                    // The caller may no longer be waiting.
+                    // A send error is ignored, because the caller may no longer be waiting for the
+                    // report.
                     let _ = responder.send(Ok(report));
                 }
             }

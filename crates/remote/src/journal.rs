@@ -1,5 +1,5 @@
-//! Writes the queue: encodes batches as records, with one write and one `fdatasync` for all that wait, and creates and
-//! deletes segments.
+//! Writes the remote write queue to disk: encodes batches as records, with one write and one
+//! `fdatasync` for all waiting batches, and creates and deletes segments.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,8 +17,8 @@ use crate::record::{Item, Writer};
 use crate::segment::{self, HEADER_BYTES, Position, RECORD_HEADER_BYTES};
 use crate::series_table::SeriesTable;
 
-/// The size in bytes at which a new segment is started, unless series definitions take up much of
-/// it.
+/// The size in bytes at which a new segment is started. The limit is raised for a segment with many
+/// series definitions.
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 /// The maximum time in milliseconds for which a segment is written to, because expired data is
 /// deleted in whole segments.
@@ -39,7 +39,7 @@ pub struct Limits {
     pub is_sole_scraper: bool,
 }
 
-/// The current end of the queue.
+/// The current end of the remote write queue, where the next record will be written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueueEnd {
     pub(crate) position: Position,
@@ -64,10 +64,10 @@ pub(crate) struct Journal {
     /// The segments on disk, oldest first. Records are appended to the last one.
     segments: VecDeque<SegmentInfo>,
     file: File,
-    /// The bytes of the last segment that hold series definitions.
+    /// The number of bytes in the last segment that hold series definitions.
     definition_bytes: u64,
     end: QueueEnd,
-    /// When the journal was opened, in milliseconds.
+    /// The time at which the journal was opened, as a Unix timestamp in milliseconds.
     opened_at: i64,
     /// Whether a write failed. The content of the last segment is then unknown, so a new segment
     /// must be started.
@@ -81,7 +81,7 @@ impl Journal {
         std::fs::create_dir_all(&limits.dir)?;
         let mut segments = VecDeque::new();
         let mut samples = 0;
-        for number in segment::list_numbers(&limits.dir)? {
+        for number in segment::list_segment_numbers(&limits.dir)? {
             let path = segment::file_path(&limits.dir, number);
             let file = File::open(&path)?;
             let bytes = file.metadata()?.len();
@@ -111,13 +111,13 @@ impl Journal {
         // [`Journal::remove_sent_segments`].
         let recent_segments: Vec<u64> =
             segments.iter().rev().take(2).rev().map(|segment| segment.number).collect();
-        let table = SeriesTable::new(last_scrape::read_from_segments(&limits.dir, &recent_segments)?);
+        let table = SeriesTable::new(last_scrape::read_last_scrapes(&limits.dir, &recent_segments)?);
 
         let last =
             cursors.iter().map(|cursor| cursor.segment).chain(segments.back().map(|last| last.number)).max();
         let number = last.unwrap_or(0) + 1;
         let now = clock.now_ms();
-        let file = segment::create(&limits.dir, number, now)?;
+        let file = segment::create_segment_file(&limits.dir, number, now)?;
         segments.push_back(SegmentInfo { number, bytes: HEADER_BYTES, created_at: now });
 
         let position = Position { segment: number, offset: HEADER_BYTES };
@@ -136,7 +136,7 @@ impl Journal {
     }
 
     /// Returns the end of the queue, where the next record will be written.
-    pub(crate) fn end(&self) -> QueueEnd {
+    pub(crate) fn queue_end(&self) -> QueueEnd {
         self.end
     }
 
@@ -167,7 +167,7 @@ impl Journal {
         let mut end = self.end;
         let mut records = Vec::new();
         let mut reports = Vec::with_capacity(batches.len());
-        let missing = self.missing_target_batches(now);
+        let missing = self.empty_scrapes_for_missing_targets(now);
         for batch in batches.iter().chain(&missing) {
             let mut writer = Writer::with_reserved_prefix(RECORD_HEADER_BYTES);
             writer.write_item(&Item::Received(now));
@@ -196,9 +196,9 @@ impl Journal {
         Ok(reports)
     }
 
-    /// Returns an empty scrape for each target that has not been scraped since the journal was
-    /// opened, to mark its series stale.
-    fn missing_target_batches(&self, now: i64) -> Vec<WriteBatch> {
+    /// Returns an empty scrape batch for each target that has not been scraped since the journal
+    /// was opened, to mark its series stale.
+    fn empty_scrapes_for_missing_targets(&self, now: i64) -> Vec<WriteBatch> {
         let missing = if self.limits.is_sole_scraper {
             self.table.missing_targets(self.opened_at, now)
         } else {
@@ -212,7 +212,8 @@ impl Journal {
         missing.into_iter().map(empty_scrape).collect()
     }
 
-    /// Whether [`Journal::append`] may have staleness markers to write even without any batch.
+    /// Whether some targets may not have been scraped since the restart. If so, [`Journal::append`]
+    /// may have staleness markers to write even without any batch.
     pub(crate) fn may_have_missing_targets(&self) -> bool {
         self.limits.is_sole_scraper && self.table.has_recovered_targets()
     }
@@ -233,12 +234,12 @@ impl Journal {
     /// Starts the next segment, and deletes the segments that exceed the size or age limit.
     fn rotate_segment(&mut self, now: i64) -> io::Result<()> {
         let number = self.end.position.segment + 1;
-        self.file = segment::create(&self.limits.dir, number, now)?;
+        self.file = segment::create_segment_file(&self.limits.dir, number, now)?;
         self.end.position = Position { segment: number, offset: HEADER_BYTES };
         self.segments.push_back(SegmentInfo { number, bytes: HEADER_BYTES, created_at: now });
         (self.definition_bytes, self.needs_new_segment) = (0, false);
 
-        self.table.remove_unused(number - 1, now);
+        self.table.remove_unused_series_and_targets(number - 1, now);
         while self.segments.len() > 1
             && (self.total_bytes() > self.limits.max_bytes
                 || self.segments[1].created_at < now - self.limits.max_age)
@@ -253,7 +254,7 @@ impl Journal {
     pub(crate) fn remove_sent_segments(&mut self, until: Position) -> io::Result<()> {
         while self.segments.len() > 1
             && self.segments[0].number < until.segment
-            && (self.segments.len() > 2 || !self.table.is_segment_needed(self.segments[0].number))
+            && (self.segments.len() > 2 || !self.table.may_hold_last_scrape(self.segments[0].number))
         {
             self.remove_oldest_segment()?;
         }
@@ -295,48 +296,48 @@ mod tests {
             Self { dir, clock: Arc::new(ManualClock::new(1_000_000)), limits }
         }
 
-        fn open(&self, cursors: &[Position]) -> Journal {
+        fn open_journal(&self, cursors: &[Position]) -> Journal {
             Journal::open(self.limits.clone(), Arc::clone(&self.clock) as _, cursors).unwrap()
         }
 
-        fn segments(&self) -> Vec<u64> {
-            segment::list_numbers(&self.dir.path().join("queue")).unwrap()
+        fn list_segment_numbers(&self) -> Vec<u64> {
+            segment::list_segment_numbers(&self.dir.path().join("queue")).unwrap()
         }
     }
 
     #[test]
     fn sample_count_survives_a_restart_and_segment_numbers_are_not_reused() {
         let fixture = Fixture::new(1 << 30, 1 << 40);
-        let mut journal = fixture.open(&[]);
+        let mut journal = fixture.open_journal(&[]);
         let reports = journal.append(&[batch_with_samples("a", 3), batch_with_samples("b", 2)]).unwrap();
         assert_eq!(reports[0].written.samples, 3);
-        assert_eq!((journal.end().samples, journal.end().max_timestamp), (5, 2));
+        assert_eq!((journal.queue_end().samples, journal.queue_end().max_timestamp), (5, 2));
 
         drop(journal);
-        let journal = fixture.open(&[Position { segment: 7, offset: 0 }]);
-        assert_eq!((journal.end().samples, fixture.segments()), (5, vec![1, 8]));
+        let journal = fixture.open_journal(&[Position { segment: 7, offset: 0 }]);
+        assert_eq!((journal.queue_end().samples, fixture.list_segment_numbers()), (5, vec![1, 8]));
     }
 
     #[test]
     fn oldest_segments_are_dropped_at_the_size_and_age_limits() {
         let fixture = Fixture::new(40_000, 80_000);
-        let mut journal = fixture.open(&[]);
+        let mut journal = fixture.open_journal(&[]);
         for _ in 0..100 {
             journal.append(&[batch_with_samples("a", 200)]).unwrap();
         }
         assert!(journal.total_bytes() <= 50_000, "{}", journal.total_bytes());
-        assert!(fixture.segments()[0] > 1);
+        assert!(fixture.list_segment_numbers()[0] > 1);
 
         fixture.clock.advance(Duration::from_millis(200_000));
         journal.append(&[batch_with_samples("a", 1)]).unwrap();
         assert_eq!(
-            fixture.segments().len(),
+            fixture.list_segment_numbers().len(),
             2,
             "the previous segment is kept because it may hold recent samples"
         );
 
-        let last = *fixture.segments().last().unwrap();
+        let last = *fixture.list_segment_numbers().last().unwrap();
         journal.remove_sent_segments(Position { segment: last, offset: HEADER_BYTES }).unwrap();
-        assert_eq!(fixture.segments(), [last]);
+        assert_eq!(fixture.list_segment_numbers(), [last]);
     }
 }

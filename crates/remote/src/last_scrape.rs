@@ -26,7 +26,7 @@ pub(crate) struct LastScrape {
 
 /// Reads the last scrape of each target from `segments`, which must be in ascending order. Records
 /// that cannot be decoded are skipped.
-pub(crate) fn read_from_segments(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, LastScrape>> {
+pub(crate) fn read_last_scrapes(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, LastScrape>> {
     let mut targets: HashMap<u64, LastScrape> = HashMap::new();
     for number in segments {
         let file = File::open(segment::file_path(dir, *number))?;
@@ -51,7 +51,8 @@ pub(crate) fn read_from_segments(dir: &Path, segments: &[u64]) -> io::Result<Has
     Ok(targets)
 }
 
-/// Applies one record to `targets`. `series` holds the series that its segment has defined so far.
+/// Updates the last scrapes in `targets` from one queue record. `series` holds the series that the
+/// record's segment has defined so far.
 fn replay_record(
     mut items: ItemReader<'_>,
     series: &mut HashMap<u32, Labels>,

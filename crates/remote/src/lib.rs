@@ -61,7 +61,7 @@ use cursor::QueueMark;
 use intake::{EndpointProgressList, Intake};
 use journal::{Journal, QueueEnd};
 use metrics::{EndpointMetrics, Metrics};
-use order::{Outstanding, StatusRequest};
+use order::{StatusRequest, UnconfirmedRecords};
 use queue::Queue;
 use sender::Sender;
 
@@ -78,9 +78,10 @@ pub struct RemoteWriter {
     running: tokio::sync::Mutex<RunningQueues>,
     endpoint_progress: EndpointProgressList,
     peers: Option<Arc<dyn Peers>>,
-    /// The unconfirmed records of each endpoint; `None` before the first configuration. An entry
-    /// outlives its queue until it is replaced.
-    outstanding: ArcSwapOption<BTreeMap<String, Arc<Outstanding>>>,
+    /// For each endpoint, the queue records that it has not yet confirmed; `None` before the first
+    /// configuration. An entry remains after the endpoint's queue stops, until the entry is
+    /// replaced.
+    outstanding: ArcSwapOption<BTreeMap<String, Arc<UnconfirmedRecords>>>,
 }
 
 #[derive(Default)]
@@ -92,7 +93,7 @@ struct RunningQueues {
 struct ActiveQueue {
     destination: Destination,
     metrics: EndpointMetrics,
-    outstanding: Arc<Outstanding>,
+    outstanding: Arc<UnconfirmedRecords>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
@@ -100,13 +101,13 @@ struct ActiveQueue {
 impl ActiveQueue {
     async fn stop_and_wait(self) {
         self.stop.cancel();
-        // Fails only if the task panicked, which leaves its cursor unchanged.
+        // Joining the task fails only if it panicked, which leaves the endpoint's cursor unchanged.
         let _ = self.task.await;
     }
 }
 
 impl RemoteWriter {
-    /// Creates a writer without endpoints. `peers` is `None` in an agent.
+    /// Creates a remote writer without endpoints. `peers` is `None` in agent mode.
     pub fn new(
         limits: Limits,
         peers: Option<Arc<dyn Peers>>,
@@ -149,7 +150,7 @@ impl RemoteWriter {
         for active in changed.iter().filter_map(|name| running.queues.remove(name)).collect::<Vec<_>>() {
             let metrics = active.metrics.clone();
             active.stop_and_wait().await;
-            metrics.remove_series();
+            metrics.remove_metric_series();
         }
 
         if destinations.is_empty() {
@@ -161,14 +162,14 @@ impl RemoteWriter {
 
         std::fs::create_dir_all(&self.limits.dir)?;
         let names = || destinations.iter().map(|destination| destination.settings.name.as_str());
-        cursor::remove_all_except(&self.limits.dir, names())?;
-        let load = |name: &str| cursor::load_mark(&cursor::file_path(&self.limits.dir, name));
+        cursor::remove_cursor_files_except(&self.limits.dir, names())?;
+        let load_cursor = |name: &str| cursor::load_cursor_file(&cursor::file_path(&self.limits.dir, name));
 
         let end = match &running.end {
             Some(end) => end.clone(),
             None => {
                 let cursors = names()
-                    .filter_map(|name| load(name).transpose())
+                    .filter_map(|name| load_cursor(name).transpose())
                     .collect::<io::Result<Vec<QueueMark>>>()?;
                 let cursors: Vec<_> = cursors.into_iter().map(|mark| mark.position).collect();
                 let journal = Journal::open(self.limits.clone(), Arc::clone(&self.clock), &cursors)?;
@@ -184,14 +185,14 @@ impl RemoteWriter {
             if running.queues.contains_key(&name) {
                 continue;
             }
-            let start_mark = match load(&name)? {
+            let start_mark = match load_cursor(&name)? {
                 Some(mark) => mark,
                 // A new endpoint starts at the end of the queue. Persist that now, in case the node
                 // stops before anything is sent.
                 None => {
                     let end = *end.borrow();
                     let mark = QueueMark { position: end.position, samples: end.samples };
-                    cursor::store_mark(&cursor::file_path(&self.limits.dir, &name), mark)?;
+                    cursor::store_cursor_file(&cursor::file_path(&self.limits.dir, &name), mark)?;
                     mark
                 }
             };
@@ -205,7 +206,9 @@ impl RemoteWriter {
         Ok(())
     }
 
-    fn load_outstanding(&self) -> Result<Arc<BTreeMap<String, Arc<Outstanding>>>, Failure> {
+    fn outstanding_records_by_endpoint(
+        &self,
+    ) -> Result<Arc<BTreeMap<String, Arc<UnconfirmedRecords>>>, Failure> {
         let not_open =
             || Failure::unavailable("the remote write queue is not open yet", Duration::from_secs(1));
         self.outstanding.load_full().ok_or_else(not_open)
@@ -213,10 +216,13 @@ impl RemoteWriter {
 
     /// Handles a status request that another node sent with [`Peers::request_status`].
     pub fn handle_status_request(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
-        // A node of another version treats an empty response as "unsupported".
+        // A request that cannot be decoded gets an empty response, which a node of another version
+        // treats as "unsupported".
         let Some(request) = StatusRequest::decode(request) else { return Ok(Vec::new()) };
-        let status =
-            self.load_outstanding()?.get(&request.endpoint).map(|queue| queue.build_status(&request));
+        let status = self
+            .outstanding_records_by_endpoint()?
+            .get(&request.endpoint)
+            .map(|queue| queue.build_status_response(&request));
         Ok(status.unwrap_or_default().encode())
     }
 
@@ -224,12 +230,14 @@ impl RemoteWriter {
     /// Returns each endpoint that has not confirmed all of them by then, with its number of
     /// unconfirmed samples.
     pub async fn flush(&self, timeout: Duration) -> Result<Vec<(String, u64)>, Failure> {
-        let queues = self.load_outstanding()?;
+        let queues = self.outstanding_records_by_endpoint()?;
         let deadline = tokio::time::Instant::now() + timeout;
         let accepted = queues.values().next().map_or(0, |queue| queue.end.borrow().samples);
         loop {
-            queues.values().for_each(|queue| queue.mark_urgent());
-            let remaining = |queue: &Outstanding| accepted.saturating_sub(queue.progress.cursor().samples);
+            queues.values().for_each(|queue| queue.suspend_batching());
+            let remaining = |queue: &UnconfirmedRecords| {
+                accepted.saturating_sub(queue.progress.resume_position().samples)
+            };
             let unsent = queues.iter().map(|(name, queue)| (name.clone(), remaining(queue)));
             let unsent: Vec<_> = unsent.filter(|(_, samples)| *samples > 0).collect();
             if unsent.is_empty() || tokio::time::Instant::now() >= deadline {
@@ -245,7 +253,7 @@ impl RemoteWriter {
         start_mark: QueueMark,
         end: watch::Receiver<QueueEnd>,
     ) -> ActiveQueue {
-        let outstanding = Arc::new(Outstanding::new(
+        let outstanding = Arc::new(UnconfirmedRecords::new(
             end,
             Arc::clone(&self.clock),
             destination.settings.batch_send_deadline,
@@ -258,7 +266,7 @@ impl RemoteWriter {
             outstanding: Arc::clone(&outstanding),
             metrics: metrics.clone(),
             clock: Arc::clone(&self.clock),
-            send_rate: parking_lot::Mutex::default(),
+            send_stats: parking_lot::Mutex::default(),
             stop: stop.clone(),
         });
 
@@ -267,7 +275,7 @@ impl RemoteWriter {
         ActiveQueue { destination, metrics, outstanding, stop, task: tokio::spawn(queue.run()) }
     }
 
-    /// Deletes the queue directory to free its space, once no endpoint needs it.
+    /// Deletes the queue directory to free its disk space. Called when no endpoint is configured.
     fn remove_queue_dir(&self) -> io::Result<()> {
         match std::fs::remove_dir_all(&self.limits.dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -287,7 +295,7 @@ impl RemoteWriter {
             let name = active.destination.settings.name.clone();
             let queue = Arc::clone(&active.outstanding);
             active.stop_and_wait().await;
-            let samples = queue.end.borrow().samples.saturating_sub(queue.progress.cursor().samples);
+            let samples = queue.end.borrow().samples.saturating_sub(queue.progress.resume_position().samples);
             if samples > 0 {
                 tracing::warn!(remote = %name, samples, "samples stay in the remote write queue until the next start");
             }

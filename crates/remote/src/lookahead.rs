@@ -1,4 +1,5 @@
-//! Reads the queue ahead of the send position, and summarises each record for `order`.
+//! Reads the remote write queue ahead of the send position, and summarises each record so that the
+//! `order` module can keep samples in order across nodes.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,10 +12,11 @@ use crate::reader::Reader;
 use crate::record::{Item, ItemReader};
 use crate::segment::{Chunk, Position, Record};
 
-/// The maximum number of keys per record, so that its summary fits in a message between nodes.
-const MAX_KEYS: usize = 1_000_000;
+/// The maximum number of series keys in the summary of a record, so that the summary fits in a
+/// message between nodes.
+const MAX_KEYS_PER_RECORD: usize = 1_000_000;
 
-/// A record that has been read and not yet put into requests.
+/// A queue record that has been read from disk and not yet put into remote write requests.
 pub(crate) struct PendingRecord {
     chunk: Arc<Chunk>,
     pub(crate) record: Record,
@@ -22,7 +24,7 @@ pub(crate) struct PendingRecord {
 }
 
 impl PendingRecord {
-    pub(crate) fn items(&self) -> ItemReader<'_> {
+    pub(crate) fn item_reader(&self) -> ItemReader<'_> {
         ItemReader::new(&self.chunk.bytes[self.record.payload.clone()])
     }
 }
@@ -30,20 +32,25 @@ impl PendingRecord {
 /// Reads records from the queue ahead of the send position, and summarises them.
 pub(crate) struct Lookahead {
     reader: Reader,
-    /// The key of each series number; `None` in an agent, which has no other nodes.
+    /// The label hash of each series, indexed by series number; `None` in agent mode, which has no
+    /// other nodes.
     keys: Option<Vec<u64>>,
 }
 
 impl Lookahead {
-    /// Reads from the beginning of `segment`.
+    /// Creates a lookahead that reads the queue from the beginning of `segment`.
     pub(crate) fn new(dir: PathBuf, segment: u64, has_peers: bool) -> Self {
         Self { reader: Reader::new(dir, segment), keys: has_peers.then(Vec::new) }
     }
 
     /// Reads the next records before `end`; returns none once `end` is reached. Summaries include
     /// series keys only if `with_keys`. Blocks on I/O.
-    pub(crate) fn next_records(&mut self, end: Position, with_keys: bool) -> io::Result<Vec<PendingRecord>> {
-        let Some(chunk) = self.reader.next_chunk(end)?.map(Arc::new) else { return Ok(Vec::new()) };
+    pub(crate) fn read_next_records(
+        &mut self,
+        end: Position,
+        with_keys: bool,
+    ) -> io::Result<Vec<PendingRecord>> {
+        let Some(chunk) = self.reader.read_next_chunk(end)?.map(Arc::new) else { return Ok(Vec::new()) };
         let to_pending = |record: &Record| {
             let items = ItemReader::new(&chunk.bytes[record.payload.clone()]);
             let summary =
@@ -63,7 +70,7 @@ fn summarise_record(
     let mut keys = Vec::new();
     let mut received = None;
     let mut max_timestamp = i64::MIN;
-    // Corruption is reported when the record is sent.
+    // A decoding error just ends this loop; the corruption is reported when the record is sent.
     while let Ok(Some(item)) = items.next_item() {
         let (series, timestamp) = match item {
             Item::Float { series, sample, .. } => (series, sample.timestamp),
@@ -85,7 +92,8 @@ fn summarise_record(
         };
 
         max_timestamp = max_timestamp.max(timestamp);
-        if let Some(key) = key_by_number.get(series as usize).filter(|_| with_keys && keys.len() < MAX_KEYS)
+        if let Some(key) =
+            key_by_number.get(series as usize).filter(|_| with_keys && keys.len() < MAX_KEYS_PER_RECORD)
             && keys.last().is_none_or(|(last, _)| last != key)
         {
             keys.push((*key, timestamp));

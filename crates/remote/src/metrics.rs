@@ -1,4 +1,5 @@
-//! Remote write metrics, with upstream's names because existing alerts use them.
+//! Remote write metrics. They have the same names as in Prometheus, because existing alerts use
+//! those names.
 
 use std::sync::atomic::AtomicU64;
 
@@ -16,16 +17,16 @@ type FloatGauge = Gauge<f64, AtomicU64>;
 pub(crate) struct EndpointLabels {
     /// The name of the endpoint in the configuration.
     pub(crate) remote_name: String,
-    /// The URL of the endpoint.
+    /// The URL of the remote write endpoint.
     pub(crate) url: String,
 }
 
-/// The labels of per-endpoint counters that also have a reason.
+/// The labels of per-endpoint counters that also have a `reason` label.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct DroppedLabels {
+pub(crate) struct EndpointReasonLabels {
     /// The name of the endpoint in the configuration.
     pub(crate) remote_name: String,
-    /// The URL of the endpoint.
+    /// The URL of the remote write endpoint.
     pub(crate) url: String,
     /// Why samples were dropped or sent out of order.
     pub(crate) reason: &'static str,
@@ -33,7 +34,7 @@ pub(crate) struct DroppedLabels {
 
 /// Counts of samples, histograms, exemplars and metadata entries, in that order.
 pub(crate) type CountsByKind = [u64; 4];
-const KINDS: [&str; 4] = ["samples", "histograms", "exemplars", "metadata"];
+const ITEM_KIND_NAMES: [&str; 4] = ["samples", "histograms", "exemplars", "metadata"];
 
 fn new_duration_histogram() -> Histogram {
     let bounds = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 60.0, 120.0, 300.0];
@@ -50,7 +51,7 @@ pub(crate) struct Metrics {
     sent: [Family<EndpointLabels, Counter>; 4],
     failed: [Family<EndpointLabels, Counter>; 4],
     retried: [Family<EndpointLabels, Counter>; 4],
-    dropped: [Family<DroppedLabels, Counter>; 3],
+    dropped: [Family<EndpointReasonLabels, Counter>; 3],
     pending: [Family<EndpointLabels, Gauge>; 3],
     bytes: Family<EndpointLabels, Counter>,
     metadata_bytes: Family<EndpointLabels, Counter>,
@@ -60,11 +61,11 @@ pub(crate) struct Metrics {
     shards: [Family<EndpointLabels, Gauge>; 5],
     desired_shards: Family<EndpointLabels, FloatGauge>,
     unacknowledged: Family<EndpointLabels, Gauge>,
-    order_lost: Family<DroppedLabels, Counter>,
+    order_lost: Family<EndpointReasonLabels, Counter>,
 }
 
 impl Metrics {
-    /// Creates the metrics and registers them.
+    /// Creates the remote write metrics and registers them in `registry`.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             incoming: Default::default(),
@@ -86,11 +87,11 @@ impl Metrics {
             unacknowledged: Family::default(),
             order_lost: Family::default(),
         };
-        metrics.register(registry);
+        metrics.register_metrics(registry);
         metrics
     }
 
-    fn register(&self, root: &mut Registry) {
+    fn register_metrics(&self, root: &mut Registry) {
         root.register(
             "isobar_remote_queue_lost_writes",
             "Writes that were stored but could not be added to the remote write queue",
@@ -113,7 +114,7 @@ impl Metrics {
         );
 
         let registry = root.sub_registry_with_prefix("prometheus_remote_storage");
-        for (index, kind) in KINDS.iter().enumerate() {
+        for (index, kind) in ITEM_KIND_NAMES.iter().enumerate() {
             let name = |suffix: &str| format!("{kind}{suffix}");
             registry.register(
                 name(""),
@@ -214,7 +215,7 @@ impl Metrics {
         {
             drop(family.get_or_create(&metrics.labels));
         }
-        for reason in crate::order::REASONS {
+        for reason in crate::order::ORDER_LOST_REASONS {
             drop(self.order_lost.get_or_create(&metrics.labels_with_reason(reason)));
         }
         metrics
@@ -229,17 +230,18 @@ pub(crate) struct EndpointMetrics {
 }
 
 impl EndpointMetrics {
-    fn labels_with_reason(&self, reason: &'static str) -> DroppedLabels {
+    fn labels_with_reason(&self, reason: &'static str) -> EndpointReasonLabels {
         let EndpointLabels { remote_name, url } = self.labels.clone();
-        DroppedLabels { remote_name, url, reason }
+        EndpointReasonLabels { remote_name, url, reason }
     }
 
-    /// Counts that samples were sent without waiting for another node.
-    pub(crate) fn record_order_lost(&self, reason: &'static str) {
+    /// Counts one occasion on which samples were sent without waiting for older samples on another
+    /// node.
+    pub(crate) fn record_ordering_skipped(&self, reason: &'static str) {
         self.families.order_lost.get_or_create(&self.labels_with_reason(reason)).inc();
     }
 
-    fn add_counts(&self, families: &[Family<EndpointLabels, Counter>], counts: CountsByKind) {
+    fn increment_counters_by_kind(&self, families: &[Family<EndpointLabels, Counter>], counts: CountsByKind) {
         for (family, count) in families.iter().zip(counts).filter(|(_, count)| *count > 0) {
             family.get_or_create(&self.labels).inc_by(count);
         }
@@ -250,12 +252,12 @@ impl EndpointMetrics {
         self.families.duration.get_or_create(&self.labels).observe(seconds);
     }
 
-    pub(crate) fn record_retried(&self, counts: CountsByKind) {
-        self.add_counts(&self.families.retried, counts);
+    pub(crate) fn record_retried_items(&self, counts: CountsByKind) {
+        self.increment_counters_by_kind(&self.families.retried, counts);
     }
 
-    /// Records a finished request: its contents, the part that was not written, its size in bytes,
-    /// and its newest timestamp (ms).
+    /// Updates the metrics for a finished request, given the item counts that it held, the counts
+    /// that were not written, its size in bytes, and its newest timestamp in milliseconds.
     pub(crate) fn record_finished_request(
         &self,
         counts: CountsByKind,
@@ -264,8 +266,8 @@ impl EndpointMetrics {
         max_timestamp: i64,
     ) {
         // As in Prometheus, failed samples also count as sent.
-        self.add_counts(&self.families.sent, counts);
-        self.add_counts(&self.families.failed, failed);
+        self.increment_counters_by_kind(&self.families.sent, counts);
+        self.increment_counters_by_kind(&self.families.failed, failed);
         let [.., metadata] = counts;
         let family = if metadata > 0 { &self.families.metadata_bytes } else { &self.families.bytes };
         family.get_or_create(&self.labels).inc_by(bytes as u64);
@@ -275,12 +277,12 @@ impl EndpointMetrics {
         }
     }
 
-    /// Counts dropped items. `kind` is an index into [`CountsByKind`].
-    pub(crate) fn record_dropped(&self, kind: usize, reason: &'static str, count: u64) {
+    /// Counts dropped samples, histograms or exemplars. `kind` is an index into [`CountsByKind`].
+    pub(crate) fn record_dropped_items(&self, kind: usize, reason: &'static str, count: u64) {
         self.families.dropped[kind].get_or_create(&self.labels_with_reason(reason)).inc_by(count);
     }
 
-    pub(crate) fn adjust_pending(&self, counts: CountsByKind, sign: i64) {
+    pub(crate) fn adjust_pending_gauges(&self, counts: CountsByKind, sign: i64) {
         for (family, count) in self.families.pending.iter().zip(counts).filter(|(_, count)| *count > 0) {
             family.get_or_create(&self.labels).inc_by(sign * count as i64);
         }
@@ -307,8 +309,8 @@ impl EndpointMetrics {
         self.families.desired_shards.get_or_create(&self.labels).set(shards);
     }
 
-    /// Removes the series of an endpoint that is no longer configured.
-    pub(crate) fn remove_series(&self) {
+    /// Removes the metric series of an endpoint that is no longer configured.
+    pub(crate) fn remove_metric_series(&self) {
         let families = &self.families;
         let counters = families.sent.iter().chain(&families.failed).chain(&families.retried);
         for family in counters.chain([&families.bytes, &families.metadata_bytes]) {
@@ -323,11 +325,11 @@ impl EndpointMetrics {
         families.duration.remove(&self.labels);
 
         for family in &families.dropped {
-            for reason in crate::sender::REASONS {
+            for reason in crate::sender::DROP_REASONS {
                 family.remove(&self.labels_with_reason(reason));
             }
         }
-        for reason in crate::order::REASONS {
+        for reason in crate::order::ORDER_LOST_REASONS {
             families.order_lost.remove(&self.labels_with_reason(reason));
         }
     }

@@ -22,30 +22,33 @@ use tokio::time::Instant;
 
 pub(crate) use message::StatusRequest;
 pub use message::fuzz_status_messages;
-pub(crate) use outstanding::Outstanding;
+pub(crate) use outstanding::UnconfirmedRecords;
 use peer::Peer;
 pub(crate) use window::RecordSummary;
 
 use crate::sender::Sender;
 
-/// How long to wait for a node that is down or cannot connect to the endpoint, while this node can.
+/// How long to wait for another node that is down, or that cannot connect to the remote write
+/// endpoint although this node can.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for a node that makes no progress for another reason. The usual cause is an
-/// endpoint that accepts only empty requests.
+/// How long to wait for another node that is up and connected to the endpoint but makes no
+/// progress. The usual cause is an endpoint that accepts only empty requests.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// How often a waiting node checks whether the endpoint is up.
+/// How often a node that waits for other nodes checks whether the remote write endpoint is up.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Conflicts closer together than this are assumed to have the same cause.
+/// Ordering conflicts (nodes that wait for each other in a cycle) less than this far apart are
+/// assumed to have the same cause.
 const CONFLICT_GAP: Duration = Duration::from_secs(10);
 
 /// The `reason` label for giving up on waiting for another node.
 const NODE_UNAVAILABLE: &str = "node_unavailable";
 /// The `reason` label for queues that waited for each other in a cycle.
 const CONFLICT: &str = "conflict";
-/// All reasons for which sample order may be given up.
-pub(crate) const REASONS: [&str; 2] = [NODE_UNAVAILABLE, CONFLICT];
+/// All values of the `reason` label for samples that are sent without waiting for another node.
+pub(crate) const ORDER_LOST_REASONS: [&str; 2] = [NODE_UNAVAILABLE, CONFLICT];
 
-/// The other nodes of the cluster.
+/// Gives remote write access to the other nodes of the cluster, to keep samples in order across
+/// nodes.
 pub trait Peers: Send + Sync {
     /// Returns the ID of this node.
     fn local_node_id(&self) -> NodeId;
@@ -64,16 +67,17 @@ pub trait Peers: Send + Sync {
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>>;
 }
 
-/// Decides which records may be sent to one endpoint.
+/// Decides which queue records may be sent to one endpoint without overtaking older samples that
+/// are queued on other nodes.
 pub(crate) struct SendOrder {
     peers: Arc<dyn Peers>,
     sender: Arc<Sender>,
     peer_states: BTreeMap<NodeId, Peer>,
     started_at: Instant,
-    /// While no record may be sent: when to probe the endpoint next, and whether the wait was
-    /// logged.
+    /// Set while other nodes block all records: the time of the next endpoint probe, and whether
+    /// the wait has been logged.
     stalled: Option<(Instant, bool)>,
-    /// The time of the last conflict, and the number of consecutive conflicts before it.
+    /// The time of the last ordering conflict, and the number of consecutive conflicts before it.
     conflicts: Option<(Instant, u32)>,
 }
 
@@ -90,12 +94,12 @@ impl SendOrder {
     }
 
     /// Whether the cluster is known to have no other node.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn is_only_node(&self) -> bool {
         self.peers.other_members().is_some_and(|others| others.is_empty())
     }
 
     /// Returns how many of `records`, this node's next unsent records, may be sent now.
-    pub(crate) async fn count_sendable(&mut self, records: &[Arc<RecordSummary>]) -> usize {
+    pub(crate) async fn count_sendable_records(&mut self, records: &[Arc<RecordSummary>]) -> usize {
         let has_backlog = self.sender.outstanding.has_backlog();
         let Some(members) = self.peers.other_members() else {
             return if has_backlog && self.started_at.elapsed() < UNAVAILABLE_TIMEOUT {
@@ -105,7 +109,7 @@ impl SendOrder {
             };
         };
 
-        self.refresh_peers(members).await;
+        self.refresh_peer_statuses(members).await;
         if !has_backlog && self.peer_states.values().all(|peer| peer.is_skipped || !peer.status.has_backlog) {
             self.peer_states.values_mut().for_each(|peer| peer.is_skipped |= peer.is_down);
         }
@@ -118,17 +122,17 @@ impl SendOrder {
         }
 
         if let (0, Some(first)) = (count, records.first()) {
-            if !self.must_break_cycle(first) {
-                self.handle_stall(first).await;
+            if !self.must_break_wait_cycle(first) {
+                self.handle_blocked_queue(first).await;
                 return 0;
             }
-            count = self.record_conflict().min(records.len());
+            count = self.record_ordering_conflict().min(records.len());
         }
         self.stalled = None;
         count
     }
 
-    async fn refresh_peers(&mut self, members: Vec<(NodeId, String)>) {
+    async fn refresh_peer_statuses(&mut self, members: Vec<(NodeId, String)>) {
         self.peer_states.retain(|node, _| members.iter().any(|(member, _)| member == node));
         let mut requests = JoinSet::new();
         for (node, name) in members {
@@ -141,18 +145,19 @@ impl SendOrder {
             }
         }
 
-        // A task fails only when the process ends.
+        // Joining a status request task fails only when the process is shutting down.
         while let Some(Ok((node, response))) = requests.join_next().await {
             if let Some(peer) = self.peer_states.get_mut(&node) {
-                peer.apply_response(response, &self.peers, node);
+                peer.apply_status_response(response, &self.peers, node);
             }
         }
     }
 
-    /// Whether this node must break a wait cycle: it and all nodes that it waits for, directly or
-    /// indirectly, wait for each other, and `first` is older than the records that wait for it.
-    /// Only samples that arrived out of order can cause such a cycle.
-    fn must_break_cycle(&self, first: &RecordSummary) -> bool {
+    /// Whether this node must break a wait cycle by sending `first`, its oldest unsent record. That
+    /// is the case if this node and all nodes that it waits for, directly or indirectly, wait for
+    /// each other, and `first` is older than the records that wait for it. Only samples that
+    /// arrived out of order can cause such a cycle.
+    fn must_break_wait_cycle(&self, first: &RecordSummary) -> bool {
         let blockers_of = |record: &RecordSummary, except: NodeId| -> Vec<NodeId> {
             let others =
                 self.peer_states.iter().filter(|(node, peer)| **node != except && peer.blocks_record(record));
@@ -160,7 +165,7 @@ impl SendOrder {
         };
 
         let local_id = self.peers.local_node_id();
-        self.sender.outstanding.with_window(|local_window, has_more| {
+        self.sender.outstanding.with_unconfirmed_window(|local_window, has_more| {
             let mut to_visit = blockers_of(first, local_id);
             let mut visited = BTreeSet::new();
             let mut is_cycle = false;
@@ -178,8 +183,8 @@ impl SendOrder {
                     return false;
                 }
 
-                // If a node that waits for this one has an older record, that node breaks the
-                // cycle.
+                // If a node that waits for this node has an older record, that node breaks the wait
+                // cycle instead.
                 if waits_for_us && (head.received_at, node) < (first.received_at, local_id) {
                     return false;
                 }
@@ -190,13 +195,13 @@ impl SendOrder {
         })
     }
 
-    /// Counts a conflict and returns how many records to send regardless of other nodes. The number
-    /// grows while conflicts continue, so that the queue does not fall behind.
-    fn record_conflict(&mut self) -> usize {
+    /// Counts an ordering conflict and returns how many records to send without waiting for other
+    /// nodes. The number grows while conflicts continue, so that the queue does not fall behind.
+    fn record_ordering_conflict(&mut self) -> usize {
         let previous = self.conflicts.filter(|(last, _)| last.elapsed() < CONFLICT_GAP);
         let consecutive = previous.map_or(0, |(_, count)| count.saturating_add(1));
         self.conflicts = Some((Instant::now(), consecutive));
-        self.sender.metrics.record_order_lost(CONFLICT);
+        self.sender.metrics.record_ordering_skipped(CONFLICT);
         if consecutive == 0 {
             let settings = &self.sender.destination.settings;
             tracing::warn!(remote = %settings.name, url = %settings.url, "nodes received samples of a series out of order; they are sent in the order of arrival");
@@ -206,13 +211,14 @@ impl SendOrder {
 
     /// Logs a long wait for other nodes, and stops waiting for those that have exceeded their
     /// timeout.
-    async fn handle_stall(&mut self, first: &RecordSummary) {
+    async fn handle_blocked_queue(&mut self, first: &RecordSummary) {
         let (next_probe, is_logged) = *self.stalled.get_or_insert((Instant::now() + PROBE_INTERVAL, false));
         if Instant::now() < next_probe {
             return;
         }
 
-        // While the endpoint is down, skipping another node gains nothing.
+        // Probe the endpoint first: while it is down, nothing is gained by no longer waiting for
+        // another node.
         let is_up = self.sender.probe_endpoint().await;
         self.stalled = Some((Instant::now() + PROBE_INTERVAL, is_logged || is_up));
 
@@ -235,7 +241,7 @@ impl SendOrder {
             };
             if peer.stuck_since.get_or_insert_with(Instant::now).elapsed() >= timeout {
                 peer.is_skipped = true;
-                self.sender.metrics.record_order_lost(NODE_UNAVAILABLE);
+                self.sender.metrics.record_ordering_skipped(NODE_UNAVAILABLE);
                 tracing::warn!(remote = %settings.name, url = %settings.url, %node, down = peer.is_down, waited = ?timeout, "remote write no longer waits for another node; the endpoint may reject that node's samples as out of order");
             }
         }

@@ -1,4 +1,5 @@
-//! The queue of one endpoint: applies its rules to the records that `flow` releases, and batches samples into requests.
+//! The send queue of one endpoint: applies the endpoint's relabelling and filters to the records
+//! that the `flow` module releases, and batches samples into requests.
 //!
 //! A series always uses the same shard, which has one request in flight at a time, so its samples arrive in order. Memory
 //! use is bounded; while the endpoint is unreachable, the backlog stays on disk.
@@ -9,7 +10,9 @@ use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use formats::remote_write::encode::{PreparedSeries, RequestBuilder, Version, find_metadata, read_histogram};
+use formats::remote_write::encode::{
+    PreparedSeries, RequestBuilder, Version, decode_histogram, find_metadata,
+};
 use model::relabel::relabel;
 use model::{Labels, LabelsBuilder, MetricMetadata, is_stale};
 use tokio::sync::{mpsc, watch};
@@ -34,11 +37,11 @@ const BACKLOG_CATCH_UP_RATE: f64 = 0.05;
 /// source.
 const MAX_FAMILIES: usize = 100_000;
 
-/// The state of a series for one endpoint.
+/// The state that the queue of one endpoint keeps for a series.
 #[derive(Debug)]
 struct EndpointSeries {
     labels: Labels,
-    /// The series as it is sent, or `None` if relabelling drops it.
+    /// The series with external labels and relabelling applied, or `None` if relabelling drops it.
     outgoing: Option<PreparedSeries>,
     /// The hash that selects the shard of the series.
     hash: u64,
@@ -49,13 +52,14 @@ struct EndpointSeries {
     classic: Option<ClassicSeries>,
 }
 
-/// A shard sends one request at a time, and batches the samples for the next.
+/// A shard of the send queue. It sends one request at a time, and batches the samples for the next
+/// request.
 struct Shard {
     builder: RequestBuilder,
     counts: CountsByKind,
     max_timestamp: i64,
     pending_request: Option<PendingRequest>,
-    /// When the batch is sent even if it is not full.
+    /// The time at which the shard's batch is sent even if it is not full.
     send_deadline: Instant,
     requests: mpsc::Sender<OutgoingRequest>,
     task: JoinHandle<()>,
@@ -73,13 +77,14 @@ pub(crate) struct Queue {
     start_mark: QueueMark,
     /// The queue reader; `None` before the first read and while a blocking read uses it.
     lookahead: Option<Lookahead>,
-    /// The position read up to, and its mark with the sample count if it is the end of the queue.
+    /// The position up to which the queue has been read. If that is the end of the queue, also the
+    /// same position with its sample count.
     scanned: (Position, Option<QueueMark>),
     pending_records: VecDeque<PendingRecord>,
     pending_bytes: usize,
-    /// Coordinates the send order with other nodes; `None` in an agent.
+    /// Coordinates the send order with other nodes; `None` in agent mode.
     order: Option<SendOrder>,
-    /// When the stop signal was first observed.
+    /// The time at which the queue first observed the stop signal.
     stopped_at: OnceLock<Instant>,
     series: Vec<Option<EndpointSeries>>,
     metadata: HashMap<String, Arc<MetricMetadata>>,
@@ -103,7 +108,7 @@ impl Queue {
     ) -> Self {
         let end = sender.outstanding.end.clone();
         let last_reshard_check = (Instant::now(), *end.borrow());
-        sender.outstanding.progress.set_read_mark(start_mark);
+        sender.outstanding.progress.set_read_position(start_mark);
 
         let mut queue = Self {
             dir,
@@ -136,15 +141,15 @@ impl Queue {
             if dropped > 0 {
                 let settings = &self.sender.destination.settings;
                 tracing::error!(remote = %settings.name, url = %settings.url, samples = dropped, "dropped unsent samples: the remote write queue reached its size or age limit, or the disk was full");
-                self.sender.metrics.record_dropped(0, QUEUE_LIMIT, dropped);
+                self.sender.metrics.record_dropped_items(0, QUEUE_LIMIT, dropped);
             }
-            self.sender.outstanding.progress.set_read_mark(mark);
+            self.sender.outstanding.progress.set_read_position(mark);
         }
 
-        let mut items = pending.items();
+        let mut items = pending.item_reader();
         loop {
             match items.next_item() {
-                Ok(Some(item)) => self.process_item(&item, mark).await?,
+                Ok(Some(item)) => self.process_record_item(&item, mark).await?,
                 Ok(None) => break,
                 Err(_) => {
                     let Position { segment, offset } = record.position;
@@ -163,14 +168,14 @@ impl Queue {
                 position: record.end_position(),
                 samples: record.samples_before + u64::from(record.samples),
             };
-            self.sender.outstanding.progress.set_read_mark(self.read_mark);
+            self.sender.outstanding.progress.set_read_position(self.read_mark);
         }
         Ok(())
     }
 
-    /// Processes one item of the record at `mark`. Without a mark the record was already sent, and
-    /// only series definitions and metadata are applied.
-    async fn process_item(&mut self, item: &Item<'_>, mark: Option<QueueMark>) -> Result<(), Stopped> {
+    /// Processes one item of the queue record at position `mark`. If `mark` is `None`, the record
+    /// was already sent, and only series definitions and metadata are applied.
+    async fn process_record_item(&mut self, item: &Item<'_>, mark: Option<QueueMark>) -> Result<(), Stopped> {
         let (series, kind, timestamp) = match item {
             Item::Series { number, labels } => {
                 self.define_series(*number as usize, labels);
@@ -194,28 +199,28 @@ impl Queue {
             return Ok(());
         }
         if settings.max_age > 0 && timestamp < self.sender.clock.now_ms() - settings.max_age {
-            self.sender.metrics.record_dropped(kind, TOO_OLD, 1);
+            self.sender.metrics.record_dropped_items(kind, TOO_OLD, 1);
             return Ok(());
         }
 
         let Some(Some(state)) = self.series.get_mut(series as usize) else { return Ok(()) };
         let Some(outgoing) = &state.outgoing else {
-            self.sender.metrics.record_dropped(kind, DROPPED_BY_RELABELING, 1);
+            self.sender.metrics.record_dropped_items(kind, DROPPED_BY_RELABELING, 1);
             return Ok(());
         };
 
         let classic = match item {
-            Item::Histogram { encoded, .. } if settings.convert_nhcb_to_classic => read_histogram(encoded)
+            Item::Histogram { encoded, .. } if settings.convert_nhcb_to_classic => decode_histogram(encoded)
                 .and_then(|histogram| {
-                    ClassicSeries::convert_histogram(
+                    ClassicSeries::convert_to_classic_samples(
                         &mut state.classic,
                         outgoing,
                         (timestamp, &histogram),
                         settings.version,
                     )
                 }),
-            // A float means that the series has ended or changed type, so its classic series become
-            // stale.
+            // A float sample in a histogram series means that the series has ended or changed type,
+            // so its classic series become stale.
             Item::Float { .. } => state.classic.take().map(|classic| classic.into_stale_markers(timestamp)),
             _ => None,
         };
@@ -242,8 +247,8 @@ impl Queue {
             shard.counts[0] += 1;
         }
 
-        // A histogram that was converted to classic series, or a staleness marker that ends them,
-        // is not sent itself.
+        // The original item is not sent if it is a histogram that was converted to classic series,
+        // or a staleness marker that ends those series.
         let is_replaced = match item {
             Item::Float { sample, .. } => classic.is_some() && is_stale(sample.value),
             _ => classic.is_some(),
@@ -275,7 +280,7 @@ impl Queue {
         }
 
         let slot = &mut self.series[number];
-        // Every segment repeats the definition, so it is often unchanged.
+        // Every segment repeats the series definition, so the labels are often unchanged.
         if slot.as_ref().is_some_and(|existing| existing.labels.as_bytes() == labels) {
             return;
         }
@@ -313,7 +318,7 @@ impl Queue {
         let shard = &mut self.shards[shard_index];
         let pending_request = shard.pending_request.take()?;
         let counts = std::mem::take(&mut shard.counts);
-        self.sender.metrics.adjust_pending(counts, 1);
+        self.sender.metrics.adjust_pending_gauges(counts, 1);
         self.sender.metrics.set_highest_queued_timestamp(shard.max_timestamp);
         Some(OutgoingRequest {
             body: shard.builder.take_request(),
@@ -392,7 +397,7 @@ impl Queue {
                 pending_request: None,
                 send_deadline: Instant::now(),
                 requests,
-                task: tokio::spawn(Arc::clone(&self.sender).run(incoming)),
+                task: tokio::spawn(Arc::clone(&self.sender).run_send_loop(incoming)),
             }
         };
         self.shards = (0..count.max(1)).map(shard).collect();
@@ -400,24 +405,24 @@ impl Queue {
 
     /// Adjusts the number of shards to keep up with incoming samples. All in-flight requests finish
     /// first, because otherwise the samples of a series could be reordered.
-    async fn reshard(&mut self) -> Result<(), Stopped> {
+    async fn adjust_shard_count(&mut self) -> Result<(), Stopped> {
         let end = *self.end.borrow();
-        let sent = self.sender.outstanding.progress.cursor();
+        let sent = self.sender.outstanding.progress.resume_position();
         let (since, previous_end) = std::mem::replace(&mut self.last_reshard_check, (Instant::now(), end));
         let incoming_rate =
             (end.samples - previous_end.samples) as f64 / since.elapsed().as_secs_f64().max(1.0);
-        let send_rate = std::mem::take(&mut *self.sender.send_rate.lock());
+        let send_stats = std::mem::take(&mut *self.sender.send_stats.lock());
         let backlog = end.samples.saturating_sub(sent.samples) as f64;
 
         let settings = &self.sender.destination.settings;
-        // While requests fail, more shards do not help.
-        if send_rate.samples == 0 || send_rate.retried {
+        // Skip resharding while requests fail, because more shards would not help.
+        if send_stats.samples == 0 || send_stats.retried {
             return Ok(());
         }
 
         let current = self.shards.len();
-        let desired =
-            send_rate.seconds / send_rate.samples as f64 * (incoming_rate + BACKLOG_CATCH_UP_RATE * backlog);
+        let desired = send_stats.seconds / send_stats.samples as f64
+            * (incoming_rate + BACKLOG_CATCH_UP_RATE * backlog);
         self.sender.metrics.set_desired_shards(desired);
         let next = (desired.ceil() as usize).clamp(settings.min_shards.max(1), settings.max_shards.max(1));
         if next == current || (next as f64 - current as f64).abs() <= current as f64 * RESHARD_TOLERANCE {
@@ -443,7 +448,8 @@ impl Queue {
         let senders: Vec<_> = self.shards.drain(..).map(|shard| shard.task).collect();
         for mut sender in senders {
             tokio::select! {
-                // Fails only if the task panicked; its request is sent again after a restart.
+                // Joining the sender task fails only if it panicked; its request is then sent again
+                // after a restart.
                 _ = &mut sender => {}
                 () = self.wait_for_shutdown_timeout() => sender.abort(),
             }

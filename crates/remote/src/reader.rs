@@ -1,4 +1,4 @@
-//! Reads the queue from segment to segment.
+//! Reads the on-disk remote write queue sequentially, across segments.
 
 use std::fs::File;
 use std::io;
@@ -22,14 +22,14 @@ impl Reader {
     }
 
     /// Reads the next records before `end`, or returns `None` once `end` is reached. Blocks on I/O.
-    pub(crate) fn next_chunk(&mut self, end: Position) -> io::Result<Option<Chunk>> {
+    pub(crate) fn read_next_chunk(&mut self, end: Position) -> io::Result<Option<Chunk>> {
         loop {
             let file = match self.file.take() {
                 Some(file) => file,
                 None => match File::open(segment::file_path(&self.dir, self.position.segment)) {
                     Ok(file) => file,
-                    // The segment was deleted by the size or age limit, or after all endpoints had
-                    // sent it.
+                    // The segment was deleted because of the size or age limit, or after it had
+                    // been sent to all endpoints.
                     Err(error)
                         if error.kind() == io::ErrorKind::NotFound && self.position.segment < end.segment =>
                     {
@@ -59,8 +59,9 @@ impl Reader {
 
     /// Advances to the next existing segment.
     fn advance_segment(&mut self, end: Position) -> io::Result<()> {
-        let next =
-            segment::list_numbers(&self.dir)?.into_iter().find(|number| *number > self.position.segment);
+        let next = segment::list_segment_numbers(&self.dir)?
+            .into_iter()
+            .find(|number| *number > self.position.segment);
         self.position = Position { segment: next.unwrap_or(end.segment), offset: HEADER_BYTES };
         Ok(())
     }

@@ -10,22 +10,24 @@ use model::{Exemplar, Labels, MetricKind, MetricMetadata, Sample, varint};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CorruptRecord;
 
-/// One item of a record.
+/// One entry of a queue record: a series definition, a sample, an exemplar, metadata, or a scrape
+/// or time marker.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Item<'a> {
-    /// From here on in the segment, `number` is the series with these canonical label bytes.
+    /// A series definition: for the rest of the segment, `number` stands for the series with these
+    /// canonical label bytes.
     Series { number: u32, labels: &'a [u8] },
     /// A float sample. A `start` of 0 means that the start timestamp is unknown.
     Float { series: u32, sample: Sample, start: i64 },
     /// A native histogram as encoded by [`formats::remote_write::encode::encode_histogram`], which
     /// includes its timestamp.
     Histogram { series: u32, timestamp: i64, start: i64, encoded: &'a [u8] },
-    /// An exemplar.
+    /// An exemplar of the series with the number `series`.
     Exemplar { series: u32, exemplar: Exemplar },
     /// The metadata of a metric family.
     Metadata(MetricMetadata),
-    /// Ends a scrape: the preceding items of the record are all that `target` exposed at
-    /// `timestamp`. The series in `untracked` get no staleness markers.
+    /// Marks the end of a scrape: the preceding items of the record are everything that `target`
+    /// exposed at `timestamp`. The series in `untracked` get no staleness markers.
     Scrape { target: u64, timestamp: i64, untracked: Vec<u32> },
     /// The time at which the record was written, in milliseconds; always the first item. It is
     /// encoded as an empty scrape of target 0, which earlier versions ignore.
@@ -47,10 +49,10 @@ struct DeltaBase {
     timestamp: i64,
 }
 
-/// Writes a record.
+/// Encodes items into the payload of a queue record.
 #[derive(Debug, Default)]
 pub(crate) struct Writer {
-    /// The bytes so far.
+    /// The bytes of the record that have been encoded so far.
     pub(crate) out: Vec<u8>,
     previous: DeltaBase,
 }
@@ -129,7 +131,7 @@ impl Writer {
     }
 }
 
-/// Reads the items of a record.
+/// Decodes the items in the payload of a queue record.
 pub(crate) struct ItemReader<'a> {
     rest: &'a [u8],
     previous: DeltaBase,

@@ -25,22 +25,22 @@ const MAX_RECORD_BYTES: u64 = 256 << 20;
 
 const SUFFIX: &str = ".segment";
 
-/// A position in the queue.
+/// A position in the on-disk remote write queue: a segment and a byte offset in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
-    /// The segment's number.
+    /// The number of the segment file.
     pub(crate) segment: u64,
     /// The offset in bytes from the start of the segment.
     pub(crate) offset: u64,
 }
 
-/// Returns the path of segment `number`.
+/// Returns the path of the segment file with the given number.
 pub(crate) fn file_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}{SUFFIX}"))
 }
 
-/// The numbers of all segments, ascending.
-pub(crate) fn list_numbers(dir: &Path) -> io::Result<Vec<u64>> {
+/// Returns the numbers of all segment files in `dir`, in ascending order.
+pub(crate) fn list_segment_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name();
@@ -53,7 +53,7 @@ pub(crate) fn list_numbers(dir: &Path) -> io::Result<Vec<u64>> {
 
 /// Creates segment `number` with the creation time `now` (ms). The segment is on disk when this
 /// returns.
-pub(crate) fn create(dir: &Path, number: u64, now: i64) -> io::Result<File> {
+pub(crate) fn create_segment_file(dir: &Path, number: u64, now: i64) -> io::Result<File> {
     let file = File::create(file_path(dir, number))?;
     file.write_all_at(&MAGIC, 0)?;
     file.write_all_at(&now.to_le_bytes(), MAGIC.len() as u64)?;
@@ -93,7 +93,7 @@ pub(crate) struct Record {
     pub(crate) samples_before: u64,
     /// The number of samples in the record.
     pub(crate) samples: u32,
-    /// The range of the payload in the bytes of the record's chunk.
+    /// The byte range of the record's payload in [`Chunk::bytes`].
     pub(crate) payload: Range<usize>,
 }
 
@@ -107,7 +107,7 @@ impl Record {
     }
 }
 
-/// Records that were read together.
+/// Consecutive queue records that were read from a segment in one read, with their bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {
     pub(crate) bytes: Vec<u8>,
@@ -180,8 +180,8 @@ mod tests {
     #[test]
     fn reading_stops_at_the_first_truncated_or_corrupt_record() {
         let dir = tempfile::tempdir().unwrap();
-        create(dir.path(), 3, 77).unwrap();
-        assert_eq!(list_numbers(dir.path()).unwrap(), [3]);
+        create_segment_file(dir.path(), 3, 77).unwrap();
+        assert_eq!(list_segment_numbers(dir.path()).unwrap(), [3]);
         let file = File::options().read(true).write(true).open(file_path(dir.path(), 3)).unwrap();
         assert_eq!(read_creation_time(&file).unwrap(), 77);
 

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Destination, EndpointResponse, Request};
 use crate::cursor::PendingRequest;
 use crate::metrics::{CountsByKind, EndpointMetrics};
-use crate::order::Outstanding;
+use crate::order::UnconfirmedRecords;
 
 /// The `reason` label for samples of a series that relabelling dropped.
 pub(crate) const DROPPED_BY_RELABELING: &str = "dropped_series";
@@ -28,40 +28,42 @@ pub(crate) const DROPPED_BY_RELABELING: &str = "dropped_series";
 pub(crate) const TOO_OLD: &str = "too_old";
 /// The `reason` label for samples dropped by the queue's size or age limit.
 pub(crate) const QUEUE_LIMIT: &str = "queue_limit";
-/// All reasons for which samples may be dropped.
-pub(crate) const REASONS: [&str; 3] = [DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT];
+/// All values of the `reason` label for dropped samples.
+pub(crate) const DROP_REASONS: [&str; 3] = [DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT];
 
-/// The longest `Retry-After` delay that is honoured, because the endpoint's clock may be wrong.
+/// The longest `Retry-After` delay that is honoured. It is capped because the endpoint's clock may
+/// be wrong.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(10 * 60);
 
 /// An encoded request that is ready to be sent.
 #[derive(Debug)]
 pub(crate) struct OutgoingRequest {
-    /// The message, before compression.
+    /// The remote write protobuf message, before compression.
     pub(crate) body: Vec<u8>,
-    /// The number of items of each kind in the request.
+    /// The numbers of samples, histograms, exemplars and metadata entries in the request.
     pub(crate) counts: CountsByKind,
     /// The newest timestamp in the request, in milliseconds.
     pub(crate) max_timestamp: i64,
-    /// Holds back the cursor until the request is finished; `None` for metadata requests.
+    /// Keeps the endpoint's cursor from advancing past this request until it is finished; `None`
+    /// for metadata requests.
     pub(crate) pending_request: Option<PendingRequest>,
 }
 
 /// The state shared by all sender tasks of one endpoint.
 pub(crate) struct Sender {
     pub(crate) destination: Destination,
-    pub(crate) outstanding: Arc<Outstanding>,
+    pub(crate) outstanding: Arc<UnconfirmedRecords>,
     pub(crate) metrics: EndpointMetrics,
     pub(crate) clock: Arc<dyn Clock>,
     /// Send statistics since the last resharding check.
-    pub(crate) send_rate: parking_lot::Mutex<SendRate>,
+    pub(crate) send_stats: parking_lot::Mutex<SendStats>,
     pub(crate) stop: CancellationToken,
 }
 
 /// The samples sent to an endpoint, the seconds spent sending them, and whether any request was
 /// retried.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SendRate {
+pub(crate) struct SendStats {
     pub(crate) samples: u64,
     pub(crate) seconds: f64,
     pub(crate) retried: bool,
@@ -79,10 +81,10 @@ enum AttemptOutcome {
 impl Sender {
     /// Sends requests until the channel closes, or until the stop signal interrupts a retry
     /// backoff.
-    pub(crate) async fn run(self: Arc<Self>, mut requests: mpsc::Receiver<OutgoingRequest>) {
+    pub(crate) async fn run_send_loop(self: Arc<Self>, mut requests: mpsc::Receiver<OutgoingRequest>) {
         while let Some(request) = requests.recv().await {
             let is_done = self.send_with_retries(&request).await;
-            self.metrics.adjust_pending(request.counts, -1);
+            self.metrics.adjust_pending_gauges(request.counts, -1);
             match (is_done, request.pending_request) {
                 (true, Some(pending_request)) => self.outstanding.progress.finish_request(pending_request),
                 (true, None) => {}
@@ -98,7 +100,7 @@ impl Sender {
         tokio::select! {
             biased;
             () = self.stop.cancelled() => false,
-            result = self.destination.transport.send(Request { body, version, attempt: 0 }) => {
+            result = self.destination.transport.send_request(Request { body, version, attempt: 0 }) => {
                 matches!(self.classify_response(result, [0; 4]), AttemptOutcome::Final { .. })
             }
         }
@@ -125,13 +127,14 @@ impl Sender {
 
             let started_at = self.clock.monotonic_time();
             let message = Request { body: body.clone(), version: settings.version, attempt };
-            let result = self.destination.transport.send(message).await;
+            let result = self.destination.transport.send_request(message).await;
             let seconds = (self.clock.monotonic_time() - started_at).as_secs_f64();
             self.metrics.observe_attempt_duration(seconds);
 
             let has_response = result.is_ok();
             let outcome = self.classify_response(result, request.counts);
-            self.outstanding.record_attempt(has_response, matches!(outcome, AttemptOutcome::Final { .. }));
+            self.outstanding
+                .record_send_attempt(has_response, matches!(outcome, AttemptOutcome::Final { .. }));
             let (reason, after) = match outcome {
                 AttemptOutcome::Final { failed, reason } => {
                     if let Some(reason) = reason {
@@ -145,17 +148,17 @@ impl Sender {
                         body.len(),
                         request.max_timestamp,
                     );
-                    let mut send_rate = self.send_rate.lock();
-                    send_rate.samples += request.counts[..3].iter().sum::<u64>();
-                    send_rate.seconds += seconds;
+                    let mut send_stats = self.send_stats.lock();
+                    send_stats.samples += request.counts[..3].iter().sum::<u64>();
+                    send_stats.seconds += seconds;
                     return true;
                 }
                 AttemptOutcome::Retry { reason, after } => (reason, after),
             };
 
             self.log_failed_request(request, &reason);
-            self.send_rate.lock().retried = true;
-            self.metrics.record_retried(request.counts);
+            self.send_stats.lock().retried = true;
+            self.metrics.record_retried_items(request.counts);
             let wait = after.unwrap_or_default().min(MAX_RETRY_AFTER).max(backoff);
             if attempt == 0 {
                 tracing::warn!(remote = %settings.name, url = %settings.url, %reason, "failed to send batch; retrying");
@@ -170,7 +173,8 @@ impl Sender {
         false
     }
 
-    /// Logs the content of a failed request, if that is configured.
+    /// Logs the series and samples of a failed request at debug level, if the endpoint is
+    /// configured to do so.
     fn log_failed_request(&self, request: &OutgoingRequest, reason: &str) {
         let settings = &self.destination.settings;
         if settings.log_failed && tracing::enabled!(tracing::Level::DEBUG) {
@@ -187,7 +191,7 @@ impl Sender {
             limit > 0 && request.max_timestamp > 0 && request.max_timestamp < self.clock.now_ms() - limit;
         if is_too_old {
             for (kind, count) in request.counts[..3].iter().enumerate() {
-                self.metrics.record_dropped(kind, TOO_OLD, *count);
+                self.metrics.record_dropped_items(kind, TOO_OLD, *count);
             }
         }
         is_too_old
@@ -198,20 +202,20 @@ impl Sender {
         result: Result<EndpointResponse, String>,
         counts: CountsByKind,
     ) -> AttemptOutcome {
-        let reply = match result {
-            Ok(reply) => reply,
+        let response = match result {
+            Ok(response) => response,
             Err(reason) => return AttemptOutcome::Retry { reason, after: None },
         };
 
         let [samples, histograms, exemplars, _] = counts;
         let settings = &self.destination.settings;
-        let is_success = (200..300).contains(&reply.status);
-        if reply.status / 100 == 5 || reply.status == 429 && settings.retry_on_429 {
-            let after = parse_retry_after(&reply.retry_after, self.clock.now_ms());
-            return AttemptOutcome::Retry { reason: describe_error_response(&reply), after };
+        let is_success = (200..300).contains(&response.status);
+        if response.status / 100 == 5 || response.status == 429 && settings.retry_on_429 {
+            let after = parse_retry_after(&response.retry_after, self.clock.now_ms());
+            return AttemptOutcome::Retry { reason: describe_error_response(&response), after };
         }
 
-        let written = match reply.written {
+        let written = match response.written {
             Some(written) => written,
             // Remote write 1.0 endpoints do not report written counts. An endpoint without 2.0
             // support may treat a 2.0 request as empty.
@@ -231,15 +235,15 @@ impl Sender {
 
         let reason = match (is_success, failed == [0; 4]) {
             (true, true) => None,
-            (true, false) if reply.written.is_none() => Some(format!(
+            (true, false) if response.written.is_none() => Some(format!(
                 "the endpoint returned {} without reporting written samples: it may not support {}",
-                reply.status,
+                response.status,
                 Version::V2.message_name()
             )),
             (true, false) => {
-                Some(format!("the endpoint returned {} and wrote only part of the request", reply.status))
+                Some(format!("the endpoint returned {} and wrote only part of the request", response.status))
             }
-            (false, _) => Some(describe_error_response(&reply)),
+            (false, _) => Some(describe_error_response(&response)),
         };
         AttemptOutcome::Final { failed, reason }
     }
@@ -275,8 +279,8 @@ fn format_request(body: &[u8], version: Version) -> String {
     text
 }
 
-fn describe_error_response(reply: &EndpointResponse) -> String {
-    format!("server returned HTTP status {}: {}", reply.status, reply.text.trim())
+fn describe_error_response(response: &EndpointResponse) -> String {
+    format!("server returned HTTP status {}: {}", response.status, response.text.trim())
 }
 
 /// Parses a `Retry-After` header, in seconds or as an HTTP date, into the delay from `now` (ms).
@@ -309,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_is_seconds_or_a_date() {
+    fn retry_after_is_parsed_as_seconds_or_an_http_date() {
         let now = 1_445_412_470_000;
         assert_eq!(parse_retry_after("3", now), Some(Duration::from_secs(3)));
         assert_eq!(parse_retry_after("Wed, 21 Oct 2015 07:28:00 GMT", now), Some(Duration::from_secs(10)));

@@ -1,8 +1,9 @@
-//! The series that the queue's records refer to by number, and the series of each target's last
-//! scrape.
+//! Assigns the numbers by which queue records refer to series, and tracks the series of each
+//! target's last scrape.
 //!
-//! Remote write needs staleness markers just as storage does. Storage derives them where samples are stored; here they are
-//! derived as a scrape passes, the only point at which it is known to be complete.
+//! Remote write needs staleness markers just as storage does. Storage derives them on the node that
+//! stores the samples; this module derives them when a scrape is queued, the only point at which
+//! the scrape is known to be complete.
 
 use std::collections::hash_map::{Entry, RandomState};
 use std::collections::{HashMap, HashSet};
@@ -14,8 +15,8 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use crate::last_scrape::LastScrape;
 
-/// A target that has not been scraped for this many milliseconds is forgotten. By then its series
-/// have ended for every reader.
+/// A target that has not been scraped for this many milliseconds is removed from the table. By
+/// then, every reader treats its series as stale.
 const TARGET_EXPIRY_MS: i64 = 60 * 60 * 1000;
 
 /// A pass-through hasher for keys that are already hashes.
@@ -42,7 +43,8 @@ struct SeriesDefinition {
     labels: Labels,
     /// The last segment that contains the definition of this series.
     defined_in_segment: u64,
-    /// The last generation in which the series was marked as belonging to a target.
+    /// The last value of `SeriesTable::generation` at which the series was marked as part of a
+    /// target's scrape.
     seen_in_generation: u64,
 }
 
@@ -50,10 +52,11 @@ struct SeriesDefinition {
 #[derive(Debug)]
 struct Target {
     series: Vec<u32>,
-    /// The series list of the scrape's batch, if it contains exactly `series`.
+    /// A weak reference to the series list of the scrape's batch, if that list contains exactly
+    /// `series`.
     series_list: Option<WeakSeriesRef>,
     timestamp: i64,
-    /// The segment that holds this scrape.
+    /// The number of the queue segment that holds this scrape.
     segment: u64,
 }
 
@@ -73,7 +76,8 @@ pub(crate) struct SeriesTable {
 impl SeriesTable {
     pub(crate) fn new(recovered_targets: HashMap<u64, LastScrape>) -> Self {
         Self {
-            // Clients choose the labels, so they must not be able to predict the hashes.
+            // The seed is random because clients choose the labels and must not be able to predict
+            // their hashes.
             seed: RandomState::new().hash_one(0),
             numbers: HashMap::default(),
             series: Vec::new(),
@@ -85,31 +89,32 @@ impl SeriesTable {
         }
     }
 
-    /// How many series have a number.
+    /// Returns the number of series in the table.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.numbers.len()
     }
 
-    /// Returns the numbers of all series in `batch` if it has the same series list as the last
-    /// scrape of `target`. Otherwise returns an empty list.
-    pub(crate) fn cached_numbers(&self, target: u64, batch: &WriteBatch) -> Vec<u32> {
+    /// Returns the series numbers for `batch` if it has the same series list as the last scrape of
+    /// `target`. Otherwise returns an empty list.
+    pub(crate) fn cached_series_numbers(&self, target: u64, batch: &WriteBatch) -> Vec<u32> {
         let last = self.targets.get(&target);
         let last =
             last.filter(|last| last.series_list.as_ref().is_some_and(|list| batch.has_same_series(list)));
         last.map_or(Vec::new(), |last| last.series.clone())
     }
 
-    /// Returns the number of a series in `batch`, assigning one if the series is new.
-    pub(crate) fn get_or_assign_number(
+    /// Returns the number by which queue records refer to `series` of `batch`. Assigns a number if
+    /// the series is new.
+    pub(crate) fn get_or_assign_series_number(
         &mut self,
         batch: &WriteBatch,
         series: &BatchSeries,
     ) -> Result<u32, LabelError> {
-        // The same bytes mean different labels in another encoding, so the decoder is part of the
-        // seed.
+        // The same bytes mean different labels in another encoding, so the label decoder is part of
+        // the hash seed.
         let seed = self.seed ^ batch.decode_labels as usize as u64;
-        let key = xxh3_128_with_seed(batch.label_region(series), seed);
+        let key = xxh3_128_with_seed(batch.raw_label_bytes(series), seed);
         let entry = match self.numbers.entry(key) {
             Entry::Occupied(existing) => return Ok(*existing.get()),
             Entry::Vacant(entry) => entry,
@@ -136,7 +141,7 @@ impl SeriesTable {
 
     /// Marks series `number` as defined in `segment`. Returns its labels if the segment did not
     /// define it yet.
-    pub(crate) fn mark_defined(&mut self, number: u32, segment: u64) -> Option<Labels> {
+    pub(crate) fn mark_series_defined(&mut self, number: u32, segment: u64) -> Option<Labels> {
         let definition = self.series.get_mut(number as usize)?.as_mut()?;
         let previous_segment = std::mem::replace(&mut definition.defined_in_segment, segment);
         (previous_segment != segment).then(|| definition.labels.clone())
@@ -156,7 +161,7 @@ impl SeriesTable {
         if let Some(last) = self.recovered_targets.remove(&mark.target)
             && mark.timestamp - last.timestamp < TARGET_EXPIRY_MS
         {
-            vanished = self.vanished_since_restart(&last, &series);
+            vanished = self.series_vanished_since_restart(&last, &series);
         }
 
         if previous != series {
@@ -178,7 +183,7 @@ impl SeriesTable {
     }
 
     /// Returns the series of a target's last scrape before the restart that are not in `series`.
-    fn vanished_since_restart(&mut self, last: &LastScrape, series: &[u32]) -> Vec<u32> {
+    fn series_vanished_since_restart(&mut self, last: &LastScrape, series: &[u32]) -> Vec<u32> {
         let present: HashSet<&[u8]> = series
             .iter()
             .filter_map(|number| Some(self.series.get(*number as usize)?.as_ref()?.labels.as_bytes()))
@@ -191,7 +196,7 @@ impl SeriesTable {
         vanished
             .series
             .iter()
-            .filter_map(|series| self.get_or_assign_number(&vanished, series).ok())
+            .filter_map(|series| self.get_or_assign_series_number(&vanished, series).ok())
             .collect()
     }
 
@@ -203,15 +208,19 @@ impl SeriesTable {
     }
 
     /// Whether `segment` may hold the last scrape of some target.
-    pub(crate) fn is_segment_needed(&self, segment: u64) -> bool {
+    pub(crate) fn may_hold_last_scrape(&self, segment: u64) -> bool {
         !self.recovered_targets.is_empty() || self.targets.values().any(|target| target.segment == segment)
     }
 
-    /// Returns the targets that were scraped before this process started at `start` and are overdue
-    /// at `now` (both in milliseconds).
+    /// Returns the targets that were scraped before this process started at `start`, and whose next
+    /// scrape is overdue at `now` (both in milliseconds).
     pub(crate) fn missing_targets(&self, start: i64, now: i64) -> Vec<u64> {
-        let is_late = |last: &LastScrape| now - start > 2 * last.interval + last.interval / 10;
-        self.recovered_targets.iter().filter(|(_, last)| is_late(last)).map(|(target, _)| *target).collect()
+        let is_overdue = |last: &LastScrape| now - start > 2 * last.interval + last.interval / 10;
+        self.recovered_targets
+            .iter()
+            .filter(|(_, last)| is_overdue(last))
+            .map(|(target, _)| *target)
+            .collect()
     }
 
     /// Whether some targets from before the restart have not been scraped yet.
@@ -221,7 +230,7 @@ impl SeriesTable {
 
     /// Removes the targets that have expired at `now` (ms), and the series that are neither defined
     /// in `segment` or later nor part of a target's last scrape.
-    pub(crate) fn remove_unused(&mut self, segment: u64, now: i64) {
+    pub(crate) fn remove_unused_series_and_targets(&mut self, segment: u64, now: i64) {
         self.targets.retain(|_, target| target.timestamp > now - TARGET_EXPIRY_MS);
         self.recovered_targets.retain(|_, last| last.timestamp > now - TARGET_EXPIRY_MS);
 
@@ -257,16 +266,16 @@ mod tests {
         batch
     }
 
-    fn assign_numbers(table: &mut SeriesTable, names: &[&str]) -> Vec<u32> {
+    fn assign_series_numbers(table: &mut SeriesTable, names: &[&str]) -> Vec<u32> {
         let batch = batch_with_series(names);
-        batch.series.iter().map(|series| table.get_or_assign_number(&batch, series).unwrap()).collect()
+        batch.series.iter().map(|series| table.get_or_assign_series_number(&batch, series).unwrap()).collect()
     }
 
     #[test]
     fn vanished_series_are_reported_once() {
         let mut table = SeriesTable::new(HashMap::new());
         let mark = |target, timestamp| ScrapeMark { target, timestamp };
-        let numbers = assign_numbers(&mut table, &["a", "b", "c"]);
+        let numbers = assign_series_numbers(&mut table, &["a", "b", "c"]);
         assert_eq!(table.record_scrape(mark(1, 0), numbers.clone(), None), Vec::<u32>::new());
         assert_eq!(
             table.record_scrape(mark(2, 0), numbers.clone(), None),
@@ -284,17 +293,23 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_defined_once_per_segment_and_reused_when_free() {
+    fn series_numbers_are_defined_once_per_segment_and_reused_after_removal() {
         let mut table = SeriesTable::new(HashMap::new());
-        let numbers = assign_numbers(&mut table, &["a", "b", "a"]);
+        let numbers = assign_series_numbers(&mut table, &["a", "b", "a"]);
         assert_eq!(numbers[0], numbers[2]);
-        assert!(table.mark_defined(numbers[0], 1).is_some() && table.mark_defined(numbers[0], 1).is_none());
-        assert!(table.mark_defined(numbers[1], 1).is_some() && table.mark_defined(numbers[1], 2).is_some());
+        assert!(
+            table.mark_series_defined(numbers[0], 1).is_some()
+                && table.mark_series_defined(numbers[0], 1).is_none()
+        );
+        assert!(
+            table.mark_series_defined(numbers[1], 1).is_some()
+                && table.mark_series_defined(numbers[1], 2).is_some()
+        );
         table.record_scrape(ScrapeMark { target: 1, timestamp: 0 }, vec![numbers[0]], None);
-        table.remove_unused(2, 0);
+        table.remove_unused_series_and_targets(2, 0);
         assert_eq!(table.len(), 2, "one series is in a newer segment, the other in a target's last scrape");
-        table.remove_unused(3, TARGET_EXPIRY_MS + 1);
+        table.remove_unused_series_and_targets(3, TARGET_EXPIRY_MS + 1);
         assert_eq!(table.len(), 0);
-        assert!(assign_numbers(&mut table, &["c", "d"]).iter().all(|number| numbers.contains(number)));
+        assert!(assign_series_numbers(&mut table, &["c", "d"]).iter().all(|number| numbers.contains(number)));
     }
 }

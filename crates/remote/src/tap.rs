@@ -14,22 +14,25 @@ use crate::intake::Intake;
 pub struct Tap {
     remote: Arc<RemoteWriter>,
     store: Option<Arc<dyn SampleSink>>,
-    /// The only tenant whose series are forwarded, because endpoints have no tenants.
+    /// The only tenant whose series are forwarded, because remote write endpoints have no notion of
+    /// tenants.
     tenant: TenantId,
 }
 
 impl Tap {
-    /// Creates a tap in front of `store`.
+    /// Creates a sink that writes to `store`, if any, and forwards the samples of `tenant` to
+    /// `remote`.
     pub fn new(remote: Arc<RemoteWriter>, store: Option<Arc<dyn SampleSink>>, tenant: TenantId) -> Self {
         Self { remote, store, tenant }
     }
 }
 
 impl SampleSink for Tap {
-    /// With a store, returns the store's result. Samples that were stored but could not be queued
-    /// are lost only for the endpoints.
+    /// Writes `batch` to the store and queues it for remote write. If there is a store, returns its
+    /// result; samples that were stored but could not be queued are lost only for the endpoints.
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
-        // Endpoints reject old samples, and months of them would delay or displace the live ones in the queue.
+        // Backfills are not forwarded: endpoints reject old samples, and months of them would delay
+        // or displace the live samples in the queue.
         let intake =
             self.remote.intake.load_full().filter(|_| batch.tenant == self.tenant && !batch.backfill);
         match (&self.store, intake) {
@@ -48,8 +51,9 @@ impl SampleSink for Tap {
                 if report.rejected.contains_key(&RejectReason::Fenced) {
                     return Ok(report);
                 }
-                let stored = if cloned.is_delta { running_totals_batch(&cloned, &report) } else { cloned };
-                enqueue_or_log(&self.remote, &intake, stored).await;
+                let stored =
+                    if cloned.is_delta { build_running_totals_batch(&cloned, &report) } else { cloned };
+                enqueue_or_log_failure(&self.remote, &intake, stored).await;
                 Ok(report)
             }),
         }
@@ -61,11 +65,12 @@ impl SampleSink for Tap {
 pub struct Forwarder(pub Arc<RemoteWriter>);
 
 impl SampleSink for Forwarder {
-    /// Never fails: batches that cannot be queued are counted and logged here.
+    /// Queues `batch` for remote write. Never fails: a batch that cannot be queued is counted and
+    /// logged.
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         Box::pin(async move {
             if let Some(intake) = self.0.intake.load_full() {
-                enqueue_or_log(&self.0, &intake, batch).await;
+                enqueue_or_log_failure(&self.0, &intake, batch).await;
             }
             Ok(WriteReport::default())
         })
@@ -73,8 +78,8 @@ impl SampleSink for Forwarder {
 }
 
 /// Builds a batch of the running totals that storage computed from `deltas`, with the exemplars.
-/// Endpoints would mistake the increments for counter values.
-fn running_totals_batch(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch {
+/// The deltas are not forwarded, because endpoints would mistake them for counter values.
+fn build_running_totals_batch(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch {
     let mut batch = WriteBatch {
         buffer: deltas.buffer.clone(),
         decode_labels: deltas.decode_labels,
@@ -104,7 +109,7 @@ fn running_totals_batch(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch
     batch
 }
 
-async fn enqueue_or_log(remote: &RemoteWriter, intake: &Intake, batch: WriteBatch) {
+async fn enqueue_or_log_failure(remote: &RemoteWriter, intake: &Intake, batch: WriteBatch) {
     if let Err(error) = intake.enqueue(batch).await {
         remote.metrics.lost_writes.inc();
         tracing::error!(%error, "failed to queue stored samples for remote write");

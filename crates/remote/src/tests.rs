@@ -19,8 +19,8 @@ const NOW: i64 = 1_700_000_000_000;
 /// A mock remote write endpoint that records the samples it accepts.
 #[derive(Default)]
 struct MockEndpoint {
-    /// The statuses of the next responses, after which 204 is returned. `forced_status` overrides
-    /// both.
+    /// The HTTP statuses of the next responses; once they are used up, the status is 204.
+    /// `forced_status`, if set, takes precedence.
     next_statuses: Mutex<VecDeque<u16>>,
     forced_status: Mutex<Option<u16>>,
     /// The accepted samples of each series, in order of arrival.
@@ -30,7 +30,7 @@ struct MockEndpoint {
 }
 
 impl Transport for MockEndpoint {
-    fn send(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>> {
+    fn send_request(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>> {
         self.attempts.lock().push(request.attempt);
         let status =
             self.forced_status.lock().or_else(|| self.next_statuses.lock().pop_front()).unwrap_or(204);
@@ -80,7 +80,7 @@ impl MockEndpoint {
     }
 
     /// Returns the accepted timestamps of the series `name`, relative to `NOW`.
-    fn timestamps(&self, name: &str) -> Vec<i64> {
+    fn accepted_timestamps(&self, name: &str) -> Vec<i64> {
         let accepted = self.accepted.lock();
         let found = accepted.iter().find(|(labels, _)| labels.contains(&format!("{name:?}")));
         found
@@ -139,7 +139,7 @@ impl TestNode {
     }
 
     /// Simulates a restart after a crash or stop: a new writer on the same directory.
-    fn restart(&mut self) {
+    fn restart_writer(&mut self) {
         (self.remote, self.tap, self.registry) =
             Self::open_writer(&self.dir, &self.clock, self.max_bytes, self.peers.clone());
     }
@@ -184,13 +184,13 @@ async fn each_endpoint_receives_all_samples_in_order_with_its_own_relabeling() {
         action: model::relabel::Action::Drop,
         ..RelabelConfig::default()
     };
-    let other = Settings {
+    let relabeling_settings = Settings {
         version: Version::V2,
         external_labels: Labels::from_pairs([("region", "north")]).unwrap(),
         relabel: vec![Rule::new(rule, NameScheme::Utf8).unwrap()],
         ..endpoint_settings("two")
     };
-    node.configure_endpoints(&[(&one, endpoint_settings("one")), (&two, other)]).await;
+    node.configure_endpoints(&[(&one, endpoint_settings("one")), (&two, relabeling_settings)]).await;
 
     for offset in 0..25 {
         node.write_samples(&["a", "b"], offset).await;
@@ -199,8 +199,11 @@ async fn each_endpoint_receives_all_samples_in_order_with_its_own_relabeling() {
     two.wait_for_samples(25).await;
 
     let expected: Vec<i64> = (0..25).collect();
-    assert_eq!((one.timestamps("a"), one.timestamps("b")), (expected.clone(), expected.clone()));
-    assert_eq!((two.timestamps("a"), two.timestamps("b")), (expected, vec![]));
+    assert_eq!(
+        (one.accepted_timestamps("a"), one.accepted_timestamps("b")),
+        (expected.clone(), expected.clone())
+    );
+    assert_eq!((two.accepted_timestamps("a"), two.accepted_timestamps("b")), (expected, vec![]));
     assert!(two.accepted.lock().keys().all(|labels| labels.contains(r#""region": "north""#)));
     node.assert_metric(
         r#"prometheus_remote_storage_samples_total{remote_name="one",url="http://receiver/"} 50"#,
@@ -220,7 +223,7 @@ async fn recoverable_errors_are_retried_and_rejections_are_not() {
     }
     endpoint.wait_for_samples(20).await;
 
-    assert_eq!(endpoint.timestamps("a"), (0..10).chain(30..40).collect::<Vec<_>>());
+    assert_eq!(endpoint.accepted_timestamps("a"), (0..10).chain(30..40).collect::<Vec<_>>());
     assert_eq!(*endpoint.attempts.lock(), [0, 1, 2, 3, 0, 0, 0]);
     let labels = r#"{remote_name="one",url="http://receiver/"}"#;
     node.assert_metric(&format!("prometheus_remote_storage_samples_retried_total{labels} 30"));
@@ -243,14 +246,14 @@ async fn a_restart_resumes_with_the_unacknowledged_samples() {
     }
     node.remote.shutdown().await;
 
-    node.restart();
+    node.restart_writer();
     node.configure_endpoints(&[(&endpoint, endpoint_settings("one"))]).await;
     node.write_samples(&["a", "b", "c"], 500).await;
     *endpoint.forced_status.lock() = None;
     endpoint.wait_for_samples(3 * 501).await;
 
     for name in ["a", "b", "c"] {
-        let mut timestamps = endpoint.timestamps(name);
+        let mut timestamps = endpoint.accepted_timestamps(name);
         timestamps.dedup();
         assert_eq!(timestamps, (0..501).collect::<Vec<_>>(), "{name}");
     }
@@ -268,11 +271,11 @@ async fn a_full_queue_drops_the_oldest_samples_and_counts_them() {
 
     *endpoint.forced_status.lock() = None;
     node.write_samples(&["last"], 0).await;
-    while endpoint.timestamps("last").is_empty() {
+    while endpoint.accepted_timestamps("last").is_empty() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 
-    let timestamps = endpoint.timestamps("a");
+    let timestamps = endpoint.accepted_timestamps("a");
     assert!(
         timestamps.is_sorted_by(|a, b| a < b) && timestamps.len() > 100 && timestamps.len() < 2900,
         "{}",
@@ -309,7 +312,10 @@ async fn vanished_series_get_staleness_markers() {
     }
 
     endpoint.wait_for_samples(6).await;
-    assert_eq!((endpoint.timestamps("a"), endpoint.timestamps("b")), (vec![0, 1, 2, 3], vec![0, 1]));
+    assert_eq!(
+        (endpoint.accepted_timestamps("a"), endpoint.accepted_timestamps("b")),
+        (vec![0, 1, 2, 3], vec![0, 1])
+    );
     let accepted = endpoint.accepted.lock();
     assert!(accepted.values().all(|samples| {
         samples.iter().rev().map(|(_, v)| is_stale(*v)).eq((0..samples.len()).map(|n| n == 0))
@@ -339,19 +345,19 @@ async fn series_that_vanish_during_a_restart_get_staleness_markers() {
     endpoint.wait_for_samples(6).await;
 
     node.remote.shutdown().await;
-    node.restart();
+    node.restart_writer();
     node.configure_endpoints(&[(&endpoint, endpoint_settings("one"))]).await;
     scrape(&node, 1, &["stays"], 2000).await;
     endpoint.wait_for_samples(8).await;
     assert_eq!(
-        (endpoint.timestamps("stays"), endpoint.timestamps("goes")),
+        (endpoint.accepted_timestamps("stays"), endpoint.accepted_timestamps("goes")),
         (vec![0, 1000, 2000], vec![0, 1000, 2000])
     );
-    assert_eq!(endpoint.timestamps("of_another"), [0, 1000], "the target may still be scraped");
+    assert_eq!(endpoint.accepted_timestamps("of_another"), [0, 1000], "the target may still be scraped");
 
     node.clock.advance(Duration::from_secs(3));
     endpoint.wait_for_samples(9).await;
-    assert_eq!(endpoint.timestamps("of_another"), [0, 1000, 3000]);
+    assert_eq!(endpoint.accepted_timestamps("of_another"), [0, 1000, 3000]);
 
     let accepted = endpoint.accepted.lock();
     let stale_flags = |name: &str| {
@@ -365,7 +371,8 @@ async fn series_that_vanish_during_a_restart_get_staleness_markers() {
 
 #[tokio::test(start_paused = true)]
 async fn retry_after_lengthens_the_backoff_and_never_shortens_it() {
-    // Attempts at 0, 8 and 24 s by the backoff alone, and at 0 and 30 s by the header.
+    // Requests are attempted at 0, 8 and 24 s if the backoff decides, and at 0 and 30 s if the
+    // `Retry-After` header does.
     for (header, attempts) in [("1", 3), ("0", 3), ("30", 2)] {
         let node = TestNode::new(LARGE_QUEUE_BYTES);
         let endpoint = MockEndpoint {
@@ -383,7 +390,7 @@ async fn retry_after_lengthens_the_backoff_and_never_shortens_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flush_and_a_stop_do_not_wait_for_the_batch_deadline() {
+async fn flush_and_shutdown_do_not_wait_for_the_batch_deadline() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint { forced_status: Some(503).into(), ..MockEndpoint::default() });
     node.configure_endpoints(&[(
@@ -399,5 +406,5 @@ async fn a_flush_and_a_stop_do_not_wait_for_the_batch_deadline() {
 
     node.write_samples(&["a"], 1).await;
     node.remote.shutdown().await;
-    assert_eq!(endpoint.timestamps("a"), [0, 1]);
+    assert_eq!(endpoint.accepted_timestamps("a"), [0, 1]);
 }

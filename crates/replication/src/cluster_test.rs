@@ -16,11 +16,13 @@ use tokio::net::TcpListener;
 use crate::config::PeerSecret;
 use crate::data_dir::{BootstrapAgreement, DataDir, MembershipState};
 use crate::meta::members::Member;
-use crate::node_test::{START_MS, expected_samples, read_shard, run_async_test, test_batch, test_config};
+use crate::node_test::{
+    START_MS, expected_samples, read_shard_samples, run_async_test, test_batch, test_config,
+};
 use crate::{Peering, Replication, ReplicationConfig};
 
-/// The longest wait for any condition. It is generous because these tests share the machine with
-/// others.
+/// The timeout of every wait for a condition. It is generous because these tests share the machine
+/// with other tests.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The data directory, peer address and name of a test node, which outlive its restarts.
@@ -37,7 +39,7 @@ impl Site {
         (Self { dir: tempfile::tempdir().unwrap(), address, name: name.to_owned() }, listener)
     }
 
-    fn config(&self, join: &[String], bootstrap_expect: usize) -> ReplicationConfig {
+    fn node_config(&self, join: &[String], bootstrap_expect: usize) -> ReplicationConfig {
         ReplicationConfig {
             node_name: self.name.clone(),
             join: join.to_vec(),
@@ -46,7 +48,7 @@ impl Site {
         }
     }
 
-    async fn start_with(&self, listener: TcpListener, config: ReplicationConfig) -> Arc<Replication> {
+    async fn start_node(&self, listener: TcpListener, config: ReplicationConfig) -> Arc<Replication> {
         let advertise = listener.local_addr().unwrap().to_string();
         let secret = PeerSecret::Text(b"a secret of the tests".to_vec());
         let peering =
@@ -55,10 +57,10 @@ impl Site {
         Replication::open(config, peering, clock, &mut Registry::default()).await.unwrap()
     }
 
-    /// Restarts the node on a new port.
-    async fn restart(&self, join: &[String], bootstrap_expect: usize) -> Arc<Replication> {
+    /// Starts the node again from its data directory, listening on a new port.
+    async fn restart_on_new_port(&self, join: &[String], bootstrap_expect: usize) -> Arc<Replication> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.start_with(listener, self.config(join, bootstrap_expect)).await
+        self.start_node(listener, self.node_config(join, bootstrap_expect)).await
     }
 }
 
@@ -100,7 +102,7 @@ async fn start_three_nodes_with(
     let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
     let mut nodes = Vec::new();
     for (site, listener) in sites.iter().zip(listeners) {
-        nodes.push(site.start_with(listener, configure(site.config(&join, bootstrap_expect))).await);
+        nodes.push(site.start_node(listener, configure(site.node_config(&join, bootstrap_expect))).await);
     }
 
     wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
@@ -108,15 +110,15 @@ async fn start_three_nodes_with(
 }
 
 /// Purges all durable entries even if a follower still lacks them, as when the WAL is too large.
-async fn purge_all(node: &Replication) {
+async fn force_purge_logs(node: &Replication) {
     let groups: Vec<_> = node.parts.context.groups.read().values().cloned().collect();
     for group in groups {
-        group.purge_durable(true).await.unwrap();
+        group.purge_log_to_durable_index(true).await.unwrap();
     }
 }
 
 fn cluster_id(node: &Replication) -> Option<u64> {
-    match node.identity().standing {
+    match node.identity().membership {
         MembershipState::Member { cluster_id, .. } => Some(cluster_id),
         MembershipState::Empty | MembershipState::Bootstrapping(_) => None,
     }
@@ -141,10 +143,11 @@ async fn write_with_retry(node: &Replication, shard: ShardId, series: usize, ste
 async fn read_with_retry(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
     use model::seam::{ReadLevel, ShardReader as _};
     wait_until("a read succeeds", async || node.snapshot(shard, ReadLevel::Linearizable).await.is_ok()).await;
-    read_shard(node, shard).await
+    read_shard_samples(node, shard).await
 }
 
-/// Waits until the replicas of all shards are at the same index with the same hash (I7).
+/// Waits until, for every shard, all replicas have the same applied index and state hash (invariant
+/// I7).
 async fn wait_for_equal_hashes(nodes: &[&Arc<Replication>]) {
     wait_until("all replicas are equal", async || {
         let mut node_hashes: BTreeSet<Vec<(ShardId, u64, u64)>> = BTreeSet::new();
@@ -152,7 +155,7 @@ async fn wait_for_equal_hashes(nodes: &[&Arc<Replication>]) {
             node_hashes.insert(node.state_hashes());
         }
 
-        // At the same index the hash must be the same, always.
+        // Replicas at the same log index must always have the same state hash.
         for shard in nodes[0].shard_map().load().all_shards() {
             let seen: BTreeSet<(u64, u64)> = node_hashes
                 .iter()
@@ -193,10 +196,10 @@ fn three_nodes_bootstrap_once_and_all_accept_writes() {
         wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         // A deletion is forwarded to the shard leaders.
-        let zero = model::Matcher::new("n", model::MatchOp::Equal, "0").unwrap();
-        let until_second = model::TimeRange { after: i64::MIN, until: START_MS + 500 };
+        let series_zero = model::Matcher::new("n", model::MatchOp::Equal, "0").unwrap();
+        let first_step_range = model::TimeRange { after: i64::MIN, until: START_MS + 500 };
         let tenant = model::TenantId::anonymous();
-        nodes[2].delete_series(&tenant, &[vec![zero]], until_second).await.unwrap();
+        nodes[2].delete_series(&tenant, &[vec![series_zero]], first_step_range).await.unwrap();
         let remaining: Vec<_> =
             expected_samples(5, steps).into_iter().filter(|sample| *sample != (0, 0)).collect();
         for shard in &shards {
@@ -204,7 +207,7 @@ fn three_nodes_bootstrap_once_and_all_accept_writes() {
         }
         wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
-        let status = nodes[1].status().await;
+        let status = nodes[1].cluster_status().await;
         assert_eq!((status.members.len(), status.shards.len()), (3, shards.len()));
         assert_eq!(status.members.iter().filter(|m| m.meta_voter).count(), 3);
 
@@ -222,7 +225,7 @@ fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
         write_with_retry(&nodes[0], shard, 3, 0).await;
 
         let find_leader = async |nodes: &[Arc<Replication>]| -> Option<NodeId> {
-            let status = nodes[0].status().await;
+            let status = nodes[0].cluster_status().await;
             status.shards.iter().find(|s| s.shard == shard)?.leader
         };
         wait_until("the shard has a leader", async || find_leader(&nodes).await.is_some()).await;
@@ -236,12 +239,12 @@ fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
         }
 
         // The old leader restarts at a new address and announces it.
-        nodes.insert(leader_index, site.restart(&join, 3).await);
+        nodes.insert(leader_index, site.restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         assert_eq!(read_with_retry(&nodes[leader_index], shard).await, expected_samples(3, 20));
         wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
         wait_until("the new address is known", async || {
-            let status = nodes[(leader_index + 1) % 3].status().await;
+            let status = nodes[(leader_index + 1) % 3].cluster_status().await;
             status.members.iter().all(|m| m.is_reachable) && status.shards.iter().all(|s| s.missing == 0)
         })
         .await;
@@ -273,7 +276,8 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
         wait_until("all groups hibernate", async || all_hibernate(&nodes).await).await;
         let terms_before = terms(&nodes[1]);
 
-        // Reads probe the leaders. They may wake the groups, but must return the right samples.
+        // A read contacts the shard's leader. It may wake the group, but must return the correct
+        // samples.
         for node in &nodes {
             assert_eq!(read_with_retry(node, shard).await, expected_samples(3, 1));
         }
@@ -286,7 +290,8 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
 
         // A node dies while all groups hibernate: the other nodes detect it and take over its
         // leaderships.
-        let dead = nodes[0].status().await.shards.iter().find(|s| s.shard == shard).and_then(|s| s.leader);
+        let dead =
+            nodes[0].cluster_status().await.shards.iter().find(|s| s.shard == shard).and_then(|s| s.leader);
         let dead_index = nodes.iter().position(|node| Some(node.node_id()) == dead).unwrap();
         nodes.remove(dead_index).simulate_kill().await;
         let shards = nodes[0].shard_map().load().all_shards();
@@ -295,14 +300,14 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
         }
         assert!(!all_hibernate(&nodes).await, "groups hibernate although a member is down");
 
-        nodes.insert(dead_index, sites[dead_index].restart(&join, 3).await);
+        nodes.insert(dead_index, sites[dead_index].restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         wait_until("all groups hibernate with all members", async || all_hibernate(&nodes).await).await;
 
         // A node that restarts while nothing is written must learn the commit index before it
         // hibernates.
         nodes.remove(dead_index).simulate_kill().await;
-        nodes.insert(dead_index, sites[dead_index].restart(&join, 3).await);
+        nodes.insert(dead_index, sites[dead_index].restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         wait_until("all groups hibernate once more", async || all_hibernate(&nodes).await).await;
         wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
@@ -328,12 +333,12 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
         }
 
         // Purge the flushed entries although the third node lacks them, as when the WAL is too
-        // large.
-        // A follower applies entries some time after their commit, and only applied entries can be flushed and purged.
+        // large. This is retried because a follower applies entries some time after their commit,
+        // and only applied entries can be flushed and purged.
         wait_until("the log is purged", async || {
             for node in &nodes {
                 node.flush().await.unwrap();
-                purge_all(node).await;
+                force_purge_logs(node).await;
             }
             nodes.iter().all(|node| {
                 let groups = node.parts.context.groups.read();
@@ -343,7 +348,7 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
         })
         .await;
 
-        nodes.push(sites[2].restart(&join, 3).await);
+        nodes.push(sites[2].restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         // A node that is a few entries behind counts as ready, so the snapshot may arrive just
         // afterwards.
@@ -353,9 +358,9 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
         wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
         assert_eq!(read_with_retry(&nodes[2], shard).await, expected_samples(50, 61));
 
-        // The installed snapshot survives a kill.
+        // The installed snapshot survives a crash of the node.
         nodes.pop().unwrap().simulate_kill().await;
-        nodes.push(sites[2].restart(&join, 3).await);
+        nodes.push(sites[2].restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
@@ -377,7 +382,7 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
             |node: &Replication| node.parts.local.ready_shards().into_iter().next().map(|(_, handle)| handle);
         let mut steps = 0;
 
-        // Corrupt a follower first, then the leader.
+        // Make a follower's replica diverge in the first round, and the leader's in the second.
         for corrupt_leader in [false, true] {
             write_with_retry(&nodes[0], shard, 5, steps).await;
             steps += 1;
@@ -388,34 +393,35 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
             let victim_index = nodes.iter().position(|node| leads(node) == corrupt_leader).unwrap();
             let victim = handle(&nodes[victim_index]).unwrap();
 
-            // The victim stores wrong values, and then skips the entry with the right ones as
-            // already applied.
+            // Apply wrong values to the victim replica at the next log index. It then skips the
+            // real entry at that index as already applied.
             let mut wrong = (*test_batch(0..5, steps)).clone();
             wrong.samples.iter_mut().for_each(|sample| sample.value += 0.5);
             let planner = Arc::clone(&victim.shard);
             planner.begin_term(1_000_000 + steps as u64);
             let (index, mark) = victim.shard.applied_mark();
-            let plan = planner.plan(&[Arc::new(wrong)], START_MS + steps * 1000);
-            victim.shard.apply(model::LogIndex(index.0 + 1), &plan.entry, &mark).unwrap();
+            let plan = planner.plan_entry(&[Arc::new(wrong)], START_MS + steps * 1000);
+            victim.shard.apply_entry(model::LogIndex(index.0 + 1), &plan.entry, &mark).unwrap();
             drop((planner, victim));
 
             let quarantines = nodes[victim_index].parts.context.metrics.quarantines.get();
             let other = &nodes[(victim_index + 1) % 3];
-            // A diverged leader cannot report the outcome of this write, so it is repeated below.
+            // The result is ignored because a diverged leader cannot report the outcome of this
+            // write. The write is repeated below.
             let _ = other.write(shard, test_batch(0..5, steps)).await;
 
-            // A diverged leader sees the samples as duplicates and proposes nothing, so another
-            // entry has to fill the index that it applied.
+            // A diverged leader takes the written samples for duplicates and proposes nothing, so
+            // propose a retention entry to fill the log index at which it applied the wrong values.
             let leader =
                 nodes.iter().find_map(|node| handle(node).filter(|h| h.group.leader_term().is_some()));
             let group = leader.as_ref().unwrap().group.clone();
-            let entry = leader.unwrap().shard.plan_retention(steps, START_MS);
+            let entry = leader.unwrap().shard.plan_retention_floor(steps, START_MS);
             group.wake_and_confirm_quorum().await.unwrap();
             group.propose_in_order(entry.into(), group.leader_term().unwrap()).await.unwrap();
 
             // Until the divergence is detected, reads on the victim's node may return wrong values
             // or fail.
-            let read = async || {
+            let read_and_check_detection = async || {
                 let is_detected = nodes[victim_index].parts.context.metrics.quarantines.get() > quarantines;
                 for level in [ReadLevel::Linearizable, ReadLevel::MaxStaleness(Duration::from_secs(60))] {
                     let Ok(source) = nodes[victim_index].snapshot(shard, level).await else { continue };
@@ -431,9 +437,9 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
                 is_detected
             };
 
-            wait_until("the replica is quarantined", async || read().await).await;
+            wait_until("the replica is quarantined", async || read_and_check_detection().await).await;
             wait_until("the replica serves reads again", async || {
-                read().await;
+                read_and_check_detection().await;
                 nodes[victim_index].parts.local.quarantine.len() == 0 && nodes[victim_index].is_caught_up()
             })
             .await;
@@ -447,8 +453,11 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
 
             for node in &nodes {
                 assert_eq!(read_with_retry(node, shard).await, expected_samples(5, steps));
-                let local_reader = handle(node).unwrap().shard.reader();
-                assert_eq!(crate::node_test::read_source(local_reader.as_ref()), expected_samples(5, steps));
+                let local_reader = handle(node).unwrap().shard.series_reader();
+                assert_eq!(
+                    crate::node_test::read_source_samples(local_reader.as_ref()),
+                    expected_samples(5, steps)
+                );
                 assert_eq!(node.unready_reason(), None);
             }
             assert_eq!(nodes[victim_index].parts.context.metrics.quarantines.get(), quarantines + 1);
@@ -475,7 +484,7 @@ fn read_all_values(source: &dyn model::seam::SeriesSource) -> Result<Vec<f64>, m
 fn one_node_grows_to_three_with_its_history() {
     run_async_test(async {
         let (first, listener) = Site::new("a").await;
-        let first_node = first.start_with(listener, first.config(&[], 1)).await;
+        let first_node = first.start_node(listener, first.node_config(&[], 1)).await;
         wait_until_ready(&[&first_node]).await;
         let shards = first_node.shard_map().load().all_shards();
         for step in 0..40 {
@@ -484,14 +493,14 @@ fn one_node_grows_to_three_with_its_history() {
             }
         }
         first_node.flush().await.unwrap();
-        purge_all(&first_node).await;
+        force_purge_logs(&first_node).await;
 
         let join = vec![first.address.clone()];
         let mut nodes = vec![first_node];
         let mut sites = vec![first];
         for name in ["b", "c"] {
             let (site, listener) = Site::new(name).await;
-            nodes.push(site.start_with(listener, site.config(&join, 1)).await);
+            nodes.push(site.start_node(listener, site.node_config(&join, 1)).await);
             sites.push(site);
         }
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
@@ -505,7 +514,7 @@ fn one_node_grows_to_three_with_its_history() {
                 write_with_retry(&nodes[step as usize % 3], *shard, 20, step).await;
             }
             step += 1;
-            let status = nodes[1].status().await;
+            let status = nodes[1].cluster_status().await;
             status.shards.iter().all(|s| s.replicas.len() == 3 && s.missing == 0)
         })
         .await;
@@ -518,7 +527,8 @@ fn one_node_grows_to_three_with_its_history() {
             }
         }
 
-        // Any node may fail now, including the first.
+        // With three replicas per shard, the cluster survives the loss of any node, including the
+        // original one.
         nodes.remove(0).simulate_kill().await;
         for shard in &shards {
             write_with_retry(&nodes[0], *shard, 20, step).await;
@@ -535,11 +545,11 @@ fn one_node_grows_to_three_with_its_history() {
 fn removed_node_and_node_of_another_cluster_are_rejected() {
     run_async_test(async {
         let (first, listener) = Site::new("a").await;
-        let node_a = first.start_with(listener, first.config(&[], 1)).await;
+        let node_a = first.start_node(listener, first.node_config(&[], 1)).await;
         wait_until_ready(&[&node_a]).await;
         let join = vec![first.address.clone()];
         let (site, listener) = Site::new("b").await;
-        let node_b = site.start_with(listener, site.config(&join, 1)).await;
+        let node_b = site.start_node(listener, site.node_config(&join, 1)).await;
         wait_until_ready(&[&node_a, &node_b]).await;
 
         node_a.remove_node("b".to_owned()).await.unwrap();
@@ -549,7 +559,7 @@ fn removed_node_and_node_of_another_cluster_are_rejected() {
         .await;
         node_b.shutdown().await.unwrap();
         drop(node_b);
-        let node_b = site.restart(&join, 1).await;
+        let node_b = site.restart_on_new_port(&join, 1).await;
         wait_until("the node is rejected", async || !node_b.startup_progress().failed.is_empty()).await;
         assert!(!node_b.is_caught_up());
         node_b.shutdown().await.unwrap();
@@ -557,10 +567,10 @@ fn removed_node_and_node_of_another_cluster_are_rejected() {
         // A node with another cluster name is rejected, and reports the reason and the rejecting
         // address.
         let (site, listener) = Site::new("u").await;
-        let config = ReplicationConfig { cluster_name: Some("us".to_owned()), ..site.config(&join, 1) };
-        let foreign = site.start_with(listener, config).await;
+        let config = ReplicationConfig { cluster_name: Some("us".to_owned()), ..site.node_config(&join, 1) };
+        let foreign = site.start_node(listener, config).await;
         wait_until("the node reports which member rejects it", async || {
-            let reason = foreign.startup_progress().waits_for;
+            let reason = foreign.startup_progress().waiting_reason;
             reason.contains(&first.address)
                 && reason.contains("to cluster \"us\"")
                 && reason.contains("--cluster.name")
@@ -569,16 +579,16 @@ fn removed_node_and_node_of_another_cluster_are_rejected() {
         foreign.shutdown().await.unwrap();
 
         let (other, listener) = Site::new("x").await;
-        let alone = other.start_with(listener, other.config(&[], 1)).await;
-        wait_until_ready(&[&alone]).await;
-        alone.shutdown().await.unwrap();
-        drop(alone);
-        let stranger = other.restart(&join, 1).await;
-        wait_until_ready(&[&stranger]).await;
-        let ids = [cluster_id(&node_a), cluster_id(&stranger)];
+        let standalone_node = other.start_node(listener, other.node_config(&[], 1)).await;
+        wait_until_ready(&[&standalone_node]).await;
+        standalone_node.shutdown().await.unwrap();
+        drop(standalone_node);
+        let foreign_node = other.restart_on_new_port(&join, 1).await;
+        wait_until_ready(&[&foreign_node]).await;
+        let ids = [cluster_id(&node_a), cluster_id(&foreign_node)];
         assert_ne!(ids[0], ids[1], "the node stays in its own cluster");
-        assert_eq!(node_a.status().await.members.len(), 1);
-        stranger.shutdown().await.unwrap();
+        assert_eq!(node_a.cluster_status().await.members.len(), 1);
+        foreign_node.shutdown().await.unwrap();
         node_a.shutdown().await.unwrap();
     });
 }
@@ -587,11 +597,11 @@ fn removed_node_and_node_of_another_cluster_are_rejected() {
 fn node_with_a_join_list_never_bootstraps_alone() {
     run_async_test(async {
         let (site, listener) = Site::new("a").await;
-        let node = site.start_with(listener, site.config(&["127.0.0.1:1".to_owned()], 1)).await;
+        let node = site.start_node(listener, site.node_config(&["127.0.0.1:1".to_owned()], 1)).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(node.identity().standing, MembershipState::Empty);
+        assert_eq!(node.identity().membership, MembershipState::Empty);
         assert!(
-            node.startup_progress().waits_for.contains("--cluster.join"),
+            node.startup_progress().waiting_reason.contains("--cluster.join"),
             "{:?}",
             node.startup_progress()
         );
@@ -603,7 +613,7 @@ fn node_with_a_join_list_never_bootstraps_alone() {
 
 /// Creates three sites, their listeners, and a bootstrap agreement among them with `a` as the
 /// initiator.
-async fn sites_with_agreement() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
+async fn sites_with_bootstrap_agreement() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
     let mut sites = Vec::new();
     let mut listeners = Vec::new();
     let mut founders = BTreeMap::new();
@@ -626,7 +636,7 @@ async fn sites_with_agreement() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreem
 #[test]
 fn agreed_bootstrap_completes_after_all_nodes_restart() {
     run_async_test(async {
-        let (sites, listeners, agreement) = sites_with_agreement().await;
+        let (sites, listeners, agreement) = sites_with_bootstrap_agreement().await;
         for site in &sites {
             let data_dir = DataDir::open(site.dir.path(), None).unwrap();
             data_dir.set_membership_state(MembershipState::Bootstrapping(agreement.clone())).unwrap();
@@ -634,9 +644,9 @@ fn agreed_bootstrap_completes_after_all_nodes_restart() {
 
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
         let mut nodes = Vec::new();
-        // The initiator starts last.
+        // Start the nodes in reverse order, so that the initiator of the bootstrap starts last.
         for (site, listener) in sites.iter().zip(listeners).rev() {
-            nodes.push(site.start_with(listener, site.config(&join, 3)).await);
+            nodes.push(site.start_node(listener, site.node_config(&join, 3)).await);
         }
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
 
@@ -648,9 +658,9 @@ fn agreed_bootstrap_completes_after_all_nodes_restart() {
 }
 
 #[test]
-fn agreement_unknown_to_its_initiator_is_abandoned() {
+fn bootstrap_agreement_lost_by_its_initiator_is_abandoned() {
     run_async_test(async {
-        let (sites, listeners, agreement) = sites_with_agreement().await;
+        let (sites, listeners, agreement) = sites_with_bootstrap_agreement().await;
         // The initiator lost the agreement before all nodes had accepted it, so it never bootstraps
         // that cluster.
         for site in &sites[1..] {
@@ -661,7 +671,7 @@ fn agreement_unknown_to_its_initiator_is_abandoned() {
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
         let mut nodes = Vec::new();
         for (site, listener) in sites.iter().zip(listeners) {
-            nodes.push(site.start_with(listener, site.config(&join, 3)).await);
+            nodes.push(site.start_node(listener, site.node_config(&join, 3)).await);
         }
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
 
@@ -678,7 +688,7 @@ fn agreement_unknown_to_its_initiator_is_abandoned() {
 }
 
 #[test]
-fn retention_follows_the_flags_of_a_quorum_and_drift_is_reported() {
+fn retention_changes_once_a_quorum_requests_it_and_drift_is_reported() {
     run_async_test(async {
         let (_sites, _, mut nodes) = start_three_nodes(3).await;
         let request_retention = |node: &Replication| {
@@ -690,16 +700,16 @@ fn retention_follows_the_flags_of_a_quorum_and_drift_is_reported() {
 
         request_retention(&nodes[0]);
         wait_until("drift is shown", async || {
-            let status = nodes[1].status().await;
+            let status = nodes[1].cluster_status().await;
             let drifting = status.members.iter().filter(|m| !m.drift.is_empty()).count();
             drifting == 1 && status.settings["retention"] == "0s"
         })
         .await;
 
-        // An unreachable node does not block the change.
+        // An unreachable node does not prevent the other two from changing the retention.
         nodes.pop().unwrap().shutdown().await.unwrap();
         request_retention(&nodes[1]);
-        wait_until("the setting follows", async || {
+        wait_until("the retention has changed", async || {
             nodes.iter().all(|node| node.describe_retention() == "30d")
         })
         .await;
@@ -711,25 +721,25 @@ fn retention_follows_the_flags_of_a_quorum_and_drift_is_reported() {
 }
 
 #[test]
-fn timed_leaders_are_balanced_and_transfer_leadership_on_shutdown() {
+fn timed_leadership_is_balanced_and_transferred_on_shutdown() {
     run_async_test(async {
         let (sites, join, mut nodes) = start_three_nodes(3).await;
         let leader_counts = |status: &model::seam::ClusterStatus| {
             status.members.iter().map(|m| m.led_shards).collect::<Vec<_>>()
         };
         wait_until("leaders are spread", async || {
-            let counts = leader_counts(&nodes[0].status().await);
+            let counts = leader_counts(&nodes[0].cluster_status().await);
             counts.iter().sum::<usize>() == 2 && counts.iter().max() == Some(&1)
         })
         .await;
 
         let shard = ShardId(1);
-        let status = nodes[0].status().await;
+        let status = nodes[0].cluster_status().await;
         let current_leader = status.shards.iter().find(|s| s.shard == shard).unwrap().leader.unwrap();
         let target = nodes.iter().position(|node| node.node_id() != current_leader).unwrap();
         nodes[2].transfer_leader(shard, sites[target].name.clone()).await.unwrap();
         wait_until("the target is the leader", async || {
-            let status = nodes[0].status().await;
+            let status = nodes[0].cluster_status().await;
             status.shards.iter().find(|s| s.shard == shard).unwrap().leader == Some(nodes[target].node_id())
         })
         .await;
@@ -748,7 +758,7 @@ fn timed_leaders_are_balanced_and_transfer_leadership_on_shutdown() {
         assert!(started.elapsed() < Duration::from_secs(3), "{:?} until a write succeeds", started.elapsed());
 
         drop(leaving);
-        nodes.push(sites[target].restart(&join, 3).await);
+        nodes.push(sites[target].restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         for node in nodes {
             node.shutdown().await.unwrap();
@@ -762,16 +772,16 @@ fn node_with_a_full_disk_does_not_lead_while_others_have_space() {
         let (sites, join, mut nodes) = start_three_nodes(3).await;
         nodes.remove(0).shutdown().await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let config = ReplicationConfig { min_free_bytes: Some(u64::MAX), ..sites[0].config(&join, 3) };
-        nodes.insert(0, sites[0].start_with(listener, config).await);
+        let config = ReplicationConfig { min_free_bytes: Some(u64::MAX), ..sites[0].node_config(&join, 3) };
+        nodes.insert(0, sites[0].start_node(listener, config).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
 
-        let status = nodes[1].status().await;
+        let status = nodes[1].cluster_status().await;
         let full: Vec<bool> = status.members.iter().map(|member| member.disk_full).collect();
         assert_eq!(full.iter().filter(|full| **full).count(), 1, "{full:?}");
 
-        // The leader, local or remote, rejects the transfer immediately instead of retrying in
-        // vain.
+        // A leadership transfer to the node with the full disk is rejected immediately instead of
+        // being retried, whether the shard's leader is local or remote.
         for node in &nodes {
             let error = node.transfer_leader(ShardId(1), sites[0].name.clone()).await.unwrap_err();
             assert_eq!(error.message, "the disk of node a is full");
@@ -782,12 +792,12 @@ fn node_with_a_full_disk_does_not_lead_while_others_have_space() {
         for stopped in [1, 2] {
             nodes.remove(stopped).shutdown().await.unwrap();
             wait_until("the node with space leads all shards", async || {
-                let status = nodes[0].status().await;
+                let status = nodes[0].cluster_status().await;
                 status.shards.iter().all(|shard| shard.leader == Some(nodes[1].node_id()))
             })
             .await;
             write_with_retry(&nodes[0], ShardId(1), 1, stopped as i64).await;
-            nodes.insert(stopped, sites[stopped].restart(&join, 3).await);
+            nodes.insert(stopped, sites[stopped].restart_on_new_port(&join, 3).await);
             wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         }
 
@@ -802,13 +812,13 @@ fn stateless_nodes_join_and_leave() {
     run_async_test(async {
         let (_sites, join, nodes) = start_three_nodes(3).await;
         let (site, listener) = Site::new("s").await;
-        let config = |site: &Site| ReplicationConfig { is_storage_node: false, ..site.config(&join, 1) };
-        let first = site.start_with(listener, config(&site)).await;
+        let config = |site: &Site| ReplicationConfig { is_storage_node: false, ..site.node_config(&join, 1) };
+        let first = site.start_node(listener, config(&site)).await;
         wait_until_ready(&[&first]).await;
         write_with_retry(&first, ShardId(1), 1, 0).await;
 
         let stateless_members = async || {
-            let status = nodes[0].status().await;
+            let status = nodes[0].cluster_status().await;
             assert!(status.shards.iter().all(|shard| shard.replicas.len() == 3));
             status.members.iter().filter(|m| !m.is_storage_node).map(|m| m.node).collect::<Vec<_>>()
         };
@@ -819,7 +829,7 @@ fn stateless_nodes_join_and_leave() {
         first.simulate_kill().await;
         drop(first);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let second = site.start_with(listener, config(&site)).await;
+        let second = site.start_node(listener, config(&site)).await;
         wait_until_ready(&[&second]).await;
         assert_ne!(second.node_id(), old_id);
         wait_until("the new node has replaced the old one", async || {
@@ -831,9 +841,9 @@ fn stateless_nodes_join_and_leave() {
         // storage node's name.
         for (taken_name, expected_reason) in [("s", "still responds"), ("a", "a node named")] {
             let (other, listener) = Site::new(taken_name).await;
-            let other = other.start_with(listener, config(&other)).await;
+            let other = other.start_node(listener, config(&other)).await;
             wait_until("the join is rejected", async || {
-                other.status().await.waits_for.contains(expected_reason)
+                other.cluster_status().await.waits_for.contains(expected_reason)
             })
             .await;
             other.simulate_kill().await;
@@ -855,13 +865,14 @@ fn timed_unreachable_stateless_node_is_removed() {
         let (_sites, join, nodes) =
             start_three_nodes_with(3, |config| ReplicationConfig { stateless_lease: lease, ..config }).await;
         let (site, listener) = Site::new("s").await;
-        let config = ReplicationConfig { is_storage_node: false, ..site.config(&join, 1) };
-        let node = site.start_with(listener, config).await;
+        let config = ReplicationConfig { is_storage_node: false, ..site.node_config(&join, 1) };
+        let node = site.start_node(listener, config).await;
         wait_until_ready(&[&node]).await;
-        let members = async || nodes[0].status().await.members.len();
+        let members = async || nodes[0].cluster_status().await.members.len();
         assert_eq!(members().await, 4);
 
-        // A node that responds stays a member for longer than the lease.
+        // A stateless node that keeps responding remains a member for longer than
+        // `stateless_lease`.
         tokio::time::sleep(lease * 3).await;
         assert_eq!(members().await, 4);
 
@@ -882,11 +893,11 @@ fn timed_write_without_quorum_fails_within_two_seconds() {
     run_async_test(async {
         let (sites, join, mut nodes) = start_three_nodes(3).await;
         let shard = ShardId(1);
-        let status = nodes[0].status().await;
+        let status = nodes[0].cluster_status().await;
         let leader = status.shards.iter().find(|s| s.shard == shard).unwrap().leader.unwrap();
         let leader_index = nodes.iter().position(|node| node.node_id() == leader).unwrap();
         nodes.remove(leader_index).simulate_kill().await;
-        // Two of three nodes are still a quorum.
+        // The write succeeds because the two remaining nodes are a quorum.
         write_with_retry(&nodes[0], shard, 1, 0).await;
 
         nodes.pop().unwrap().simulate_kill().await;
@@ -894,16 +905,17 @@ fn timed_write_without_quorum_fails_within_two_seconds() {
         let error = nodes[0].write(shard, test_batch(0..1, 1)).await.unwrap_err();
         let elapsed = started.elapsed();
 
-        // Two seconds plus slack for a busy machine, which is still less than the wait for an
-        // election.
+        // The write must fail within two seconds plus slack for a busy machine, which is still less
+        // than the timeout for an election.
         assert!(elapsed < Duration::from_millis(3_500), "{elapsed:?}");
         let model::seam::ShardWriteError::Failed(failure) = error else { panic!("{error:?}") };
         assert_eq!(failure.code, model::Code::Unavailable);
         assert!(failure.message.contains("shard 1 has no quorum"), "{failure}");
-        // The delay exceeds the longest one for which a router retries internally.
+        // `retry_after` must exceed one second, the longest delay for which a router retries the
+        // write itself.
         assert!(failure.retry_after.is_some_and(|wait| wait > Duration::from_secs(1)), "{failure:?}");
 
-        let restarted = sites[leader_index].restart(&join, 3).await;
+        let restarted = sites[leader_index].restart_on_new_port(&join, 3).await;
         write_with_retry(&nodes[0], shard, 1, 2).await;
         drop(restarted);
     });

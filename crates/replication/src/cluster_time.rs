@@ -1,8 +1,9 @@
 //! Cluster time: the wall clock that a quorum of the members agrees on.
 //!
-//! Lease holders compare timestamps recorded by different nodes, such as the next evaluation time of a rule group or the end
-//! of an alert. A node whose wall clock is wrong or jumps therefore follows the others' clocks, and its monotonic clock
-//! between two checks.
+//! Lease holders compare timestamps recorded by different nodes, such as the next evaluation time
+//! of a rule group or the end of an alert. A node whose wall clock is wrong or jumps therefore
+//! takes the time from the other nodes, and advances it with its monotonic clock between two
+//! checks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -18,8 +19,8 @@ use crate::meta::Cluster;
 
 /// Wall clocks agree if they differ by at most this many ms. Allows for the latency of responses.
 const MAX_SKEW_MS: i64 = 5_000;
-/// How far the local wall clock may deviate from the expected time, in ms. Beyond that it was
-/// stepped or runs at the wrong rate.
+/// How far the local wall clock may deviate from the cluster time, in ms. A clock that deviates
+/// more was stepped or runs at the wrong rate.
 const MAX_DEVIATION_MS: i64 = 1_000;
 /// The interval between checks of the local clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PEER_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a member may take to report its time.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
-/// The offset until a quorum has agreed on the time.
+/// The sentinel value of `AgreedClock::offset` until a quorum has agreed on the time.
 const UNKNOWN_OFFSET: i64 = i64::MIN;
 
 /// This node's estimate of the cluster time. Follows the local wall clock while that clock is
@@ -49,13 +50,13 @@ impl AgreedClock {
 
     /// Returns the time that the local wall clock should show, or `None` until a quorum has agreed
     /// on the time.
-    fn expected_ms(&self) -> Option<i64> {
+    fn expected_wall_time_ms(&self) -> Option<i64> {
         let offset = self.offset.load(Ordering::Relaxed);
         (offset != UNKNOWN_OFFSET).then(|| self.monotonic_ms().saturating_add(offset))
     }
 
-    /// Sets the cluster time to `now_ms`.
-    fn set_time(&self, now_ms: i64) {
+    /// Sets the cluster time to `now_ms` by recomputing its offset from the monotonic clock.
+    fn set_cluster_time(&self, now_ms: i64) {
         self.offset.store(now_ms.saturating_sub(self.monotonic_ms()), Ordering::Relaxed);
     }
 }
@@ -63,7 +64,7 @@ impl AgreedClock {
 impl Clock for AgreedClock {
     fn now_ms(&self) -> i64 {
         let local_ms = self.local_clock.now_ms();
-        self.expected_ms()
+        self.expected_wall_time_ms()
             .filter(|expected| local_ms.abs_diff(*expected) > MAX_DEVIATION_MS.unsigned_abs())
             .unwrap_or(local_ms)
     }
@@ -73,8 +74,9 @@ impl Clock for AgreedClock {
     }
 }
 
-/// Returns the time in ms on which a quorum of `members` clocks agrees, preferring `local_ms` if it
-/// agrees too. Returns `None` if no quorum agrees or too few clocks are known.
+/// Returns the time in ms on which the clocks of a quorum of the `members` nodes agree, preferring
+/// the local time `local_ms` if it agrees too. Returns `None` if no quorum agrees or too few clocks
+/// are known.
 fn quorum_time(local_ms: i64, peer_times: &[i64], members: usize) -> Option<i64> {
     let mut times: Vec<i64> = peer_times.iter().copied().chain([local_ms]).collect();
     times.sort_unstable();
@@ -92,14 +94,14 @@ pub(crate) async fn fetch_peer_times(context: &Context, cluster: &Cluster) -> Ve
     let times =
         join_all(requests.collect::<Vec<_>>()).await.into_iter().filter_map(|response| match response {
             Ok(Response::Clock(now)) => Some(now),
-            // An unreachable member is left out.
+            // A member that did not report its time is left out of the result.
             Ok(_) | Err(_) => None,
         });
     times.collect()
 }
 
-/// Follows the clocks of the cluster until the node stops.
-pub(crate) fn start(context: &Arc<Context>, time: &Arc<AgreedClock>) {
+/// Spawns the task that synchronizes `time` with the members' wall clocks until the node stops.
+pub(crate) fn start_clock_sync(context: &Arc<Context>, time: &Arc<AgreedClock>) {
     let context = Arc::clone(context);
     let time = Arc::clone(time);
     context.raft.data_runtime.clone().spawn(async move {
@@ -108,7 +110,7 @@ pub(crate) fn start(context: &Arc<Context>, time: &Arc<AgreedClock>) {
 
         while !context.stopping.load(Ordering::Relaxed) {
             let local_ms = context.clock.now_ms();
-            let expected = time.expected_ms();
+            let expected = time.expected_wall_time_ms();
             let is_wrong = expected.is_none_or(|at| local_ms.abs_diff(at) > MAX_DEVIATION_MS.unsigned_abs());
 
             if (is_wrong || last_poll.is_none_or(|at| at.elapsed() >= PEER_POLL_INTERVAL))
@@ -120,7 +122,7 @@ pub(crate) fn start(context: &Arc<Context>, time: &Arc<AgreedClock>) {
                 if let Some(now) =
                     quorum_time(local_ms, &peer_times, cluster.storage_members().count() + usize::from(!context.config.is_storage_node))
                 {
-                    time.set_time(now);
+                    time.set_cluster_time(now);
                     let is_off = local_ms.abs_diff(now) > MAX_DEVIATION_MS.unsigned_abs();
                     if is_off && !was_wrong {
                         let ahead_ms = local_ms.saturating_sub(now);
@@ -189,7 +191,7 @@ mod tests {
         local_clock.0.store(HOUR, Ordering::Relaxed);
         assert_eq!(time.now_ms(), HOUR, "no peer time is known yet");
 
-        time.set_time(HOUR);
+        time.set_cluster_time(HOUR);
         local_clock.1.store(10_000, Ordering::Relaxed);
         for (wall, expected) in [
             (HOUR + 10_000, HOUR + 10_000),
@@ -203,7 +205,7 @@ mod tests {
         }
 
         local_clock.0.store(3 * HOUR, Ordering::Relaxed);
-        time.set_time(3 * HOUR);
+        time.set_cluster_time(3 * HOUR);
         assert_eq!(time.now_ms(), 3 * HOUR);
     }
 }

@@ -13,8 +13,7 @@ impl Writer {
         self.0.extend_from_slice(&number.to_le_bytes());
     }
 
-    /// Writes `bytes` with a length prefix. At most 4 GiB; the values that this crate encodes are
-    /// small.
+    /// Appends `bytes`, prefixed with their length as a `u64`.
     pub(crate) fn write_bytes(&mut self, bytes: &[u8]) {
         self.write_u64(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
@@ -54,7 +53,7 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(self.read_bytes()?).ok().map(str::to_owned)
     }
 
-    /// Returns `None` if any input remains.
+    /// Checks that the whole input has been read. Returns `None` if any bytes remain.
     pub(crate) fn expect_end(&self) -> Option<()> {
         self.0.is_empty().then_some(())
     }

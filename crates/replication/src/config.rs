@@ -1,4 +1,5 @@
-//! Settings of this crate. Plain values: `server` fills them from flags and file.
+//! The configuration of this crate, as plain values that `server` fills from the flags and the
+//! configuration file.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,7 +8,8 @@ use std::time::Duration;
 use storage::log::LogConfig;
 use storage::{SelectorTable, StoreConfig};
 
-/// The newest data format. It adds day files, retired sources and retention rules to format 2.
+/// The newest version of the on-disk data format. It adds day files, retired sources and retention
+/// rules to version 2.
 pub const DATA_FORMAT: u32 = 3;
 
 /// The source of the shared secret with which nodes prove that they belong to the cluster.
@@ -17,9 +19,10 @@ pub enum PeerSecret {
     /// local to this machine and all its users are trusted like nodes.
     #[default]
     None,
-    /// The literal text: one secret, or two separated by an empty line.
+    /// The secret is given directly as text: one secret, or two separated by an empty line.
     Text(Vec<u8>),
-    /// The text in a file (`--cluster.secret-file`), which is read again when it changes.
+    /// The secret is read from a file (`--cluster.secret-file`), and read again when the file
+    /// changes.
     File(PathBuf),
     /// A random secret in the file `cluster.secret` in the data directory, generated at the first
     /// start.
@@ -57,7 +60,7 @@ pub struct Peering {
     pub advertise: String,
     /// The source of the cluster secret (`--cluster.secret-file`).
     pub secret: PeerSecret,
-    /// Certificates of the peer port; `None` = plain text.
+    /// The TLS certificates of the peer port; `None` = peer traffic is not encrypted.
     pub tls: Option<PeerTls>,
     /// The rate limit for outgoing snapshots in bytes per second, shared by all peers; 0 = no
     /// limit.
@@ -79,10 +82,12 @@ pub struct ReplicationConfig {
     /// `--node.name`: a human-readable name, unique in the cluster. Empty = derived from the node
     /// id.
     pub node_name: String,
-    /// Whether no other process can have this node's name, as in a StatefulSet. An empty node then replaces an unreachable member
-    /// of that name, and unlike with `--cluster.replace` can still bootstrap.
+    /// Whether no other process can have this node's name, as in a StatefulSet. If so, a node with
+    /// an empty data directory replaces an unreachable member of that name. Unlike with
+    /// `--cluster.replace`, it can still bootstrap a cluster.
     pub owns_name: bool,
-    /// `--node.zone`; replicas of a shard and voters are spread over zones. Empty = none.
+    /// `--node.zone`: this node's availability zone. The replicas of a shard and the voters are
+    /// spread over zones. Empty = no zone.
     pub zone: String,
     /// `--cluster.join`: the addresses at which to look for a cluster, as `HOST:PORT`, or
     /// `dns+NAME:PORT` for all addresses of a name. A node with any such address never bootstraps
@@ -120,7 +125,8 @@ pub struct ReplicationConfig {
     /// take. The heartbeat interval and the election and unreachability timeouts derive from it.
     /// Should be equal on all nodes. Default 150 ms; 15 ms to 2 s.
     pub round_trip: Duration,
-    /// The size in bytes at which a proposal of batches is full. Default 256 KiB.
+    /// The size in bytes at which a Raft log entry that collects write batches is full. Default 256
+    /// KiB.
     pub entry_bytes: usize,
     /// The interval of the batch timer, on whose ticks busy shards propose partial entries; an idle
     /// shard proposes immediately. At least 1 ms. Default 5 ms.
@@ -141,11 +147,13 @@ pub struct ReplicationConfig {
     /// The WAL size above which the shards that pin its oldest segments are flushed. Default 512
     /// MiB.
     pub log_bytes: u64,
-    /// Whether `log_bytes` is lowered to 5 % of the file system, though not below the default. Default false.
+    /// Whether the WAL size limit `log_bytes` is lowered to 5 % of the file system, though not
+    /// below its default value. Default false.
     pub log_follows_disk: bool,
     /// `--storage.format`: the newest data format that this node accepts. Default [`DATA_FORMAT`].
     pub format: u32,
-    /// `isobar.retention`, with times in ms. Reloadable with `Replication::request_settings`.
+    /// The per-selector retention rules (`isobar.retention`), with times in ms. Reloadable with
+    /// `Replication::request_settings`.
     pub retention_rules: SelectorTable,
     /// The values that this node's flags and file request for cluster settings, by key; a missing
     /// key requests nothing. They seed a newly bootstrapped cluster. Reloadable with
@@ -154,13 +162,13 @@ pub struct ReplicationConfig {
     /// How long a series may be without samples before it is evicted from the head, in ms. Default
     /// 3 h.
     pub idle_series_ms: i64,
-    /// Threads that apply committed entries. Default 2.
+    /// The number of threads that apply committed Raft log entries. Default 2.
     pub apply_threads: usize,
     /// The WAL settings.
     pub log: LogConfig,
-    /// Storage's settings.
+    /// The settings of the `storage` crate's store.
     pub store: StoreConfig,
-    /// Whether the node behaves like the previous version.
+    /// Whether the node simulates the previous release of Isobar, for tests of upgrades.
     #[cfg(test)]
     pub(crate) is_previous_version: bool,
     /// The size of a simulated disk in bytes; 0 = the real file system.

@@ -15,16 +15,17 @@ use crate::data_dir::{ensure_reserve, release_reserve};
 use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
 
-/// How long after the disk became full rejected writes are retried internally. By then a node with
-/// space is the leader, if there is one.
+/// For how long after the disk became full its rejected writes are retried internally. After this
+/// period a node with free space has taken over the leadership, if there is such a node.
 const LEADER_HANDOVER_PERIOD: Duration = Duration::from_secs(3);
 
-/// File systems up to this size in bytes reserve half as much space. They cannot reserve less,
-/// because a WAL segment must hold several of the largest entries after the disk has become full.
+/// File systems up to this size in bytes reserve half as much disk space as larger ones. They
+/// cannot reserve less, because a WAL segment must hold several of the largest entries after the
+/// disk has become full.
 const SMALL_DISK_BYTES: u64 = 32 << 30;
 
 /// Returns the WAL segment size, at most `wanted`, for a file system of `total` bytes.
-pub(crate) fn segment_bytes(wanted: u64, total: u64) -> u64 {
+pub(crate) fn wal_segment_bytes(wanted: u64, total: u64) -> u64 {
     if total <= SMALL_DISK_BYTES { wanted.min(4 * MAX_ENTRY_BYTES as u64) } else { wanted }
 }
 
@@ -53,7 +54,7 @@ impl DiskGuard {
             min_free_bytes: AtomicU64::new(0),
             metrics,
         };
-        guard.refresh(u64::MAX);
+        guard.refresh_disk_usage(u64::MAX);
         Arc::new(guard)
     }
 
@@ -62,20 +63,20 @@ impl DiskGuard {
         self.total_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the free bytes, including those that must stay free.
+    /// Returns the free disk space in bytes, including the minimum that must stay free.
     pub(crate) fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Releases the space that is reserved for a start on a full disk, because work that frees
-    /// space needs it.
+    /// Deletes the reserve file, which holds space for a start on a full disk, because work that
+    /// frees disk space needs that space.
     pub(crate) fn release_reserve(&self) {
         if let Err(error) = release_reserve(&self.dir) {
             tracing::warn!(%error, "failed to release the reserved disk space");
         }
     }
 
-    /// Whether too little space is free for writes.
+    /// Returns whether the disk has too little free space to accept writes.
     pub(crate) fn is_full(&self) -> bool {
         self.full_since.lock().is_some()
     }
@@ -83,17 +84,17 @@ impl DiskGuard {
     /// Returns whether entries from remote leaders must be rejected because they would use up the
     /// WAL space kept for votes and similar records. A WAL that runs out of space fails
     /// permanently. `wal_room` returns how many bytes the WAL can still accept.
-    pub(crate) fn rejects_entries(&self, wal_room: impl Fn() -> u64) -> bool {
-        self.is_full() && self.is_wal_starved(wal_room(), self.free_bytes.load(Ordering::Relaxed))
+    pub(crate) fn rejects_replicated_entries(&self, wal_room: impl Fn() -> u64) -> bool {
+        self.is_full() && self.is_wal_out_of_space(wal_room(), self.free_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns whether the WAL's reserved space is nearly used up and the next segment would not
     /// fit on the disk.
-    fn is_wal_starved(&self, wal_room: u64, free: u64) -> bool {
+    fn is_wal_out_of_space(&self, wal_room: u64, free: u64) -> bool {
         wal_room < (self.segment_bytes / 4).min(MAX_ENTRY_BYTES as u64) && free < self.segment_bytes
     }
 
-    /// Fails while too little space is free.
+    /// Returns a retryable error while the disk has too little free space for writes.
     pub(crate) fn check_writable(&self) -> Result<(), Failure> {
         let Some(since) = *self.full_since.lock() else { return Ok(()) };
         self.metrics.rejected_disk_full.inc();
@@ -131,7 +132,7 @@ impl DiskGuard {
 
     /// Measures the file system and updates the guard and its metrics. `wal_room` is how many bytes
     /// the WAL can still accept.
-    pub(crate) fn refresh(&self, wal_room: u64) {
+    pub(crate) fn refresh_disk_usage(&self, wal_room: u64) {
         let stat = match rustix::fs::statvfs(&self.dir) {
             Ok(stat) => stat,
             Err(error) => {
@@ -145,7 +146,7 @@ impl DiskGuard {
         let min = self.configured_min_free.unwrap_or_else(|| (total / 20).min(5 << 30));
         // Hysteresis: free space fluctuates with flushes, which must not make leaderships flap.
         let threshold = if self.is_full() { min.saturating_add(min / 10) } else { min };
-        let is_full = free < threshold || self.is_wal_starved(wal_room, free);
+        let is_full = free < threshold || self.is_wal_out_of_space(wal_room, free);
 
         self.free_bytes.store(free, Ordering::Relaxed);
         self.total_bytes.store(total, Ordering::Relaxed);
@@ -187,22 +188,31 @@ mod tests {
     }
 
     #[test]
-    fn full_disk_rejects_writes_and_also_entries_once_the_wal_is_starved() {
+    fn full_disk_rejects_writes_and_exhausted_wal_rejects_replicated_entries() {
         let dir = tempfile::tempdir().unwrap();
         let spacious = new_guard(dir.path(), 0, 1 << 20);
-        assert!(!spacious.is_full() && spacious.check_writable().is_ok() && !spacious.rejects_entries(|| 0));
+        assert!(
+            !spacious.is_full()
+                && spacious.check_writable().is_ok()
+                && !spacious.rejects_replicated_entries(|| 0)
+        );
 
-        // The next segment fits, so the WAL can continue.
+        // The disk counts as full, but the next WAL segment fits, so replicated entries are still
+        // accepted.
         let full = new_guard(dir.path(), u64::MAX, 1 << 20);
-        assert!(full.is_full() && !full.rejects_entries(|| 0));
+        assert!(full.is_full() && !full.rejects_replicated_entries(|| 0));
         assert_eq!(
             full.check_writable().unwrap_err().retry_after,
             Some(RETRY_AFTER),
             "another node may lead soon"
         );
 
-        // The next segment does not fit.
+        // The next WAL segment does not fit on the disk, so entries are rejected once the WAL's
+        // reserved space runs low.
         let starved = new_guard(dir.path(), u64::MAX, u64::MAX);
-        assert!(starved.rejects_entries(|| 1 << 20) && !starved.rejects_entries(|| u64::MAX));
+        assert!(
+            starved.rejects_replicated_entries(|| 1 << 20)
+                && !starved.rejects_replicated_entries(|| u64::MAX)
+        );
     }
 }

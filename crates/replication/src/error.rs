@@ -10,7 +10,7 @@ use storage::log::LogError;
 /// The delay after which clients should retry while there is no leader.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// An error of this crate.
+/// An error of a node's data directory, WAL, storage, Raft groups or cluster state.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {
     /// The data directory must not be opened, for example because it belongs to another cluster,
@@ -19,7 +19,7 @@ pub enum ReplicationError {
     Rejected {
         /// The path of the data directory.
         dir: String,
-        /// The cause and the remedy.
+        /// Why the directory is rejected, and what the operator can do about it.
         reason: String,
     },
     /// An I/O operation on the data directory failed.
@@ -27,7 +27,7 @@ pub enum ReplicationError {
     Io {
         /// The path of the directory or file.
         dir: String,
-        /// The operation that failed.
+        /// The I/O operation that failed, such as "create" or "write".
         action: &'static str,
         /// The error from the operating system.
         error: io::Error,
@@ -41,7 +41,7 @@ pub enum ReplicationError {
     /// A Raft group stopped or did not start.
     #[error("group {group}: {reason}")]
     Group {
-        /// The name of the group.
+        /// The name of the Raft group that failed.
         group: String,
         /// The error from openraft.
         reason: String,
@@ -49,7 +49,7 @@ pub enum ReplicationError {
     /// Part of a replica's data is lost.
     #[error("group {group}: {reason}")]
     Corrupt {
-        /// The name of the replica's group.
+        /// The name of the Raft group whose local replica has lost data.
         group: String,
         /// A description of the missing data.
         reason: String,
@@ -92,7 +92,7 @@ impl ReplicationError {
         )
     }
 
-    pub(crate) fn group(group: impl Into<String>, reason: impl std::fmt::Display) -> Self {
+    pub(crate) fn group_error(group: impl Into<String>, reason: impl std::fmt::Display) -> Self {
         Self::Group { group: group.into(), reason: reason.to_string() }
     }
 }

@@ -6,7 +6,7 @@ use openraft::raft::VoteRequest;
 use crate::messages::{Request, Response};
 use crate::meta::members::Member;
 use crate::raft::command::Command;
-use crate::raft::encoding::{AppliedMark, decode_membership, encode_membership, log_id};
+use crate::raft::encoding::{AppliedMark, decode_membership, encode_membership, new_log_id};
 use crate::raft::types::RaftVote;
 use crate::raft::wire::{Message, RaftResponse};
 
@@ -32,16 +32,16 @@ pub fn check_messages(data: &[u8]) {
     assert_round_trip(data, Response::decode, |reply| reply.encode());
 
     let mut status = storage::StatusSum::default();
-    if status.add(data).and_then(|()| status.add(data)).is_ok() {
-        assert!(status.finish(3).series_by_pair.len() <= 3);
+    if status.add_shard_status(data).and_then(|()| status.add_shard_status(data)).is_ok() {
+        assert!(status.into_status(3).series_by_pair.len() <= 3);
     }
 }
 
 /// Returns the seed corpus: the names and bytes of a few valid messages.
 pub fn seed_corpus() -> Vec<(&'static str, Vec<u8>)> {
-    let vote = VoteRequest::new(RaftVote::new(3, 9), Some(log_id(2, 40)));
+    let vote = VoteRequest::new(RaftVote::new(3, 9), Some(new_log_id(2, 40)));
     let command = Command {
-        expect: vec![(b"epoch".to_vec(), Some(vec![1])), (b"map".to_vec(), None)],
+        conditions: vec![(b"epoch".to_vec(), Some(vec![1])), (b"map".to_vec(), None)],
         writes: vec![storage::MetaWrite::Put { key: b"epoch".to_vec(), value: vec![2] }],
     };
     vec![

@@ -1,4 +1,4 @@
-//! Metrics of replication.
+//! The Prometheus metrics that the replication crate exports.
 
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;

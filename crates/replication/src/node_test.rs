@@ -22,7 +22,7 @@ pub(crate) fn test_config(dir: &std::path::Path) -> ReplicationConfig {
         shards: 2,
         min_free_bytes: Some(0),
         settings: BTreeMap::from([("retention".to_owned(), "0s".to_owned())]),
-        // Short, so that groups hibernate and wake in the middle of tests.
+        // A short idle time, so that groups hibernate and wake in the middle of tests.
         hibernate_after: Duration::from_millis(300),
         log: LogConfig { segment_bytes: 1 << 20, ..LogConfig::default() },
         ..ReplicationConfig::default()
@@ -94,8 +94,9 @@ pub(crate) fn sample_value(series: usize, step: i64) -> f64 {
     series as f64 * 1e6 + step as f64
 }
 
-/// Writes one batch per step to a shard, and asserts that no sample is rejected.
-pub(crate) async fn write_steps(
+/// Writes one batch to a shard for each of the time `steps`, and asserts that no sample is
+/// rejected.
+pub(crate) async fn write_batch_per_step(
     node: &Replication,
     shard: ShardId,
     series: usize,
@@ -112,10 +113,10 @@ pub(crate) async fn write_steps(
     clippy::disallowed_methods,
     reason = "a test has no blocking pool, and this thread has no other work"
 )]
-pub(crate) async fn read_shard(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
+pub(crate) async fn read_shard_samples(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
     let source = node.snapshot(shard, ReadLevel::Linearizable).await.unwrap();
     // The source may be a remote replica, whose reads block on responses.
-    tokio::task::block_in_place(|| read_source(source.as_ref()))
+    tokio::task::block_in_place(|| read_source_samples(source.as_ref()))
 }
 
 /// Returns a request that selects every series that these tests write.
@@ -129,7 +130,7 @@ pub(crate) fn select_all_request() -> SelectRequest {
 }
 
 /// Reads all (series, step) pairs of a shard snapshot in sorted order, and checks their values.
-pub(crate) fn read_source(source: &dyn model::seam::SeriesSource) -> Vec<(usize, i64)> {
+pub(crate) fn read_source_samples(source: &dyn model::seam::SeriesSource) -> Vec<(usize, i64)> {
     let mut found = Vec::new();
     let mut iter = source.select(&select_all_request()).unwrap();
     let mut data = SeriesData::default();
@@ -157,35 +158,35 @@ fn acknowledged_writes_survive_a_kill_and_a_graceful_shutdown() {
         let node = open_node(&config).await;
         let shards = node.shard_map().load().all_shards();
         assert_eq!(shards.len(), 2);
-        write_steps(&node, shards[0], 20, 0..50).await;
-        write_steps(&node, shards[1], 3, 0..5).await;
-        assert_eq!(read_shard(&node, shards[0]).await, expected_samples(20, 50));
+        write_batch_per_step(&node, shards[0], 20, 0..50).await;
+        write_batch_per_step(&node, shards[1], 3, 0..5).await;
+        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 50));
         let before = node.state_hashes();
         node.simulate_kill().await;
         drop(node);
 
         let node = open_node(&config).await;
-        assert_eq!(read_shard(&node, shards[0]).await, expected_samples(20, 50));
-        assert_eq!(read_shard(&node, shards[1]).await, expected_samples(3, 5));
+        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 50));
+        assert_eq!(read_shard_samples(&node, shards[1]).await, expected_samples(3, 5));
         assert_eq!(before.len(), node.state_hashes().len());
-        write_steps(&node, shards[0], 20, 50..80).await;
+        write_batch_per_step(&node, shards[0], 20, 50..80).await;
         node.shutdown().await.unwrap();
         let rejected = node.write(shards[0], test_batch(0..1, 99)).await;
         assert!(matches!(rejected, Err(ShardWriteError::Failed(f)) if f.message.contains("stopping")));
         drop(node);
 
         let node = open_node(&config).await;
-        assert_eq!(read_shard(&node, shards[0]).await, expected_samples(20, 80));
-        // Writing the same samples again succeeds and changes nothing (I2).
-        write_steps(&node, shards[0], 20, 70..80).await;
-        assert_eq!(read_shard(&node, shards[0]).await, expected_samples(20, 80));
+        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
+        // Writing the same samples again succeeds and changes nothing (invariant I2).
+        write_batch_per_step(&node, shards[0], 20, 70..80).await;
+        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
         node.flush().await.unwrap();
         node.simulate_kill().await;
         drop(node);
 
         let node = open_node(&config).await;
-        assert_eq!(read_shard(&node, shards[0]).await, expected_samples(20, 80));
-        assert_eq!(read_shard(&node, shards[1]).await, expected_samples(3, 5));
+        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
+        assert_eq!(read_shard_samples(&node, shards[1]).await, expected_samples(3, 5));
         node.shutdown().await.unwrap();
     });
 }
@@ -204,7 +205,7 @@ fn concurrent_writes_each_get_a_response_and_share_log_entries() {
         let reports: Vec<Result<ShardReport, ShardWriteError>> = futures::future::join_all(writers).await;
 
         assert!(reports.iter().all(|r| r.as_ref().is_ok_and(|r| r.written.samples == 1)));
-        assert_eq!(read_shard(&node, shard).await, expected_samples(200, 1));
+        assert_eq!(read_shard_samples(&node, shard).await, expected_samples(200, 1));
         let (_, entries, _) = node.state_hashes()[0];
         assert!(entries < 100, "{entries} entries for 200 batches");
         node.shutdown().await.unwrap();
@@ -221,23 +222,23 @@ fn wal_stays_bounded_despite_an_idle_shard_and_data_survives_a_kill() {
         let shards = node.shard_map().load().all_shards();
 
         // An idle shard pins the first segment, while a busy shard fills many.
-        write_steps(&node, shards[1], 1, 0..1).await;
+        write_batch_per_step(&node, shards[1], 1, 0..1).await;
         let segments = || std::fs::read_dir(temp.path().join("log")).unwrap().count();
         let mut step = 0;
         let mut max_segments = 0;
         while step < 3000 && (step < 150 || segments() > 6) {
-            write_steps(&node, shards[0], 2000, step..step + 10).await;
+            write_batch_per_step(&node, shards[0], 2000, step..step + 10).await;
             step += 10;
             max_segments = max_segments.max(segments());
         }
 
         assert!(segments() <= 7, "{} segments after {step} steps, {max_segments} at most", segments());
-        assert_eq!(read_shard(&node, shards[1]).await, expected_samples(1, 1));
+        assert_eq!(read_shard_samples(&node, shards[1]).await, expected_samples(1, 1));
         node.simulate_kill().await;
         drop(node);
 
         let node = open_node(&config).await;
-        assert_eq!(read_shard(&node, shards[0]).await.len(), 2000 * step as usize);
+        assert_eq!(read_shard_samples(&node, shards[0]).await.len(), 2000 * step as usize);
         node.shutdown().await.unwrap();
     });
 }
@@ -252,7 +253,7 @@ fn group_stopped_by_a_corrupt_entry_is_reported_and_others_continue() {
         let group = Arc::clone(&node.parts.local.wait_for_replica(ShardId(1)).await.unwrap().group);
         let term = group.leader_term().unwrap();
         let corrupt_entry = bytes::Bytes::from_static(b"\xff\xff this is no entry");
-        assert!(group.propose(corrupt_entry, term).await.is_err());
+        assert!(group.propose_entry(corrupt_entry, term).await.is_err());
         let mut metrics = group.raft().metrics();
         while group.fatal_error().is_none() {
             tokio::time::timeout(Duration::from_secs(20), metrics.changed()).await.unwrap().unwrap();
@@ -263,7 +264,7 @@ fn group_stopped_by_a_corrupt_entry_is_reported_and_others_continue() {
         assert!(!node.is_caught_up());
         assert!(node.unready_reason().unwrap().contains("has stopped"), "{:?}", node.unready_reason());
         assert!(node.write(ShardId(1), test_batch(0..1, 0)).await.is_err());
-        write_steps(&node, ShardId(2), 1, 0..2).await;
+        write_batch_per_step(&node, ShardId(2), 1, 0..2).await;
     });
 }
 
@@ -273,7 +274,7 @@ fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let node = open_node(&test_config(dir.path())).await;
         let shard = node.shard_map().load().all_shards()[0];
-        write_steps(&node, shard, 3, 0..5).await;
+        write_batch_per_step(&node, shard, 3, 0..5).await;
         let group = node.parts.context.local_shard_group(shard).unwrap();
         assert!(group.leader_term().is_some() && node.unready_reason().is_none());
 
@@ -298,7 +299,7 @@ fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
             assert!(tokio::time::Instant::now() < deadline, "{:?}", node.startup_progress());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        assert_eq!(read_shard(&node, shard).await, expected_samples(3, 6));
+        assert_eq!(read_shard_samples(&node, shard).await, expected_samples(3, 6));
         assert_eq!(node.parts.context.metrics.replicas_restarted.get(), 1);
         node.shutdown().await.unwrap();
     });

@@ -16,19 +16,20 @@ use rpc::{Lane, PeerError, Peers, ReadRejection, ReadRequirement, RemoteReplica}
 /// The read indexes of shards, in the order of the request.
 pub(crate) type ReadIndexes = Vec<Result<LogIndex, ReadRejection>>;
 
-/// A stream of the pieces of a group's state.
+/// A stream of the pieces of a snapshot of a Raft group's state.
 pub(crate) type SnapshotPieces = BoxStream<'static, Result<Bytes, PeerError>>;
 
-/// Calls to other nodes. The corresponding methods of [`Peers`] document their behavior and limits.
+/// The RPCs that this node makes to other nodes. The corresponding methods of [`Peers`] document
+/// their behavior and limits.
 pub(crate) trait PeerCalls: Send + Sync + Debug {
     fn set_address(&self, node: NodeId, address: &str);
     fn remove_peer(&self, node: NodeId);
 
-    /// Sets the display name of `node` for messages.
+    /// Sets the name by which `node` appears in error and log messages.
     fn set_name(&self, _node: NodeId, _name: &str) {}
 
-    fn address(&self, node: NodeId) -> Option<Arc<str>>;
-    fn nodes(&self) -> Vec<NodeId>;
+    fn peer_address(&self, node: NodeId) -> Option<Arc<str>>;
+    fn peer_ids(&self) -> Vec<NodeId>;
     fn time_since_last_response(&self, node: NodeId) -> Duration;
 
     /// Whether the last attempt to open a connection to `node` failed.
@@ -122,12 +123,12 @@ impl PeerCalls for Peers {
         Self::set_name(self, node, name);
     }
 
-    fn address(&self, node: NodeId) -> Option<Arc<str>> {
+    fn peer_address(&self, node: NodeId) -> Option<Arc<str>> {
         Self::address(self, node)
     }
 
-    fn nodes(&self) -> Vec<NodeId> {
-        Self::nodes(self)
+    fn peer_ids(&self) -> Vec<NodeId> {
+        Self::node_ids(self)
     }
 
     fn time_since_last_response(&self, node: NodeId) -> Duration {

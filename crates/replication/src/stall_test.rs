@@ -16,11 +16,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::config::PeerSecret;
-use crate::node_test::{START_MS, expected_samples, read_shard, run_async_test, test_batch, test_config};
+use crate::node_test::{
+    START_MS, expected_samples, read_shard_samples, run_async_test, test_batch, test_config,
+};
 use crate::raft::group::Group;
 use crate::{Peering, Replication, ReplicationConfig};
 
-/// The timeout of every wait. It is generous because these tests share the machine with others.
+/// The timeout of every wait in these tests. It is generous because they share the machine with
+/// other tests.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const SHARD: ShardId = ShardId(1);
 
@@ -58,7 +61,8 @@ async fn start_throttling_proxy(to: SocketAddr, rate: Arc<AtomicU64>) -> String 
                     }
                 };
 
-                // When one direction closes, close the other too.
+                // When one direction of the proxied connection closes, close the other direction
+                // too.
                 tokio::select! {
                     () = forward_requests => {}
                     _ = tokio::io::copy(&mut callee_reader, &mut caller_writer) => {}
@@ -79,10 +83,10 @@ struct ThreeNodeCluster {
 
 impl ThreeNodeCluster {
     async fn start(configure: impl Fn(ReplicationConfig) -> ReplicationConfig) -> Self {
-        Self::with_snapshot_rate(0, configure).await
+        Self::start_with_snapshot_rate(0, configure).await
     }
 
-    async fn with_snapshot_rate(
+    async fn start_with_snapshot_rate(
         snapshot_bytes_per_second: u64,
         configure: impl Fn(ReplicationConfig) -> ReplicationConfig,
     ) -> Self {
@@ -128,14 +132,14 @@ impl ThreeNodeCluster {
 
     /// Returns the index of the node that leads the shard. If the throttled last node leads,
     /// transfers the leadership away from it first.
-    async fn unthrottled_leader(&self) -> usize {
+    async fn wait_for_unthrottled_leader(&self) -> usize {
         let mut found = None;
         wait_until("one of the first two nodes leads", async || {
             let last = self.nodes[2].parts.context.local_shard_group(SHARD);
             if let Some(group) = last.filter(|group| group.leader_term().is_some())
                 && let Some(to) = group.choose_successor(|_| true)
             {
-                // A failed transfer is retried on the next poll.
+                // A failed leadership transfer is retried on the next poll.
                 let _ = group.transfer_leadership(to, Duration::from_secs(3)).await;
             }
 
@@ -165,14 +169,14 @@ async fn write_until_acknowledged(node: &Replication, batch: Arc<ShardBatch>) {
 async fn panic_raft_core(group: &Group) {
     let result = group.raft().with_raft_state(|_| -> u64 { panic!("a test of panics") }).await;
     assert!(result.is_err());
-    wait_until("the core has ended", async || group.has_stopped()).await;
+    wait_until("the Raft core has stopped", async || group.has_stopped()).await;
 }
 
 #[test]
 fn another_replica_leads_while_a_crashed_raft_core_restarts() {
     run_async_test(async {
         let cluster = ThreeNodeCluster::start(|config| config).await;
-        let leader = cluster.unthrottled_leader().await;
+        let leader = cluster.wait_for_unthrottled_leader().await;
         let node = &cluster.nodes[leader];
         write_until_acknowledged(node, test_batch(0..3, 0)).await;
 
@@ -202,7 +206,7 @@ fn another_replica_leads_while_a_crashed_raft_core_restarts() {
         .await;
         assert_eq!(node.parts.context.metrics.replicas_restarted.get(), 1);
         for node in &cluster.nodes {
-            assert_eq!(read_shard(node, SHARD).await, expected_samples(3, 2));
+            assert_eq!(read_shard_samples(node, SHARD).await, expected_samples(3, 2));
         }
         cluster.stop().await;
     });
@@ -273,9 +277,10 @@ fn slow_member_does_not_prevent_log_purging() {
             ..config
         })
         .await;
-        let leader = &cluster.nodes[cluster.unthrottled_leader().await];
+        let leader = &cluster.nodes[cluster.wait_for_unthrottled_leader().await];
 
-        // The member receives about a tenth of the write rate, but responds to every request.
+        // Throttle the third node to about a tenth of the write rate. It still responds to every
+        // request.
         cluster.rate.store(150_000, Ordering::Relaxed);
         for step in 0..100 {
             write_until_acknowledged(leader, large_batch(step)).await;
@@ -305,15 +310,15 @@ fn slow_member_does_not_prevent_log_purging() {
 }
 
 #[test]
-fn a_catch_up_ends_under_sustained_writes_although_every_snapshot_outlasts_the_log() {
+fn catch_up_completes_under_load_even_if_the_log_is_purged_during_the_snapshot() {
     run_async_test(async {
-        let cluster = ThreeNodeCluster::with_snapshot_rate(1 << 20, |config| ReplicationConfig {
+        let cluster = ThreeNodeCluster::start_with_snapshot_rate(1 << 20, |config| ReplicationConfig {
             log_bytes: 512 << 10,
             log: LogConfig { segment_bytes: 256 << 10, ..config.log.clone() },
             ..config
         })
         .await;
-        let leader = &cluster.nodes[cluster.unthrottled_leader().await];
+        let leader = &cluster.nodes[cluster.wait_for_unthrottled_leader().await];
         let member = &cluster.nodes[2].parts.context;
 
         cluster.rate.store(150_000, Ordering::Relaxed);
@@ -331,7 +336,7 @@ fn a_catch_up_ends_under_sustained_writes_although_every_snapshot_outlasts_the_l
         };
         let mut writes = 0;
         wait_until("the member has caught up", async || {
-            // Metadata fills the log without growing the state.
+            // Write metadata, which fills the Raft log without growing the shard's state.
             writes += 1;
             let help = format!("{writes:08}").repeat(2000);
             let metadata = vec![model::MetricMetadata {
@@ -349,7 +354,10 @@ fn a_catch_up_ends_under_sustained_writes_although_every_snapshot_outlasts_the_l
         })
         .await;
 
-        assert!(member.metrics.installed_snapshots.get() >= 2, "the first snapshot outlasted the log");
+        assert!(
+            member.metrics.installed_snapshots.get() >= 2,
+            "the log was purged during the first snapshot, so a second one was needed"
+        );
         cluster.stop().await;
     });
 }
@@ -358,7 +366,7 @@ fn a_catch_up_ends_under_sustained_writes_although_every_snapshot_outlasts_the_l
 fn proposal_to_a_hibernating_shard_contacts_a_quorum_first() {
     run_async_test(async {
         let cluster = ThreeNodeCluster::start(|config| config).await;
-        let leader = &cluster.nodes[cluster.unthrottled_leader().await];
+        let leader = &cluster.nodes[cluster.wait_for_unthrottled_leader().await];
         write_until_acknowledged(leader, test_batch(0..1, 0)).await;
         let handle = leader.parts.local.wait_for_replica(SHARD).await.unwrap();
 
@@ -375,9 +383,9 @@ fn proposal_to_a_hibernating_shard_contacts_a_quorum_first() {
         .await;
 
         let term = handle.group.leader_term().unwrap();
-        let entry = handle.shard.plan_retention(START_MS - 1, START_MS);
+        let entry = handle.shard.plan_retention_floor(START_MS - 1, START_MS);
         assert!(!entry.is_empty());
-        handle.propose(term, entry).await.unwrap();
+        handle.propose_maintenance_entry(term, entry).await.unwrap();
         assert_eq!(handle.shard.retention_floor(), START_MS - 1);
         cluster.stop().await;
     });

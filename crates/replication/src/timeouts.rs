@@ -32,8 +32,8 @@ pub(crate) struct Timeouts {
     pub(crate) unreachable_after: Duration,
     /// How long connecting to a peer may take, including name resolution, TLS and handshake: 1 s.
     pub(crate) connect_timeout: Duration,
-    /// How long a member may take to write a few entries to disk; larger appends get more time: 2
-    /// s.
+    /// How long a member may take to write a few entries to disk: 2 s. Larger appends get more
+    /// time.
     pub(crate) append_timeout: Duration,
     /// How long one attempt at a request to a shard's presumed leader may take, if no local replica
     /// can report a leader change: 2 s.

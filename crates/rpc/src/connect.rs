@@ -1,4 +1,4 @@
-//! One connection to a peer: name resolution, TCP, TLS, handshake, HTTP/2.
+//! Opens one connection to a peer: name resolution, TCP, TLS, handshake and HTTP/2.
 
 use std::future::Future;
 use std::io;
@@ -38,7 +38,7 @@ pub(crate) const MAX_REQUEST_BYTES: usize = 33 << 20;
 /// The maximum size of one response message to a lookup or fragment request.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// The gRPC client of one connection.
+/// The gRPC client for one connection to a peer.
 pub(crate) type Client = PeerClient<Channel>;
 
 /// Adapts the sending side of an HTTP/2 connection to the service interface that tonic clients
@@ -95,20 +95,21 @@ impl DialOptions<'_> {
         }
     }
 
-    /// Connects on the current runtime. Returns the client and the identity of the peer.
-    pub(crate) async fn connect(&self) -> Result<(Client, Identity), PeerError> {
-        let connected = match tokio::time::timeout(self.timeout, self.establish_connection()).await {
-            Ok(connected) => connected,
+    /// Connects to the peer on the current Tokio runtime, within the timeout. Returns the gRPC
+    /// client and the peer's identity.
+    pub(crate) async fn connect_to_peer(&self) -> Result<(Client, Identity), PeerError> {
+        let result = match tokio::time::timeout(self.timeout, self.establish_connection()).await {
+            Ok(result) => result,
             Err(_) => Err(self.unreachable_error(&format!("no connection within {:?}", self.timeout))),
         };
         if let Some(node) = self.expected_node {
             let labels = PeerLane::new(node, self.lane);
-            match connected {
+            match result {
                 Ok(_) => self.metrics.connects.get_or_create(&labels).inc(),
                 Err(_) => self.metrics.connect_failures.get_or_create(&labels).inc(),
             };
         }
-        connected
+        result
     }
 
     fn unreachable_error(&self, reason: &(impl ToString + ?Sized)) -> PeerError {
@@ -121,7 +122,7 @@ impl DialOptions<'_> {
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
             Some(tls) => {
-                let connector = TlsConnector::from(Arc::clone(&tls.current().client));
+                let connector = TlsConnector::from(Arc::clone(&tls.current_configs().client));
                 let stream = connector.connect(tls.server_name(), stream).await;
                 Box::new(stream.map_err(|error| self.unreachable_error(&format!("TLS: {error}")))?)
             }
@@ -181,8 +182,8 @@ impl DialOptions<'_> {
         Ok((client, peer))
     }
 
-    /// Connects to the first resolved address that accepts. The name is resolved on every attempt,
-    /// because its addresses can change.
+    /// Opens a TCP connection to the first of the peer's resolved addresses that accepts it. The
+    /// name is resolved on every attempt, because its addresses can change.
     async fn connect_tcp(&self) -> io::Result<TcpStream> {
         let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name resolves to no address");
         for address in tokio::net::lookup_host(self.address).await? {
@@ -234,7 +235,7 @@ pub(crate) async fn reload_credentials(security: &Security, metrics: &Metrics) {
     match secret {
         Ok(true) => {
             metrics.secret_reloads.inc();
-            let valid = security.secret.keys().len();
+            let valid = security.secret.valid_keys().len();
             tracing::info!(valid, "reloaded the cluster secret file");
         }
         Ok(false) => {}

@@ -1,4 +1,4 @@
-//! Errors of a call that got no response from the peer's service.
+//! Errors of the peer transport: failed calls to a peer, and invalid configuration.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub enum PeerError {
     Rejected {
         /// The peer's name and address.
         peer: String,
-        /// The handshake check that failed.
+        /// The reason for the rejection: which handshake check failed.
         reason: String,
     },
     /// The peer did not respond in time.
@@ -38,7 +38,7 @@ pub enum PeerError {
     Timeout {
         /// The peer's name and address.
         peer: String,
-        /// The timeout of the call.
+        /// The timeout after which the caller stopped waiting for the response.
         after: Duration,
     },
     /// The response could not be decoded.
@@ -46,7 +46,7 @@ pub enum PeerError {
     Malformed {
         /// The peer's name and address.
         peer: String,
-        /// The decoding error.
+        /// The defect that made the peer's response fail to decode.
         what: Malformed,
     },
     /// The peer's service responded with a failure.
@@ -73,7 +73,7 @@ impl From<PeerError> for Failure {
 #[derive(Debug, thiserror::Error)]
 #[error("{what}: {reason}")]
 pub struct SetupError {
-    /// The offending file or setting.
+    /// The file or setting that makes the peer transport's configuration invalid.
     pub what: String,
     /// Why the file or setting cannot be used.
     pub reason: String,

@@ -13,7 +13,7 @@ use crate::secret::Secret;
 /// Panics if either side accepts that peer or blocks.
 pub fn fuzz_handshake(data: &[u8]) {
     let identity = Identity { cluster_name: "fuzz".into(), cluster_id: 7, node: NodeId(1) };
-    let secret = Secret::new(b"what nobody guesses, hopefully").expect("long enough");
+    let secret = Secret::new(b"what nobody guesses, hopefully").expect("the secret is long enough");
     let mut context = Context::from_waker(Waker::noop());
 
     // All input is in memory, so a single poll must complete the handshake.

@@ -24,11 +24,11 @@ use crate::wire::peer_server::Peer;
 
 /// The maximum number of concurrent calls per stream. At the limit, no further frames are read.
 const MAX_CONCURRENT_CALLS: usize = 1024;
-/// The approximate maximum size of a response frame.
+/// The approximate maximum size of a response frame, in bytes.
 const FRAME_BYTES: usize = 1 << 20;
-/// The approximate size of one part of a streamed response.
+/// The approximate size of one part of a streamed response, in bytes.
 const PART_BYTES: usize = 128 << 10;
-/// The number of parts that are buffered ahead of a slow reader.
+/// The number of parts of a streamed response that are buffered ahead of a slow reader.
 const PARTS_AHEAD: usize = 2;
 
 /// Serves the gRPC calls of one connection.
@@ -68,7 +68,7 @@ impl Peer for GrpcHandler {
         &self,
         request: Request<wire::SelectRequest>,
     ) -> Result<Response<Self::SelectStream>, Status> {
-        self.expect_member()?;
+        self.check_peer_is_member()?;
         let request = request.into_inner();
         let select = parse_selector(request.selector, &*self.service)?;
         let source = self.open_replica(request.replica).await?;
@@ -79,8 +79,9 @@ impl Peer for GrpcHandler {
         let guard = CancelOnDrop(Arc::clone(&select.budget));
         tokio::task::spawn_blocking(move || {
             if let Err(failure) = send_series(source.as_ref(), &select, &sender) {
-                // Ignore the error if the reader has disconnected.
-                let _ = sender.blocking_send(Err(status::to_status(&failure)));
+                // Sending the error status fails if the reading peer has disconnected, which is
+                // harmless.
+                let _ = sender.blocking_send(Err(status::to_grpc_status(&failure)));
             }
         });
 
@@ -95,7 +96,7 @@ impl Peer for GrpcHandler {
         &self,
         request: Request<wire::LookupRequest>,
     ) -> Result<Response<wire::LookupResponse>, Status> {
-        self.expect_member()?;
+        self.check_peer_is_member()?;
         let wire::LookupRequest { replica, selector: selected, kind, name, limit } = request.into_inner();
         let kind = wire::LookupKind::try_from(kind).unwrap_or(wire::LookupKind::Unknown);
         let select = parse_selector(selected, &*self.service)?;
@@ -108,8 +109,8 @@ impl Peer for GrpcHandler {
         drop(guard);
         match result {
             Ok(Ok(response)) => Ok(Response::new(response)),
-            Ok(Err(failure)) => Err(status::to_status(&failure)),
-            Err(error) => Err(internal_status(format!("reading labels ended early: {error}"))),
+            Ok(Err(failure)) => Err(status::to_grpc_status(&failure)),
+            Err(error) => Err(internal_error_status(format!("reading labels ended early: {error}"))),
         }
     }
 
@@ -117,10 +118,11 @@ impl Peer for GrpcHandler {
         &self,
         request: Request<wire::FragmentRequest>,
     ) -> Result<Response<Self::FragmentStream>, Status> {
-        self.expect_member()?;
+        self.check_peer_is_member()?;
         let partial = self.service.evaluate_fragment(self.peer.node, request.into_inner().fragment).await;
-        let mut rest = Bytes::from(partial.map_err(|failure| status::to_status(&failure))?);
-        // Split the result, because raw series can exceed the message size limit.
+        let mut rest = Bytes::from(partial.map_err(|failure| status::to_grpc_status(&failure))?);
+        // Send the fragment's result in parts, because raw series can exceed the gRPC message size
+        // limit.
         let part = move || {
             let bytes = rest.split_to(rest.len().min(PART_BYTES));
             (!bytes.is_empty()).then_some(Ok(wire::FragmentPart { bytes }))
@@ -133,7 +135,7 @@ impl Peer for GrpcHandler {
         request: Request<wire::MetaRequest>,
     ) -> Result<Response<wire::MetaResponse>, Status> {
         let result = self.service.handle_meta_request(&self.peer, request.into_inner().body).await;
-        let body = result.map_err(|failure| status::to_status(&failure))?.into();
+        let body = result.map_err(|failure| status::to_grpc_status(&failure))?.into();
         Ok(Response::new(wire::MetaResponse { body }))
     }
 
@@ -141,10 +143,10 @@ impl Peer for GrpcHandler {
         &self,
         request: Request<wire::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.expect_member()?;
+        self.check_peer_is_member()?;
         let what = request.into_inner().descriptor;
         let parts = self.service.open_snapshot(self.peer.node, what).await;
-        let parts = parts.map_err(|failure| status::to_status(&failure))?;
+        let parts = parts.map_err(|failure| status::to_grpc_status(&failure))?;
 
         let (sender, receiver) = mpsc::channel(PARTS_AHEAD);
         tokio::task::spawn_blocking(move || {
@@ -155,8 +157,9 @@ impl Peer for GrpcHandler {
                 sender.blocking_send(Ok(part)).is_ok()
             };
             if let Err(failure) = parts(&mut send_part) {
-                // Ignore the error if the receiver has disconnected.
-                let _ = sender.blocking_send(Err(status::to_status(&failure)));
+                // Sending the error status fails if the peer that fetches the snapshot has
+                // disconnected, which is harmless.
+                let _ = sender.blocking_send(Err(status::to_grpc_status(&failure)));
             }
         });
 
@@ -165,7 +168,7 @@ impl Peer for GrpcHandler {
             let rate_limiter = Arc::clone(&rate_limiter);
             async move {
                 if let Ok(part) = &part {
-                    rate_limiter.acquire(part.bytes.len()).await;
+                    rate_limiter.wait_to_send(part.bytes.len()).await;
                 }
                 part
             }
@@ -175,17 +178,17 @@ impl Peer for GrpcHandler {
 }
 
 impl GrpcHandler {
-    fn expect_member(&self) -> Result<(), Status> {
+    fn check_peer_is_member(&self) -> Result<(), Status> {
         self.service
             .check_admission(self.peer.node, AdmissionKind::Data)
-            .map_err(|failure| status::to_status(&failure))
+            .map_err(|failure| status::to_grpc_status(&failure))
     }
 
     async fn open_replica(&self, replica: Option<wire::Replica>) -> Result<Arc<dyn SeriesSource>, Status> {
-        let replica = replica.ok_or_else(|| invalid_status("the request names no replica"))?;
+        let replica = replica.ok_or_else(|| invalid_argument_status("the request names no replica"))?;
         let source =
             self.service.wait_for_replica(ShardId(replica.shard), decode_read_requirement(&replica)).await;
-        source.map_err(|failure| status::to_status(&failure))
+        source.map_err(|failure| status::to_grpc_status(&failure))
     }
 }
 
@@ -197,20 +200,20 @@ impl Drop for CancelOnDrop {
     }
 }
 
-fn invalid_status(message: &str) -> Status {
-    status::to_status(&Failure::invalid(message))
+fn invalid_argument_status(message: &str) -> Status {
+    status::to_grpc_status(&Failure::invalid(message))
 }
 
-fn internal_status(message: impl Into<String>) -> Status {
-    status::to_status(&Failure::internal(message))
+fn internal_error_status(message: impl Into<String>) -> Status {
+    status::to_grpc_status(&Failure::internal(message))
 }
 
 fn parse_selector(
     selector: Option<wire::Selector>,
     service: &dyn PeerService,
 ) -> Result<SelectRequest, Status> {
-    let selector = selector.ok_or_else(|| invalid_status("the request has no selector"))?;
-    from_wire_selector(selector, service).map_err(|failure| status::to_status(&failure))
+    let selector = selector.ok_or_else(|| invalid_argument_status("the request has no selector"))?;
+    from_wire_selector(selector, service).map_err(|failure| status::to_grpc_status(&failure))
 }
 
 fn send_series(
@@ -226,7 +229,7 @@ fn send_series(
     while series.next_series(&mut data)? {
         let mut from = Some(0);
         while let Some(start) = from {
-            from = series::encode(&data, start, &mut part);
+            from = series::encode_record(&data, start, &mut part);
             if part.len() >= PART_BYTES {
                 let full = std::mem::replace(&mut part, Vec::with_capacity(PART_BYTES + PART_BYTES / 4));
                 parts
@@ -377,9 +380,11 @@ fn execute_call<'a>(
         let result = tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| timed_out());
         match result {
             Ok(body) => wire::CallResponse { id, body, failure: None },
-            Err(failure) => {
-                wire::CallResponse { id, body: Bytes::new(), failure: Some(status::to_wire(&failure)) }
-            }
+            Err(failure) => wire::CallResponse {
+                id,
+                body: Bytes::new(),
+                failure: Some(status::failure_to_proto(&failure)),
+            },
         }
     })
 }
@@ -411,7 +416,7 @@ async fn handle_read_index(service: &dyn PeerService, body: Bytes) -> Result<Byt
             ..Default::default()
         },
         Err(ReadRejection::Failed(failure)) => {
-            wire::ReadIndex { failure: Some(status::to_wire(&failure)), ..Default::default() }
+            wire::ReadIndex { failure: Some(status::failure_to_proto(&failure)), ..Default::default() }
         }
     });
     Ok(wire::ReadIndexResponse { indexes: indexes.collect() }.encode_to_vec().into())

@@ -37,7 +37,7 @@ const STATUS_REJECTED: u8 = 1;
 /// The reason why a handshake failed.
 #[derive(Debug)]
 pub(crate) enum HandshakeError {
-    /// The connection broke.
+    /// The connection broke during the handshake.
     Io(io::Error),
     /// A handshake check failed. The server also sends this reason to the client.
     Rejected(String),
@@ -63,10 +63,10 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
 
     let challenge = receive_response(stream).await?;
     let (peer_version, peer) =
-        parse_challenge(&challenge).ok_or_else(|| rejection("failed to decode its challenge"))?;
+        parse_challenge(&challenge).ok_or_else(|| rejection_error("failed to decode its challenge"))?;
     check_version_and_cluster(local, peer_version, &peer)?;
 
-    let keys = secret.keys();
+    let keys = secret.valid_keys();
     let proofs: Vec<u8> = keys
         .iter()
         .flat_map(|key| compute_proof(key, b"caller", &hello, &challenge).as_ref().to_vec())
@@ -75,7 +75,7 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
 
     let welcome = receive_response(stream).await?;
     if find_proven_key(&keys, b"answerer", &hello, &challenge, &welcome).is_none() {
-        return Err(rejection("it does not know the cluster's secret (--cluster.secret-file)"));
+        return Err(rejection_error("it does not know the cluster's secret (--cluster.secret-file)"));
     }
     Ok(peer)
 }
@@ -93,7 +93,8 @@ pub(crate) async fn server_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     if let Err(HandshakeError::Rejected(reason)) = &result {
         let mut message = vec![STATUS_REJECTED];
         message.extend_from_slice(&reason.as_bytes()[..reason.floor_char_boundary(MAX_MESSAGE_LEN - 1)]);
-        // The client may have disconnected already. It is rejected either way.
+        // Ignore errors while sending the rejection: the client may have disconnected already, and
+        // is rejected either way.
         let _ = send_message(stream, &message).await;
         let _ = stream.shutdown().await;
     }
@@ -107,10 +108,10 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<AcceptedPeer, HandshakeError> {
     let hello = receive_message(stream).await?;
     let (version, lane, peer) =
-        parse_hello(&hello).ok_or_else(|| rejection("this port is for nodes of an Isobar cluster"))?;
+        parse_hello(&hello).ok_or_else(|| rejection_error("this port is for nodes of an Isobar cluster"))?;
     check_version_and_cluster(local, version, &peer)?;
     let (Some(lane), true) = (lane, peer.node.0 != 0) else {
-        return Err(rejection("the handshake names no node or an unknown kind of traffic"));
+        return Err(rejection_error("the handshake names no node or an unknown kind of traffic"));
     };
 
     let challenge = build_challenge(local)?;
@@ -119,9 +120,9 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
     send_message(stream, &message).await?;
 
     let proofs = receive_message(stream).await?;
-    let keys = secret.keys();
+    let keys = secret.valid_keys();
     let Some(key) = find_proven_key(&keys, b"caller", &hello, &challenge, &proofs) else {
-        return Err(rejection("the caller does not know the cluster's secret (--cluster.secret-file)"));
+        return Err(rejection_error("the caller does not know the cluster's secret (--cluster.secret-file)"));
     };
 
     let mut message = vec![STATUS_OK];
@@ -130,7 +131,7 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
     Ok((peer, lane, key.id))
 }
 
-fn rejection(reason: impl Into<String>) -> HandshakeError {
+fn rejection_error(reason: impl Into<String>) -> HandshakeError {
     HandshakeError::Rejected(reason.into())
 }
 
@@ -138,23 +139,23 @@ fn rejection(reason: impl Into<String>) -> HandshakeError {
 /// secret.
 fn check_version_and_cluster(local: &Identity, version: u16, peer: &Identity) -> Result<(), HandshakeError> {
     if version > WIRE_VERSION {
-        return Err(rejection(format!(
+        return Err(rejection_error(format!(
             "node {} uses peer protocol version {version}, node {} supports up to {WIRE_VERSION}: upgrade that node first",
             peer.node, local.node
         )));
     }
     if version == 0 {
-        return Err(rejection("peer protocol version 0 does not exist"));
+        return Err(rejection_error("peer protocol version 0 does not exist"));
     }
 
     if peer.cluster_name != local.cluster_name {
-        return Err(rejection(format!(
+        return Err(rejection_error(format!(
             "node {} belongs to cluster {:?}, node {} to cluster {:?} (--cluster.name)",
             peer.node, peer.cluster_name, local.node, local.cluster_name
         )));
     }
     if peer.cluster_id != local.cluster_id && peer.cluster_id != 0 && local.cluster_id != 0 {
-        return Err(rejection(format!(
+        return Err(rejection_error(format!(
             "nodes {} and {} belong to two clusters that are both named {:?} (ids {:016x} and {:016x})",
             peer.node, local.node, local.cluster_name, peer.cluster_id, local.cluster_id
         )));
@@ -239,7 +240,7 @@ fn parse_identity(bytes: &[u8]) -> Option<Identity> {
 
 /// Builds the input of the HMAC. Each part is length-prefixed, so that different handshakes never
 /// sign the same bytes.
-fn signing_input(role: &[u8], hello: &[u8], challenge: &[u8]) -> Vec<u8> {
+fn build_hmac_input(role: &[u8], hello: &[u8], challenge: &[u8]) -> Vec<u8> {
     let mut text = b"isobar peer ".to_vec();
     for part in [role, hello, challenge] {
         text.extend_from_slice(&(part.len() as u64).to_be_bytes());
@@ -249,10 +250,10 @@ fn signing_input(role: &[u8], hello: &[u8], challenge: &[u8]) -> Vec<u8> {
 }
 
 fn compute_proof(key: &Key, role: &[u8], hello: &[u8], challenge: &[u8]) -> hmac::Tag {
-    hmac::sign(&key.hmac, &signing_input(role, hello, challenge))
+    hmac::sign(&key.hmac, &build_hmac_input(role, hello, challenge))
 }
 
-/// Returns the key that verifies one of `proofs`, if any.
+/// Returns the cluster secret key that verifies one of the handshake HMACs in `proofs`, if any.
 fn find_proven_key<'a>(
     keys: &'a [Key],
     role: &[u8],
@@ -264,7 +265,7 @@ fn find_proven_key<'a>(
     if !rest.is_empty() || proofs.len() > MAX_SECRETS {
         return None;
     }
-    let text = signing_input(role, hello, challenge);
+    let text = build_hmac_input(role, hello, challenge);
     keys.iter().find(|key| proofs.iter().any(|proof| hmac::verify(&key.hmac, &text, proof).is_ok()))
 }
 
@@ -280,7 +281,7 @@ async fn send_message<S: AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) -> 
 async fn receive_message<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
     let len = usize::from(stream.read_u16().await?);
     if len > MAX_MESSAGE_LEN {
-        return Err(rejection("this port is for nodes of an Isobar cluster"));
+        return Err(rejection_error("this port is for nodes of an Isobar cluster"));
     }
     let mut message = vec![0; len];
     stream.read_exact(&mut message).await?;
@@ -297,9 +298,9 @@ async fn receive_response<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8
             Ok(message)
         }
         Some(&STATUS_REJECTED) => {
-            Err(rejection(format!("rejected: {}", String::from_utf8_lossy(&message[1..]))))
+            Err(rejection_error(format!("rejected: {}", String::from_utf8_lossy(&message[1..]))))
         }
-        _ => Err(rejection("it is not an Isobar node")),
+        _ => Err(rejection_error("it is not an Isobar node")),
     }
 }
 
@@ -307,11 +308,11 @@ async fn receive_response<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8
 mod tests {
     use super::*;
 
-    fn identity(cluster: &str, cluster_id: u64, node: u64) -> Identity {
+    fn test_identity(cluster: &str, cluster_id: u64, node: u64) -> Identity {
         Identity { cluster_name: cluster.into(), cluster_id, node: NodeId(node) }
     }
 
-    fn secret(text: &str) -> Secret {
+    fn test_secret(text: &str) -> Secret {
         Secret::new(text.as_bytes()).unwrap()
     }
 
@@ -342,9 +343,9 @@ mod tests {
 
     #[tokio::test]
     async fn nodes_of_the_same_cluster_complete_the_handshake() {
-        let a = identity("eu", 0, 1);
-        let b = identity("eu", 9, 2);
-        let s = secret("a secret of 16+ bytes");
+        let a = test_identity("eu", 0, 1);
+        let b = test_identity("eu", 9, 2);
+        let s = test_secret("a secret of 16+ bytes");
         let (client_result, server_result) = run_handshake((&a, &s, WIRE_VERSION), (&b, &s)).await;
         assert_eq!(client_result, Ok(b));
         assert_eq!(server_result, Ok((a, Lane::Data)));
@@ -352,16 +353,16 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_client_is_rejected_with_the_reason() {
-        let eu = identity("eu", 7, 1);
-        let s = secret("a secret of 16+ bytes");
-        let wrong = secret("another secret, also long");
+        let eu = test_identity("eu", 7, 1);
+        let s = test_secret("a secret of 16+ bytes");
+        let wrong = test_secret("another secret, also long");
         let cases = [
-            (identity("us", 0, 2), &s, WIRE_VERSION, "cluster \"us\""),
-            (identity("eu", 8, 2), &s, WIRE_VERSION, "two clusters that are both named"),
-            (identity("eu", 7, 2), &wrong, WIRE_VERSION, "does not know the cluster's secret"),
-            (identity("eu", 7, 2), &s, WIRE_VERSION + 1, "upgrade that node first"),
-            (identity("eu", 7, 2), &s, 0, "version 0"),
-            (identity("eu", 7, 0), &s, WIRE_VERSION, "names no node"),
+            (test_identity("us", 0, 2), &s, WIRE_VERSION, "cluster \"us\""),
+            (test_identity("eu", 8, 2), &s, WIRE_VERSION, "two clusters that are both named"),
+            (test_identity("eu", 7, 2), &wrong, WIRE_VERSION, "does not know the cluster's secret"),
+            (test_identity("eu", 7, 2), &s, WIRE_VERSION + 1, "upgrade that node first"),
+            (test_identity("eu", 7, 2), &s, 0, "version 0"),
+            (test_identity("eu", 7, 0), &s, WIRE_VERSION, "names no node"),
         ];
 
         for (caller, secret, version, reason) in cases {
@@ -373,15 +374,15 @@ mod tests {
 
     #[tokio::test]
     async fn secret_can_be_rotated_node_by_node() {
-        let a = identity("eu", 7, 1);
-        let b = identity("eu", 7, 2);
+        let a = test_identity("eu", 7, 1);
+        let b = test_identity("eu", 7, 2);
         let [old, new, both, reversed] = [
             "the old secret, 16+ bytes",
             "the new secret, 16+ bytes",
             "the old secret, 16+ bytes\n\nthe new secret, 16+ bytes",
             "the new secret, 16+ bytes\n\nthe old secret, 16+ bytes",
         ]
-        .map(secret);
+        .map(test_secret);
 
         for (first, second, succeeds) in [
             (&old, &both, true),
@@ -405,8 +406,8 @@ mod tests {
     #[tokio::test]
     async fn server_without_the_secret_is_rejected() {
         // The rogue server accepts any proof but cannot compute a valid one itself.
-        let a = identity("eu", 7, 1);
-        let b = identity("eu", 7, 2);
+        let a = test_identity("eu", 7, 1);
+        let b = test_identity("eu", 7, 2);
         let (mut client_stream, mut server_stream) = tokio::io::duplex(4096);
         let rogue = async {
             receive_message(&mut server_stream).await.unwrap();
@@ -418,7 +419,7 @@ mod tests {
             send_message(&mut server_stream, &echoed).await.unwrap();
         };
 
-        let secret = secret("a secret of 16+ bytes");
+        let secret = test_secret("a secret of 16+ bytes");
         let client_result = client_handshake(&mut client_stream, &a, &secret, Lane::Control, WIRE_VERSION);
         let (client_result, ()) = tokio::join!(client_result, rogue);
         assert!(
@@ -428,8 +429,8 @@ mod tests {
 
     #[tokio::test]
     async fn garbage_input_fails_without_panicking() {
-        let eu = identity("eu", 7, 1);
-        let s = secret("a secret of 16+ bytes");
+        let eu = test_identity("eu", 7, 1);
+        let s = test_secret("a secret of 16+ bytes");
         let mut valid_hello = Vec::new();
         let hello = build_hello(&eu, Lane::Data, 1).unwrap();
         valid_hello.extend_from_slice(&(hello.len() as u16).to_be_bytes());

@@ -24,7 +24,7 @@ pub struct Identity {
     pub node: NodeId,
 }
 
-/// This node's identity, which changes once: when it joins.
+/// The local node's identity, which changes once: when the node joins a cluster.
 pub type LocalIdentity = Arc<ArcSwap<Identity>>;
 
 /// Human-readable node names, used instead of ids in messages and logs. Clones share the same map.
@@ -53,12 +53,12 @@ impl NodeNames {
 /// other traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// Small, latency-sensitive calls: heartbeats, votes, leadership transfers, read indexes and
-    /// meta calls.
+    /// The lane for small, latency-sensitive calls: heartbeats, votes, leadership transfers, read
+    /// indexes and meta calls.
     Control,
-    /// Raft log entries.
+    /// The lane for Raft appends with large log entries.
     Data,
-    /// Client traffic (writes, selects, fragments) and snapshots.
+    /// The lane for client traffic (writes, selects, query fragments) and snapshots.
     Request,
 }
 

@@ -1,4 +1,4 @@
-//! One lane to one peer: its connection and the frames of its calls.
+//! One lane (a connection for one class of traffic) to one peer, which batches calls into frames.
 //!
 //! A task owns the connection. Calls arrive through a queue, and those that wait while a frame is being sent share the next
 //! frame. For flow control, a call holds its bytes of the lane's budget until its response arrives, so a slow peer makes
@@ -29,11 +29,12 @@ use crate::metrics::{Metrics, PeerLane};
 use crate::security::Security;
 use crate::wire;
 
-/// The approximate maximum size of a call frame.
+/// The approximate maximum size of a frame of batched calls, in bytes.
 const FRAME_BYTES: usize = 1 << 20;
 /// The maximum number of requests queued for the lane's task.
 const QUEUE_CAPACITY: usize = 4096;
-/// The size that is accounted for a call in addition to its body.
+/// The number of bytes that each call counts against the frame size and the flow-control budget, in
+/// addition to its body.
 const CALL_OVERHEAD_BYTES: usize = 64;
 /// The delay before reconnecting after a failed connection attempt. Calls fail immediately during
 /// this time.
@@ -52,13 +53,13 @@ pub(crate) struct Call {
     pub(crate) timeout: Duration,
     /// Whether the call may be delayed briefly so that other calls can share its frame.
     pub(crate) allow_delay: bool,
-    /// The encoded origin of a write, or 0 for other calls.
+    /// The encoded `WriteOrigin` if the call is a write, or 0 for other calls.
     pub(crate) origin: u32,
 }
 
 type CallResult = Result<Bytes, PeerError>;
 
-/// A call in the queue of the lane's task.
+/// A call to a peer that waits in the queue of the task that owns the connection.
 struct QueuedCall {
     call: wire::Call,
     deadline: Instant,
@@ -68,10 +69,10 @@ struct QueuedCall {
     budget: OwnedSemaphorePermit,
 }
 
-/// A request to the lane's task.
+/// A request to the task that owns a lane's connection.
 enum LaneRequest {
     Call(QueuedCall),
-    /// Requests the connection's client, for calls that use a separate HTTP/2 stream.
+    /// Requests the connection's gRPC client, for calls that use a separate HTTP/2 stream.
     Client(oneshot::Sender<Result<Client, PeerError>>),
 }
 
@@ -140,7 +141,7 @@ impl LaneHandle {
 
     /// Sends `call` and waits for its response. Calls are sent in the order they are made, as the
     /// byte budget allows.
-    pub(crate) async fn call(&self, call: Call) -> CallResult {
+    pub(crate) async fn send_call(&self, call: Call) -> CallResult {
         let timeout = call.timeout;
         match tokio::time::timeout(timeout, self.enqueue_and_wait(call)).await {
             Ok(result) => result,
@@ -200,7 +201,7 @@ struct LaneTask {
     connect_failed: Arc<AtomicBool>,
 }
 
-/// A call that was sent, or is about to be.
+/// A call to a peer that was sent, or is about to be, and has no response yet.
 struct PendingCall {
     sent_at: Instant,
     timeout: Duration,
@@ -208,7 +209,7 @@ struct PendingCall {
     _budget: OwnedSemaphorePermit,
 }
 
-/// How a session ended.
+/// The reason why the call stream of a connection ended.
 enum SessionEnd {
     /// The lane's handle was dropped, so no more calls can arrive.
     Dropped,
@@ -240,7 +241,7 @@ impl LaneTask {
             };
             let peer = dial.describe_peer();
 
-            match dial.connect().await {
+            match dial.connect_to_peer().await {
                 Ok((client, _)) => {
                     self.connect_failed.store(false, Ordering::Relaxed);
                     if self.last_connect_error.take().is_some() {
@@ -338,7 +339,8 @@ async fn sleep_until_or_forever(deadline: Option<Instant>) {
 }
 
 fn fail_request(request: LaneRequest, error: &PeerError) {
-    // Send errors are ignored, here and below: they only mean that the caller has stopped waiting.
+    // Send errors are ignored throughout this module: they only mean that the caller has stopped
+    // waiting.
     match request {
         LaneRequest::Call(queued) => {
             let _ = queued.response_sender.send(Err(error.clone()));
@@ -349,7 +351,7 @@ fn fail_request(request: LaneRequest, error: &PeerError) {
     }
 }
 
-/// The state of the calls on one connection.
+/// The queued and pending calls of one connection to a peer.
 struct Session {
     client: Client,
     next_id: u64,
@@ -364,7 +366,8 @@ struct Session {
     unresponsive_since: Option<Instant>,
 }
 
-/// The result of [`Session::expire_calls`].
+/// The number of calls that [`Session::expire_calls`] failed, and whether the connection is
+/// unresponsive.
 struct ExpiredCalls {
     count: u64,
     is_unresponsive: bool,
@@ -453,7 +456,7 @@ impl Session {
             let Some(pending) = self.pending.remove(&id) else { continue };
             let result = match failure {
                 None => Ok(body),
-                Some(failure) => Err(PeerError::Failed(status::from_wire(failure))),
+                Some(failure) => Err(PeerError::Failed(status::failure_from_proto(failure))),
             };
             let _ = pending.response_sender.send(result);
         }

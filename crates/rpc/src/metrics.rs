@@ -51,73 +51,73 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Registers the metrics.
+    /// Creates the peer transport's metrics and registers them under the prefix `isobar_peer`.
     pub fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        let r = registry.sub_registry_with_prefix("isobar_peer");
+        let peer_registry = registry.sub_registry_with_prefix("isobar_peer");
 
-        r.register("connections", "Open connections made to a peer", metrics.connections.clone());
-        r.register("connects", "Connections made to a peer", metrics.connects.clone());
-        r.register(
+        peer_registry.register("connections", "Open connections made to a peer", metrics.connections.clone());
+        peer_registry.register("connects", "Connections made to a peer", metrics.connects.clone());
+        peer_registry.register(
             "connect_failures",
             "Attempts to connect to a peer that failed",
             metrics.connect_failures.clone(),
         );
 
-        r.register("frames", "Call frames sent to a peer", metrics.frames.clone());
-        r.register(
+        peer_registry.register("frames", "Call frames sent to a peer", metrics.frames.clone());
+        peer_registry.register(
             "calls",
             "Calls sent to a peer in frames; divide by frames for calls per frame",
             metrics.calls.clone(),
         );
-        r.register("timeouts", "Calls to a peer that timed out", metrics.timeouts.clone());
-        r.register_with_unit(
+        peer_registry.register("timeouts", "Calls to a peer that timed out", metrics.timeouts.clone());
+        peer_registry.register_with_unit(
             "sent",
             "Bytes sent to a peer, before TLS",
             Unit::Bytes,
             metrics.sent_bytes.clone(),
         );
-        r.register_with_unit(
+        peer_registry.register_with_unit(
             "received",
             "Bytes received from a peer, after TLS",
             Unit::Bytes,
             metrics.received_bytes.clone(),
         );
 
-        r.register(
+        peer_registry.register(
             "accepted_connections",
             "Open connections from peers",
             metrics.accepted_connections.clone(),
         );
-        r.register(
+        peer_registry.register(
             "handshakes_refused",
             "Connections to the peer port that were rejected",
             metrics.rejected_connections.clone(),
         );
 
-        r.register(
+        peer_registry.register(
             "certificate_reloads",
             "Reloads of the certificate files after a change",
             metrics.certificate_reloads.clone(),
         );
-        r.register(
+        peer_registry.register(
             "certificate_reload_failures",
             "Failed reloads of the certificate files; the previous certificates stay in use",
             metrics.certificate_errors.clone(),
         );
-        r.register_with_unit(
+        peer_registry.register_with_unit(
             "certificate_not_after_timestamp",
             "Expiry time of this node's peer certificate, as a Unix timestamp; 0 without TLS",
             Unit::Seconds,
             metrics.certificate_expiry.clone(),
         );
 
-        r.register(
+        peer_registry.register(
             "secret_reloads",
             "Reloads of the cluster secret file after a change",
             metrics.secret_reloads.clone(),
         );
-        r.register(
+        peer_registry.register(
             "secret_reload_failures",
             "Failed reloads of the cluster secret file; the previous secret stays in use",
             metrics.secret_errors.clone(),

@@ -28,7 +28,8 @@ use crate::wire;
 /// The configuration of the peer clients.
 #[derive(Clone, Debug)]
 pub struct PeersConfig {
-    /// How long name resolution, TCP, TLS and handshake may take together. Default 1 s.
+    /// The timeout for connecting to a peer, covering name resolution, TCP, TLS and the peer
+    /// handshake. Default 1 s.
     pub connect_timeout: Duration,
     /// The maximum bytes of in-flight calls to one peer on the control lane. Default 8 MiB.
     pub control_bytes: usize,
@@ -49,7 +50,7 @@ impl Default for PeersConfig {
     }
 }
 
-/// The runtimes that lanes run on.
+/// The Tokio runtimes on which peer connections run.
 #[derive(Clone, Debug)]
 pub struct Runtimes {
     /// Raft's dedicated runtime. It runs the control lane, so that control calls never wait for
@@ -68,11 +69,11 @@ struct Peer {
 }
 
 impl Peer {
-    fn lane(&self, lane: Lane) -> &LaneHandle {
+    fn lane_handle(&self, lane: Lane) -> &LaneHandle {
         &self.lanes[usize::from(lane.to_number())]
     }
 
-    /// Updates `last_response_at` if `outcome` came from the peer.
+    /// Updates `last_response_at` if `outcome` is a response or an error that the peer itself sent.
     fn record_response<T>(&self, outcome: &Result<T, PeerError>) {
         if matches!(outcome, Ok(_) | Err(PeerError::Failed(_))) {
             *self.last_response_at.lock() = Instant::now();
@@ -157,8 +158,8 @@ impl Peers {
         self.peers.read().get(&node).map(|peer| peer.address.borrow().clone())
     }
 
-    /// Returns the nodes that have an address.
-    pub fn nodes(&self) -> Vec<NodeId> {
+    /// Returns the ids of all peers that have an address.
+    pub fn node_ids(&self) -> Vec<NodeId> {
         self.peers.read().keys().copied().collect()
     }
 
@@ -182,7 +183,8 @@ impl Peers {
     pub async fn retry_failed_connections(&self, node: NodeId) {
         let Ok(peer) = self.find_peer(node) else { return };
         let failed_lanes = peer.lanes.iter().filter(|lane| lane.last_connect_failed());
-        // Callers read the outcome from `last_connect_failed`.
+        // The results are ignored: callers use `last_connect_failed` to see whether a retry
+        // succeeded.
         futures::future::join_all(
             failed_lanes.map(|lane| lane.get_or_connect_client(self.config.connect_timeout)),
         )
@@ -195,7 +197,7 @@ impl Peers {
         self.context.security.tls.as_ref().map(|tls| tls.certificate_expiry())
     }
 
-    /// The runtime for work that is not Raft's control work.
+    /// Returns the runtime for all work except Raft's control lane.
     pub(crate) fn data_runtime(&self) -> &Handle {
         &self.runtimes.data
     }
@@ -206,8 +208,8 @@ impl Peers {
 
     async fn call_on_lane(&self, node: NodeId, lane: Lane, call: Call) -> Result<Bytes, PeerError> {
         let peer = self.find_peer(node)?;
-        let peer_name = || peer.lane(lane).describe_peer();
-        let result = peer.lane(lane).call(call).await;
+        let peer_name = || peer.lane_handle(lane).describe_peer();
+        let result = peer.lane_handle(lane).send_call(call).await;
         peer.record_response(&result);
         result.map_err(|error| match error {
             PeerError::Timeout { peer, after } if peer.is_empty() => {
@@ -253,7 +255,7 @@ impl Peers {
             origin,
         };
         let response = self.call_on_lane(node, Lane::Request, call).await?;
-        report::decode(&response).map_err(|error| self.malformed_error(node, error))
+        report::decode(&response).map_err(|error| self.malformed_response_error(node, error))
     }
 
     /// Requests read indexes for `shards` from `node`, their presumed leader. The results are in
@@ -271,14 +273,14 @@ impl Peers {
         let response = self.call_on_lane(node, Lane::Control, call).await?;
 
         let response = wire::ReadIndexResponse::decode(response)
-            .map_err(|_| self.malformed_error(node, Malformed("not a read index response")))?;
+            .map_err(|_| self.malformed_response_error(node, Malformed("not a read index response")))?;
         if response.indexes.len() != shards.len() {
-            return Err(self.malformed_error(node, Malformed("the response is for other shards")));
+            return Err(self.malformed_response_error(node, Malformed("the response is for other shards")));
         }
 
         let indexes = response.indexes.into_iter().map(|index| match index {
             wire::ReadIndex { failure: Some(failure), .. } => {
-                Err(ReadRejection::Failed(status::from_wire(failure)))
+                Err(ReadRejection::Failed(status::failure_from_proto(failure)))
             }
             wire::ReadIndex { not_leader: true, leader, .. } => {
                 Err(ReadRejection::NotLeader((leader != 0).then_some(NodeId(leader))))
@@ -314,7 +316,7 @@ impl Peers {
         }
     }
 
-    /// Sends an opaque request about the cluster to `node`.
+    /// Sends a cluster management request, whose body is opaque to this crate, to `node`.
     pub async fn send_meta_request(
         &self,
         node: NodeId,
@@ -328,7 +330,7 @@ impl Peers {
         Ok(response.await?.body)
     }
 
-    /// Sends an opaque request about the cluster to the node at `address`, over a new connection.
+    /// Sends an opaque cluster management request to the node at `address`, over a new connection.
     /// Returns that node's identity and its response.
     pub async fn send_meta_request_to_address(
         &self,
@@ -348,7 +350,7 @@ impl Peers {
         };
 
         let request = async {
-            let (mut client, peer) = dial.connect().await?;
+            let (mut client, peer) = dial.connect_to_peer().await?;
             let response = client.meta(wire::MetaRequest { body }).await;
             let response = response.map_err(|status| status_to_peer_error(&status, address.to_owned()))?;
             Ok((peer, response.into_inner().body))
@@ -401,7 +403,7 @@ impl Peers {
         .await
     }
 
-    /// Makes a call on a separate HTTP/2 stream. Dropping the future resets the stream.
+    /// Makes a gRPC call to `node` on its own HTTP/2 stream. Dropping the future resets the stream.
     async fn call_on_new_stream<T, F>(
         &self,
         node: NodeId,
@@ -413,7 +415,7 @@ impl Peers {
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let peer = self.find_peer(node)?;
-        let lane = peer.lane(lane);
+        let lane = peer.lane_handle(lane);
 
         let request = async {
             let client = lane.get_or_connect_client(timeout).await?;
@@ -426,7 +428,7 @@ impl Peers {
         Ok(result?.into_inner())
     }
 
-    fn malformed_error(&self, node: NodeId, what: Malformed) -> PeerError {
+    fn malformed_response_error(&self, node: NodeId, what: Malformed) -> PeerError {
         PeerError::Malformed { peer: self.describe_peer(node), what }
     }
 
@@ -441,7 +443,7 @@ impl Peers {
 
 /// Converts a gRPC status to the failure that the peer's service sent, or to a transport error.
 pub(crate) fn status_to_peer_error(status: &Status, peer: String) -> PeerError {
-    match status::from_status(status) {
+    match status::from_grpc_status(status) {
         Some(failure) => PeerError::Failed(failure),
         None if status.code() == tonic::Code::OutOfRange
             || status.code() == tonic::Code::ResourceExhausted =>
@@ -465,7 +467,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns the next part, or `None` once the sender has ended the stream.
+    /// Returns the next part of the snapshot, or `None` once the sender has ended the stream.
     pub async fn next_part(&mut self) -> Result<Option<Bytes>, PeerError> {
         let timed_out = || PeerError::Timeout { peer: self.peer.clone(), after: self.idle_timeout };
         let part =

@@ -1,4 +1,4 @@
-//! A rate limiter, in bytes per second, for work that may wait.
+//! A rate limiter, in bytes per second, for transfers that can be delayed, such as snapshots.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl RateLimiter {
     }
 
     /// Waits until `bytes` more bytes may be sent.
-    pub(crate) async fn acquire(&self, bytes: usize) {
+    pub(crate) async fn wait_to_send(&self, bytes: usize) {
         self.acquired_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if let Some(send_at) = self.reserve_send_time(bytes, Instant::now()) {
             tokio::time::sleep_until(send_at).await;

@@ -28,7 +28,7 @@ use crate::peers::{Peers, status_to_peer_error};
 use crate::service::ReadRequirement;
 use crate::wire;
 
-/// The number of parts of a select that are read ahead.
+/// The number of response parts that a remote select reads ahead of its consumer.
 const PARTS_AHEAD: usize = 2;
 /// How often a waiting call checks whether its query was stopped.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -36,7 +36,7 @@ const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for a replica's response before querying another replica as well.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
-/// A shard's replicas on other nodes.
+/// A series source that reads a shard from its replicas on other nodes.
 #[derive(Clone, Debug)]
 pub struct RemoteReplica {
     peers: Arc<Peers>,
@@ -92,7 +92,7 @@ impl RemoteReplica {
         }
     }
 
-    fn malformed_failure(&self, what: Malformed) -> Failure {
+    fn malformed_response_failure(&self, what: Malformed) -> Failure {
         let nodes =
             self.nodes.iter().map(|node| self.peers.describe_peer(*node)).collect::<Vec<_>>().join(" or ");
         PeerError::Malformed { peer: nodes, what }.into()
@@ -135,7 +135,8 @@ impl RemoteReplica {
                 failure = wait_for_cancellation(&task_budget) => Err(failure),
                 () = sender.closed() => return,
             };
-            // The caller may have stopped waiting.
+            // A send error is ignored, because the caller may have stopped waiting for the
+            // response.
             let _ = sender.send(response);
         });
 
@@ -149,15 +150,16 @@ impl RemoteReplica {
             series.labels.len() + series.exemplars.iter().map(|e| e.labels.len() + 40).sum::<usize>()
         };
         let exemplar_bytes: usize = response.exemplars.iter().map(series_bytes).sum();
-        budget.count_received((text_bytes + label_set_bytes + exemplar_bytes) as u64);
+        budget.count_received_bytes((text_bytes + label_set_bytes + exemplar_bytes) as u64);
         Ok(response)
     }
 }
 
-/// Waits until the query must stop, and returns the reason.
+/// Waits until the query's budget check fails, for example on cancellation, and returns that
+/// failure.
 async fn wait_for_cancellation(budget: &QueryBudget) -> Failure {
     loop {
-        if let Err(failure) = budget.check() {
+        if let Err(failure) = budget.check_may_continue() {
             return failure;
         }
         tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
@@ -166,14 +168,19 @@ async fn wait_for_cancellation(budget: &QueryBudget) -> Failure {
 
 impl SeriesSource for RemoteReplica {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        request.budget.check()?;
+        request.budget.check_may_continue()?;
         let call = wire::SelectRequest {
             replica: Some(self.to_wire_replica()),
             selector: Some(to_wire_selector(request)),
         };
         let (sender, parts) = mpsc::channel(PARTS_AHEAD);
         let budget = Arc::clone(&request.budget);
-        self.peers.data_runtime().spawn(read_ahead(self.clone(), call, Arc::clone(&budget), sender));
+        self.peers.data_runtime().spawn(prefetch_select_parts(
+            self.clone(),
+            call,
+            Arc::clone(&budget),
+            sender,
+        ));
         Ok(Box::new(RemoteSeries { replica: self, budget, parts, part: Bytes::new(), is_finished: false }))
     }
 
@@ -186,7 +193,7 @@ impl SeriesSource for RemoteReplica {
             limit,
         )?;
         let sets = response.label_sets.iter().map(|set| decode_labels(set));
-        sets.collect::<Result<_, _>>().map_err(|error| self.malformed_failure(error))
+        sets.collect::<Result<_, _>>().map_err(|error| self.malformed_response_failure(error))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
@@ -229,13 +236,12 @@ impl SeriesSource for RemoteReplica {
         let decode_exemplar = |e: wire::Exemplar| -> Result<Exemplar, Malformed> {
             Ok(Exemplar { labels: decode_labels(&e.labels)?, value: e.value, timestamp: e.timestamp })
         };
-        let decode_series = |decode_series: wire::SeriesExemplars| -> Result<SeriesExemplars, Malformed> {
-            let exemplars =
-                decode_series.exemplars.into_iter().map(decode_exemplar).collect::<Result<_, _>>()?;
-            Ok(SeriesExemplars { labels: decode_labels(&decode_series.labels)?, exemplars })
+        let decode_series = |series: wire::SeriesExemplars| -> Result<SeriesExemplars, Malformed> {
+            let exemplars = series.exemplars.into_iter().map(decode_exemplar).collect::<Result<_, _>>()?;
+            Ok(SeriesExemplars { labels: decode_labels(&series.labels)?, exemplars })
         };
         let decoded = response.exemplars.into_iter().map(decode_series).collect::<Result<_, _>>();
-        decoded.map_err(|error| self.malformed_failure(error))
+        decoded.map_err(|error| self.malformed_response_failure(error))
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
@@ -264,9 +270,9 @@ impl SeriesSource for RemoteReplica {
     }
 }
 
-/// Reads the parts of a select into `parts` until the stream ends or fails, or the receiver is
-/// dropped.
-async fn read_ahead(
+/// Forwards the response parts of a remote select to the `parts` channel until the stream ends or
+/// fails, or the receiver is dropped.
+async fn prefetch_select_parts(
     replica: RemoteReplica,
     call: wire::SelectRequest,
     budget: Arc<QueryBudget>,
@@ -292,7 +298,7 @@ async fn read_ahead(
         let peer = replica.peers.describe_peer(node);
         while let Some(part) = next {
             let len = part.series.len() as u64;
-            budget.count_received(len);
+            budget.count_received_bytes(len);
             if let Err(failure) = budget.charge_memory(len) {
                 budget.release_memory(len);
                 return Err(failure);
@@ -317,7 +323,7 @@ async fn read_ahead(
         () = parts.closed() => return,
     };
     if let Err(failure) = result {
-        // The reader may have been dropped.
+        // A send error is ignored, because the series iterator may have been dropped.
         let _ = parts.send(Err(failure)).await;
     }
 }
@@ -338,11 +344,11 @@ impl SeriesIter for RemoteSeries<'_> {
         loop {
             if !self.part.is_empty() {
                 let mut remaining: &[u8] = &self.part;
-                let is_complete = series::decode(&mut remaining, is_continuation, out);
+                let is_complete = series::decode_records(&mut remaining, is_continuation, out);
                 let used = self.part.len() - remaining.len();
                 let _ = self.part.split_to(used);
                 self.budget.release_memory(used as u64);
-                if is_complete.map_err(|error| self.replica.malformed_failure(error))? {
+                if is_complete.map_err(|error| self.replica.malformed_response_failure(error))? {
                     return Ok(true);
                 }
                 is_continuation = true;
@@ -351,7 +357,7 @@ impl SeriesIter for RemoteSeries<'_> {
             if self.is_finished {
                 return Ok(false);
             }
-            self.budget.check()?;
+            self.budget.check_may_continue()?;
             match self.parts.blocking_recv() {
                 Some(Ok(part)) => self.part = part,
                 Some(Err(failure)) => {
@@ -362,7 +368,7 @@ impl SeriesIter for RemoteSeries<'_> {
                     self.is_finished = true;
                     if is_continuation {
                         let error = Malformed("a select ended in the middle of a series");
-                        return Err(self.replica.malformed_failure(error));
+                        return Err(self.replica.malformed_response_failure(error));
                     }
                     return Ok(false);
                 }

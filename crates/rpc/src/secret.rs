@@ -103,14 +103,14 @@ impl Secret {
         Self::from_file(file)
     }
 
-    /// Returns an empty secret, with which the handshake authenticates nothing. Meant for nodes
-    /// that listen only on loopback.
-    pub fn none() -> Self {
+    /// Returns an empty secret, with which the handshake does not authenticate peers. Meant for
+    /// nodes that listen only on loopback.
+    pub fn unauthenticated() -> Self {
         Self::from_parts(vec![Key::new(b"")], None, None)
     }
 
-    /// Reloads the file if it has changed, and returns whether it had. On an error the previous
-    /// secret stays in use, and the next call retries. Blocks on the file system.
+    /// Reloads the secret file if it has changed, and returns whether it had. On an error the
+    /// previous secret stays in use, and the next call retries. Blocks on the file system.
     pub fn reload_if_changed(&self) -> Result<bool, SetupError> {
         let Some(file) = &self.0.file else { return Ok(false) };
         let mut loaded_stamp = self.0.loaded_stamp.lock();
@@ -128,7 +128,7 @@ impl Secret {
         self.0.file.is_some()
     }
 
-    pub(crate) fn keys(&self) -> Arc<Vec<Key>> {
+    pub(crate) fn valid_keys(&self) -> Arc<Vec<Key>> {
         self.0.keys.load_full()
     }
 
@@ -188,17 +188,20 @@ mod tests {
     use super::*;
 
     fn secret_ids(secret: &Secret) -> Vec<SecretId> {
-        secret.keys().iter().map(|key| key.id).collect()
+        secret.valid_keys().iter().map(|key| key.id).collect()
     }
 
     #[test]
     fn only_an_empty_line_separates_secrets() {
-        let one = Secret::new(b"  a secret of 16+ bytes\n").unwrap();
-        assert_eq!(secret_ids(&one), secret_ids(&Secret::new(b"a secret of 16+ bytes").unwrap()));
+        let single_secret = Secret::new(b"  a secret of 16+ bytes\n").unwrap();
+        assert_eq!(secret_ids(&single_secret), secret_ids(&Secret::new(b"a secret of 16+ bytes").unwrap()));
         assert_eq!(secret_ids(&Secret::new(b"a secret of two\nlines that is one").unwrap()).len(), 1);
 
-        let two = Secret::new(b"a secret of 16+ bytes\r\n \n\nanother one of 16+ bytes\n\n").unwrap();
-        assert_eq!((secret_ids(&two).len(), secret_ids(&two)[0]), (2, secret_ids(&one)[0]));
+        let two_secrets = Secret::new(b"a secret of 16+ bytes\r\n \n\nanother one of 16+ bytes\n\n").unwrap();
+        assert_eq!(
+            (secret_ids(&two_secrets).len(), secret_ids(&two_secrets)[0]),
+            (2, secret_ids(&single_secret)[0])
+        );
 
         for (text, expected_error) in [
             (&b"short\n"[..], "has 5 bytes, at least 16"),

@@ -52,7 +52,7 @@ pub struct Tls {
     loaded_stamps: Mutex<Option<[FileStamp; 3]>>,
 }
 
-/// The TLS configurations built from one version of the files.
+/// The client and server TLS configurations built from one version of the PEM files.
 pub(crate) struct LoadedTls {
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) client: Arc<ClientConfig>,
@@ -60,7 +60,8 @@ pub(crate) struct LoadedTls {
     expires_at: i64,
 }
 
-/// The file metadata that is compared to detect a change.
+/// The metadata of a certificate, key or secret file that is compared to detect a change to the
+/// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileStamp {
     modified: Option<SystemTime>,
@@ -83,9 +84,9 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Loads the files. Fails if one is missing or does not match the others, or if `cluster_name`
-    /// is not a valid DNS name for a certificate.
-    pub fn load(files: TlsFiles, cluster_name: &str) -> Result<Arc<Self>, SetupError> {
+    /// Loads the certificate, key and CA files. Fails if a file is missing or does not match the
+    /// others, or if `cluster_name` is not a valid DNS name for a certificate.
+    pub fn from_files(files: TlsFiles, cluster_name: &str) -> Result<Arc<Self>, SetupError> {
         let cluster = ServerName::try_from(cluster_name.to_owned()).ok();
         let cluster = cluster.filter(|name| matches!(name, ServerName::DnsName(_))).ok_or_else(|| {
             SetupError::new(
@@ -94,16 +95,17 @@ impl Tls {
             )
         })?;
 
-        let loaded_stamps = read_file_stamps(&files).ok();
+        let loaded_stamps = read_tls_file_metadata(&files).ok();
         let current = ArcSwap::from_pointee(load_tls_files(&files)?);
         Ok(Arc::new(Self { files, cluster, current, loaded_stamps: Mutex::new(loaded_stamps) }))
     }
 
-    /// Reloads the files if they have changed, and returns whether they had. On an error the
-    /// previous certificates stay in use, and the next call retries. Blocks on the file system.
+    /// Reloads the certificate, key and CA files if they have changed, and returns whether they
+    /// had. On an error the previous certificates stay in use, and the next call retries. Blocks on
+    /// the file system.
     pub fn reload_if_changed(&self) -> Result<bool, SetupError> {
         let mut loaded_stamps = self.loaded_stamps.lock();
-        let current_stamps = read_file_stamps(&self.files)?;
+        let current_stamps = read_tls_file_metadata(&self.files)?;
         if *loaded_stamps == Some(current_stamps) {
             return Ok(false);
         }
@@ -112,7 +114,7 @@ impl Tls {
         Ok(true)
     }
 
-    pub(crate) fn current(&self) -> Arc<LoadedTls> {
+    pub(crate) fn current_configs(&self) -> Arc<LoadedTls> {
         self.current.load_full()
     }
 
@@ -122,7 +124,7 @@ impl Tls {
         self.current.load().expires_at
     }
 
-    /// The name that servers' certificates must have.
+    /// Returns the DNS name that a peer's server certificate must contain: the cluster name.
     pub(crate) fn server_name(&self) -> ServerName<'static> {
         self.cluster.clone()
     }
@@ -136,7 +138,7 @@ impl Tls {
     }
 }
 
-fn read_file_stamps(files: &TlsFiles) -> Result<[FileStamp; 3], SetupError> {
+fn read_tls_file_metadata(files: &TlsFiles) -> Result<[FileStamp; 3], SetupError> {
     Ok([
         FileStamp::from_path(&files.cert)?,
         FileStamp::from_path(&files.key)?,
@@ -189,7 +191,8 @@ fn load_tls_files(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
         .with_single_cert(chain.clone(), key.clone_key())
         .map_err(|error| SetupError::new(path_text(&files.cert), &error))?;
     server.alpn_protocols = vec![ALPN.to_vec()];
-    // A resumed session would skip certificate verification.
+    // TLS session resumption is disabled, because a resumed session would skip certificate
+    // verification.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
 

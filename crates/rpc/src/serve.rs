@@ -53,8 +53,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 struct PendingHandshakes(VecDeque<(IpAddr, AbortHandle)>);
 
 impl PendingHandshakes {
-    /// At the limit, aborts the oldest handshake of the address with the most. Returns whether one
-    /// was aborted.
+    /// If `MAX_PENDING_HANDSHAKES` is reached, aborts the oldest handshake of the IP address that
+    /// has the most pending handshakes. Returns whether a handshake was aborted.
     fn evict_if_full(&mut self) -> bool {
         self.0.retain(|(_, handshake)| !handshake.is_finished());
         if self.0.len() < MAX_PENDING_HANDSHAKES {
@@ -85,7 +85,7 @@ struct RejectionLog {
 /// The configuration of the peer port.
 #[derive(Clone, Debug)]
 pub struct ServeConfig {
-    /// How long TLS and handshake may take. Default 3 s.
+    /// The timeout for the TLS and peer handshakes of an incoming connection. Default 3 s.
     pub handshake_timeout: Duration,
     /// The maximum number of open connections. Default 1024.
     pub max_connections: usize,
@@ -141,7 +141,7 @@ struct ServerState {
 
 /// Serves peers on `listener` until the returned handle is dropped. Connections of the control lane
 /// run on Raft's runtime.
-pub fn serve(
+pub fn serve_peers(
     listener: TcpListener,
     service: Arc<dyn PeerService>,
     local_identity: LocalIdentity,
@@ -196,8 +196,8 @@ async fn accept_connections(listener: TcpListener, server: Arc<ServerState>) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // For example, out of file descriptors. Other connections may close during the
-                // delay.
+                // Accepting fails, for example, when file descriptors run out. Wait before
+                // retrying, so that other connections can close and free some.
                 tracing::warn!(%error, "failed to accept a peer connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
@@ -260,7 +260,7 @@ impl ServerState {
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
             Some(tls) => {
-                let acceptor = TlsAcceptor::from(Arc::clone(&tls.current().server));
+                let acceptor = TlsAcceptor::from(Arc::clone(&tls.current_configs().server));
                 let stream = acceptor.accept(stream).await.map_err(|error| ("tls", error.to_string()))?;
                 tls.verify_client_name(stream.get_ref().1.peer_certificates())
                     .map_err(|reason| ("certificate", reason))?;
@@ -331,7 +331,8 @@ impl ServerState {
                 reason = self.wait_until_unauthorized(node, secret) => {
                     tracing::info!(node = self.service.node_name(node), %reason, "closing a peer's connection");
                 }
-                // An error means that the server handle was dropped.
+                // `wait_for` fails if the server handle was dropped, which also closes the
+                // connection.
                 _ = close.wait_for(|closed| *closed) => {}
             }
 

@@ -26,14 +26,14 @@ pub enum ReadRejection {
 /// How up to date a replica must be before it serves a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadRequirement {
-    /// The replica has applied this entry of the shard's log. With a read index, the read is
-    /// linearizable.
+    /// The replica must have applied this entry of the shard's log. If the entry is a read index,
+    /// the read is linearizable.
     Applied(LogIndex),
-    /// The replica has had contact with its leader within this time.
+    /// The replica must have had contact with its leader within this duration.
     MaxStaleness(Duration),
 }
 
-/// Sends one part of a snapshot. Returns `false` if the receiver has disconnected.
+/// A callback that sends one part of a snapshot. Returns `false` if the receiver has disconnected.
 pub type SnapshotPartSink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
 
 /// Passes the parts of a snapshot to a sink in order, until the end, a failure, or the sink returns
@@ -46,7 +46,7 @@ pub type SnapshotParts = Box<dyn FnOnce(&mut SnapshotPartSink<'_>) -> Result<(),
 pub enum AdmissionKind {
     /// Raft messages, which a newly joined node may send before this node has learned of it.
     Raft,
-    /// Writes, reads, query fragments and snapshots.
+    /// Calls that access stored data: writes, reads, query fragments and snapshots.
     Data,
 }
 
@@ -97,11 +97,11 @@ pub trait PeerService: Send + Sync + 'static {
         QueryBudget::new(limits.memory_bytes)
     }
 
-    /// Evaluates a plan fragment, which carries its own deadline, and returns the partial result.
-    /// Both are opaque to this crate.
+    /// Evaluates a query plan fragment, which carries its own deadline, and returns the partial
+    /// result. The fragment and the result are opaque to this crate.
     fn evaluate_fragment(&self, from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
-    /// Handles a request about the cluster (joining, status, settings, commands for the meta
+    /// Handles a cluster management request (joining, status, settings, commands for the meta
     /// group). The body is opaque to this crate.
     fn handle_meta_request(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 

@@ -1,4 +1,5 @@
-//! Tests of the hand-written encodings: round trips are bit-exact, and garbage is an error.
+//! Tests of the hand-written wire encodings: round trips are bit-exact, and malformed input is an
+//! error.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -102,7 +103,7 @@ prop_compose! {
             tenant: tenant.map(|name| TenantId::new(&name).unwrap()),
             epoch: Epoch(epoch),
             incarnation,
-            known_check,
+            known_series_checksum: known_check,
             scrape: scrape.map(|(target, timestamp)| ScrapeMark { target, timestamp }),
             token: token.map(|(bucket, epoch, due)| FencingToken { bucket, epoch, due }),
             min_timestamp,
@@ -151,7 +152,7 @@ prop_compose! {
 }
 
 /// Formats the contents of a batch, with floats as bits, for exact comparison.
-fn comparable_text(batch: &ShardBatch) -> String {
+fn format_batch_for_comparison(batch: &ShardBatch) -> String {
     let bits: Vec<_> = batch.samples.iter().map(|s| (s.timestamp, s.value.to_bits())).collect();
     let exemplars: Vec<_> =
         batch.exemplars.iter().map(|(n, e)| (n, &e.labels, e.value.to_bits(), e.timestamp)).collect();
@@ -161,7 +162,7 @@ fn comparable_text(batch: &ShardBatch) -> String {
         batch.tenant,
         batch.epoch,
         batch.incarnation,
-        batch.known_check,
+        batch.known_series_checksum,
         batch.series,
         batch.ends,
         batch.untracked,
@@ -181,7 +182,7 @@ proptest! {
     fn batches_round_trip(original in arb_batch()) {
         let bytes = batch::encode(&original);
         let decoded = batch::decode(&bytes).unwrap();
-        prop_assert_eq!(comparable_text(&decoded), comparable_text(&original));
+        prop_assert_eq!(format_batch_for_comparison(&decoded), format_batch_for_comparison(&original));
         for ((_, a), (_, b)) in decoded.histograms.iter().zip(&original.histograms) {
             prop_assert!(a.is_bitwise_equal(b));
         }
@@ -202,8 +203,8 @@ proptest! {
     fn decoding_garbage_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         let _ = batch::decode(&bytes);
         let _ = report::decode(&bytes);
-        let _ = series::decode(&mut &*bytes, false, &mut SeriesData::default());
-        let _ = series::decode(&mut &*bytes, true, &mut SeriesData::default());
+        let _ = series::decode_records(&mut &*bytes, false, &mut SeriesData::default());
+        let _ = series::decode_records(&mut &*bytes, true, &mut SeriesData::default());
         if let Some(first) = bytes.first_mut() {
             *first = 1;
         }
@@ -272,13 +273,14 @@ exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
         }
         originals.push(data);
 
-        // One record per part is the worst case.
+        // Encode one record per response part, which is the most fragmented form that the decoder
+        // can receive.
         let mut parts = Vec::new();
         for data in &originals {
             let mut from = Some(0);
             while let Some(start) = from {
                 let mut part = Vec::new();
-                from = series::encode(data, start, &mut part);
+                from = series::encode_record(data, start, &mut part);
                 parts.push(part);
             }
         }
@@ -289,7 +291,7 @@ exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
             let mut is_continuation = false;
             loop {
                 let mut part: &[u8] = parts.next().unwrap();
-                let is_complete = series::decode(&mut part, is_continuation, &mut decoded).unwrap();
+                let is_complete = series::decode_records(&mut part, is_continuation, &mut decoded).unwrap();
                 prop_assert!(part.is_empty());
                 if is_complete {
                     break;
@@ -312,8 +314,8 @@ exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
 
 #[test]
 fn oversized_count_is_rejected_before_allocating() {
-    // Version 1, no flags, a zeroed header, then a count of four billion series with no data after
-    // it.
+    // An encoded batch with version 1, no flags, a zeroed header, and a count of four billion
+    // series with no data after it.
     let mut bytes = vec![1, 0, 0, 0];
     bytes.extend_from_slice(&[0; 16]);
     bytes.extend_from_slice(&[0, 0]);

@@ -97,7 +97,7 @@ async fn snapshot_arrives_complete_or_reports_a_failure() {
     );
 }
 
-fn select_request(budget: &Arc<QueryBudget>) -> SelectRequest {
+fn select_all_hosts_request(budget: &Arc<QueryBudget>) -> SelectRequest {
     SelectRequest {
         tenant: TenantId::anonymous(),
         matchers: vec![Matcher::new("instance", model::MatchOp::Regex, "host-.*").unwrap()],
@@ -108,7 +108,7 @@ fn select_request(budget: &Arc<QueryBudget>) -> SelectRequest {
 
 fn read_all_series(source: &dyn SeriesSource, budget: &Arc<QueryBudget>) -> Vec<SeriesData> {
     let mut series = Vec::new();
-    let mut iter = source.select(&select_request(budget)).unwrap();
+    let mut iter = source.select(&select_all_hosts_request(budget)).unwrap();
     let mut data = SeriesData::default();
     while iter.next_series(&mut data).unwrap() {
         series.push(data.clone());
@@ -161,7 +161,7 @@ async fn a_remote_replica_reads_like_a_local_one() {
             budget.peak_bytes()
         );
 
-        let request = select_request(&budget);
+        let request = select_all_hosts_request(&budget);
         assert_eq!(remote.series(&request, 10).unwrap().len(), 10);
         assert_eq!(remote.label_names(&request, 0).unwrap(), local.label_names(&request, 0).unwrap());
         assert_eq!(
@@ -177,12 +177,12 @@ async fn a_remote_replica_reads_like_a_local_one() {
 
         // Exceeding a small budget fails the query but keeps the connection open.
         let small = QueryBudget::new(1000);
-        let mut iter = remote.select(&select_request(&small)).unwrap();
+        let mut iter = remote.select(&select_all_hosts_request(&small)).unwrap();
         let failure = iter.next_series(&mut SeriesData::default()).unwrap_err();
         assert_eq!(failure.code, Code::TooMany, "{failure}");
 
         let cancelled = QueryBudget::unlimited();
-        let mut iter = remote.select(&select_request(&cancelled)).unwrap();
+        let mut iter = remote.select(&select_all_hosts_request(&cancelled)).unwrap();
         assert!(iter.next_series(&mut SeriesData::default()).unwrap());
         cancelled.cancel();
         let failure_code = loop {
@@ -194,8 +194,10 @@ async fn a_remote_replica_reads_like_a_local_one() {
         };
         assert_eq!(failure_code, Some(Code::Cancelled));
 
-        let missing =
-            missing_shard.select(&select_request(&budget)).unwrap().next_series(&mut SeriesData::default());
+        let missing = missing_shard
+            .select(&select_all_hosts_request(&budget))
+            .unwrap()
+            .next_series(&mut SeriesData::default());
         assert_eq!(missing.unwrap_err().code, Code::NotFound);
     };
     tokio::task::spawn_blocking(compare).await.unwrap();
@@ -223,12 +225,13 @@ async fn wait_until(condition: impl Fn() -> bool) {
     tokio::time::timeout(TIMEOUT, wait).await.expect("the condition came true in time");
 }
 
-async fn wait_until_reachable(a: &Node, to: NodeId) {
+async fn wait_until_reachable(caller: &Node, target: NodeId) {
     let wait = async {
         loop {
             let call_timeout = Duration::from_millis(200);
-            if a.peers
-                .send_raft_message(to, Lane::Data, 1, Bytes::from_static(b"x"), false, call_timeout)
+            if caller
+                .peers
+                .send_raft_message(target, Lane::Data, 1, Bytes::from_static(b"x"), false, call_timeout)
                 .await
                 .is_ok()
             {
@@ -253,7 +256,7 @@ async fn timed_restarted_peer_is_reachable_at_its_old_and_at_a_new_address() {
         a.peers.send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"x"), false, TIMEOUT).await;
     assert!(failed.is_err() && started.elapsed() < Duration::from_secs(3), "{failed:?}");
 
-    // The peer restarts at the same address.
+    // Restart the peer at the same address; the caller must reconnect to it.
     let mut listener = None;
     for _ in 0..100 {
         listener = TcpListener::bind(&address).await.ok();
@@ -262,11 +265,12 @@ async fn timed_restarted_peer_is_reachable_at_its_old_and_at_a_new_address() {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    b.serve(listener.expect("the port is free again"));
+    b.start_server(listener.expect("the port is free again"));
     wait_until_reachable(&a, b.id()).await;
 
-    // The peer moves to a new address.
-    b.serve(TcpListener::bind("127.0.0.1:0").await.unwrap());
+    // Restart the peer on a different port; it must be reachable once the caller has the new
+    // address.
+    b.start_server(TcpListener::bind("127.0.0.1:0").await.unwrap());
     assert_ne!(b.address, address);
     a.add_peer(&b);
     wait_until_reachable(&a, b.id()).await;
@@ -352,8 +356,8 @@ async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
 
     println!("slowest of 200 control calls beside {sent} MiB of data: {max_latency:?}");
     assert!(sent >= 64, "the data lane was full");
-    // 64 MiB were queued on the data lane throughout. On that lane, a control call would have
-    // waited for all of it.
+    // 64 MiB were queued on the data lane throughout, so a control call that shared that lane would
+    // have waited for all of those bytes.
     assert!(max_latency < Duration::from_millis(500), "a control call took {max_latency:?}");
 }
 
@@ -366,7 +370,7 @@ async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
 
     b.service.removed_node.store(a.id().0, Ordering::SeqCst);
     let rejection = Failure::unavailable("it was removed", Duration::from_secs(1));
-    // Calls are rejected immediately, even on an established connection.
+    // The removed node's calls are rejected immediately, even on an established connection.
     assert_eq!(call(Lane::Control).await, Err(PeerError::Failed(rejection.clone())));
     let written = a.peers.write_batch(b.id(), ShardId(1), &batch_with_series(1), TIMEOUT).await;
     assert_eq!(written.map(|_| ()), Err(PeerError::Failed(rejection.clone())));
@@ -384,7 +388,7 @@ async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
         "1 status"
     );
 
-    // A pending call fails when the connection is closed.
+    // Removing the node closes its connection, which fails the call that is pending on it.
     b.service.removed_node.store(0, Ordering::SeqCst);
     let waiting =
         a.peers.send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"sleep"), false, TIMEOUT);

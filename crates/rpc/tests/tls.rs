@@ -59,7 +59,7 @@ fn tls_file_paths(dir: &TempDir) -> TlsFiles {
 }
 
 fn tls_security(dir: &TempDir) -> Security {
-    Security { tls: Some(Tls::load(tls_file_paths(dir), "eu").unwrap()), ..plaintext_security() }
+    Security { tls: Some(Tls::from_files(tls_file_paths(dir), "eu").unwrap()), ..plaintext_security() }
 }
 
 /// Starts a node with a new certificate for `name`, issued by `signer`.
@@ -69,9 +69,9 @@ async fn start_tls_node(id: u64, signer: &Ca, trusted: &Ca, name: &str, expiry_y
     (Node::start(id, tls_security(&dir), EchoService::default()).await, dir)
 }
 
-async fn call_peer(a: &Node, b: &Node) -> Result<Bytes, PeerError> {
-    a.add_peer(b);
-    a.peers.send_meta_request(b.id(), Bytes::from_static(b"x"), TIMEOUT).await
+async fn call_peer(client: &Node, server: &Node) -> Result<Bytes, PeerError> {
+    client.add_peer(server);
+    client.peers.send_meta_request(server.id(), Bytes::from_static(b"x"), TIMEOUT).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +87,8 @@ async fn only_certificates_of_this_cluster_are_accepted() {
         ("another cluster of the same CA", &cluster_ca, "us", 4000),
         ("an expired certificate", &cluster_ca, "eu", 2021),
     ] {
-        // The node trusts the cluster's CA, so when it calls, only the server's check can fail.
+        // Node `c` trusts the cluster's CA, so when it is the client, only the server's check of
+        // its certificate can fail.
         let (c, _dir) = start_tls_node(3, signer, &cluster_ca, name, expiry_year).await;
         let as_server = call_peer(&a, &c).await;
         assert!(
@@ -109,10 +110,10 @@ async fn only_certificates_of_this_cluster_are_accepted() {
 fn errors_name_the_invalid_tls_file() {
     let dir = tempfile::tempdir().unwrap();
     let cluster_ca = generate_ca();
-    let load = |name: &str| Tls::load(tls_file_paths(&dir), name).map(|_| ()).unwrap_err().to_string();
+    let load = |name: &str| Tls::from_files(tls_file_paths(&dir), name).map(|_| ()).unwrap_err().to_string();
     assert!(load("eu").contains("cert.pem"));
     write_tls_files(dir.path(), &cluster_ca, &cluster_ca, "eu", 4000);
-    Tls::load(tls_file_paths(&dir), "eu").unwrap();
+    Tls::from_files(tls_file_paths(&dir), "eu").unwrap();
     assert!(load("not a DNS name!").contains("must be a DNS name"));
 
     std::fs::write(dir.path().join("key.pem"), KeyPair::generate().unwrap().serialize_pem()).unwrap();
@@ -123,10 +124,10 @@ fn errors_name_the_invalid_tls_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_renewed_under_load() {
-    let old = generate_ca();
-    let new = generate_ca();
-    let (a, dir_a) = start_tls_node(1, &old, &old, "eu", 4000).await;
-    let (b, dir_b) = start_tls_node(2, &old, &old, "eu", 4000).await;
+    let old_ca = generate_ca();
+    let new_ca = generate_ca();
+    let (a, dir_a) = start_tls_node(1, &old_ca, &old_ca, "eu", 4000).await;
+    let (b, dir_b) = start_tls_node(2, &old_ca, &old_ca, "eu", 4000).await;
     a.add_peer(&b);
 
     let peers = Arc::clone(&a.peers);
@@ -152,15 +153,15 @@ async fn certificates_are_renewed_under_load() {
         .expect("the old certificate is still in use");
 
     // Both nodes switch to a new CA. Open connections stay, and new ones use the new certificates.
-    write_tls_files(dir_a.path(), &new, &new, "eu", 4000);
-    write_tls_files(dir_b.path(), &new, &new, "eu", 4000);
+    write_tls_files(dir_a.path(), &new_ca, &new_ca, "eu", 4000);
+    write_tls_files(dir_b.path(), &new_ca, &new_ca, "eu", 4000);
     a.peers
         .send_meta_request_to_address(&b.address, Bytes::new(), TIMEOUT)
         .await
         .expect("both use the new certificates");
 
     // A node that still has a certificate from the old CA is rejected.
-    let (c, _dir) = start_tls_node(3, &old, &old, "eu", 4000).await;
+    let (c, _dir) = start_tls_node(3, &old_ca, &old_ca, "eu", 4000).await;
     assert!(call_peer(&c, &b).await.is_err());
 
     stop.store(true, Ordering::Relaxed);

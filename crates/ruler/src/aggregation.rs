@@ -8,8 +8,8 @@
 //! | `evaluate`, `history` | chooses the ranges of one evaluation |
 //! | `checkpoint`, `succession`, `relabeling` | progress and input summaries; the state that an edited aggregation inherits |
 //! | `sweep` | reads older inputs again, to find changes |
-//! | `fold`, `first_sample`, `renamed`, `sum` | inputs → values by interval |
-//! | `outputs` | values → changes of the stored outputs |
+//! | `fold`, `first_sample`, `renamed`, `sum` | aggregates the input samples into values by interval |
+//! | `outputs` | compares the values with the stored outputs and writes the changes |
 //! | `expiry` | which inputs `keep_input_for` may delete |
 //! | `store`, `run` | the interface to the cluster, and its implementation |
 
@@ -46,11 +46,12 @@ const DAY: i64 = 24 * HOUR;
 
 /// The file name that is shown for the rule groups of aggregations.
 const FILE: &str = "isobar.stream_aggregation";
-/// The name suffix of the series in which earlier versions stored the settled part of a total.
+/// The name suffix of the series in which earlier Isobar versions stored the part of a `total`
+/// output that late samples could no longer change.
 const SETTLED_SUFFIX: &str = ":settled";
-/// How long a total is still written after its last input sample, in ms, unless the aggregation
-/// interval is longer.
-const LINGER: i64 = 20 * MINUTE;
+/// How long a `total` output is still written after its last input sample, in ms, unless the
+/// aggregation interval is longer.
+const TOTAL_IDLE_TIMEOUT: i64 = 20 * MINUTE;
 
 /// An output function of an aggregation. All but `SumLast` are defined by VictoriaMetrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +106,7 @@ impl AggregationOutput {
         self.is_total() || matches!(self, Self::Increase | Self::IncreasePrometheus)
     }
 
-    fn needs_floats(self) -> bool {
+    fn requires_float_samples(self) -> bool {
         matches!(self, Self::Min | Self::Max | Self::Quantiles)
     }
 }
@@ -138,11 +139,12 @@ pub struct Aggregation {
     pub outputs: Vec<AggregationOutput>,
     /// The quantiles that [`AggregationOutput::Quantiles`] computes.
     pub quantiles: Vec<f64>,
-    /// How long after its end an interval is evaluated.
+    /// How long after the end of an aggregation interval its outputs are computed, in ms.
     pub delay: i64,
-    /// How late a sample may arrive and still count.
+    /// How late an input sample may arrive and still be aggregated, in ms.
     pub settle: i64,
-    /// Whether the configuration sets `settle`.
+    /// Whether `settle`, the allowed lateness of input samples, is set explicitly in the
+    /// configuration.
     pub is_settle_set: bool,
     /// After a gap longer than this, an input series counts as new.
     pub staleness_interval: i64,
@@ -151,10 +153,10 @@ pub struct Aggregation {
     pub max_initial_value: f64,
     /// The retention of the input series; 0 leaves their retention unchanged.
     pub keep_input_for: i64,
-    /// The [ids](Aggregation::id) of the other configured aggregations with the same suffix, which
-    /// are never treated as predecessors.
+    /// The [IDs](Aggregation::output_settings_hash) of the other configured aggregations with the
+    /// same output name suffix. They are never treated as earlier versions of this aggregation.
     pub siblings: Vec<String>,
-    /// The suffixes and ids of the aggregations whose outputs this one reads.
+    /// The output name suffixes and IDs of the aggregations whose outputs this one reads.
     pub upstream: Vec<(String, String)>,
 }
 
@@ -167,7 +169,7 @@ fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
 }
 
 /// Returns `false` if no series can match both selectors.
-fn may_overlap(a: &[Matcher], b: &[Matcher]) -> bool {
+fn selectors_may_overlap(a: &[Matcher], b: &[Matcher]) -> bool {
     let excludes = |exact: &[Matcher], others: &[Matcher]| {
         exact.iter().filter(|matcher| matcher.op() == MatchOp::Equal).any(|exact| {
             others.iter().any(|other| other.name() == exact.name() && !other.matches(exact.value()))
@@ -189,7 +191,7 @@ fn output_name_pattern() -> String {
 }
 
 /// Adds a matcher that excludes aggregation outputs, unless the selector has an exact metric name.
-fn exclude_outputs(matchers: &[Matcher]) -> Vec<Matcher> {
+fn exclude_aggregation_outputs(matchers: &[Matcher]) -> Vec<Matcher> {
     let no_output = || Matcher::new(METRIC_NAME, MatchOp::NotRegex, output_name_pattern()).ok();
     matchers.iter().cloned().chain(exact_metric_name(matchers).is_none().then(no_output).flatten()).collect()
 }
@@ -220,9 +222,9 @@ impl Aggregation {
         )
     }
 
-    /// Returns a hash of the settings that determine the outputs. The stored state is keyed by it,
-    /// and therefore survives edits of other settings.
-    pub fn id(&self) -> String {
+    /// Returns the aggregation's ID: a hash of the settings that determine the outputs. The stored
+    /// state is keyed by it, and therefore survives edits of other settings.
+    pub fn output_settings_hash(&self) -> String {
         let selectors = Vec::from_iter(self.selectors.iter().map(|(text, _)| text));
         let outputs = Vec::from_iter(self.outputs.iter().map(|output| output.name()));
         hex_hash(
@@ -239,8 +241,10 @@ impl Aggregation {
         )
     }
 
-    /// Its part of [`Group::content_digest`], as earlier versions compute it. Nodes compare the rest by [`Self::id`].
-    pub(crate) fn comparable_text(&self) -> String {
+    /// Returns this aggregation's contribution to [`Group::content_digest`], in the form that
+    /// earlier Isobar versions compute. Nodes compare the other settings by
+    /// [`Self::output_settings_hash`].
+    pub(crate) fn content_digest_text(&self) -> String {
         const EARLIER_DEFAULT_SETTLE: i64 = 15 * MINUTE;
         let settle = if self.is_settle_set { self.settle } else { EARLIER_DEFAULT_SETTLE };
         format!("{settle} {}", self.staleness_interval)
@@ -248,21 +252,21 @@ impl Aggregation {
 
     /// Returns the selectors of the input series.
     pub fn input_selectors(&self) -> Vec<Vec<Matcher>> {
-        self.selectors.iter().map(|(_, matchers)| exclude_outputs(matchers)).collect()
+        self.selectors.iter().map(|(_, matchers)| exclude_aggregation_outputs(matchers)).collect()
     }
 
-    fn has_totals(&self) -> bool {
+    fn has_total_outputs(&self) -> bool {
         self.outputs.iter().any(|output| output.is_total())
     }
 
-    fn linger_ms(&self) -> i64 {
-        LINGER.max(self.interval)
+    fn total_idle_timeout_ms(&self) -> i64 {
+        TOTAL_IDLE_TIMEOUT.max(self.interval)
     }
 
-    /// Returns how far before a range its inputs are read: far enough to detect the totals that end
-    /// in the range.
+    /// Returns how far before a time range its input samples are read, in ms: far enough to detect
+    /// the `total` outputs that go idle within the range.
     fn lookback_ms(&self) -> i64 {
-        self.linger_ms() + self.interval
+        self.total_idle_timeout_ms() + self.interval
     }
 
     /// Rounds `time` down to the end of the last complete interval.
@@ -310,7 +314,7 @@ impl Aggregation {
 
     /// Returns whether relabeling gives an output the metric name of its input, as far as the
     /// configuration shows.
-    pub fn restores_input_name(&self) -> bool {
+    pub fn output_reuses_input_name(&self) -> bool {
         self.selectors.iter().any(|(_, matchers)| {
             let input =
                 Labels::empty().with_label(METRIC_NAME, exact_metric_name(matchers).unwrap_or("metric"));

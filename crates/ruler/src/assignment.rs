@@ -18,12 +18,13 @@ const NODE_GROUPS_PREFIX: &str = "has/";
 /// A node that evaluates rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The node id.
+    /// The ID of the node in the cluster.
     pub node: u64,
-    /// Distinguishes this run of the node's process from earlier and later runs.
-    pub life: u64,
+    /// The node's incarnation, which distinguishes this run of its process from earlier and later
+    /// runs.
+    pub incarnation: u64,
     /// The time since which the node has been live, in ms.
-    pub since: i64,
+    pub live_since: i64,
 }
 
 /// The evaluation progress of a rule group, as recorded in the coordination store.
@@ -35,17 +36,18 @@ pub(crate) struct Progress {
     pub(crate) node: u64,
     /// The incarnation of the node that claimed the evaluation.
     pub(crate) incarnation: u64,
-    /// Whether the evaluation is known to be complete. A later claim also implies that.
+    /// Whether the claimed evaluation is recorded as complete. A claim of a later evaluation time
+    /// also implies that it is complete.
     pub(crate) is_done: bool,
 }
 
 impl Progress {
     pub(crate) fn new(eval_time: i64, claimant: Peer) -> Self {
-        Self { eval_time, node: claimant.node, incarnation: claimant.life, is_done: false }
+        Self { eval_time, node: claimant.node, incarnation: claimant.incarnation, is_done: false }
     }
 
     pub(crate) fn is_claimed_by(&self, peer: Peer) -> bool {
-        (self.node, self.incarnation) == (peer.node, peer.life)
+        (self.node, self.incarnation) == (peer.node, peer.incarnation)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -71,13 +73,13 @@ pub(crate) fn progress_key(group: u128) -> String {
 
 /// The live nodes that evaluate rules, and the groups that each has loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Roster {
+pub(crate) struct RulerMembership {
     peers: Vec<Peer>,
     groups_by_node: BTreeMap<u64, HashSet<u64>>,
 }
 
-impl Roster {
-    pub(crate) fn read(coordination: &dyn CoordinationStore) -> Result<Self, Failure> {
+impl RulerMembership {
+    pub(crate) fn read_from_store(coordination: &dyn CoordinationStore) -> Result<Self, Failure> {
         let mut groups_by_node = BTreeMap::new();
         for (key, value) in coordination.list_prefix(NODE_GROUPS_PREFIX)? {
             let node =
@@ -94,7 +96,7 @@ impl Roster {
     }
 
     /// Returns the node that evaluates `group`, or `None` if no live node has loaded it.
-    pub(crate) fn owner(&self, group: u128) -> Option<&Peer> {
+    pub(crate) fn group_owner(&self, group: u128) -> Option<&Peer> {
         self.peers
             .iter()
             .filter(|peer| self.node_has_group(peer.node, group))
@@ -103,7 +105,8 @@ impl Roster {
 
     /// Returns whether `candidate`, in this incarnation, owns `group`.
     pub(crate) fn is_owned_by(&self, group: u128, candidate: Peer) -> bool {
-        self.owner(group).is_some_and(|peer| (peer.node, peer.life) == (candidate.node, candidate.life))
+        self.group_owner(group)
+            .is_some_and(|peer| (peer.node, peer.incarnation) == (candidate.node, candidate.incarnation))
     }
 
     fn node_has_group(&self, node: u64, group: u128) -> bool {
@@ -112,7 +115,7 @@ impl Roster {
 
     /// Returns whether some live node has loaded `group`.
     pub(crate) fn has_owner(&self, group: u128) -> bool {
-        self.owner(group).is_some()
+        self.group_owner(group).is_some()
     }
 
     /// Returns whether the node incarnation that claimed `progress` is still live.
@@ -120,10 +123,10 @@ impl Roster {
         self.peers.iter().any(|peer| progress.is_claimed_by(*peer))
     }
 
-    /// Returns since when the oldest peer has been live, in ms. No current peer has observed the
-    /// time before that.
+    /// Returns the time since which the longest-running node has been live, in ms. No live node has
+    /// observed the cluster before that time.
     pub(crate) fn earliest_live_since(&self) -> i64 {
-        self.peers.iter().map(|peer| peer.since).min().unwrap_or(i64::MAX)
+        self.peers.iter().map(|peer| peer.live_since).min().unwrap_or(i64::MAX)
     }
 }
 
@@ -134,10 +137,10 @@ pub(crate) fn encode_node_groups(node: u64, groups: impl Iterator<Item = u128>) 
     (format!("{NODE_GROUPS_PREFIX}{node:016x}"), groups.into_iter().flat_map(u64::to_le_bytes).collect())
 }
 
-/// Returns the rendezvous hashing weight. It spreads groups evenly, and moves only the groups of a
-/// node that joins or leaves.
+/// Returns the rendezvous hashing weight of `node` for `group`. This hashing spreads groups evenly,
+/// and moves only the groups of a node that joins or leaves.
 fn rendezvous_weight(group: u128, node: u64) -> u64 {
-    // The last step of splitmix64.
+    // Mixes the bits with the finalizer of SplitMix64.
     let mut mixed = (group as u64) ^ node.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -148,37 +151,38 @@ fn rendezvous_weight(group: u128, node: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn test_roster(nodes: std::ops::Range<u64>, groups: u64) -> Roster {
-        let peers = nodes.clone().map(|node| Peer { node, life: 7, since: 100 - node as i64 }).collect();
-        Roster { peers, groups_by_node: nodes.map(|node| (node, (0..groups).collect())).collect() }
+    fn membership_with_nodes(nodes: std::ops::Range<u64>, groups: u64) -> RulerMembership {
+        let peers =
+            nodes.clone().map(|node| Peer { node, incarnation: 7, live_since: 100 - node as i64 }).collect();
+        RulerMembership { peers, groups_by_node: nodes.map(|node| (node, (0..groups).collect())).collect() }
     }
 
     #[test]
     fn groups_are_spread_evenly_and_only_those_of_a_lost_node_move() {
-        let three = test_roster(0..3, 3000);
-        let two = test_roster(0..2, 3000);
+        let three = membership_with_nodes(0..3, 3000);
+        let two = membership_with_nodes(0..2, 3000);
         let mut counts = [0; 3];
         for group in 0..3000 {
-            let owner = three.owner(group).unwrap();
+            let owner = three.group_owner(group).unwrap();
             counts[owner.node as usize] += 1;
             if owner.node != 2 {
-                assert_eq!(two.owner(group), Some(owner));
+                assert_eq!(two.group_owner(group), Some(owner));
             }
         }
 
         assert!(counts.iter().all(|count| (900..1100).contains(count)), "{counts:?}");
-        assert_eq!(three.owner(3000), None);
+        assert_eq!(three.group_owner(3000), None);
         assert_eq!(three.earliest_live_since(), 98);
     }
 
     #[test]
     fn only_a_node_that_has_loaded_a_group_owns_it() {
-        let mut roster = test_roster(0..3, 1);
+        let mut roster = membership_with_nodes(0..3, 1);
         roster.groups_by_node.remove(&0);
         roster.groups_by_node.insert(1, HashSet::new());
-        assert!(roster.is_owned_by(0, Peer { node: 2, life: 7, since: 0 }));
+        assert!(roster.is_owned_by(0, Peer { node: 2, incarnation: 7, live_since: 0 }));
         assert!(
-            !roster.is_owned_by(0, Peer { node: 2, life: 8, since: 0 }),
+            !roster.is_owned_by(0, Peer { node: 2, incarnation: 8, live_since: 0 }),
             "another incarnation is not the owner"
         );
     }

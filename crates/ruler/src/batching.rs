@@ -27,21 +27,22 @@ struct Input<'r> {
 }
 
 impl<'r> Input<'r> {
-    fn exact_name(&self) -> Option<&'r str> {
+    fn exact_metric_name(&self) -> Option<&'r str> {
         self.name.filter(|matcher| matcher.op() == MatchOp::Equal).map(Matcher::value)
     }
 
-    fn may_read(&self, (name, alertname): Output<'_>) -> bool {
+    fn may_match_output(&self, (name, alertname): Output<'_>) -> bool {
         self.name.is_none_or(|matcher| matcher.matches(name))
             && self.alertname.zip(alertname).is_none_or(|(matcher, value)| matcher.matches(value))
     }
 }
 
 /// Splits the rules into batches. Within a batch, rules keep the order of the group.
-pub(crate) fn plan_batches(rules: &[Rule]) -> Vec<Batch> {
+pub(crate) fn plan_concurrent_batches(rules: &[Rule]) -> Vec<Batch> {
     let mut batches: Vec<Batch> = Vec::new();
-    // The outputs and inputs so far, each with its batch. They are indexed by metric name, which
-    // most selectors have, so that large groups take linear time.
+    // The series that the preceding rules write and read, each with the index of that rule's batch.
+    // They are indexed by metric name, which most selectors have, so that large groups take linear
+    // time.
     let mut written: HashMap<&str, Vec<(Output<'_>, usize)>> = HashMap::new();
     let mut read: HashMap<Option<&str>, Vec<(Input<'_>, usize)>> = HashMap::new();
 
@@ -50,25 +51,27 @@ pub(crate) fn plan_batches(rules: &[Rule]) -> Vec<Batch> {
         let outputs = rule_outputs(rule);
         let mut batch = 0;
         for input in &inputs {
-            let candidates: Vec<_> = match input.exact_name() {
+            let candidates: Vec<_> = match input.exact_metric_name() {
                 Some(name) => written.get(name).into_iter().collect(),
                 None => written.values().collect(),
             };
-            let sources = candidates.into_iter().flatten().filter(|(output, _)| input.may_read(*output));
+            let sources =
+                candidates.into_iter().flatten().filter(|(output, _)| input.may_match_output(*output));
             batch = sources.fold(batch, |batch, (_, source)| batch.max(source + 1));
         }
 
         for output in &outputs {
             let readers = [Some(output.0), None].into_iter().filter_map(|name| read.get(&name)).flatten();
-            let readers =
-                readers.filter(|(input, _)| input.may_read(*output)).map(|(_, batch_index)| *batch_index);
+            let readers = readers
+                .filter(|(input, _)| input.may_match_output(*output))
+                .map(|(_, batch_index)| *batch_index);
             let writers = written.get(output.0).into_iter().flatten();
             let writers = writers.filter(|(other, _)| other == output).map(|(_, batch_index)| *batch_index);
             batch = readers.chain(writers).fold(batch, usize::max);
         }
 
         for input in inputs {
-            read.entry(input.exact_name()).or_default().push((input, batch));
+            read.entry(input.exact_metric_name()).or_default().push((input, batch));
         }
         for output in outputs {
             written.entry(output.0).or_default().push((output, batch));
@@ -83,7 +86,7 @@ pub(crate) fn plan_batches(rules: &[Rule]) -> Vec<Batch> {
 pub(crate) fn may_read_output(reader: &Rule, writer: &Rule) -> bool {
     rule_inputs(reader)
         .iter()
-        .any(|input| rule_outputs(writer).into_iter().any(|output| input.may_read(output)))
+        .any(|input| rule_outputs(writer).into_iter().any(|output| input.may_match_output(output)))
 }
 
 fn rule_outputs(rule: &Rule) -> Vec<Output<'_>> {
@@ -94,10 +97,10 @@ fn rule_outputs(rule: &Rule) -> Vec<Output<'_>> {
 }
 
 fn rule_inputs(rule: &Rule) -> Vec<Input<'_>> {
-    if rule.label_and_annotation_texts().any(|text| text.may_query()) || calls_info(&rule.tree) {
+    if rule.label_and_annotation_texts().any(|text| text.may_run_query()) || calls_info_function(&rule.tree) {
         return vec![Input::default()];
     }
-    let selectors = rule.tree.selectors().into_iter().map(|(selector, _)| {
+    let selectors = rule.tree.all_selectors().into_iter().map(|(selector, _)| {
         let matcher = |name: &str| selector.matchers.iter().find(|matcher| matcher.name() == name);
         Input { name: matcher(METRIC_NAME), alertname: matcher("alertname") }
     });
@@ -105,9 +108,9 @@ fn rule_inputs(rule: &Rule) -> Vec<Input<'_>> {
 }
 
 /// Returns whether `expr` calls `info`, which reads series that no selector names.
-fn calls_info(expr: &Expr) -> bool {
+fn calls_info_function(expr: &Expr) -> bool {
     matches!(&expr.kind, ExprKind::Call(call) if call.function.name == "info")
-        || expr.children().into_iter().any(calls_info)
+        || expr.children().into_iter().any(calls_info_function)
 }
 
 #[cfg(test)]
@@ -121,7 +124,7 @@ mod tests {
         let rules: Vec<String> = rules.iter().map(|rule| format!("  - {{{rule}}}\n")).collect();
         let text = format!("groups:\n- name: g\n  rules:\n{}", rules.concat());
         let options = ParseOptions { experimental_functions: true, ..ParseOptions::default() };
-        let file = crate::parse(&text, false, &options).unwrap();
+        let file = crate::parse_rule_file(&text, false, &options).unwrap();
         let defaults = Defaults { interval: 1000, query_offset: 0 };
         assert_eq!(Group::from_rule_file("f", &file, defaults, &options).unwrap()[0].batches, expected);
     }
@@ -152,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_does_not_overtake_an_earlier_one_that_reads_it_or_writes_the_same() {
+    fn rule_never_runs_before_an_earlier_reader_or_writer_of_its_output() {
         assert_batches(&["record: b, expr: a", "record: a, expr: up"], &[&[0, 1]]);
         assert_batches(
             &["record: a, expr: up", "record: b, expr: a - c", "record: c, expr: up"],

@@ -5,14 +5,14 @@ use std::fmt::Write as _;
 use model::Labels;
 use promql::ParseOptions;
 
-use crate::file::{RuleFile, parse};
+use crate::file::{RuleFile, parse_rule_file};
 
 /// The result of checking one rule file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckReport {
-    /// The text for standard output.
+    /// The text that the rule check prints to standard output.
     pub stdout: String,
-    /// The text for standard error.
+    /// The text that the rule check prints to standard error.
     pub stderr: String,
     /// Whether the file is unreadable or invalid.
     pub is_invalid: bool,
@@ -22,7 +22,7 @@ pub struct CheckReport {
 
 /// Checks the text of a rule file. `display_name` appears in the heading, and `name` prefixes each
 /// error.
-pub fn check_text(
+pub fn check_rule_file_text(
     display_name: &str,
     name: &str,
     text: Result<String, String>,
@@ -36,7 +36,7 @@ pub fn check_text(
         report.stderr = format!("  WARNING: {warning}\n");
     }
 
-    let parsed = text.map_err(|error| vec![error]).and_then(|text| parse(&text, lenient, options));
+    let parsed = text.map_err(|error| vec![error]).and_then(|text| parse_rule_file(&text, lenient, options));
     // Writing into a String cannot fail.
     match parsed {
         Err(errors) => {
@@ -65,13 +65,16 @@ pub fn check_text(
 
 /// Checks files in order. Each item is a file name with its text, or with the error from reading
 /// it.
-pub fn check_files<'a>(
+pub fn check_rule_files<'a>(
     files: impl IntoIterator<Item = (&'a str, Result<String, String>)>,
     lint: bool,
     lenient: bool,
     options: &ParseOptions,
 ) -> Vec<CheckReport> {
-    files.into_iter().map(|(name, text)| check_text(name, name, text, lint, lenient, options)).collect()
+    files
+        .into_iter()
+        .map(|(name, text)| check_rule_file_text(name, name, text, lint, lenient, options))
+        .collect()
 }
 
 /// Lints a rule file. Returns a message that lists the rules with the same name and labels, if
@@ -111,8 +114,9 @@ mod tests {
 
     #[test]
     fn output_matches_promtool() {
-        let check =
-            |text: &str| check_text("f", "f", Ok(text.to_owned()), true, false, &ParseOptions::default());
+        let check = |text: &str| {
+            check_rule_file_text("f", "f", Ok(text.to_owned()), true, false, &ParseOptions::default())
+        };
 
         let good = check("groups: [{name: a, rules: [{record: a, expr: b}]}]");
         assert_eq!(

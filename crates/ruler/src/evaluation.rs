@@ -23,7 +23,7 @@ pub(crate) const VALID_PERIODS: i64 = 4;
 pub enum AlertState {
     /// The alert was firing and has resolved.
     Inactive,
-    /// The condition is true, but not yet for the rule's `for` duration.
+    /// The alert's condition is true, but has not yet held for the rule's `for` duration.
     Pending,
     /// The condition has been true for the rule's `for` duration.
     Firing,
@@ -45,7 +45,7 @@ impl AlertState {
 pub struct Alert {
     /// Whether the alert is pending, firing or resolved.
     pub state: AlertState,
-    /// The expanded annotations.
+    /// The alert's annotations, with their templates expanded.
     pub annotations: Labels,
     /// The value of the expression at the last evaluation.
     pub value: f64,
@@ -59,8 +59,8 @@ pub struct Alert {
     pub last_sent_at: Option<i64>,
     /// The time since which the alert has been firing only because of `keep_firing_for`.
     pub keep_firing_since: Option<i64>,
-    /// The regions that the alert depends on. Set for alerts of global rules, unless they were
-    /// resumed without their record.
+    /// The regions whose data the alert depends on. Set for alerts of global rules, unless the
+    /// alert was restored without its record in the coordination store.
     pub evidence: Option<Evidence>,
 }
 
@@ -87,7 +87,7 @@ pub struct RuleState {
     /// The series that the last evaluation wrote. Those missing from the next evaluation are marked
     /// stale.
     pub series: Arc<BTreeSet<Labels>>,
-    /// Alerts by their labels.
+    /// The rule's pending, firing and recently resolved alerts, by their labels.
     pub alerts: BTreeMap<Labels, Alert>,
     /// Whether the `for` state from before a restart has been restored. `ALERTS` is written only
     /// after that.
@@ -95,9 +95,9 @@ pub struct RuleState {
     /// For a global rule: the time of its last evaluation in ms, which may be earlier than that of
     /// its group.
     pub last_eval_time: i64,
-    /// For a global rule: the region coverage of its last evaluation.
+    /// For a global rule: the regions that its last evaluation read, and those that were missing.
     pub coverage: Coverage,
-    /// The regions that may still lack recent samples.
+    /// For a global rule: the outages of regions that may still lack recent samples.
     pub outages: Outages,
 }
 
@@ -106,7 +106,7 @@ pub struct RuleState {
 pub struct OutgoingAlert {
     /// The labels that identify the alert.
     pub labels: Labels,
-    /// The expanded annotations.
+    /// The alert's annotations, with their templates expanded.
     pub annotations: Labels,
     /// When the alert started firing.
     pub starts_at: i64,
@@ -119,7 +119,8 @@ pub struct OutgoingAlert {
     pub evaluated_at: i64,
     /// The tenant of the alert's rule. The group sets it together with the external labels.
     pub owner: Option<model::TenantId>,
-    /// See [`Alert::evidence`].
+    /// For an alert of a global rule: the regions whose data it depends on; see
+    /// [`Alert::evidence`].
     pub evidence: Option<Evidence>,
 }
 
@@ -130,7 +131,7 @@ pub struct EvaluationTime<'c> {
     pub eval_time: i64,
     /// The minimum time before an alert is resent, in ms.
     pub resend_delay: i64,
-    /// The regions that a global rule could read at that time.
+    /// For a global rule: the regions that the evaluation read, and those that were missing.
     pub coverage: Option<&'c Coverage>,
 }
 
@@ -151,13 +152,13 @@ pub struct Outcome {
     /// The new state of the rule. Its `series` are still the old ones; they change when the samples
     /// are stored.
     pub state: RuleState,
-    /// Samples to write.
+    /// The samples that the rule evaluation produced, to be written to storage.
     pub samples: Vec<(Labels, SampleValue)>,
     /// The series to mark stale.
     pub stale_series: Vec<Labels>,
     /// The timestamp of the samples and staleness markers, in ms.
     pub timestamp: i64,
-    /// Alerts to send.
+    /// The alerts that are due to be sent to the Alertmanagers.
     pub alerts_to_send: Vec<OutgoingAlert>,
     /// The error if the evaluation failed. In that case nothing is written, and no alert changes
     /// its state.
@@ -179,7 +180,7 @@ pub fn evaluate_rule(
     let (state, samples, alerts_to_send) = match &rule.kind {
         RuleKind::Recording => match recorded_samples(rule, result, group.limit) {
             Ok(samples) => (state.clone(), samples, Vec::new()),
-            Err(error) => return failed_step(state.clone(), timestamp, error),
+            Err(error) => return failed_evaluation_step(state.clone(), timestamp, error),
         },
         RuleKind::Alerting { for_duration, keep_firing_for, annotations } => {
             let functions = TemplateFunctions::new(timing.eval_time, template_env, template_results);
@@ -201,7 +202,7 @@ pub fn evaluate_rule(
                 Ok(())
             });
             if let Err(error) = outcome {
-                return failed_step(state, timestamp, error);
+                return failed_evaluation_step(state, timestamp, error);
             }
 
             let samples = if state.restored { alert_series_samples(rule, &state.alerts) } else { Vec::new() };
@@ -217,9 +218,9 @@ pub fn evaluate_rule(
     Step::Done(Outcome { state, samples, stale_series, timestamp, alerts_to_send, error: None })
 }
 
-/// Returns the outcome of a global rule whose query has failed. Its alerts are resent as
-/// unconfirmed.
-pub(crate) fn outcome_without_result(
+/// Returns the outcome of a global rule whose query has failed. Its active alerts are resent,
+/// marked as not confirmed by this evaluation.
+pub(crate) fn outcome_for_failed_query(
     group: &Group,
     rule: &Rule,
     mut state: RuleState,
@@ -243,7 +244,7 @@ pub(crate) fn outcome_without_result(
     }
 }
 
-fn failed_step(state: RuleState, timestamp: i64, error: String) -> Step {
+fn failed_evaluation_step(state: RuleState, timestamp: i64, error: String) -> Step {
     Step::Done(Outcome {
         state,
         samples: Vec::new(),
@@ -297,18 +298,19 @@ fn alerts_from_result(
         let mut builder = LabelsBuilder::from_labels(&inherited);
         builder.remove(METRIC_NAME);
         for (name, text) in &rule.labels {
-            builder.set(name, &text.expand(&data, functions));
+            builder.set(name, &text.expand_for_alert(&data, functions));
         }
         builder.set("alertname", &rule.name);
         let labels = builder.build().map_err(|error| error.to_string())?;
 
         let mut builder = LabelsBuilder::new();
         for (name, text) in annotations {
-            builder.set(name, &text.expand(&data, functions));
+            builder.set(name, &text.expand_for_alert(&data, functions));
         }
         let alert = Alert {
-            evidence: coverage
-                .map(|coverage| coverage.evidence_for_sample(&rule.tree, &sample.labels, eval_time)),
+            evidence: coverage.map(|coverage| {
+                coverage.region_dependencies_of_sample(&rule.tree, &sample.labels, eval_time)
+            }),
             ..Alert::new_pending(
                 builder.build().map_err(|error| error.to_string())?,
                 sample.value.float_or_zero(),
@@ -335,7 +337,7 @@ fn update_alert_states(
         match alerts.get_mut(&labels) {
             Some(existing) if existing.state != AlertState::Inactive => {
                 (existing.value, existing.annotations) = (new.value, new.annotations);
-                new.evidence.into_iter().for_each(|evidence| existing.confirm_with_evidence(evidence));
+                new.evidence.into_iter().for_each(|evidence| existing.confirm_still_active(evidence));
             }
             _ => drop(alerts.insert(labels, new)),
         }
@@ -346,7 +348,9 @@ fn update_alert_states(
             alert.keep_firing_since = None;
         } else {
             let is_active = alert.state != AlertState::Inactive;
-            if is_active && coverage.is_some_and(|coverage| !alert.accept_absence(coverage, eval_time)) {
+            if is_active
+                && coverage.is_some_and(|coverage| !alert.try_confirm_condition_cleared(coverage, eval_time))
+            {
                 return true;
             }
 
@@ -374,7 +378,7 @@ fn update_alert_states(
                 alert.state = AlertState::Firing;
                 alert.fired_at = Some(eval_time);
             }
-            // A reload has increased `for`.
+            // A firing alert becomes pending again if a reload has increased the rule's `for`.
             (AlertState::Firing, false) => {
                 alert.state = AlertState::Pending;
                 (alert.fired_at, alert.last_sent_at, alert.keep_firing_since) = (None, None, None);
@@ -402,7 +406,8 @@ fn alert_series_samples(rule: &Rule, alerts: &BTreeMap<Labels, Alert>) -> Vec<(L
         builder.set(METRIC_NAME, "ALERTS").set("alertstate", alert.state.as_str());
         let seconds = alert.active_at.div_euclid(1000) as f64;
         for (labels, value) in [(builder.build(), 1.0), (for_state_labels, seconds)] {
-            // Building cannot fail: the labels were valid before, and no name is empty.
+            // Building the label set cannot fail: the labels were valid before, and no name is
+            // empty.
             samples.extend(labels.map(|labels| (labels, SampleValue::Float(value))));
         }
     }

@@ -4,7 +4,7 @@ use model::Matcher;
 use promql::ParseOptions;
 
 use super::*;
-use crate::restore::{GroupState, for_state_matchers, restore_for_state};
+use crate::restore::{GroupState, alerts_for_state_matchers, restore_for_state};
 use crate::templates::metric_text;
 use crate::{Defaults, SampleValue};
 
@@ -17,7 +17,7 @@ struct Fixture {
 
 fn single_rule_group(rule: &str, limit: usize) -> Group {
     let text = format!("groups:\n- name: g\n  interval: 1m\n  limit: {limit}\n  rules:\n  - {{{rule}}}\n");
-    let file = crate::parse(&text, false, &ParseOptions::default()).unwrap();
+    let file = crate::parse_rule_file(&text, false, &ParseOptions::default()).unwrap();
     let defaults = Defaults { interval: 60_000, query_offset: 0 };
     Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap().remove(0)
 }
@@ -32,7 +32,7 @@ impl Fixture {
         Self { group: single_rule_group(rule, 0), state, template_env: TemplateEnvironment::default() }
     }
 
-    fn evaluate_at(&mut self, minute: i64, result: &[(&str, f64)]) -> Outcome {
+    fn evaluate_at_minute(&mut self, minute: i64, result: &[(&str, f64)]) -> Outcome {
         let result: Vec<Sample> = result
             .iter()
             .map(|(text, value)| Sample { labels: parse_labels(text), value: SampleValue::Float(*value) })
@@ -59,7 +59,7 @@ impl Fixture {
     /// Evaluates the rule, and describes its samples, staleness markers, sent alerts and error in
     /// one line.
     fn evaluate_to_text(&mut self, minute: i64, result: &[(&str, f64)]) -> String {
-        let outcome = self.evaluate_at(minute, result);
+        let outcome = self.evaluate_at_minute(minute, result);
         let mut out = String::new();
         for (labels, value) in &outcome.samples {
             let _ = write!(out, "{}={} ", metric_text(labels), value.float_or_zero());
@@ -124,12 +124,12 @@ fn alert_is_pending_then_fires_is_resent_and_resolves() {
     assert!(fixture.state.alerts.is_empty());
     assert_eq!(fixture.evaluate_to_text(40, &up), series("pending", 2400));
 
-    // A pending alert that clears is not sent.
+    // A pending alert whose condition clears is never sent.
     assert!(!fixture.evaluate_to_text(41, &[]).contains('>'));
 }
 
 #[test]
-fn keep_firing_for_bridges_gaps() {
+fn keep_firing_for_keeps_an_alert_firing_through_short_gaps() {
     let mut fixture = Fixture::new("alert: A, expr: up, keep_firing_for: 3m");
     let up = [("up", 1.0)];
     let state = |bench: &Fixture| bench.state.alerts.values().next().unwrap().state;
@@ -172,7 +172,7 @@ fn longer_for_makes_a_firing_alert_pending_again() {
 
     let old = std::mem::replace(&mut fixture.group, single_rule_group("alert: A, expr: up > 0, for: 5m", 0));
     let before = GroupState { rules: vec![fixture.state.clone()], ..GroupState::default() };
-    fixture.state = before.carry_over(&old, &fixture.group).rules.remove(0);
+    fixture.state = before.carry_over_on_reload(&old, &fixture.group).rules.remove(0);
     fixture.evaluate_to_text(3, &[("up", 1.0)]);
 
     let alert = fixture.state.alerts.values().next().unwrap();
@@ -180,13 +180,13 @@ fn longer_for_makes_a_firing_alert_pending_again() {
 }
 
 #[test]
-fn series_of_a_removed_rule_become_orphans() {
+fn series_of_a_removed_rule_are_queued_for_staleness_markers() {
     let mut fixture = Fixture::new("record: r, expr: up");
     fixture.evaluate_to_text(1, &[("up", 1.0)]);
     let new = single_rule_group("record: s, expr: up", 0);
     let state = GroupState { rules: vec![fixture.state.clone()], ..GroupState::default() };
-    let state = state.carry_over(&fixture.group, &new);
-    assert_eq!(state.orphans.into_iter().collect::<Vec<_>>(), [parse_labels("r")]);
+    let state = state.carry_over_on_reload(&fixture.group, &new);
+    assert_eq!(state.removed_rule_series.into_iter().collect::<Vec<_>>(), [parse_labels("r")]);
     assert_eq!(state.rules, [RuleState { restored: true, ..RuleState::default() }]);
 }
 
@@ -202,10 +202,10 @@ fn pending_time_is_restored_after_a_restart_excluding_the_downtime() {
         assert_eq!(
             fixture.evaluate_to_text(now, &[("up{i=\"1\"}", 1.0)]),
             "",
-            "nothing is written before it is restored"
+            "no alert series is written before the `for` state is restored"
         );
 
-        let matchers = for_state_matchers(&fixture.group.rules[0]).unwrap();
+        let matchers = alerts_for_state_matchers(&fixture.group.rules[0]).unwrap();
         let names: Vec<&str> = matchers.iter().map(Matcher::name).collect();
         assert_eq!(names, ["__name__", "alertname", "s"]);
 
@@ -218,12 +218,12 @@ fn pending_time_is_restored_after_a_restart_excluding_the_downtime() {
 
     // The alert had been pending for 5 of 30 minutes, and the node was down for 20.
     check("30m", 105, 100, 125, 120);
-    // The alert was already firing.
+    // An alert that was already firing before the restart keeps its start time.
     check("30m", 140, 100, 150, 100);
     check("5m", 140, 100, 150, 100);
-    // Only 5 minutes were left, so the alert waits for the grace period.
+    // Only 5 minutes of `for` were left, so the alert waits for the longer grace period.
     check("30m", 125, 100, 130, 110);
-    // A `for` shorter than the grace period starts again.
+    // If `for` is shorter than the grace period, the alert's pending time restarts from zero.
     check("5m", 102, 100, 130, 130);
-    assert!(for_state_matchers(&single_rule_group("record: a, expr: up", 0).rules[0]).is_none());
+    assert!(alerts_for_state_matchers(&single_rule_group("record: a, expr: up", 0).rules[0]).is_none());
 }

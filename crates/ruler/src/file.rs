@@ -10,10 +10,10 @@ use promql::ParseOptions;
 
 use crate::templates;
 
-/// The first document of a rule file.
+/// A parsed rule file. Only its first YAML document is read.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RuleFile {
-    /// The groups, in file order.
+    /// The rule groups, in the order in which they appear in the file.
     pub groups: Vec<GroupSpec>,
 }
 
@@ -31,7 +31,7 @@ pub struct GroupSpec {
     pub limit: i64,
     /// Labels that are added to every rule of the group.
     pub labels: BTreeMap<String, String>,
-    /// The rules, in file order.
+    /// The group's rules, in the order in which they appear in the file.
     pub rules: Vec<RuleSpec>,
     pub(crate) position: FilePosition,
 }
@@ -76,43 +76,43 @@ impl RuleSpec {
 }
 
 /// Reads a rule or test file as text. Like go-yaml, this accepts UTF-16 with a byte-order mark.
-pub fn read_text(path: &Path) -> Result<String, String> {
+pub fn read_rule_file_text(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
     model::text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
 }
 
-/// Returns a warning if the file has content that Prometheus and [`parse`] ignore.
+/// Returns a warning if the file has content that Prometheus and [`parse_rule_file`] ignore.
 pub(crate) fn ignored_content_warning(text: &str) -> Option<String> {
-    yaml::first_document(text)
+    yaml::first_document_text(text)
         .1
         .map(|line| format!("line {line}: another document begins; only the first one is read"))
 }
 
 /// Parses and validates a rule file. Fails with all errors, in order. With `lenient`, unknown
 /// fields are ignored.
-pub fn parse(text: &str, lenient: bool, options: &ParseOptions) -> Result<RuleFile, Vec<String>> {
+pub fn parse_rule_file(text: &str, lenient: bool, options: &ParseOptions) -> Result<RuleFile, Vec<String>> {
     let root = yaml::parse_with_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(lenient);
-    let file = read_file(&mut decoder, &root);
-    let mut errors = decoder.finish();
+    let file = decode_rule_file(&mut decoder, &root);
+    let mut errors = decoder.into_errors();
     if errors.is_empty() {
-        errors = validate_file(&file, options);
+        errors = validate_rule_file(&file, options);
     }
     if errors.is_empty() { Ok(file) } else { Err(errors) }
 }
 
 /// Parses and validates a single group, as in Mimir's API. Unknown fields are ignored.
-pub fn parse_group(text: &str, options: &ParseOptions) -> Result<GroupSpec, Vec<String>> {
+pub fn parse_rule_group(text: &str, options: &ParseOptions) -> Result<GroupSpec, Vec<String>> {
     let root = yaml::parse_with_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(true);
-    let group = read_group(&mut decoder, &root);
-    let errors = decoder.finish();
+    let group = decode_rule_group(&mut decoder, &root);
+    let errors = decoder.into_errors();
     if !errors.is_empty() {
         return Err(errors);
     }
 
     let file = RuleFile { groups: vec![group] };
-    let errors = validate_file(&file, options);
+    let errors = validate_rule_file(&file, options);
     match file.groups.into_iter().next() {
         Some(group) if errors.is_empty() => Ok(group),
         _ => Err(errors),
@@ -124,15 +124,18 @@ fn is_not_null(node: &&Node) -> bool {
     node.kind != Kind::Null
 }
 
-fn read_file(decoder: &mut Decoder, root: &Node) -> RuleFile {
+fn decode_rule_file(decoder: &mut Decoder, root: &Node) -> RuleFile {
     const TYPE: &str = "rulefmt.RuleGroups";
     let mut file = RuleFile::default();
     for (key, value) in decoder.mapping_pairs(root, TYPE) {
-        match key.text() {
+        match key.scalar_text() {
             Some("groups") => {
                 let groups = decoder.list_items(value, "[]rulefmt.RuleGroup");
-                file.groups =
-                    groups.iter().filter(is_not_null).map(|group| read_group(decoder, group)).collect();
+                file.groups = groups
+                    .iter()
+                    .filter(is_not_null)
+                    .map(|group| decode_rule_group(decoder, group))
+                    .collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -140,21 +143,22 @@ fn read_file(decoder: &mut Decoder, root: &Node) -> RuleFile {
     file
 }
 
-fn read_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
+fn decode_rule_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
     const TYPE: &str = "rulefmt.RuleGroup";
     let mut group = GroupSpec { position: (node.line, node.column), ..GroupSpec::default() };
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
-        match key.text().unwrap_or_default() {
-            "name" => group.name = decoder.string(value),
-            "interval" => group.interval = decoder.duration(value),
+        match key.scalar_text().unwrap_or_default() {
+            "name" => group.name = decoder.decode_string(value),
+            "interval" => group.interval = decoder.decode_duration(value),
             "query_offset" => {
-                group.query_offset = (value.kind != Kind::Null).then(|| decoder.duration(value))
+                group.query_offset = (value.kind != Kind::Null).then(|| decoder.decode_duration(value))
             }
-            "limit" => group.limit = decoder.int(value),
-            "labels" => group.labels = decoder.string_map(value),
+            "limit" => group.limit = decoder.decode_int(value),
+            "labels" => group.labels = decoder.decode_string_map(value),
             "rules" => {
                 let rules = decoder.list_items(value, "[]rulefmt.Rule");
-                group.rules = rules.iter().filter(is_not_null).map(|rule| read_rule(decoder, rule)).collect();
+                group.rules =
+                    rules.iter().filter(is_not_null).map(|rule| decode_rule_spec(decoder, rule)).collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -162,7 +166,7 @@ fn read_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
     group
 }
 
-fn read_rule(decoder: &mut Decoder, node: &Node) -> RuleSpec {
+fn decode_rule_spec(decoder: &mut Decoder, node: &Node) -> RuleSpec {
     const TYPE: &str = "rulefmt.Rule";
     let position = (node.line, node.column);
     // Errors about a missing field are reported at the position of the rule.
@@ -171,21 +175,21 @@ fn read_rule(decoder: &mut Decoder, node: &Node) -> RuleSpec {
 
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
         let position = (value.line, value.column);
-        match key.text().unwrap_or_default() {
-            "record" => (rule.record, rule.positions.record) = (decoder.string(value), position),
-            "alert" => (rule.alert, rule.positions.alert) = (decoder.string(value), position),
-            "expr" => (rule.expr, rule.positions.expr) = (decoder.string(value), position),
-            "for" => rule.for_duration = decoder.duration(value),
-            "keep_firing_for" => rule.keep_firing_for = decoder.duration(value),
-            "labels" => rule.labels = decoder.string_map(value),
-            "annotations" => rule.annotations = decoder.string_map(value),
+        match key.scalar_text().unwrap_or_default() {
+            "record" => (rule.record, rule.positions.record) = (decoder.decode_string(value), position),
+            "alert" => (rule.alert, rule.positions.alert) = (decoder.decode_string(value), position),
+            "expr" => (rule.expr, rule.positions.expr) = (decoder.decode_string(value), position),
+            "for" => rule.for_duration = decoder.decode_duration(value),
+            "keep_firing_for" => rule.keep_firing_for = decoder.decode_duration(value),
+            "labels" => rule.labels = decoder.decode_string_map(value),
+            "annotations" => rule.annotations = decoder.decode_string_map(value),
             _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     rule
 }
 
-fn validate_file(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
+fn validate_rule_file(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
     let mut errors = Vec::new();
     let mut names: Vec<&str> = Vec::new();
     for group in &file.groups {
@@ -279,15 +283,15 @@ fn validate_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePositi
 mod tests {
     use super::*;
 
-    fn parse_errors(text: &str) -> Vec<String> {
-        parse(text, false, &ParseOptions::default()).unwrap_err()
+    fn errors_from_parsing(text: &str) -> Vec<String> {
+        parse_rule_file(text, false, &ParseOptions::default()).unwrap_err()
     }
 
     #[test]
     fn nulls_numbers_and_merge_keys_are_read_as_by_prometheus() {
         let text = "groups:\n-\n- name: g\n  limit: 1e3\n  interval:\n  rules:\n  - # record: old\n  - alert: A\n    \
                     <<: {alert: B, expr: up}\n    for: ~\n    labels: {a: null, b: no}\n";
-        let groups = parse(text, false, &ParseOptions::default()).unwrap().groups;
+        let groups = parse_rule_file(text, false, &ParseOptions::default()).unwrap().groups;
         assert_eq!((groups.len(), groups[0].limit, groups[0].rules.len()), (1, 1000, 1));
         let rule = &groups[0].rules[0];
         assert_eq!([&rule.alert, &rule.expr, &rule.labels["a"], &rule.labels["b"]], ["A", "up", "", "no"]);
@@ -296,7 +300,8 @@ mod tests {
     #[test]
     fn content_after_the_first_document_is_reported() {
         let text = " groups: []\ngroups: [{name: ignored}]\n";
-        let report = crate::check_text("f", "f", Ok(text.into()), false, false, &ParseOptions::default());
+        let report =
+            crate::check_rule_file_text("f", "f", Ok(text.into()), false, false, &ParseOptions::default());
         assert!(
             !report.is_invalid && report.stderr.contains("WARNING: line 2: another document"),
             "{}",
@@ -326,17 +331,17 @@ groups:
 - name: empty
 "#;
 
-        let file = parse(text, false, &ParseOptions::default()).unwrap();
+        let file = parse_rule_file(text, false, &ParseOptions::default()).unwrap();
         let group = &file.groups[0];
         assert_eq!((group.interval, group.query_offset, group.limit), (30_000, Some(60_000), 10));
         assert_eq!(group.labels["tier"], "1");
         assert_eq!((group.rules[1].for_duration, group.rules[1].keep_firing_for), (300_000, 3_600_000));
-        assert_eq!(parse("", false, &ParseOptions::default()).unwrap(), RuleFile::default());
+        assert_eq!(parse_rule_file("", false, &ParseOptions::default()).unwrap(), RuleFile::default());
     }
 
     #[test]
     fn error_messages_match_promtool() {
-        let check = |text: &str, expected: &[&str]| assert_eq!(parse_errors(text), expected, "{text}");
+        let check = |text: &str, expected: &[&str]| assert_eq!(errors_from_parsing(text), expected, "{text}");
         check(
             "groups: x",
             &["yaml: unmarshal errors:\n  line 1: cannot unmarshal !!str `x` into []rulefmt.RuleGroup"],
@@ -351,8 +356,9 @@ groups:
         check("groups:\n- rules: []\n", &["2:3: Groupname must not be empty"]);
         check("groups:\n- name: a\n  interval: 5x\n", &["3:13: unknown unit \"x\" in duration \"5x\""]);
 
-        let rule =
-            |rule: &str| parse_errors(&format!("groups:\n- name: a\n  rules:\n  - {rule}\n")).join("|");
+        let rule = |rule: &str| {
+            errors_from_parsing(&format!("groups:\n- name: a\n  rules:\n  - {rule}\n")).join("|")
+        };
         assert_eq!(
             rule("{record: a, expr: 'sum(', for: 1m}"),
             "4:23: group \"a\", rule 1, \"a\": could not parse expression: 1:5: parse error: unclosed left parenthesis\

@@ -20,6 +20,6 @@ mod sources;
 
 pub use self::evidence::{Coverage, Evidence};
 pub use self::outages::Outages;
-pub(crate) use self::records::completeness_key;
+pub(crate) use self::records::complete_evaluation_marker_key;
 pub(crate) use self::schedule::ScheduledRule;
-pub(crate) use self::sources::Recordings;
+pub(crate) use self::sources::GlobalRecordingRules;

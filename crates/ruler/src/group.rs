@@ -1,5 +1,5 @@
-//! A rule group at run time: runs the queries of its rules and keeps their state. `turn` schedules it, and `store` applies
-//! its effects.
+//! A rule group at run time: runs the queries of its rules and keeps their state. The `scheduler`
+//! module schedules its evaluations, and the `output` module applies their effects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,11 +14,13 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::assignment::Roster;
+use crate::assignment::RulerMembership;
 use crate::evaluation::{AlertState, EvaluationTime, Outcome, RuleState, Step, evaluate_rule};
-use crate::global::{Coverage, Recordings, ScheduledRule};
+use crate::global::{Coverage, GlobalRecordingRules, ScheduledRule};
 use crate::metrics::{GroupLabel, Metrics};
-use crate::restore::{GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, for_state_matchers, restore_for_state};
+use crate::restore::{
+    GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, alerts_for_state_matchers, restore_for_state,
+};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::Sample;
 use crate::seam::{AlertSink, CoordinationStore, Queries, TimedQueryResult};
@@ -36,9 +38,11 @@ const MAX_EXPRS_PER_REQUEST: usize = 50;
 pub struct Settings {
     /// The minimum time before an alert is resent, in ms (`--rules.alert.resend-delay`).
     pub resend_delay: i64,
-    /// See [`OUTAGE_TOLERANCE`], ms.
+    /// How far back to look for the `for` state of alerts after a restart, in ms. Defaults to
+    /// [`OUTAGE_TOLERANCE`].
     pub outage_tolerance: i64,
-    /// See [`GRACE_PERIOD`], ms.
+    /// The minimum time that a restored pending alert waits before it fires, in ms. Defaults to
+    /// [`GRACE_PERIOD`].
     pub grace_period: i64,
     /// The maximum number of concurrent rule evaluations (`--rules.max-concurrent-evals`). Must be
     /// positive.
@@ -48,11 +52,11 @@ pub struct Settings {
     /// A seeded bug, to prove that tests detect it: a node that resumes a group loses the start
     /// times of its alerts.
     #[cfg(feature = "seeded_bugs")]
-    pub forgets: bool,
+    pub loses_alert_start_times: bool,
 }
 
 impl Default for Settings {
-    /// Returns the defaults of Prometheus.
+    /// Returns the ruler settings that Prometheus uses by default.
     fn default() -> Self {
         Self {
             resend_delay: 60_000,
@@ -61,7 +65,7 @@ impl Default for Settings {
             concurrency: 4,
             tenancy: false,
             #[cfg(feature = "seeded_bugs")]
-            forgets: false,
+            loses_alert_start_times: false,
         }
     }
 }
@@ -75,12 +79,12 @@ pub(crate) struct Shared {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) coordination: Arc<dyn CoordinationStore>,
     /// The current assignment of groups to nodes, as read from the coordination store.
-    pub(crate) roster: watch::Sender<Roster>,
+    pub(crate) roster: watch::Sender<RulerMembership>,
     pub(crate) metrics: Metrics,
     pub(crate) template_env: RwLock<Arc<TemplateEnvironment>>,
     /// The metrics that each tenant's recording rules write.
     pub(crate) recorded_names: RwLock<BTreeMap<TenantId, Arc<BTreeSet<String>>>>,
-    pub(crate) global_recordings: RwLock<Recordings>,
+    pub(crate) global_recordings: RwLock<GlobalRecordingRules>,
     /// Limits concurrent evaluations of local rules. Global rules take no permit, because they may
     /// wait long for a region.
     pub(crate) eval_permits: FairSemaphore,
@@ -152,14 +156,18 @@ impl RunningGroup {
     pub(crate) fn new(group: Group, mut state: GroupState, shared: &Arc<Shared>) -> Self {
         let tenant = if group.tenant == TenantId::anonymous() { "" } else { group.tenant.as_str() };
         let slash = if tenant.is_empty() { "" } else { "/" };
-        // The source of a stored group differs from its namespace only where a file has that name.
+        // A group created through the API is labelled with its source, which differs from its
+        // namespace only if a rule file has the same name.
         let file = if group.is_from_api { &group.source } else { &group.file };
         let label = GroupLabel { rule_group: format!("{tenant}{slash}{file};{}", group.name) };
 
         let rules =
             state.rules.drain(..).map(|rule| Mutex::new((rule, EvaluationReport::default()))).collect();
         Self {
-            queries: shared.queries.for_scope(group.scope).unwrap_or_else(|| Arc::clone(&shared.queries)),
+            queries: shared
+                .queries
+                .engine_for_scope(group.scope)
+                .unwrap_or_else(|| Arc::clone(&shared.queries)),
             group,
             shared: Arc::clone(shared),
             rules,
@@ -204,7 +212,7 @@ impl RunningGroup {
     }
 
     /// Evaluates all rules at one evaluation time. `global_rules` is the result of
-    /// [`RunningGroup::schedule_global_rules`].
+    /// [`RunningGroup::init_global_rule_schedule`].
     pub(crate) async fn evaluate_group<'g>(
         &'g self,
         mut due: DueEvaluation,
@@ -233,7 +241,7 @@ impl RunningGroup {
                 return;
             }
 
-            let query_results = self.query_batch(batch, due).await;
+            let query_results = self.query_rule_batch(batch, due).await;
             let rules = batch.iter().zip(query_results);
             let results = rules.map(|(index, query_result)| {
                 self.evaluate_local_rule(*index, due, &template_env, query_result)
@@ -244,11 +252,11 @@ impl RunningGroup {
                 return;
             }
             tracing::debug!(group = %self.group.name, slot = eval_time, "storing rule results");
-            samples += self.apply_results(results, due, &template_env).await;
+            samples += self.apply_rule_results(results, due, &template_env).await;
         }
 
-        self.mark_orphans_stale(eval_time).await;
-        self.record_kept_alerts().await;
+        self.mark_removed_rule_series_stale(eval_time).await;
+        self.record_keep_firing_alerts().await;
 
         let duration = shared.clock.monotonic_time().saturating_sub(started);
         {
@@ -264,7 +272,7 @@ impl RunningGroup {
 
     /// Runs the expressions of a batch of independent rules once, without retries. Returns the
     /// results in the order of `batch`.
-    async fn query_batch(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
+    async fn query_rule_batch(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
         let group = &self.group;
         let shared = &self.shared;
         let requests = batch.chunks(MAX_EXPRS_PER_REQUEST).map(|requests| async {
@@ -302,7 +310,7 @@ impl RunningGroup {
             .await;
         let outcome = match result {
             Ok(result) => {
-                self.compute_outcome(rule, &previous_state, due, template_env, (&result, None)).await
+                self.compute_rule_outcome(rule, &previous_state, due, template_env, (&result, None)).await
             }
             Err(failure) => Err(failure.message),
         };
@@ -332,7 +340,7 @@ impl RunningGroup {
         self.rules[index].lock().1 = EvaluationReport { health, error, started_at, duration };
     }
 
-    pub(crate) fn evaluation_time<'c>(
+    pub(crate) fn evaluation_timing<'c>(
         &self,
         due: DueEvaluation,
         coverage: Option<&'c Coverage>,
@@ -342,7 +350,7 @@ impl RunningGroup {
 
     /// Computes the outcome of a rule from its query result, running template queries as needed.
     /// Applies no effects.
-    pub(crate) async fn compute_outcome(
+    pub(crate) async fn compute_rule_outcome(
         &self,
         rule: &Rule,
         previous_state: &RuleState,
@@ -352,7 +360,7 @@ impl RunningGroup {
     ) -> Result<Outcome, String> {
         let group = &self.group;
         let eval_time = due.eval_time;
-        let timing = self.evaluation_time(due, coverage);
+        let timing = self.evaluation_timing(due, coverage);
         let mut template_results = TemplateQueryResults::new();
 
         loop {
@@ -378,13 +386,13 @@ impl RunningGroup {
     }
 
     /// Writes staleness markers for the series of removed rules.
-    async fn mark_orphans_stale(&self, eval_time: i64) {
-        let orphans: Vec<Labels> = self.group_state.lock().0.orphans.iter().cloned().collect();
+    async fn mark_removed_rule_series_stale(&self, eval_time: i64) {
+        let orphans: Vec<Labels> = self.group_state.lock().0.removed_rule_series.iter().cloned().collect();
         if orphans.is_empty() {
             return;
         }
         match self.write_stale_markers(&orphans, (eval_time - self.group.query_offset).into()).await {
-            Ok(()) => self.group_state.lock().0.orphans.clear(),
+            Ok(()) => self.group_state.lock().0.removed_rule_series.clear(),
             Err(error) => {
                 tracing::warn!(group = %self.group.name, %error, "failed to mark series of removed rules as stale; will retry at the next evaluation");
             }
@@ -402,8 +410,8 @@ impl RunningGroup {
         let mut takeover_watch = self.shared.roster.subscribe();
 
         let taken_over = async {
-            // These waits fail only on shutdown. The roster must first show that this node no
-            // longer owns the group.
+            // Waits until the group assignment shows that this node no longer owns the group, and
+            // then until another node owns it. Both waits fail only on shutdown.
             drop(takeover_watch.wait_for(|roster| !roster.is_owned_by(id, local_peer)).await);
             drop(takeover_watch.wait_for(|roster| roster.has_owner(id)).await);
         };
@@ -419,8 +427,8 @@ impl RunningGroup {
                 () = self.hand_over_to_owner() => {}
                 () = self.shared.shutdown.cancelled() => return,
             }
-            // That node may just not have reloaded yet. It would then have no state from which to
-            // mark the series stale.
+            // The other node may simply not have reloaded yet. Once it does, it has no state from
+            // which to mark the series stale, so this node waits and does so itself.
             tokio::select! {
                 _ = roster.wait_for(|roster| !roster.has_owner(id)) => {}
                 () = tokio::time::sleep(wait) => return,
@@ -430,11 +438,11 @@ impl RunningGroup {
 
         self.delete_progress().await;
         self.delete_backfill_state().await;
-        self.delete_kept_alerts().await;
+        self.delete_keep_firing_records().await;
         self.delete_firing_alerts().await;
 
         let state = self.snapshot_state();
-        let mut series: BTreeSet<Labels> = state.orphans;
+        let mut series: BTreeSet<Labels> = state.removed_rule_series;
         series.extend(state.rules.iter().flat_map(|rule| rule.series.iter().cloned()));
         if !series.is_empty()
             && let Err(error) =
@@ -461,7 +469,8 @@ impl RunningGroup {
         };
         let result = self.retry_until_deadline(due.retry_until, first_result, read).await?;
 
-        // A retry may have outlasted an ingestion outage whose samples have not arrived yet.
+        // If the query was retried, an ingestion outage may have covered the evaluation time, and
+        // its samples may not have arrived yet.
         if attempts.into_inner() > 1 && self.is_in_ingestion_outage(due.eval_time).await {
             return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
         }
@@ -516,7 +525,7 @@ impl RunningGroup {
 
             let now = self.shared.clock.now_ms();
             let mut last_samples = Vec::new();
-            if let Some(matchers) = for_state_matchers(rule) {
+            if let Some(matchers) = alerts_for_state_matchers(rule) {
                 let range = TimeRange::closed(now - settings.outage_tolerance, now);
                 match self.shared.queries.last_samples(&self.group.tenant, matchers, range).await {
                     Ok(samples) => last_samples = samples,
@@ -545,7 +554,7 @@ impl RunningGroup {
 
     /// Removes the group's metrics.
     pub(crate) fn remove_metrics(&self) {
-        self.shared.metrics.remove_group(&self.label);
+        self.shared.metrics.remove_group_metrics(&self.label);
     }
 
     /// Returns the group as the rules API and the web UI show it.
@@ -576,7 +585,7 @@ impl RunningGroup {
 fn rule_view(rule: &Rule, (state, report): &(RuleState, EvaluationReport)) -> RuleView {
     let alerting = match &rule.kind {
         RuleKind::Recording => None,
-        RuleKind::Alerting { for_duration: hold, keep_firing_for: keep_firing, annotations } => {
+        RuleKind::Alerting { for_duration, keep_firing_for, annotations } => {
             let active = state.alerts.iter().filter(|(_, alert)| alert.state != AlertState::Inactive);
             let highest_state =
                 state.alerts.values().map(|alert| alert.state).max().unwrap_or(AlertState::Inactive);
@@ -587,8 +596,8 @@ fn rule_view(rule: &Rule, (state, report): &(RuleState, EvaluationReport)) -> Ru
 
             Some(AlertingView {
                 state: (report.started_at != 0).then_some(highest_state),
-                duration: *hold as f64 / 1000.0,
-                keep_firing_for: *keep_firing as f64 / 1000.0,
+                duration: *for_duration as f64 / 1000.0,
+                keep_firing_for: *keep_firing_for as f64 / 1000.0,
                 annotations: builder.build().unwrap_or_else(|_| Labels::empty()),
                 alerts: active.map(|(labels, alert)| AlertView::from_alert(labels, alert)).collect(),
             })
@@ -600,7 +609,11 @@ fn rule_view(rule: &Rule, (state, report): &(RuleState, EvaluationReport)) -> Ru
         query: rule.expr.clone(),
         labels: rule.configured_labels(),
         health: report.health,
-        last_error: if report.error.is_empty() { state.describe_coverage() } else { report.error.clone() },
+        last_error: if report.error.is_empty() {
+            state.describe_missing_regions()
+        } else {
+            report.error.clone()
+        },
         last_evaluation: report.started_at,
         evaluation_time: report.duration.as_secs_f64(),
         alerting,

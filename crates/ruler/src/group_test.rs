@@ -74,7 +74,7 @@ struct EmptyCoordinationStore;
 
 impl CoordinationStore for EmptyCoordinationStore {
     fn local_peer(&self) -> Peer {
-        Peer { node: 1, life: 1, since: 0 }
+        Peer { node: 1, incarnation: 1, live_since: 0 }
     }
 
     fn live_peers(&self) -> Vec<Peer> {
@@ -111,7 +111,7 @@ impl CoordinationStore for EmptyCoordinationStore {
     }
 }
 
-fn due_at(eval_time: i64) -> DueEvaluation {
+fn evaluation_due_at(eval_time: i64) -> DueEvaluation {
     DueEvaluation { eval_time, retry_until: eval_time + 60_000, is_resumed: false, claimed_at: Duration::MAX }
 }
 
@@ -142,9 +142,12 @@ fn new_fixture() -> Fixture {
 }
 
 fn parse_groups(rules: &str) -> Vec<Group> {
-    let file =
-        crate::parse(&format!("groups:\n- name: g\n  rules:\n{rules}"), false, &ParseOptions::default())
-            .unwrap();
+    let file = crate::parse_rule_file(
+        &format!("groups:\n- name: g\n  rules:\n{rules}"),
+        false,
+        &ParseOptions::default(),
+    )
+    .unwrap();
     let defaults = Defaults { interval: 60_000, query_offset: 10_000 };
     Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap()
 }
@@ -168,15 +171,15 @@ async fn results_are_written_at_the_evaluation_time_minus_the_query_offset() {
     let fixture = new_fixture();
     let group = fixture.running_group("  - {record: r, expr: up}\n");
 
-    group.evaluate_group(due_at(1_000_000), &mut []).await;
+    group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
     assert_eq!(*fixture.queries.executed.lock(), ["up@990"]);
     assert_eq!(fixture.take_written_samples(), [r#"r{i="1"}=1@990"#]);
 
     fixture.queries.results.lock().push_back(Ok(vec![]));
-    group.evaluate_group(due_at(1_060_000), &mut []).await;
+    group.evaluate_group(evaluation_due_at(1_060_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), [r#"r{i="1"}=NaN@1050"#]);
 
-    group.evaluate_group(due_at(1_120_000), &mut []).await;
+    group.evaluate_group(evaluation_due_at(1_120_000), &mut []).await;
     assert_eq!(group.to_view().rules[0].health, Health::Ok);
     assert_eq!(group.snapshot_state().last_eval_time, Some(1_120_000));
 }
@@ -193,7 +196,7 @@ async fn alerts_carry_external_labels_and_template_query_results() {
     let group = fixture.running_group(rule);
     fixture.queries.results.lock().extend([Ok(vec![("up{i=\"1\"}", 1.0)]), Ok(vec![("load", 7.5)])]);
 
-    group.evaluate_group(due_at(1_000_000), &mut []).await;
+    group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
     assert_eq!(*fixture.queries.executed.lock(), ["up@990", "load@1000"]);
     let alert = fixture.alerts.0.lock().pop().unwrap();
     assert_eq!(metric_text(&alert.labels), r#"{alertname="A", i="1", region="eu"}"#);
@@ -220,7 +223,7 @@ async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
         fixture.queries.results.lock().push_back(Ok(vec![(series, 1.0)]));
 
         RunningGroup::new(group, state, &fixture.manager.shared_for_tests())
-            .evaluate_group(due_at(1_000_000), &mut [])
+            .evaluate_group(evaluation_due_at(1_000_000), &mut [])
             .await;
         assert_eq!(metric_text(&fixture.alerts.0.lock().pop().unwrap().labels), expected);
     }
@@ -233,13 +236,13 @@ async fn query_with_unavailable_data_is_retried_until_the_deadline() {
     let unavailable = || Err(Failure::unavailable("shard 3 has no leader", Duration::from_millis(1)));
 
     fixture.queries.results.lock().extend([unavailable(), unavailable(), Ok(vec![("up", 1.0)])]);
-    group.evaluate_group(due_at(1_000_000), &mut []).await;
+    group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), ["r=1@990"]);
 
     // After the evaluation's deadline, the query is not retried.
     fixture.clock.advance(Duration::from_secs(60));
     fixture.queries.results.lock().extend([unavailable(), Ok(vec![("up", 1.0)])]);
-    group.evaluate_group(due_at(1_000_000), &mut []).await;
+    group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), Vec::<String>::new());
     let rule = group.to_view().rules.remove(0);
     assert_eq!((rule.health, rule.last_error.as_str()), (Health::Err, "shard 3 has no leader"));
@@ -252,21 +255,21 @@ async fn reload_keeps_unchanged_groups_and_marks_removed_rules_stale() {
     fixture.manager.apply_groups(parse_groups(rules), TemplateEnvironment::default()).await;
     assert_eq!(fixture.manager.local_group_views()[0].rules[0].health, Health::Unknown);
 
-    let before = Arc::clone(&fixture.manager.running_for_tests()[0]);
+    let before = Arc::clone(&fixture.manager.running_groups_for_tests()[0]);
     fixture.manager.apply_groups(parse_groups(rules), TemplateEnvironment::default()).await;
     assert!(
-        Arc::ptr_eq(&before, &fixture.manager.running_for_tests()[0]),
+        Arc::ptr_eq(&before, &fixture.manager.running_groups_for_tests()[0]),
         "an unchanged group keeps running"
     );
 
-    before.evaluate_group(due_at(1_000_000), &mut []).await;
+    before.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
     fixture
         .manager
         .apply_groups(parse_groups("  - {record: s, expr: up}\n"), TemplateEnvironment::default())
         .await;
-    let after = Arc::clone(&fixture.manager.running_for_tests()[0]);
+    let after = Arc::clone(&fixture.manager.running_groups_for_tests()[0]);
     fixture.take_written_samples();
-    after.evaluate_group(due_at(1_060_000), &mut []).await;
+    after.evaluate_group(evaluation_due_at(1_060_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), [r#"s{i="1"}=1@1050"#, r#"r{i="1"}=NaN@1050"#]);
 
     fixture.manager.apply_groups(Vec::new(), TemplateEnvironment::default()).await;

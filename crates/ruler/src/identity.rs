@@ -1,9 +1,10 @@
 //! Determines which rule files are the same file, however nodes spell their paths.
 //!
-//! A file is known by its path relative to the configuration file, by its absolute path, and by that with
-//! symbolic links resolved. The first node that loads it records its own spelling under all of these, and
-//! that spelling identifies the file's groups on every node. It also identifies them on nodes that record
-//! nothing, so that no group runs twice during an upgrade.
+//! A file is identified by its path relative to the configuration file, by its absolute path, and
+//! by its absolute path with symbolic links resolved. The first node that loads it records the path
+//! as its own configuration spells it under all of these paths. That spelling is the cluster-wide
+//! name of the file, and identifies its rule groups on every node. It also identifies them on nodes
+//! that record nothing, so that no group runs twice during an upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
@@ -11,9 +12,10 @@ use std::path::{Component, Path, PathBuf};
 /// A rule file of this node.
 #[derive(Clone, Debug)]
 pub struct RuleFile {
-    /// The path as this node's configuration spells it.
+    /// The path of the rule file exactly as it is written in this node's configuration.
     spelling: String,
-    /// The paths under which the file may be recorded, the most portable first.
+    /// The paths under which the rule file may be registered in the coordination store, the most
+    /// portable first.
     paths: Vec<String>,
 }
 
@@ -61,7 +63,8 @@ impl RuleFile {
     }
 }
 
-/// The recorded spellings by path.
+/// Maps each known path of a rule file to the file's cluster-wide name, which is the path as the
+/// first node to load it spelled it.
 #[derive(Debug, Default)]
 pub struct RuleFileAliases(BTreeMap<String, String>);
 
@@ -76,17 +79,18 @@ impl RuleFileAliases {
         self.0.len()
     }
 
-    fn recorded_spelling(&self, file: &RuleFile) -> Option<&String> {
+    fn cluster_wide_name(&self, file: &RuleFile) -> Option<&String> {
         file.paths.iter().find_map(|path| self.0.get(path))
     }
 
-    /// Returns a unique identity for each of `files`, keyed by this node's spelling.
+    /// Returns a unique cluster-wide name for each of the rule `files`, keyed by the path as this
+    /// node's configuration spells it.
     pub fn file_identities<'f>(&self, files: &'f [RuleFile]) -> BTreeMap<&'f str, String> {
         let (recorded, new): (Vec<_>, Vec<_>) =
-            files.iter().partition(|file| self.recorded_spelling(file).is_some());
+            files.iter().partition(|file| self.cluster_wide_name(file).is_some());
         let mut taken = BTreeSet::new();
         let source = |file: &'f RuleFile| {
-            let mut source = self.recorded_spelling(file).unwrap_or(&file.spelling).clone();
+            let mut source = self.cluster_wide_name(file).unwrap_or(&file.spelling).clone();
             while !taken.insert(source.clone()) {
                 source = format!("{source}:{}", file.spelling);
             }
@@ -95,18 +99,19 @@ impl RuleFileAliases {
         recorded.into_iter().chain(new).map(source).collect()
     }
 
-    /// Returns the identity of the stored groups in `namespace`: its name, with a prefix if that
-    /// name already identifies a file.
+    /// Returns the source name of the stored rule groups in `namespace`: the namespace itself, with
+    /// a prefix if a rule file already has that name.
     pub fn namespace_identity(&self, namespace: &str) -> String {
-        // No namespace begins with a slash.
+        // The prefix cannot collide with another namespace, because no namespace begins with a
+        // slash.
         let prefix = if self.0.values().any(|file| file == namespace) { "/stored/" } else { "" };
         format!("{prefix}{namespace}")
     }
 
-    /// Adds those of `files` that are not recorded yet, and returns the new records.
+    /// Adds the rule `files` that have no cluster-wide name yet, and returns the new entries.
     pub fn add_new_files(&mut self, files: &[RuleFile]) -> BTreeMap<String, String> {
         let sources = self.file_identities(files);
-        let unknown = files.iter().filter(|file| self.recorded_spelling(file).is_none());
+        let unknown = files.iter().filter(|file| self.cluster_wide_name(file).is_none());
         let records = unknown
             .flat_map(|file| file.paths.iter().map(|path| (path.clone(), sources[&*file.spelling].clone())));
         let records: BTreeMap<String, String> = records.collect();
@@ -120,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_spelling_of_a_file_has_the_identity_of_the_first() {
+    fn all_paths_to_a_rule_file_map_to_the_first_registered_name() {
         let root = tempfile::tempdir().unwrap();
         let at = |path: &str| root.path().join(path);
         for dir in ["a/rules", "b/rules", "c", "shared"] {
@@ -152,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_files_and_no_namespace_share_an_identity() {
+    fn rule_files_and_namespaces_get_distinct_identities() {
         let recorded = |path: &str| (path.to_owned(), "r.yml".to_owned());
         let aliases = RuleFileAliases([recorded("x.yml"), recorded("y.yml")].into());
         let files = ["r.yml", "x.yml", "y.yml"].map(RuleFile::from_title);

@@ -21,14 +21,14 @@ use crate::wire;
 /// the next evaluation.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn kept_alerts_prefix(group: &Group) -> String {
+fn keep_firing_key_prefix(group: &Group) -> String {
     format!("kept/{:032x}/", group.id_hash())
 }
 
 /// Returns the index and the key prefix, under `prefix`, of each rule for which `has_records` is
 /// true. Rules are identified as on a reload: by name and labels, and by their order where several
 /// are alike.
-pub(crate) fn rule_prefixes(
+pub(crate) fn key_prefixes_by_rule(
     group: &Group,
     prefix: &str,
     has_records: fn(&Rule) -> bool,
@@ -46,10 +46,12 @@ pub(crate) fn rule_prefixes(
 impl RunningGroup {
     /// Reads, for each rule, the alerts that `keep_firing_for` kept firing after the evaluation at
     /// `last_eval_time`.
-    pub(crate) fn read_kept_alerts(&self, last_eval_time: i64) -> Vec<BTreeMap<Labels, Alert>> {
+    pub(crate) fn read_keep_firing_alerts(&self, last_eval_time: i64) -> Vec<BTreeMap<Labels, Alert>> {
         let mut kept = vec![BTreeMap::new(); self.group.rules.len()];
         for (index, prefix) in
-            rule_prefixes(&self.group, &kept_alerts_prefix(&self.group), |rule| rule.keep_firing_for() > 0)
+            key_prefixes_by_rule(&self.group, &keep_firing_key_prefix(&self.group), |rule| {
+                rule.keep_firing_for() > 0
+            })
         {
             let records = self.shared.coordination.list_prefix(&prefix).unwrap_or_else(|error| {
                 tracing::error!(group = %self.group.name, %error, "failed to restore keep_firing_for deadlines; they restart");
@@ -83,10 +85,12 @@ impl RunningGroup {
 
     /// Updates the records in the coordination store to match the alerts that `keep_firing_for`
     /// keeps firing.
-    pub(crate) async fn record_kept_alerts(&self) {
+    pub(crate) async fn record_keep_firing_alerts(&self) {
         let mut records = BTreeMap::new();
         for (index, prefix) in
-            rule_prefixes(&self.group, &kept_alerts_prefix(&self.group), |rule| rule.keep_firing_for() > 0)
+            key_prefixes_by_rule(&self.group, &keep_firing_key_prefix(&self.group), |rule| {
+                rule.keep_firing_for() > 0
+            })
         {
             let rule = self.rules[index].lock();
             for (labels, alert) in &rule.0.alerts {
@@ -96,17 +100,18 @@ impl RunningGroup {
                 }
             }
         }
-        self.replace_records(&kept_alerts_prefix(&self.group), records, <[u8]>::eq).await;
+        self.replace_coordination_records(&keep_firing_key_prefix(&self.group), records, <[u8]>::eq).await;
     }
 
     /// Deletes the `keep_firing_for` records of a removed group.
-    pub(crate) async fn delete_kept_alerts(&self) {
-        self.replace_records(&kept_alerts_prefix(&self.group), BTreeMap::new(), <[u8]>::eq).await;
+    pub(crate) async fn delete_keep_firing_records(&self) {
+        self.replace_coordination_records(&keep_firing_key_prefix(&self.group), BTreeMap::new(), <[u8]>::eq)
+            .await;
     }
 
     /// Replaces the records under `prefix` with `records`. A record that `is_same` considers equal
     /// to the stored one is not written.
-    pub(crate) async fn replace_records(
+    pub(crate) async fn replace_coordination_records(
         &self,
         prefix: &str,
         mut records: BTreeMap<String, Vec<u8>>,

@@ -7,8 +7,8 @@
 //! `keep_firing` recover state from another node or an earlier run; `resend` keeps alerts firing
 //! while their rule cannot be evaluated.
 //!
-//! Not here: query distribution, sample storage and alert delivery; see [`Queries`], [`AlertSink`]
-//! and `model::seam::SampleSink`.
+//! This crate does not distribute queries, store samples or deliver alerts; see [`Queries`],
+//! [`AlertSink`] and `model::seam::SampleSink`.
 //!
 //! # Failover
 //!
@@ -74,20 +74,20 @@ mod yaml_output;
 
 pub use aggregation::{Aggregation, AggregationOutput, retention_warnings};
 pub use assignment::Peer;
-pub use check::{CheckReport, check_files, check_text, lint_duplicate_rules};
+pub use check::{CheckReport, check_rule_file_text, check_rule_files, lint_duplicate_rules};
 pub use evaluation::{
     Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, evaluate_rule,
 };
-pub use file::{GroupSpec, RuleFile, RuleSpec, parse, parse_group, read_text};
+pub use file::{GroupSpec, RuleFile, RuleSpec, parse_rule_file, parse_rule_group, read_rule_file_text};
 pub use global::{Coverage, Evidence, Outages};
 pub use group::Settings;
-pub use manager::{LoadError, Manager, load_text};
+pub use manager::{LoadError, Manager, load_rule_groups_from_text};
 pub use restore::{
-    GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, for_state_matchers, restore_for_state,
+    GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, alerts_for_state_matchers, restore_for_state,
 };
 pub use rule::{Defaults, Group, Rule, RuleKind};
 pub use sample::{Sample, SampleValue, to_instant_vector};
-pub use scope::{RuleScope, check_global_names};
+pub use scope::{RuleScope, check_global_rule_names};
 pub use seam::{
     AlertSink, CoordinationStore, Queries, RegionFilter, RegionalResult, SeriesVisitor, TimedQueryResult,
 };

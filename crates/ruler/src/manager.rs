@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::assignment::{Progress, Roster, encode_node_groups, progress_key};
-use crate::global::{Recordings, completeness_key};
+use crate::assignment::{Progress, RulerMembership, encode_node_groups, progress_key};
+use crate::global::{GlobalRecordingRules, complete_evaluation_marker_key};
 use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
 use crate::restore::GroupState;
@@ -64,7 +64,7 @@ pub struct Manager {
     published_groups: watch::Sender<Option<Vec<u8>>>,
 }
 
-fn recorded_names(groups: &[Group]) -> BTreeMap<TenantId, Arc<BTreeSet<String>>> {
+fn recorded_metric_names_by_tenant(groups: &[Group]) -> BTreeMap<TenantId, Arc<BTreeSet<String>>> {
     let mut by_tenant: BTreeMap<TenantId, Arc<BTreeSet<String>>> = BTreeMap::new();
     for group in groups.iter().filter(|group| group.aggregation.is_none()) {
         let names = group.rules.iter().filter(|rule| !rule.is_alerting()).map(|rule| rule.name.clone());
@@ -93,7 +93,7 @@ impl Manager {
             alerts,
             clock,
             coordination,
-            roster: watch::channel(Roster::default()).0,
+            roster: watch::channel(RulerMembership::default()).0,
             metrics: Metrics::new(registry),
             template_env: RwLock::default(),
             recorded_names: RwLock::default(),
@@ -104,7 +104,7 @@ impl Manager {
         let shared = Arc::new(shared);
 
         let published_groups = watch::channel(None).0;
-        tokio::spawn(run_roster_sync(Arc::clone(&shared), published_groups.subscribe()));
+        tokio::spawn(run_group_assignment_sync(Arc::clone(&shared), published_groups.subscribe()));
         Self {
             shared,
             groups: Mutex::default(),
@@ -114,7 +114,7 @@ impl Manager {
     }
 
     /// Reads and validates rule files. Fails with the errors of all files.
-    pub fn load_files(
+    pub fn load_rule_files(
         files: &[PathBuf],
         read: impl Fn(&Path) -> Result<String, String>,
         defaults: Defaults,
@@ -123,7 +123,7 @@ impl Manager {
         let mut groups = Vec::new();
         let mut errors = Vec::new();
         for path in files {
-            match load_file(path, read(path), defaults, options) {
+            match load_rule_file(path, read(path), defaults, options) {
                 Ok(file_groups) => groups.extend(file_groups),
                 Err(file_errors) => errors.extend(file_errors),
             }
@@ -141,8 +141,8 @@ impl Manager {
         }
 
         *self.shared.template_env.write() = Arc::new(template_env);
-        *self.shared.recorded_names.write() = recorded_names(&groups);
-        *self.shared.global_recordings.write() = Recordings::new(&groups);
+        *self.shared.recorded_names.write() = recorded_metric_names_by_tenant(&groups);
+        *self.shared.global_recordings.write() = GlobalRecordingRules::new(&groups);
         for warning in crate::retention_warnings(&groups) {
             tracing::warn!("{warning}");
         }
@@ -154,7 +154,7 @@ impl Manager {
         for (old, task) in removed.into_values() {
             old.stop.cancel();
             tokio::spawn(async move {
-                // The task ends after its current evaluation.
+                // Waits for the removed group's task, which ends after its current evaluation.
                 let _ = task.await;
                 old.remove_metrics();
                 old.clean_up_removed_group().await;
@@ -202,7 +202,7 @@ impl Manager {
 
     fn start_group(&self, group: Group, state: GroupState) -> GroupTask {
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
-        let task = tokio::spawn(Arc::clone(&running).run());
+        let task = tokio::spawn(Arc::clone(&running).evaluate_while_owned());
         (running, task)
     }
 
@@ -210,7 +210,7 @@ impl Manager {
     /// nothing is evaluated twice.
     fn replace_group(&self, (old, task): GroupTask, group: Group) -> (GroupTask, StartSignal) {
         old.stop.cancel();
-        let state = old.snapshot_state().carry_over(&old.group, &group);
+        let state = old.snapshot_state().carry_over_on_reload(&old.group, &group);
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
 
         let new = Arc::clone(&running);
@@ -222,10 +222,10 @@ impl Manager {
             if old.group.file != new.group.file {
                 old.remove_metrics();
             }
-            new.set_state(old.snapshot_state().carry_over(&old.group, &new.group));
+            new.set_state(old.snapshot_state().carry_over_on_reload(&old.group, &new.group));
             new.evaluated_at.store(new.last_eval_time().unwrap_or(0), Ordering::Relaxed);
             drop((old, started));
-            new.run().await;
+            new.evaluate_while_owned().await;
         });
 
         ((running, task), has_started)
@@ -245,7 +245,7 @@ impl Manager {
     /// regions.
     pub fn is_global_group_complete(&self, group: &Group) -> Result<bool, Failure> {
         let is_recent = self.has_evaluated_since(group, self.shared.clock.now_ms() - 3 * group.interval)?;
-        Ok(is_recent && self.shared.coordination.get(&completeness_key(group))?.is_some())
+        Ok(is_recent && self.shared.coordination.get(&complete_evaluation_marker_key(group))?.is_some())
     }
 
     fn running_groups(&self) -> Vec<Arc<RunningGroup>> {
@@ -288,7 +288,8 @@ impl Manager {
         let mut views = BTreeMap::new();
         let mut warnings = Vec::new();
         let responses = join_all(responses).await;
-        // Groups are merged by token, because nodes may spell the same file differently.
+        // Groups are merged by the hash of their ID (`token`), because nodes may spell the same
+        // file path differently.
         let mut add = |group: GroupView| views.insert(group.token.clone(), group);
         self.local_group_views().into_iter().for_each(|group| drop(add(group)));
         for response in responses {
@@ -309,7 +310,7 @@ impl Manager {
     }
 
     #[cfg(test)]
-    pub(crate) fn running_for_tests(&self) -> Vec<Arc<RunningGroup>> {
+    pub(crate) fn running_groups_for_tests(&self) -> Vec<Arc<RunningGroup>> {
         self.running_groups()
     }
 
@@ -342,14 +343,18 @@ impl Manager {
     }
 }
 
-/// Publishes this node's groups and keeps the roster up to date, until shutdown.
-async fn run_roster_sync(shared: Arc<Shared>, mut published_groups: watch::Receiver<Option<Vec<u8>>>) {
+/// Publishes the rule groups that this node has loaded and keeps the assignment of groups to nodes
+/// up to date, until shutdown.
+async fn run_group_assignment_sync(
+    shared: Arc<Shared>,
+    mut published_groups: watch::Receiver<Option<Vec<u8>>>,
+) {
     let mut changes = shared.coordination.watch_changes();
     let mut is_failing = false;
     loop {
         changes.borrow_and_update();
         let own_groups = published_groups.borrow_and_update().clone();
-        match sync_roster(&shared, own_groups).await {
+        match sync_group_assignment(&shared, own_groups).await {
             Ok(()) => is_failing = false,
             Err(error) if !is_failing => {
                 is_failing = true;
@@ -358,7 +363,8 @@ async fn run_roster_sync(shared: Arc<Shared>, mut published_groups: watch::Recei
             Err(_) => {}
         }
 
-        // Debounce, because changes come in bursts.
+        // Debounces updates of the group assignment, because changes in the coordination store come
+        // in bursts.
         tokio::time::sleep(Duration::from_millis(50)).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
@@ -369,7 +375,7 @@ async fn run_roster_sync(shared: Arc<Shared>, mut published_groups: watch::Recei
     }
 }
 
-async fn sync_roster(shared: &Shared, own_groups: Option<Vec<u8>>) -> Result<(), Failure> {
+async fn sync_group_assignment(shared: &Shared, own_groups: Option<Vec<u8>>) -> Result<(), Failure> {
     if let Some(own_groups) = own_groups {
         let key = encode_node_groups(shared.coordination.local_peer().node, std::iter::empty()).0;
         let stored = shared.coordination.get(&key)?;
@@ -378,7 +384,7 @@ async fn sync_roster(shared: &Shared, own_groups: Option<Vec<u8>>) -> Result<(),
         }
     }
 
-    let roster = Roster::read(&*shared.coordination)?;
+    let roster = RulerMembership::read_from_store(&*shared.coordination)?;
     shared.roster.send_if_modified(|current| {
         let is_changed = *current != roster;
         *current = roster;
@@ -387,7 +393,7 @@ async fn sync_roster(shared: &Shared, own_groups: Option<Vec<u8>>) -> Result<(),
     Ok(())
 }
 
-fn load_file(
+fn load_rule_file(
     path: &Path,
     text: Result<String, String>,
     defaults: Defaults,
@@ -398,17 +404,17 @@ fn load_file(
     if let Some(warning) = crate::file::ignored_content_warning(&text) {
         tracing::warn!(%file, %warning, "part of a rule file is ignored");
     }
-    load_text(&file, &text, defaults, options)
+    load_rule_groups_from_text(&file, &text, defaults, options)
 }
 
 /// Parses the text of the rule file named `file` into groups. Fails with all errors.
-pub fn load_text(
+pub fn load_rule_groups_from_text(
     file: &str,
     text: &str,
     defaults: Defaults,
     options: &ParseOptions,
 ) -> Result<Vec<Group>, Vec<String>> {
-    let rule_file = crate::parse(text, false, options)
+    let rule_file = crate::parse_rule_file(text, false, options)
         .map_err(|errors| errors.into_iter().map(|error| format!("{file}: {error}")).collect::<Vec<_>>())?;
     Group::from_rule_file(file, &rule_file, defaults, options).map_err(|error| vec![error])
 }

@@ -12,7 +12,8 @@ use prometheus_client::registry::Registry;
 /// The label of per-group metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct GroupLabel {
-    /// The group, as `FILE;NAME`.
+    /// The value of the `rule_group` label: `FILE;NAME`, prefixed with `TENANT/` unless the tenant
+    /// is anonymous.
     pub(crate) rule_group: String,
 }
 
@@ -43,7 +44,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Creates the metrics and registers them.
+    /// Creates the rule evaluation metrics and registers them in `registry`.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             evaluations: Family::default(),
@@ -170,7 +171,7 @@ impl Metrics {
     }
 
     /// Removes all metrics of a group.
-    pub(crate) fn remove_group(&self, label: &GroupLabel) {
+    pub(crate) fn remove_group_metrics(&self, label: &GroupLabel) {
         for family in [
             &self.evaluations,
             &self.failures,

@@ -124,7 +124,7 @@ fn redact_url(url: &str) -> String {
 }
 
 /// Returns the path for posting alerts, like Go's `path.Join("/", prefix, "/api/v2/alerts")`.
-fn post_path(prefix: &str) -> String {
+fn alerts_api_path(prefix: &str) -> String {
     let mut parts: Vec<String> = Vec::new();
     for part in Path::new(prefix).components() {
         match part {
@@ -145,7 +145,7 @@ fn relabel_alertmanagers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (V
     for group in groups {
         for target in &group.targets {
             let mut labels = LabelsBuilder::new();
-            labels.set("__scheme__", &config.scheme).set(PATH_LABEL, &post_path(&config.path_prefix));
+            labels.set("__scheme__", &config.scheme).set(PATH_LABEL, &alerts_api_path(&config.path_prefix));
             for (name, value) in &group.labels {
                 labels.set(name, value);
             }
@@ -157,7 +157,7 @@ fn relabel_alertmanagers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (V
                 continue;
             }
             let Ok(after) = labels.build() else { continue };
-            match discovery::check_address(after.get("__address__").unwrap_or_default()) {
+            match discovery::check_target_address(after.get("__address__").unwrap_or_default()) {
                 Ok(()) => kept.push(url_from_labels(&after)),
                 Err(error) => tracing::error!(%error, "an Alertmanager cannot be used"),
             }
@@ -181,7 +181,7 @@ fn relabel_alert(rules: &[model::relabel::Rule], labels: &Labels) -> Option<Labe
 
 fn format_timestamp(ms: i64) -> String {
     let text = model::time::format_rfc3339(ms);
-    // Always print three fractional digits.
+    // Pads the fraction of a second, so that the timestamp always has three fractional digits.
     let (seconds, fraction) =
         text.trim_end_matches('Z').split_once('.').unwrap_or((text.trim_end_matches('Z'), ""));
     format!("{seconds}.{fraction:0<3}Z")
@@ -225,7 +225,7 @@ impl Alertmanagers {
             }
 
             let stop = CancellationToken::new();
-            let groups = discovery.discover(&config.discovery, stop.clone());
+            let groups = discovery.subscribe_to_targets(&config.discovery, stop.clone());
             let set = Arc::new(RunningSet { config, client, discovered: Mutex::default(), stop });
             self.tasks.spawn(Arc::clone(self).watch_discovery(Arc::clone(&set), groups));
             sets.push(set);
@@ -233,13 +233,14 @@ impl Alertmanagers {
 
         *self.current.lock() = Arc::new(ActiveConfig { relabel: prepared.config.relabel, sets });
         for set in old {
-            self.stop_set(&set);
+            self.stop_alertmanager_set(&set);
         }
         self.update_discovered_gauge();
     }
 
-    /// Sets a predicate for alerts that must not be sent yet. Their rules resend them later.
-    pub fn set_hold_predicate(&self, hold: HoldPredicate) {
+    /// Sets the predicate that selects alerts to hold back instead of sending them. Their rules
+    /// resend them later.
+    pub fn set_hold_back_predicate(&self, hold: HoldPredicate) {
         *self.hold.lock() = hold;
     }
 
@@ -283,7 +284,7 @@ impl Alertmanagers {
             stop: CancellationToken::new(),
         });
 
-        self.metrics.init_alertmanager(&endpoint.display_url);
+        self.metrics.init_alertmanager_metrics(&endpoint.display_url);
         let this = Arc::clone(self);
         let set = Arc::clone(set);
         let task_endpoint = Arc::clone(&endpoint);
@@ -295,7 +296,7 @@ impl Alertmanagers {
         endpoint.stop.cancel();
     }
 
-    fn stop_set(&self, set: &RunningSet) {
+    fn stop_alertmanager_set(&self, set: &RunningSet) {
         set.stop.cancel();
         let removed = std::mem::take(&mut set.discovered.lock().0);
         removed.values().for_each(|endpoint| self.stop_sender(endpoint));
@@ -362,8 +363,9 @@ impl Alertmanagers {
         let overflow = queue.len().saturating_sub(self.limits.queue_capacity);
         if overflow > 0 {
             queue.drain(..overflow);
-            if let Some(dropped) =
-                endpoint.overflow_log_limit.record_and_take_if_due(overflow, Instant::now().into_std())
+            if let Some(dropped) = endpoint
+                .overflow_log_limit
+                .count_events_and_take_if_log_due(overflow, Instant::now().into_std())
             {
                 tracing::warn!(alertmanager = %endpoint.origin, dropped, "the alert queue is full; dropping the oldest alerts");
             }
@@ -383,7 +385,7 @@ impl Alertmanagers {
 
     fn take_batch(&self, endpoint: &Endpoint) -> Vec<QueuedAlert> {
         let mut queue = endpoint.queue.lock();
-        let length = batch_length(&queue, self.limits.max_batch_size);
+        let length = alerts_fitting_in_request(&queue, self.limits.max_batch_size);
         let batch = queue.drain(..length).collect();
         self.metrics
             .queue_length
@@ -427,8 +429,9 @@ impl Alertmanagers {
 
                 self.metrics.errors.get_or_create(&label).inc_by(count);
                 self.metrics.dropped.get_or_create(&label).inc_by(count);
-                if let Some(alerts) =
-                    endpoint.failure_log_limit.record_and_take_if_due(part.len(), Instant::now().into_std())
+                if let Some(alerts) = endpoint
+                    .failure_log_limit
+                    .count_events_and_take_if_log_due(part.len(), Instant::now().into_std())
                 {
                     let alertname =
                         model::text::truncate_for_message(part[0].0.get("alertname").unwrap_or_default());
@@ -437,7 +440,7 @@ impl Alertmanagers {
             }
         }
 
-        self.metrics.remove_alertmanager(&endpoint.display_url);
+        self.metrics.remove_alertmanager_metrics(&endpoint.display_url);
     }
 
     /// Returns the URLs of the active Alertmanagers, and of those that relabelling dropped.
@@ -456,7 +459,7 @@ impl Alertmanagers {
     /// Sends the queued alerts for a bounded time, and then stops.
     pub async fn shutdown(&self) {
         let current = std::mem::take(&mut *self.current.lock());
-        current.sets.iter().for_each(|set| self.stop_set(set));
+        current.sets.iter().for_each(|set| self.stop_alertmanager_set(set));
         self.tasks.close();
         if tokio::time::timeout(DRAIN_TIMEOUT, self.tasks.wait()).await.is_err() {
             tracing::warn!("not all queued alerts were sent before shutdown");
@@ -465,7 +468,7 @@ impl Alertmanagers {
 }
 
 /// Returns how many alerts from the front of `queue` fit in one request, at most `max_count`.
-fn batch_length(queue: &VecDeque<QueuedAlert>, max_count: usize) -> usize {
+fn alerts_fitting_in_request(queue: &VecDeque<QueuedAlert>, max_count: usize) -> usize {
     let totals = queue.iter().take(max_count).scan(0, |total, alert| {
         *total += alert.2;
         Some(*total)
@@ -503,7 +506,7 @@ async fn post_alerts(set: &RunningSet, url: &str, alerts: &[QueuedAlert]) -> Res
         response_limit: MAX_RESPONSE_BYTES,
         timeout: set.config.timeout,
     };
-    let (response, _) = set.client.deliver(request).await.map_err(|error| error.to_string())?;
+    let (response, _) = set.client.deliver_request(request).await.map_err(|error| error.to_string())?;
     Ok(response.status)
 }
 
@@ -551,7 +554,7 @@ mod tests {
         let (kept, dropped) = relabel_alertmanagers(&config, &groups);
         assert_eq!(kept, ["https://a:9093/x/api/v2/alerts", "https://b:9093/eu/api/v2/alerts"]);
         assert_eq!(dropped, ["https://old:9093/x/api/v2/alerts"]);
-        assert_eq!(post_path(""), "/api/v2/alerts");
+        assert_eq!(alerts_api_path(""), "/api/v2/alerts");
     }
 
     #[test]
@@ -565,7 +568,10 @@ mod tests {
     #[test]
     fn requests_are_bounded_by_count_and_bytes() {
         let length = |sizes: &[usize]| {
-            batch_length(&sizes.iter().map(|size| Arc::new((Labels::empty(), json!({}), *size))).collect(), 3)
+            alerts_fitting_in_request(
+                &sizes.iter().map(|size| Arc::new((Labels::empty(), json!({}), *size))).collect(),
+                3,
+            )
         };
         let half = BATCH_BYTES / 2;
         let huge = BATCH_BYTES * 9;

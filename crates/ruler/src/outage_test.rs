@@ -12,7 +12,7 @@ impl World {
     }
 
     /// Asserts that the alert has so far neither resolved nor expired before it was resent.
-    fn assert_fired_throughout(&self) {
+    fn assert_alert_fired_continuously(&self) {
         let sent = self.sent_alerts.lock();
         let next = sent.iter().skip(1).map(|(at, _)| *at).chain([self.clock.now_ms()]);
         assert!(!sent.is_empty());
@@ -43,7 +43,7 @@ async fn evaluations_during_an_ingestion_outage_are_not_caught_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_evaluation_that_outlasts_an_outage_records_nothing() {
+async fn evaluation_delayed_by_an_ingestion_outage_writes_no_samples() {
     let rules = "groups: [{name: g, interval: 1m, rules: [{record: r, expr: x}]}]";
     for waits_for_claim in [false, true] {
         let world = World::new();
@@ -89,7 +89,7 @@ async fn an_alert_stays_firing_while_its_rule_cannot_be_evaluated() {
         sleep(SECOND * 290).await;
 
         assert!(world.writes_of_series(r#"r{i="1"}"#).last().unwrap().0 <= broken_at, "{cause}");
-        world.assert_fired_throughout();
+        world.assert_alert_fired_continuously();
         assert_eq!(world.sent_alerts.lock().last().unwrap().1.annotations.get("i"), Some("of 1"));
     }
 }

@@ -1,7 +1,8 @@
 //! Applies the effects of evaluations: sends alerts, and stores samples and staleness markers.
 //!
-//! The outputs of independent rules are written together. Only if a part is rejected is each written separately, to find the
-//! rule at fault; writing the same sample again is harmless.
+//! The outputs of independent rules are written together. Only if some samples are rejected is each
+//! rule's output written separately, to find the rule at fault; writing the same sample again is
+//! harmless.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::templates::TemplateEnvironment;
 
 type Samples = Vec<(Labels, SampleValue)>;
 
-/// The timestamp and region mask that all samples of one write share.
+/// The timestamp and the mask of missing regions that all samples of one write share.
 #[derive(Clone, Copy)]
 pub(crate) struct SampleMetadata {
     timestamp: i64,
@@ -46,7 +47,7 @@ struct RuleOutput {
 impl RunningGroup {
     /// Applies the effects of independent rule evaluations: sends their alerts and stores their
     /// samples. Returns the number of samples.
-    pub(crate) async fn apply_results(
+    pub(crate) async fn apply_rule_results(
         &self,
         results: Vec<RuleResult>,
         due: DueEvaluation,
@@ -66,7 +67,8 @@ impl RunningGroup {
             match outcome {
                 Err(error) => output.error = error,
                 Ok(outcome) => {
-                    // Global rules are stored one at a time, so a single mask is enough.
+                    // The results of global rules are applied one rule at a time, so a single mask
+                    // of missing regions is enough.
                     missing_regions = outcome.state.coverage.missing_region_mask();
                     self.rules[index].lock().0 = outcome.state;
                     alerts.extend(
@@ -92,8 +94,8 @@ impl RunningGroup {
             self.write_rule_samples(&mut outputs, metadata, due.is_resumed).await;
             self.mark_missing_series_stale(&mut outputs, metadata).await;
         };
-        // The evaluation is complete only when both have finished, because a resolution is detected
-        // only once.
+        // Waits for both the alerts to be sent and the samples to be stored before the evaluation
+        // counts as complete, because an alert's resolution is detected only once.
         futures::join!(sent, written);
 
         let mut count = 0;
@@ -112,10 +114,10 @@ impl RunningGroup {
         template_env: &TemplateEnvironment,
     ) -> OutgoingAlert {
         alert.owner = Some(self.group.tenant.clone());
-        if let Some(tenant) = self.tenant_label() {
+        if let Some(tenant) = self.enforced_tenant_label() {
             alert.labels = tenant.with_tenant_label(&alert.labels);
         }
-        // Every region must send the same global alert.
+        // Global alerts get no external labels, because every region must send the same alert.
         if model::scope::is_global(&alert.labels) {
             return alert;
         }
@@ -133,7 +135,7 @@ impl RunningGroup {
     /// Returns the tenant that the `tenant` label of the group's alerts must name. Returns `None`
     /// where that is an ordinary label: without tenancy, and in the operator's rule files while the
     /// default tenant has no name.
-    fn tenant_label(&self) -> Option<&TenantId> {
+    fn enforced_tenant_label(&self) -> Option<&TenantId> {
         let group = &self.group;
         let belongs_to_tenant =
             group.tenant != TenantId::anonymous() || group.is_from_api && self.shared.settings.tenancy;
@@ -164,12 +166,14 @@ impl RunningGroup {
             };
             match outcome {
                 Ok(rejected) => {
-                    // Stale series stay in the set until their markers are stored.
+                    // Series that have ended stay in the rule's state until their staleness markers
+                    // are stored.
                     let series = output.samples.iter().map(|(labels, _)| labels).chain(&output.stale_series);
                     self.rules[output.index].lock().0.series = Arc::new(series.cloned().collect());
                     output.error = rejected.unwrap_or_default();
                 }
-                // The next evaluation writes these series again, and detects the stale ones again.
+                // After a failed write, the rule's series in its state are unchanged, so the next
+                // evaluation writes the current series and detects the stale ones again.
                 Err(failure) => {
                     output.error = format!("the samples were not stored: {failure}");
                     output.stale_series.clear();

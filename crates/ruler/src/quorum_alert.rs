@@ -9,8 +9,8 @@ use crate::evaluation::OutgoingAlert;
 
 /// The name of the alert.
 pub const NAME: &str = "IsobarQuorumLost";
-/// The interval between two checks. Periods are counted in checks instead of elapsed time, because
-/// a process that was frozen first has to hear from its peers.
+/// The interval between two quorum checks. Durations are counted in checks instead of elapsed time,
+/// because a process that resumes after a freeze must first hear from its peers.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of checks without a quorum after which the alert fires. This is longer than an
 /// election.
@@ -23,7 +23,7 @@ const RECOVER_AFTER_CHECKS: u32 = 6;
 /// How long a sent alert stays valid, in ms.
 pub const ALERT_VALIDITY_MS: i64 = 240_000;
 
-/// Distinguishes outages from elections and startups.
+/// Tells a real loss of quorum apart from a leader election or a cluster that is still starting.
 #[derive(Default)]
 pub struct OutageDetector {
     had_quorum: bool,
@@ -34,7 +34,7 @@ pub struct OutageDetector {
 
 impl OutageDetector {
     /// Records the result of a check. Call this once per [`CHECK_INTERVAL`].
-    pub fn record_check(&mut self, has_quorum: bool) {
+    pub fn record_quorum_check(&mut self, has_quorum: bool) {
         self.healthy_checks = if has_quorum { self.healthy_checks.saturating_add(1) } else { 0 };
         self.lost_checks = if self.healthy_checks >= RECOVER_AFTER_CHECKS {
             0
@@ -104,24 +104,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elections_and_starts_do_not_fire_and_flapping_does_not_resolve() {
+    fn quorum_alert_ignores_elections_and_startup_and_survives_flapping() {
         let mut detector = OutageDetector::default();
-        let mut after = |checks: u32, has_quorum: bool| {
-            (0..checks).for_each(|_| detector.record_check(has_quorum));
+        let mut state_after = |checks: u32, has_quorum: bool| {
+            (0..checks).for_each(|_| detector.record_quorum_check(has_quorum));
             (detector.should_fire(), detector.lost_checks > 0)
         };
 
-        assert_eq!(after(STARTUP_FIRE_AFTER_CHECKS - 1, false), (false, true));
-        assert_eq!(after(1, true), (false, false));
+        assert_eq!(state_after(STARTUP_FIRE_AFTER_CHECKS - 1, false), (false, true));
+        assert_eq!(state_after(1, true), (false, false));
 
         for _ in 0..3 {
-            assert_eq!(after(FIRE_AFTER_CHECKS - 1, false), (false, true));
-            assert_eq!(after(RECOVER_AFTER_CHECKS, true), (false, false));
+            assert_eq!(state_after(FIRE_AFTER_CHECKS - 1, false), (false, true));
+            assert_eq!(state_after(RECOVER_AFTER_CHECKS, true), (false, false));
         }
 
-        assert_eq!(after(FIRE_AFTER_CHECKS, false), (true, true));
-        assert_eq!(after(RECOVER_AFTER_CHECKS - 1, true), (false, true));
-        assert_eq!(after(1, false), (true, true));
-        assert_eq!(after(RECOVER_AFTER_CHECKS, true), (false, false));
+        assert_eq!(state_after(FIRE_AFTER_CHECKS, false), (true, true));
+        assert_eq!(state_after(RECOVER_AFTER_CHECKS - 1, true), (false, true));
+        assert_eq!(state_after(1, false), (true, true));
+        assert_eq!(state_after(RECOVER_AFTER_CHECKS, true), (false, false));
     }
 }

@@ -19,7 +19,7 @@ const FREEZE_THRESHOLD: Duration = Duration::from_secs(2);
 
 impl RunningGroup {
     /// Resends the firing alerts that evaluations have failed to resend, before they expire.
-    pub(crate) async fn renew_alerts(&self) -> Infallible {
+    pub(crate) async fn run_alert_resend_loop(&self) -> Infallible {
         let clock = &self.shared.clock;
         let period = self.group.interval.max(self.shared.settings.resend_delay);
         let check_interval = Duration::from_millis((period / 2).max(100).unsigned_abs());
@@ -55,8 +55,8 @@ impl RunningGroup {
             let evaluated_at =
                 if rule.is_global { state.last_eval_time } else { self.evaluated_at.load(Ordering::Relaxed) };
             for (labels, alert) in &mut state.alerts {
-                // Evaluations resend within two periods. An alert that another node sent last may
-                // already be that old.
+                // Regular evaluations resend an alert within two resend periods, so it is overdue
+                // only after that. An alert that another node sent last may already be that old.
                 let resend_at =
                     alert.last_sent_at.map_or(started + self.group.interval, |sent| sent + period * 5 / 2);
                 if alert.state != AlertState::Firing || now < resend_at {

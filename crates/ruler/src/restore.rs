@@ -21,7 +21,7 @@ pub type LastSample = (Labels, i64, f64);
 
 /// Returns the matchers for the `ALERTS_FOR_STATE` series of `rule`, or `None` for a recording
 /// rule.
-pub fn for_state_matchers(rule: &Rule) -> Option<Vec<Matcher>> {
+pub fn alerts_for_state_matchers(rule: &Rule) -> Option<Vec<Matcher>> {
     if !rule.is_alerting() {
         return None;
     }
@@ -70,7 +70,7 @@ pub struct GroupState {
     /// The state of each rule, in the order of the group.
     pub rules: Vec<RuleState>,
     /// The series of removed rules, which are marked stale at the next evaluation.
-    pub orphans: BTreeSet<Labels>,
+    pub removed_rule_series: BTreeSet<Labels>,
     /// The time of the last evaluation, in ms.
     pub last_eval_time: Option<i64>,
     /// The evaluation time whose alerts could not be read when the group was taken over.
@@ -87,7 +87,7 @@ impl GroupState {
 
     /// Carries the state over from group `old` to group `new` on a reload. Rules are matched by
     /// name and labels, and by their order where several are alike.
-    pub fn carry_over(mut self, old: &Group, new: &Group) -> Self {
+    pub fn carry_over_on_reload(mut self, old: &Group, new: &Group) -> Self {
         let mut old_states: Vec<Option<RuleState>> = self.rules.drain(..).map(Some).collect();
         let restored = old_states.iter().flatten().all(|state| state.restored);
         let take = |rule: &Rule| {
@@ -102,7 +102,7 @@ impl GroupState {
         };
 
         self.rules = new.rules.iter().map(take).collect();
-        self.orphans.extend(
+        self.removed_rule_series.extend(
             old_states
                 .into_iter()
                 .flatten()

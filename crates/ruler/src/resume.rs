@@ -28,7 +28,7 @@ const RESUME_TIMEOUT: i64 = 30_000;
 impl RunningGroup {
     /// Rebuilds the state of the rules after the evaluation at `last_eval_time`, which another node
     /// or an earlier run of this node performed.
-    pub(crate) async fn resume_state(&self, last_eval_time: i64) {
+    pub(crate) async fn resume_group_state(&self, last_eval_time: i64) {
         let group = &self.group;
         let shared = &self.shared;
         if group.aggregation.is_some() {
@@ -36,7 +36,7 @@ impl RunningGroup {
             return;
         }
         #[cfg(feature = "seeded_bugs")]
-        if shared.settings.forgets {
+        if shared.settings.loses_alert_start_times {
             self.set_state(GroupState {
                 last_eval_time: Some(last_eval_time),
                 ..GroupState::new(group, true)
@@ -51,7 +51,7 @@ impl RunningGroup {
             .await
         {
             Ok(samples) => (samples, None),
-            // The group that replaces this one reads the alerts.
+            // The group is being stopped. If a reload replaces it, the new group reads the alerts.
             Err(_) if self.stop.is_cancelled() => return,
             Err(error) => {
                 tracing::error!(group = %group.name, %error, "failed to read the group's alerts; retrying before each evaluation");
@@ -76,7 +76,7 @@ impl RunningGroup {
             is_resumed: true,
             claimed_at: shared.clock.monotonic_time(),
         };
-        let rules = group.rules.iter().zip(self.read_kept_alerts(last_eval_time));
+        let rules = group.rules.iter().zip(self.read_keep_firing_alerts(last_eval_time));
         let rules = rules.map(|(rule, kept)| self.resume_rule(rule, kept, &alert_samples, due));
         let (rules, reports): (Vec<_>, Vec<_>) = join_all(rules).await.into_iter().unzip();
         self.set_state(GroupState {
@@ -116,7 +116,7 @@ impl RunningGroup {
                 .await;
             let mut result = query_result.map_err(|failure| failure.message)?;
             let first_outcome =
-                self.compute_outcome(rule, &stored_state, due, &template_env, (&result, None)).await?;
+                self.compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None)).await?;
 
             let lost = alerts_owned_by_rule(group, rule, alert_samples)
                 .filter(|labels| !is_alert_reproduced(labels, &stored_state, &first_outcome.state));
@@ -127,7 +127,7 @@ impl RunningGroup {
             if result.len() == original_len {
                 Ok(first_outcome)
             } else {
-                self.compute_outcome(rule, &stored_state, due, &template_env, (&result, None)).await
+                self.compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None)).await
             }
         };
 
@@ -147,7 +147,7 @@ impl RunningGroup {
         let is_kept =
             |rule: &Rule| rule.keep_firing_for() > outage_ms || rule.is_global && rule.is_alerting();
         if self.group.rules.iter().any(is_kept) {
-            self.resume_state(last_eval_time).await;
+            self.resume_group_state(last_eval_time).await;
             for ((rule, new), old) in
                 self.group.rules.iter().zip(&mut state.rules).zip(self.snapshot_state().rules)
             {
@@ -162,11 +162,11 @@ impl RunningGroup {
         self.set_state(state);
     }
 
-    /// Retries reading the firing alerts that [`RunningGroup::resume_state`] could not read, so
-    /// that they do not become pending again.
-    pub(crate) async fn resume_unread_alerts(&self) {
+    /// Retries reading the firing alerts that [`RunningGroup::resume_group_state`] could not read,
+    /// so that they do not become pending again.
+    pub(crate) async fn retry_restoring_firing_alerts(&self) {
         let Some(last_eval_time) = self.group_state.lock().0.unread_eval_time else { return };
-        // The failure was logged when the group was taken over.
+        // A read error is not logged again here; it was logged when this node took the group over.
         let Ok(alert_samples) = self.read_alert_samples(last_eval_time, 0).await else { return };
         self.group_state.lock().0.unread_eval_time = None;
 
@@ -212,7 +212,7 @@ fn alert_series_matchers(group: &Group) -> Option<Vec<Matcher>> {
         return None;
     }
 
-    // The names are escaped, so the regex is valid.
+    // The alert names are escaped, so compiling the regex cannot fail.
     let any_alertname = Matcher::new("alertname", MatchOp::Regex, names.join("|")).ok()?;
     let series = Matcher::new(METRIC_NAME, MatchOp::Regex, "ALERTS|ALERTS_FOR_STATE").ok()?;
     Some(vec![series, any_alertname])
@@ -285,7 +285,8 @@ pub(crate) fn state_from_alert_series(
         }
 
         let labels = labels.without_label(METRIC_NAME);
-        // The value is the evaluation time at which the alert became active, truncated to seconds.
+        // The value of `ALERTS_FOR_STATE` is the evaluation time at which the alert became active,
+        // truncated to seconds.
         let since = *seconds as i64 * 1000;
         let active_at = Some(group.eval_time_at_or_before(since + 999))
             .filter(|eval_time| *eval_time >= since)
@@ -311,8 +312,8 @@ pub(crate) fn state_from_alert_series(
 /// and the outcome of repeating that evaluation.
 fn merge_resumed_state(stored_state: &RuleState, outcome: Outcome) -> RuleState {
     let mut state = outcome.state;
-    // Alerts that were not reproduced belong to another rule of the same name, and inactive ones
-    // had already resolved.
+    // Drops the alerts that repeating the evaluation did not produce, which belong to another rule
+    // of the same name, and the inactive alerts, which had already resolved.
     let reevaluated = state.clone();
     state.alerts.retain(|labels, alert| {
         alert.state != AlertState::Inactive && is_alert_reproduced(labels, stored_state, &reevaluated)

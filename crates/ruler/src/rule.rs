@@ -15,13 +15,13 @@ use crate::templates::TemplateText;
 /// The defaults for settings that a group does not specify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Defaults {
-    /// `global.evaluation_interval`, ms; positive.
+    /// The default evaluation interval (`global.evaluation_interval`) in ms. Must be positive.
     pub interval: i64,
-    /// `global.rule_query_offset`, ms.
+    /// The default query offset (`global.rule_query_offset`) in ms.
     pub query_offset: i64,
 }
 
-/// A group of rules.
+/// A rule group: rules that are evaluated together at a fixed interval.
 #[derive(Clone, Debug)]
 pub struct Group {
     /// The tenant whose series the group reads and writes.
@@ -72,9 +72,9 @@ pub struct Rule {
 /// The kind of a rule, with the settings that are specific to it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RuleKind {
-    /// Writes the query result as new series.
+    /// A recording rule, which writes its query result as new series.
     Recording,
-    /// Produces an alert for each sample of the query result.
+    /// An alerting rule, which produces an alert for each sample of its query result.
     Alerting {
         /// The rule's `for`: how long the condition must hold before an alert fires, in ms.
         for_duration: i64,
@@ -90,16 +90,20 @@ impl Rule {
         let tree = promql::parse(&spec.expr, options)
             .map_err(|error| format!("could not parse expression: {error}"))?;
         let is_alert = !spec.alert.is_empty();
-        let texts = |texts: &BTreeMap<String, String>| -> Result<Vec<(String, TemplateText)>, String> {
-            let text = |text: &str| {
-                if is_alert {
-                    TemplateText::new(&spec.alert, text).map_err(|e| e.0)
-                } else {
-                    Ok(TemplateText::from_literal(text))
-                }
+        let parse_templates =
+            |parse_templates: &BTreeMap<String, String>| -> Result<Vec<(String, TemplateText)>, String> {
+                let parse_template = |parse_template: &str| {
+                    if is_alert {
+                        TemplateText::new(&spec.alert, parse_template).map_err(|e| e.0)
+                    } else {
+                        Ok(TemplateText::from_literal(parse_template))
+                    }
+                };
+                parse_templates
+                    .iter()
+                    .map(|(name, value)| Ok((name.clone(), parse_template(value)?)))
+                    .collect()
             };
-            texts.iter().map(|(name, value)| Ok((name.clone(), text(value)?))).collect()
-        };
 
         let mut labels = group.labels.clone();
         labels.extend(spec.labels.clone());
@@ -107,13 +111,20 @@ impl Rule {
             true => RuleKind::Alerting {
                 for_duration: spec.for_duration,
                 keep_firing_for: spec.keep_firing_for,
-                annotations: texts(&spec.annotations)?,
+                annotations: parse_templates(&spec.annotations)?,
             },
             false => RuleKind::Recording,
         };
 
         let expr = tree.to_string();
-        Ok(Self { name: spec.name().to_owned(), expr, labels: texts(&labels)?, kind, tree, is_global: false })
+        Ok(Self {
+            name: spec.name().to_owned(),
+            expr,
+            labels: parse_templates(&labels)?,
+            kind,
+            tree,
+            is_global: false,
+        })
     }
 
     /// Returns the labels of the series that the rule records for a result sample with `labels`.
@@ -203,7 +214,7 @@ impl Group {
                 interval: if spec.interval > 0 { spec.interval } else { defaults.interval },
                 query_offset: spec.query_offset.unwrap_or(defaults.query_offset),
                 limit: usize::try_from(spec.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
-                batches: batching::plan_batches(&rules),
+                batches: batching::plan_concurrent_batches(&rules),
                 rules: rules.into(),
                 aggregation: None,
                 slo: None,
@@ -212,13 +223,13 @@ impl Group {
         rules.groups.iter().map(group).collect()
     }
 
-    /// Returns the group assigned to `tenant`.
+    /// Returns this group with its tenant set to `tenant`.
     #[must_use]
     pub fn with_tenant(self, tenant: TenantId) -> Self {
         Self { tenant, ..self }
     }
 
-    /// Returns the group with another [`Group::source`].
+    /// Returns this group with its [`Group::source`] set to `source`.
     #[must_use]
     pub fn with_source(self, source: String) -> Self {
         Self { source, ..self }
@@ -255,10 +266,11 @@ impl Group {
             (&rule.name, &rule.expr, names, timing, texts)
         });
 
-        // Only strings, numbers and standard containers: the text must not contain the name of a type or field.
+        // Hash only strings, numbers and standard containers, so that the `Debug` text contains no
+        // type or field names.
         let fields =
             (&self.source, &self.name, self.interval, self.query_offset, self.limit, Vec::from_iter(rules));
-        let aggregation = self.aggregation.as_ref().map(|spec| spec.comparable_text());
+        let aggregation = self.aggregation.as_ref().map(|spec| spec.content_digest_text());
         let partial = if self.scope == RuleScope::Partial { "partial" } else { "" };
         Labels::empty()
             .with_label("group", &format!("{fields:?}{partial}{}", aggregation.unwrap_or_default()))
@@ -275,7 +287,8 @@ impl Group {
     /// Returns the group's last evaluation time at or before `now_ms`. Groups are spread over their
     /// interval by a hash of their id, so every node computes the same times.
     pub fn eval_time_at_or_before(&self, now_ms: i64) -> i64 {
-        // Regions may spell a file differently, but their samples only merge at equal timestamps.
+        // Global groups hash only their name: regions may spell the file path differently, and
+        // their samples only merge at equal timestamps.
         let hash = if self.scope == RuleScope::Local {
             self.id_hash()
         } else {
@@ -296,7 +309,7 @@ mod tests {
 
     #[test]
     fn eval_times_are_an_interval_apart_and_never_in_the_future() {
-        let file = crate::parse(
+        let file = crate::parse_rule_file(
             "groups: [{name: g, interval: 7s}, {name: h, limit: -1}]",
             false,
             &ParseOptions::default(),
@@ -323,7 +336,7 @@ mod tests {
         let text = "groups: [{name: g, limit: 3, rules: [{record: r, expr: up, labels: {a: b}}, \
             {alert: A, expr: up, for: 1s, keep_firing_for: 2s, annotations: {c: d}}]}]";
         let options = ParseOptions::default();
-        let file = crate::parse(text, false, &options).unwrap();
+        let file = crate::parse_rule_file(text, false, &options).unwrap();
         let defaults = Defaults { interval: 60_000, query_offset: 5 };
         let mut group = Group::from_rule_file("f", &file, defaults, &options).unwrap().remove(0);
 
@@ -334,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_of_an_aggregation_is_that_of_earlier_versions() {
+    fn aggregation_digest_is_compatible_with_earlier_versions() {
         for (is_settle_set, settle) in [(false, 900_000), (true, 10_800_000)] {
             let aggregation = crate::Aggregation {
                 name: "n".to_owned(),

@@ -6,17 +6,17 @@ use engine::Value;
 use model::{Code, Failure};
 use model::{Histogram, Labels};
 
-/// The value of a sample.
+/// The value of a sample in a query result: a float or a native histogram.
 #[derive(Clone, Debug)]
 pub enum SampleValue {
-    /// A float.
+    /// The value of a float sample.
     Float(f64),
-    /// A native histogram.
+    /// The value of a native histogram sample.
     Histogram(Arc<Histogram>),
 }
 
 impl SampleValue {
-    /// Returns the float value, or 0 for a histogram, which is the value that alerts use.
+    /// Returns the sample value as alerts use it: the float, or 0 for a histogram.
     pub fn float_or_zero(&self) -> f64 {
         match self {
             Self::Float(value) => *value,
@@ -30,7 +30,7 @@ impl SampleValue {
 pub struct Sample {
     /// The labels of the series.
     pub labels: Labels,
-    /// The float or histogram value.
+    /// The sample's value, a float or a native histogram.
     pub value: SampleValue,
 }
 

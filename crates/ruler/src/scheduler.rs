@@ -9,7 +9,7 @@ use crate::group::{DueEvaluation, RunningGroup};
 use crate::rule::Group;
 
 /// The maximum number of missed evaluations that are caught up after a takeover. The same limit
-/// applies to those that become due meanwhile.
+/// applies to evaluations that become due during the catch-up.
 const MAX_CATCH_UP_EVALS: i64 = 40;
 /// By how many intervals a group may lag before evaluations are skipped, so that an occasional slow
 /// evaluation leaves no gap.
@@ -27,7 +27,7 @@ const CATCH_UP_THRESHOLD: i64 = 1_000;
 /// The interval for polling the progress of a group while it is handed over between nodes.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The point at which a node starts evaluating a group.
+/// The position in a group's schedule at which a node starts evaluating the group.
 struct StartPoint {
     /// The group's progress as read from the coordination store.
     progress: Option<Progress>,
@@ -52,7 +52,7 @@ enum Claim {
 impl RunningGroup {
     /// Evaluates the group whenever this node owns it, until the group is stopped. Returns only
     /// between two evaluations.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub(crate) async fn evaluate_while_owned(self: Arc<Self>) {
         let id = self.group.id_hash();
         let local_peer = self.shared.coordination.local_peer();
         let mut roster = self.shared.roster.subscribe();
@@ -71,7 +71,7 @@ impl RunningGroup {
             self.is_evaluated_locally.store(true, Ordering::Relaxed);
             tokio::select! {
                 () = self.run_evaluation_loop(start) => {}
-                never = self.renew_alerts() => match never {},
+                never = self.run_alert_resend_loop() => match never {},
                 never = self.backfill_slo() => match never {},
             }
 
@@ -114,9 +114,9 @@ impl RunningGroup {
 
             let local_peer = self.shared.coordination.local_peer();
             if progress.is_claimed_by(local_peer) && self.last_eval_time() == Some(progress.eval_time) {
-                // The state is still in memory: after a reload, or when the group was assigned to
-                // another node only briefly.
-                return Some(self.catch_up_from(
+                // The group's state is still in this node's memory, either after a reload or
+                // because the group was assigned to another node only briefly.
+                return Some(self.plan_catch_up(
                     group.eval_time_at_or_before(progress.eval_time) + group.interval,
                     stored_progress,
                     first_future_time,
@@ -148,32 +148,33 @@ impl RunningGroup {
                 return Some(fresh_start);
             }
 
-            // Prefer the state in memory, which evaluating the current rules again might not
-            // reproduce. It exists after a reload before the first evaluation here, or when the
-            // node that took the group over completed no evaluation.
+            // Prefer the alert state in memory, which evaluating the current rules again might not
+            // reproduce. That state exists after a reload that precedes this node's first
+            // evaluation, or when the node that took the group over completed no evaluation.
             let has_state = self.last_eval_time() == Some(last_eval_time);
             if !has_state || !progress.is_claimed_by(local_peer) {
                 tracing::info!(group = %group.name, file = %group.file, slot = first_missed, "resuming the rule group on this node");
             }
             if !has_state {
-                self.resume_state(last_eval_time).await;
+                self.resume_group_state(last_eval_time).await;
             }
 
             if !had_live_peer {
                 if !has_state {
-                    // No node was live, so there may be no data for that time either.
+                    // No node was live during the missed evaluations, so their input data may be
+                    // missing too.
                     self.postpone_pending_alerts(first_future_time - first_missed);
                     self.count_missed_evaluations((first_future_time - first_missed) / group.interval);
                 }
                 return Some(fresh_start);
             }
-            return Some(self.catch_up_from(first_missed, stored_progress, first_future_time));
+            return Some(self.plan_catch_up(first_missed, stored_progress, first_future_time));
         }
     }
 
-    /// Returns a start at `first_missed`, or later if there are too many evaluations to catch up.
-    /// Counts the skipped ones as missed.
-    fn catch_up_from(
+    /// Returns the start point for catching up: `first_missed`, or a later time if too many
+    /// evaluations were missed. Counts the skipped evaluations as missed.
+    fn plan_catch_up(
         &self,
         first_missed: i64,
         progress: Option<Progress>,
@@ -192,7 +193,7 @@ impl RunningGroup {
         let local_peer = self.shared.coordination.local_peer();
         let mut completed = 0u64;
         let mut skipped = 0u64;
-        let mut global_rules = self.schedule_global_rules();
+        let mut global_rules = self.init_global_rule_schedule();
 
         loop {
             loop {
@@ -201,7 +202,7 @@ impl RunningGroup {
                     break;
                 }
                 if wait > interval {
-                    // The clock was set back.
+                    // The system clock was set back, so recompute the next evaluation time.
                     eval_time = self.group.eval_time_at_or_before(clock.now_ms()) + interval;
                 }
                 let wait = Duration::from_millis(wait.min(interval).unsigned_abs());
@@ -225,7 +226,7 @@ impl RunningGroup {
                     }
 
                     tracing::debug!(group = %self.group.name, slot = eval_time, "evaluation started");
-                    self.resume_unread_alerts().await;
+                    self.retry_restoring_firing_alerts().await;
                     self.evaluate_group(
                         DueEvaluation { eval_time, retry_until, is_resumed, claimed_at },
                         &mut global_rules,
@@ -233,8 +234,8 @@ impl RunningGroup {
                     .await;
                     progress = self.mark_evaluation_done(progress).await;
                     completed += 1;
-                    // Restore after the second evaluation: alerts may depend on series that
-                    // recording rules have only just begun to write.
+                    // Restore pending alerts only after the second evaluation: they may depend on
+                    // series that recording rules have only just begun to write.
                     if completed == 2 {
                         self.restore_pending_alerts().await;
                     }
@@ -369,7 +370,7 @@ impl RunningGroup {
     /// following one. If this fails, the next owner repeats the evaluation, and samples that are
     /// already stored are kept.
     async fn mark_evaluation_done(&self, claimed: Option<Progress>) -> Option<Progress> {
-        // An interrupted evaluation is not complete.
+        // Do not mark an interrupted evaluation as complete.
         let done = Progress {
             is_done: true,
             ..claimed.filter(|claimed| self.last_eval_time() == Some(claimed.eval_time))?
@@ -379,7 +380,7 @@ impl RunningGroup {
             .await
         {
             Ok(Ok(true)) => Some(done),
-            // The next claim reveals whether the write was committed.
+            // The next claim reveals whether this progress write was committed.
             _ => claimed,
         }
     }
@@ -392,9 +393,9 @@ impl RunningGroup {
         let local_peer = self.shared.coordination.local_peer();
         let mut roster = self.shared.roster.subscribe();
         loop {
-            let owner = roster.borrow_and_update().owner(id).copied();
-            let Some(owner) =
-                owner.filter(|owner| (owner.node, owner.life) != (local_peer.node, local_peer.life))
+            let owner = roster.borrow_and_update().group_owner(id).copied();
+            let Some(owner) = owner
+                .filter(|owner| (owner.node, owner.incarnation) != (local_peer.node, local_peer.incarnation))
             else {
                 return;
             };
@@ -419,7 +420,8 @@ impl RunningGroup {
                 }
             }
 
-            // Wait for a roster change, but no longer than the poll interval.
+            // Wait for a change of the live nodes or their groups, but no longer than the poll
+            // interval.
             let _ = tokio::time::timeout(HANDOVER_POLL_INTERVAL, roster.changed()).await;
         }
     }

@@ -50,7 +50,7 @@ struct World {
     /// How often each sample was written.
     write_counts: Mutex<BTreeMap<(String, i64), usize>>,
     sent_alerts: Mutex<Vec<(i64, OutgoingAlert)>>,
-    /// A one-time duration for the next query, to simulate a hang.
+    /// A delay that applies only to the next query, to simulate a hang.
     next_query_delay: Mutex<Option<Duration>>,
     /// The time until which reading the last samples of series fails, in ms.
     unreadable_until: Mutex<i64>,
@@ -59,7 +59,7 @@ struct World {
     managers: Mutex<BTreeMap<u64, Arc<Manager>>>,
     version: watch::Sender<u64>,
     clock: Arc<RuntimeClock>,
-    /// The duration of each query.
+    /// The simulated latency of every query.
     query_latency: Mutex<Duration>,
     /// An injected fault: the node whose progress writes get no response, the suffix of the
     /// affected values, and whether the writes are committed anyway.
@@ -198,9 +198,9 @@ impl CoordinationStore for NodeCoordination {
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         Box::pin(async move {
             sleep(Duration::from_millis(3)).await;
-            let fault = self.0.lost_response.lock().filter(|(node, word, _)| {
+            let fault = self.0.lost_response.lock().filter(|(node, suffix, _)| {
                 *node == self.1.node
-                    && new_value.as_ref().is_some_and(|value| value.ends_with(word.as_bytes()))
+                    && new_value.as_ref().is_some_and(|value| value.ends_with(suffix.as_bytes()))
             });
             let lost = || Failure::unavailable("no response", SECOND);
             if fault.is_some_and(|(_, _, is_committed)| !is_committed) {
@@ -261,9 +261,9 @@ impl World {
         })
     }
 
-    /// Starts a node that has loaded `rules`.
+    /// Starts a simulated node and loads `rules` on it.
     async fn start_node(self: &Arc<Self>, node: u64, incarnation: u64, rules: &str) -> Arc<Manager> {
-        let peer = Peer { node, life: incarnation, since: self.clock.now_ms() };
+        let peer = Peer { node, incarnation, live_since: self.clock.now_ms() };
         let settings = Settings { resend_delay: *self.resend_delay.lock(), ..Settings::default() };
         let this = || Arc::clone(self);
         let coordination = Arc::new(NodeCoordination(this(), peer));
@@ -281,7 +281,7 @@ impl World {
 
     /// Replaces the rules of a node.
     async fn reload_rules(&self, manager: &Manager, rules: &str) {
-        let file = crate::parse(rules, false, &ParseOptions::default()).unwrap();
+        let file = crate::parse_rule_file(rules, false, &ParseOptions::default()).unwrap();
         let defaults = Defaults { interval: 5_000, query_offset: 0 };
         let groups = Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap();
         manager.apply_groups(groups, TemplateEnvironment::default()).await;
@@ -303,7 +303,7 @@ impl World {
 
 fn evaluating_nodes(managers: &[Arc<Manager>]) -> Vec<usize> {
     let running = |manager: &Arc<Manager>| {
-        manager.running_for_tests().iter().any(|g| g.is_evaluated_locally.load(Ordering::Relaxed))
+        manager.running_groups_for_tests().iter().any(|g| g.is_evaluated_locally.load(Ordering::Relaxed))
     };
     managers.iter().enumerate().filter(|(_, manager)| running(manager)).map(|(index, _)| index).collect()
 }
@@ -348,7 +348,8 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
     assert!(writes.len() >= 12 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
     assert_no_gap(&writes, 5_000);
 
-    // The alert fires at the same time as without the failover, and has the correct start time.
+    // The alert fires at the same time as it would without the failover, and has the correct start
+    // time.
     let sent = world.sent_alerts.lock().clone();
     let (sent_at, alert) = &sent[0];
     let active_at = writes[0].0;
@@ -396,7 +397,7 @@ async fn a_group_moves_to_a_new_node_without_a_gap() {
     sleep(SECOND * 21).await;
 
     let running = |node: &Arc<Manager>| {
-        node.running_for_tests()
+        node.running_groups_for_tests()
             .iter()
             .filter(|group| group.is_evaluated_locally.load(Ordering::Relaxed))
             .count()
@@ -418,21 +419,21 @@ async fn a_group_moves_to_a_new_node_without_a_gap() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_moves_while_the_progress_writes_of_its_owner_get_no_response() {
+async fn group_handover_succeeds_when_progress_writes_get_no_response() {
     let rules: String =
         (0..12).map(|n| format!("- {{name: g{n}, rules: [{{record: r{n}, expr: x}}]}}\n")).collect();
     let rules = format!("groups:\n{rules}");
 
-    for (word, is_committed) in [("done", false), ("done", true), ("begun", false), ("begun", true)] {
-        // The first node keeps some of the groups, or gives up all of them.
-        for keeps in [true, false] {
+    for (suffix, is_committed) in [("done", false), ("done", true), ("begun", false), ("begun", true)] {
+        // The first node either keeps some of the rule groups or gives up all of them.
+        for keeps_groups in [true, false] {
             let world = World::new();
             let mut nodes = vec![world.start_node(0, 1, &rules).await];
             sleep(SECOND * 21).await;
 
-            *world.lost_response.lock() = Some((0, word, is_committed));
+            *world.lost_response.lock() = Some((0, suffix, is_committed));
             nodes.push(world.start_node(1, 1, &rules).await);
-            if !keeps {
+            if !keeps_groups {
                 world.reload_rules(&nodes[0], "groups: []").await;
             }
             sleep(SECOND * 12).await;
@@ -443,13 +444,13 @@ async fn a_group_moves_while_the_progress_writes_of_its_owner_get_no_response() 
                 .map(|n| world.writes_of_series(&format!("r{n}{{i=\"1\"}}")).last().unwrap().0)
                 .map(|last| world.clock.now_ms() - last)
                 .collect();
-            assert!(lags.iter().all(|ms| *ms < 6_000), "{word} {is_committed} {keeps}: {lags:?}");
+            assert!(lags.iter().all(|ms| *ms < 6_000), "{suffix} {is_committed} {keeps_groups}: {lags:?}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn short_full_outage_resets_no_alert_and_is_not_caught_up() {
+async fn short_cluster_outage_keeps_alert_state_and_skips_missed_evaluations() {
     let world = World::new();
     let node = world.start_node(0, 1, RULES).await;
     sleep(SECOND * 31).await;
@@ -479,12 +480,13 @@ async fn interrupted_evaluation_is_completed_by_the_next_owner() {
     sleep(SECOND * 11).await;
     let owner = evaluating_nodes(&nodes)[0];
     let node = nodes.remove(owner);
-    let group = node.running_for_tests().remove(0);
+    let group = node.running_groups_for_tests().remove(0);
     let interrupted_time = group.last_eval_time().unwrap() + 5_000;
     node.kill_for_tests();
 
     // Simulate a crash after only the first of the two rules has written its series.
-    let progress = Progress::new(interrupted_time, Peer { node: owner as u64, life: 1, since: 0 });
+    let progress =
+        Progress::new(interrupted_time, Peer { node: owner as u64, incarnation: 1, live_since: 0 });
     world.table.lock().insert(progress_key(group.group.id_hash()), progress.encode());
     world.write_counts.lock().insert((r#"r{i="1"}"#.into(), interrupted_time), 1);
     sleep(SECOND * 6).await;

@@ -7,14 +7,14 @@ use model::{Labels, METRIC_NAME, Matcher};
 
 use crate::{Group, Rule, TemplateText};
 
-/// The data that a group reads.
+/// The regions whose data a rule group reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleScope {
     /// The group reads only this cluster.
     Local,
     /// The group reads all regions, and fails if one is unavailable.
     Global,
-    /// The group reads the regions that are available.
+    /// The group reads all available regions, and tolerates unavailable ones.
     Partial,
 }
 
@@ -33,9 +33,9 @@ impl Group {
         Self { scope, rules: marked.collect(), ..self }
     }
 
-    /// Converts a local group to a global one for rule unit tests. The output has no scope label,
-    /// as global queries see it.
-    pub(crate) fn global_for_tests(self) -> Self {
+    /// Converts a local group to a global one for rule unit tests. Its output has no scope label,
+    /// which is how global queries return it.
+    pub(crate) fn into_global_for_unit_tests(self) -> Self {
         Self {
             rules: self.rules.iter().map(|rule| Rule { is_global: true, ..rule.clone() }).collect(),
             ..self
@@ -47,7 +47,7 @@ impl Group {
     }
 
     /// Returns a warning for each local rule that seems to be meant as a global one.
-    pub fn region_warnings(&self) -> impl Iterator<Item = String> {
+    pub fn region_label_warnings(&self) -> impl Iterator<Item = String> {
         self.rules.iter().filter(|rule| !rule.is_global && rule.expr.contains(REGION_LABEL)).map(|rule| {
             format!("{}: names {REGION_LABEL}, but reads only this cluster; list its file in isobar.federation.rule_files to read all regions", self.rule_location(rule))
         })
@@ -67,8 +67,9 @@ impl Rule {
     }
 }
 
-/// Fails if a global rule records a metric that regions have too: a sum over that metric would count everything twice.
-pub fn check_global_names(groups: &[Group]) -> Result<(), String> {
+/// Fails if a global rule records a metric that also exists in the regions, because a global sum
+/// over that metric would count everything twice.
+pub fn check_global_rule_names(groups: &[Group]) -> Result<(), String> {
     let rules = groups.iter().flat_map(|group| group.rules.iter().map(move |rule| (group, rule)));
     let (global, local): (Vec<_>, Vec<_>) =
         rules.filter(|(_, rule)| !rule.is_alerting()).partition(|(_, rule)| rule.is_global);
@@ -80,7 +81,7 @@ pub fn check_global_names(groups: &[Group]) -> Result<(), String> {
         let is_input =
             |matchers: &[Matcher]| matchers.contains(&same_name) && !matchers.contains(&only_global);
         if local.contains(&rule.name)
-            || rule.tree.selectors().iter().any(|(selector, _)| is_input(&selector.matchers))
+            || rule.tree.all_selectors().iter().any(|(selector, _)| is_input(&selector.matchers))
         {
             return Err(format!(
                 "{}: a global rule must not record the name of its input or of a local rule, which global queries would count twice",
@@ -94,18 +95,21 @@ pub fn check_global_names(groups: &[Group]) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Defaults, load_text};
+    use crate::{Defaults, load_rule_groups_from_text};
 
-    fn test_group(file: &str, expr: &str, scope: RuleScope) -> Group {
+    fn group_with_one_recording_rule(file: &str, expr: &str, scope: RuleScope) -> Group {
         let text = format!("groups: [{{name: g, rules: [{{record: r, expr: '{expr}'}}]}}]");
         let defaults = Defaults { interval: 60_000, query_offset: 0 };
-        load_text(file, &text, defaults, &Default::default()).unwrap().remove(0).with_scope(scope)
+        load_rule_groups_from_text(file, &text, defaults, &Default::default())
+            .unwrap()
+            .remove(0)
+            .with_scope(scope)
     }
 
     #[test]
-    fn global_output_is_marked_and_has_the_same_timestamps_everywhere() {
-        let eu = test_group("a.yml", "up", RuleScope::Global);
-        let us = test_group("b.yml", "up", RuleScope::Partial);
+    fn global_rule_output_has_scope_label_and_same_timestamps_in_all_regions() {
+        let eu = group_with_one_recording_rule("a.yml", "up", RuleScope::Global);
+        let us = group_with_one_recording_rule("b.yml", "up", RuleScope::Partial);
         assert_eq!(eu.eval_time_at_or_before(1_000_000), us.eval_time_at_or_before(1_000_000));
         let recorded = eu.rules[0].recorded_labels(&Labels::empty().with_label(REGION_LABEL, "ap")).unwrap();
         assert_eq!(
@@ -113,18 +117,23 @@ mod tests {
             [("__name__", "r"), ("__scope__", "global"), ("source_region", "ap")]
         );
         assert!(!is_global(
-            &test_group("c.yml", "r", RuleScope::Local).rules[0].recorded_labels(&recorded).unwrap()
+            &group_with_one_recording_rule("c.yml", "r", RuleScope::Local).rules[0]
+                .recorded_labels(&recorded)
+                .unwrap()
         ));
     }
 
     #[test]
-    fn names_that_would_be_counted_twice_are_rejected() {
-        let global = |expr| test_group("a.yml", expr, RuleScope::Global);
-        assert!(check_global_names(&[global("sum(r)")]).is_err());
+    fn global_rule_named_like_its_input_or_a_local_rule_is_rejected() {
+        let global = |expr| group_with_one_recording_rule("a.yml", expr, RuleScope::Global);
+        assert!(check_global_rule_names(&[global("sum(r)")]).is_err());
         assert!(
-            check_global_names(&[global("sum(up)"), test_group("b.yml", "sum(up)", RuleScope::Local)])
-                .is_err()
+            check_global_rule_names(&[
+                global("sum(up)"),
+                group_with_one_recording_rule("b.yml", "sum(up)", RuleScope::Local)
+            ])
+            .is_err()
         );
-        assert_eq!(check_global_names(&[global(r#"sum(up) or r{__region__=""}"#)]), Ok(()));
+        assert_eq!(check_global_rule_names(&[global(r#"sum(up) or r{__region__=""}"#)]), Ok(()));
     }
 }

@@ -22,7 +22,7 @@ pub type TimedQueryResult = (Result<Vec<Sample>, Failure>, Duration);
 /// reported even after an error.
 pub type RegionalResult = (Result<Vec<Sample>, Failure>, Coverage);
 
-/// Selects regions by the value of their region label.
+/// A predicate that selects regions by the value of their region label.
 pub type RegionFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
 
 /// A callback that receives the index of a selector and a series that it matches.
@@ -32,7 +32,7 @@ pub type SeriesVisitor = Box<dyn FnMut(usize, &SeriesData) + Send>;
 /// produce wrong series and alerts.
 pub trait Queries: Send + Sync {
     /// Returns the engine for groups in this scope, or `None` to use `self`.
-    fn for_scope(&self, _: RuleScope) -> Option<Arc<dyn Queries>> {
+    fn engine_for_scope(&self, _: RuleScope) -> Option<Arc<dyn Queries>> {
         None
     }
 
@@ -60,8 +60,9 @@ pub trait Queries: Send + Sync {
         Box::pin(join_all(exprs.into_iter().map(run_query)))
     }
 
-    /// Like [`Queries::instant_query`], but for a global rule, whose result may lack regions. The
-    /// rule does not depend on the regions whose label `_depends_on` rejects.
+    /// Runs an instant query for a global rule, like [`Queries::instant_query`], except that the
+    /// result may lack regions. `_depends_on` selects the regions that the rule depends on, by
+    /// label value.
     fn instant_query_over_regions<'a>(
         &'a self,
         tenant: &'a TenantId,
@@ -82,7 +83,8 @@ pub trait Queries: Send + Sync {
         Box::pin(std::future::ready(Err(Failure::internal("this source evaluates no range queries"))))
     }
 
-    /// Visits the raw samples in the range, selector by selector.
+    /// Calls `visit` with the raw samples in `range` of each matching series, one selector after
+    /// another.
     fn scan_series<'a>(
         &'a self,
         tenant: &'a TenantId,
@@ -138,7 +140,7 @@ pub trait CoordinationStore: Send + Sync {
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure>;
 
     /// Changes the value of `key` from `expected` to `new_value`, where `None` means absent.
-    /// Returns `false` if the current value is neither of them.
+    /// Returns `false` if the current value is neither `expected` nor `new_value`.
     fn compare_and_set(
         &self,
         key: String,
@@ -153,7 +155,7 @@ pub trait CoordinationStore: Send + Sync {
     /// node has observed. If not, senders may still be buffering the samples of that time.
     fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool>;
 
-    /// Requests the views of the groups that `peer` evaluates, as encoded by
+    /// Requests the status of the rule groups that `peer` evaluates, as encoded by
     /// [`crate::Manager::encode_owned_group_views`].
     fn fetch_group_views(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }

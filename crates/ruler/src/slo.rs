@@ -46,11 +46,11 @@ type StringMap = BTreeMap<String, String>;
 /// The rolling period that an error budget covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SloPeriod {
-    /// 7 days.
+    /// An SLO period of 7 days.
     Week,
-    /// 28 days.
+    /// An SLO period of 28 days.
     FourWeeks,
-    /// 30 days.
+    /// An SLO period of 30 days.
     #[default]
     Month,
 }
@@ -65,7 +65,7 @@ impl SloPeriod {
             .ok_or("the period must be 7d, 28d or 30d")
     }
 
-    fn days(self) -> i64 {
+    fn length_in_days(self) -> i64 {
         match self {
             Self::Week => 7,
             Self::FourWeeks => 28,
@@ -74,7 +74,7 @@ impl SloPeriod {
     }
 
     fn as_millis(self) -> i64 {
-        self.days() * DAY
+        self.length_in_days() * DAY
     }
 
     /// Formats the period as in Sloth's metric names: `1w`, `4w` or `30d`.
@@ -110,16 +110,17 @@ struct AlertSettings {
 #[derive(Clone, Debug)]
 struct NoDataAlert {
     settings: AlertSettings,
-    /// A service without a sample in this window counts as having no data, in ms.
+    /// The window in ms within which a service must have a sample, or it counts as having no data.
     window: i64,
-    /// The alert's `for`, in ms.
+    /// The `for` duration of the no-data alert, in ms.
     for_duration: i64,
-    /// How long a group without data is reported as missing, in ms. Zero if groups may disappear.
+    /// How long a label group of the SLO that has no data is reported as missing, in ms. Zero if
+    /// groups may disappear.
     group_timeout: i64,
 }
 
 impl Slo {
-    /// Returns the value of [`SLO_ID_LABEL`].
+    /// Returns the SLO's id, `<service>-<name>`, which is the value of [`SLO_ID_LABEL`].
     pub fn id(&self) -> String {
         format!("{}-{}", self.service, self.name)
     }

@@ -1,8 +1,8 @@
 //! Templates in labels and annotations: the functions and variables of Prometheus on top of
 //! [`golang::Templates`].
 //!
-//! A template may run queries, but expansion stays pure: a query that is not yet in [`TemplateQueryResults`] is recorded, the caller runs
-//! it, and the template is expanded again.
+//! A template may run queries, but expansion does no I/O: a query that is not yet in
+//! [`TemplateQueryResults`] is recorded, the caller runs it, and the template is expanded again.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,9 @@ static SAMPLE: Kind = Kind::without_methods("*template.sample", false);
 /// The template type of a histogram. The result of its `String` method is precomputed into a field
 /// of that name, which templates use like the method.
 static HISTOGRAM: Kind = Kind {
-    show: Some(|histogram| histogram.field("String").and_then(Value::as_text).unwrap_or_default().to_owned()),
+    string_method: Some(|histogram| {
+        histogram.field("String").and_then(Value::as_text).unwrap_or_default().to_owned()
+    }),
     ..Kind::without_methods("*histogram.FloatHistogram", false)
 };
 static RESULT: Kind = Kind::without_methods("template.queryResult", false);
@@ -40,7 +42,7 @@ static RESULT: Kind = Kind::without_methods("template.queryResult", false);
 /// The results of template queries, by query text. Errors are human-readable messages.
 pub type TemplateQueryResults = BTreeMap<String, Result<Vec<Sample>, String>>;
 
-/// The data that templates can use in addition to their alert.
+/// The server-wide data that alert templates can use in addition to the alert's labels and value.
 #[derive(Clone, Debug, Default)]
 pub struct TemplateEnvironment {
     /// The external URL of the server.
@@ -111,18 +113,18 @@ impl TemplateText {
         if text.contains("{{") {
             let name = format!("__alert_{alert}");
             let mut templates = Templates::default();
-            templates.add(&name, &format!("{PRELUDE}{text}"), &TemplateFunctions::default())?;
+            templates.add_templates(&name, &format!("{PRELUDE}{text}"), &TemplateFunctions::default())?;
             template = Some((name, templates));
         }
         Ok(Self { text: text.to_owned(), template })
     }
 
-    /// Creates a value that is never expanded as a template.
+    /// Creates a label or annotation value that is used literally and never expanded as a template.
     pub(crate) fn from_literal(text: &str) -> Self {
         Self { text: text.to_owned(), template: None }
     }
 
-    /// Returns the unexpanded text.
+    /// Returns the label or annotation value as written, without template expansion.
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -134,16 +136,16 @@ impl TemplateText {
 
     /// Returns whether expanding the text may run a query. It can be a false positive, because the
     /// word `query` may occur between two actions.
-    pub(crate) fn may_query(&self) -> bool {
+    pub(crate) fn may_run_query(&self) -> bool {
         let actions = self.text.find("{{").map_or("", |first| &self.text[first..]);
         self.is_template() && actions.split(|c: char| !c.is_alphanumeric()).any(|word| word == "query")
     }
 
     /// Expands the template for one alert. As in Prometheus, an error is returned as the text
     /// itself: a broken annotation is better than no alert.
-    pub(crate) fn expand(&self, data: &Value, functions: &TemplateFunctions<'_>) -> String {
+    pub(crate) fn expand_for_alert(&self, data: &Value, functions: &TemplateFunctions<'_>) -> String {
         let Some((name, templates)) = &self.template else { return self.text.clone() };
-        match templates.run(name, data, functions, Mode::Text, &Budget::new(LIMITS)) {
+        match templates.execute_by_name(name, data, functions, Mode::Text, &Budget::new(LIMITS)) {
             Ok(text) => text,
             Err(error) => format!("<error expanding template: error executing template {name}: {error}>"),
         }
@@ -161,7 +163,7 @@ pub(crate) struct TemplateFunctions<'a> {
 }
 
 impl<'a> TemplateFunctions<'a> {
-    /// Creates the functions for an evaluation at `now_ms`.
+    /// Creates the template functions for a rule evaluation at `now_ms`.
     pub(crate) fn new(
         now_ms: i64,
         template_env: &'a TemplateEnvironment,
@@ -198,16 +200,16 @@ impl<'a> TemplateFunctions<'a> {
                 ],
             )
         };
-        Ok(Value::list(&RESULT, samples.iter().map(value).collect()))
+        Ok(Value::new_list(&RESULT, samples.iter().map(value).collect()))
     }
 
     fn cached_regex(&self, pattern: &str, budget: &Budget) -> Result<regex::Regex, String> {
         if let Some(regex) = self.regexes.borrow().get(pattern) {
             return Ok(regex.clone());
         }
-        // Compiling a large regex takes about 10 ms.
-        budget.charge(20_000)?;
-        let regex = regexp::compile(pattern).map_err(|error| error.0)?;
+        // Charge the template's step budget, because compiling a large regex takes about 10 ms.
+        budget.charge_steps(20_000)?;
+        let regex = regexp::compile_unanchored(pattern).map_err(|error| error.0)?;
         self.regexes.borrow_mut().insert(pattern.to_owned(), regex.clone());
         Ok(regex)
     }
@@ -221,25 +223,27 @@ const NAME_AND_SAMPLE: &[Param] = &[Param::Text, Param::Of(&SAMPLE)];
 const NAME_AND_RESULTS: &[Param] = &[Param::Text, Param::Of(&RESULT)];
 
 impl Functions for TemplateFunctions<'_> {
-    fn signature(&self, name: &str) -> Option<Signature> {
+    fn function_signature(&self, name: &str) -> Option<Signature> {
         Some(match name {
             "query" | "safeHtml" | "title" | "toUpper" | "toLower" | "graphLink" | "tableLink"
-            | "stripPort" | "stripDomain" | "parseDuration" | "urlQueryEscape" => Signature::fixed(TEXT),
-            "first" => Signature::fixed(RESULTS),
-            "label" => Signature::fixed(NAME_AND_SAMPLE),
-            "value" | "strvalue" => Signature::fixed(ONE_SAMPLE),
-            "sortByLabel" => Signature::fixed(NAME_AND_RESULTS),
-            "args" => Signature::variadic(ANY),
-            "reReplaceAll" => Signature::fixed(&[Param::Text, Param::Text, Param::Text]),
-            "match" => Signature::fixed(&[Param::Text, Param::Text]),
+            | "stripPort" | "stripDomain" | "parseDuration" | "urlQueryEscape" => {
+                Signature::with_fixed_params(TEXT)
+            }
+            "first" => Signature::with_fixed_params(RESULTS),
+            "label" => Signature::with_fixed_params(NAME_AND_SAMPLE),
+            "value" | "strvalue" => Signature::with_fixed_params(ONE_SAMPLE),
+            "sortByLabel" => Signature::with_fixed_params(NAME_AND_RESULTS),
+            "args" => Signature::with_variadic_params(ANY),
+            "reReplaceAll" => Signature::with_fixed_params(&[Param::Text, Param::Text, Param::Text]),
+            "match" => Signature::with_fixed_params(&[Param::Text, Param::Text]),
             "humanize" | "humanize1024" | "humanizeDuration" | "humanizePercentage" | "humanizeTimestamp"
-            | "toTime" | "toDuration" => Signature::fixed(ANY),
-            "now" | "pathPrefix" | "externalURL" => Signature::fixed(&[]),
+            | "toTime" | "toDuration" => Signature::with_fixed_params(ANY),
+            "now" | "pathPrefix" | "externalURL" => Signature::with_fixed_params(&[]),
             _ => return None,
         })
     }
 
-    fn call(&self, name: &str, arguments: &[Value], budget: &Budget) -> Result<Value, String> {
+    fn call_function(&self, name: &str, arguments: &[Value], budget: &Budget) -> Result<Value, String> {
         let text = |index: usize| arguments.get(index).and_then(Value::as_text).unwrap_or_default();
         let number = || humanize::to_float(arguments.first().unwrap_or(&Value::Nil));
         let label = |sample: &Value, name: &str| -> String {
@@ -271,7 +275,7 @@ impl Functions for TemplateFunctions<'_> {
             }
             "match" => Value::Bool(self.cached_regex(text(0), budget)?.is_match(text(1))),
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
-            "title" => golang::title(text(0), false).into(),
+            "title" => golang::to_title_case(text(0), false).into(),
             "toUpper" => golang::to_upper(text(0)).into(),
             "toLower" => golang::to_lower(text(0)).into(),
             "graphLink" => link(0).into(),
@@ -280,7 +284,7 @@ impl Functions for TemplateFunctions<'_> {
             "sortByLabel" => {
                 let mut items = arguments.get(1).and_then(Value::items).unwrap_or_default().to_vec();
                 items.sort_by_cached_key(|item| label(item, text(0)));
-                Value::list(&RESULT, items)
+                Value::new_list(&RESULT, items)
             }
             "stripPort" => split_host_port(text(0)).map_or(text(0), |(host, _)| host).into(),
             "stripDomain" => strip_domain(text(0)).into(),
@@ -289,8 +293,8 @@ impl Functions for TemplateFunctions<'_> {
             "humanizeDuration" => humanize::humanize_duration(number()?).into(),
             "humanizePercentage" => humanize::humanize_percentage(number()?).into(),
             "humanizeTimestamp" => humanize::humanize_timestamp(number()?)?.into(),
-            "toTime" => Value::Time(humanize::to_time(number()?)?),
-            // The cast saturates if the value is out of range.
+            "toTime" => Value::Time(humanize::unix_seconds_to_time(number()?)?),
+            // The cast to nanoseconds saturates if the duration is out of range.
             "toDuration" => Value::Duration((number()? * 1e9) as i64),
             "now" => Value::Float(self.now_ms as f64 / 1000.0),
             "pathPrefix" => self.template_env.map_or("", TemplateEnvironment::path_prefix).into(),
@@ -372,7 +376,7 @@ mod tests {
         let functions = TemplateFunctions::new(1_500_000, &template_env, &query_results);
         TemplateText::new("A", text)
             .unwrap()
-            .expand(&template_env.template_data(&up_sample("x.y:9", 1234.5)), &functions)
+            .expand_for_alert(&template_env.template_data(&up_sample("x.y:9", 1234.5)), &functions)
     }
 
     #[test]
@@ -452,7 +456,7 @@ mod tests {
         });
         let text =
             TemplateText::new("A", "{{ $value }} {{ $value.Count }} {{ humanize $value.Sum }}").unwrap();
-        assert_eq!(text.expand(&data, &TemplateFunctions::default()), "{shown} 4 2.5k");
+        assert_eq!(text.expand_for_alert(&data, &TemplateFunctions::default()), "{shown} 4 2.5k");
     }
 
     #[test]
@@ -462,7 +466,7 @@ mod tests {
         let functions = TemplateFunctions::new(0, &template_env, &query_results);
         let data = template_env.template_data(&up_sample("a", 1.0));
         for text in [r#"{{ query "a" }}"#, r#"{{ query "b" }}{{ query "c" }}"#] {
-            TemplateText::new("A", text).unwrap().expand(&data, &functions);
+            TemplateText::new("A", text).unwrap().expand_for_alert(&data, &functions);
         }
         assert_eq!(functions.into_missing_queries().into_iter().collect::<Vec<_>>(), ["a", "b"]);
     }

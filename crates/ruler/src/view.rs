@@ -12,14 +12,14 @@ pub enum Health {
     /// The rule has not been evaluated yet.
     #[default]
     Unknown,
-    /// The last evaluation succeeded.
+    /// The rule's last evaluation succeeded.
     Ok,
-    /// The last evaluation failed.
+    /// The rule's last evaluation failed.
     Err,
 }
 
 impl Health {
-    /// Returns the name that is used in the API.
+    /// Returns the health as the rules API spells it: `unknown`, `ok` or `err`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -57,13 +57,14 @@ pub struct GroupView {
 pub struct RuleView {
     /// The alert name or the recorded metric name.
     pub name: String,
-    /// The PromQL expression.
+    /// The rule's PromQL expression.
     pub query: String,
     /// The rule's labels as written, including those of its group.
     pub labels: BTreeMap<String, String>,
     /// Whether the last evaluation succeeded.
     pub health: Health,
-    /// The error of the last evaluation, a description of its missing regions, or empty.
+    /// The error of the rule's last evaluation, a description of the regions missing from its
+    /// result, or empty.
     pub last_error: String,
     /// When the rule was last evaluated, in ms, or 0 if never.
     pub last_evaluation: i64,
@@ -76,9 +77,10 @@ pub struct RuleView {
 /// The part of a rule's view that only alerting rules have.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AlertingView {
-    /// The highest state among the rule's alerts, or `None` if the rule has not been evaluated yet.
+    /// The most severe state among the rule's alerts, or `None` if the rule has not been evaluated
+    /// yet.
     pub state: Option<AlertState>,
-    /// The rule's `for`, in seconds.
+    /// The rule's `for` duration, in seconds.
     pub duration: f64,
     /// The rule's `keep_firing_for`, in seconds.
     pub keep_firing_for: f64,
@@ -93,15 +95,15 @@ pub struct AlertingView {
 pub struct AlertView {
     /// The labels that identify the alert.
     pub labels: Labels,
-    /// The expanded annotations.
+    /// The alert's annotations, with their templates expanded.
     pub annotations: Labels,
     /// Whether the alert is pending or firing.
     pub state: AlertState,
-    /// The time since which the condition has been true, in ms.
+    /// The time since which the alert's condition has been true, in ms.
     pub active_at: i64,
     /// The time since which the alert has been firing only because of `keep_firing_for`, in ms.
     pub keep_firing_since: Option<i64>,
-    /// The value of the expression.
+    /// The value of the rule's expression for this alert.
     pub value: f64,
 }
 

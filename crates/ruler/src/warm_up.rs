@@ -11,20 +11,24 @@ use promql::{Expr, ExprKind};
 
 use crate::rule::{Group, Rule};
 
-/// Functions whose result grows with the part of the window that has samples.
+/// The PromQL functions whose result grows with the part of the window that has samples.
 const ACCUMULATING: [&str; 7] =
     ["rate", "increase", "delta", "changes", "resets", "count_over_time", "sum_over_time"];
-/// Functions that divide parts of their input by each other.
+/// The PromQL functions that compute a ratio within their input, so that a partly empty window does
+/// not lower their result.
 const NORMALIZING: [&str; 3] = ["histogram_quantile", "histogram_fraction", "histogram_avg"];
-/// The maximum length of a chain of recording rules that is followed.
+/// The maximum length of a chain of recording rules that is followed to compute a warm-up window.
 const MAX_DEPTH: usize = 5;
 
-/// How long after a gap a rule's result may be wrong, in ms.
+/// The warm-up times of a rule: how long its result may be wrong after a gap in its input samples,
+/// in ms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WarmUp {
-    /// How long an alert may resolve although its condition is true.
+    /// How long after a gap in the samples an alert may resolve although its condition is true, in
+    /// ms.
     pub false_resolution: i64,
-    /// How long an alert may fire although its condition is false.
+    /// How long after a gap in the samples an alert may fire although its condition is false, in
+    /// ms.
     pub false_firing: i64,
 }
 
@@ -33,7 +37,7 @@ pub struct WarmUp {
 pub struct RecordedWindows(BTreeMap<TenantId, BTreeMap<String, i64>>);
 
 impl RecordedWindows {
-    /// Analyses the recording rules of all tenants.
+    /// Computes the warm-up window of every metric that the recording rules in `groups` write.
     pub fn new(groups: &[Group]) -> Self {
         let mut windows = Self::default();
         for _ in 0..MAX_DEPTH {
@@ -50,15 +54,16 @@ impl RecordedWindows {
         windows
     }
 
-    /// Returns the warm-up times of an alerting rule of `tenant`.
-    pub fn warm_up(&self, tenant: &TenantId, rule: &Rule) -> WarmUp {
+    /// Returns how long after a gap in the samples an alerting rule of `tenant` may resolve or fire
+    /// wrongly.
+    pub fn warm_up_times(&self, tenant: &TenantId, rule: &Rule) -> WarmUp {
         WarmUp {
             false_resolution: self.undercount_window(tenant, &rule.tree),
             false_firing: self.false_firing_window(tenant, &rule.tree),
         }
     }
 
-    /// Returns how long after a gap the value of `expr` is too low, in ms.
+    /// Returns how long after a gap in the samples the value of `expr` is too low, in ms.
     fn undercount_window(&self, tenant: &TenantId, expr: &Expr) -> i64 {
         let children: Vec<i64> =
             expr.children().into_iter().map(|child| self.undercount_window(tenant, child)).collect();
@@ -70,14 +75,15 @@ impl RecordedWindows {
             ExprKind::Matrix(matrix) => recorded(&matrix.selector.name).unwrap_or(0),
             ExprKind::Call(call) if NORMALIZING.contains(&call.function.name) => 0,
             ExprKind::Call(call) if ACCUMULATING.contains(&call.function.name) => {
-                longest.saturating_add(call.args.first().map_or(0, range_ms_of))
+                longest.saturating_add(call.args.first().map_or(0, range_duration_ms))
             }
             ExprKind::Binary(binary) if binary.op == BinaryOp::Div && children == [longest, longest] => 0,
             _ => longest,
         }
     }
 
-    /// Returns the longest undercount window of any value that `expr` compares as the lower side.
+    /// Returns how long after a gap `expr` may fire wrongly, in ms: the longest time for which the
+    /// smaller side of one of its comparisons is too low.
     fn false_firing_window(&self, tenant: &TenantId, expr: &Expr) -> i64 {
         let operands = match &expr.kind {
             ExprKind::Binary(binary) => match binary.op {
@@ -87,7 +93,8 @@ impl RecordedWindows {
             },
             _ => None,
         };
-        // Two sides with the same window are too low by the same factor.
+        // If both sides of a comparison have the same window, they are too low by the same factor
+        // and the result is unaffected.
         let own_window = operands.map_or(0, |(low, high)| {
             let window = self.undercount_window(tenant, low);
             if window > self.undercount_window(tenant, high) { window } else { 0 }
@@ -100,11 +107,11 @@ impl RecordedWindows {
     }
 }
 
-fn range_ms_of(expr: &Expr) -> i64 {
+fn range_duration_ms(expr: &Expr) -> i64 {
     match &expr.kind {
         ExprKind::Matrix(matrix) => matrix.range_ms,
         ExprKind::Subquery(subquery) => subquery.range_ms,
-        ExprKind::Paren(inner) => range_ms_of(inner),
+        ExprKind::Paren(inner) => range_duration_ms(inner),
         _ => 0,
     }
 }

@@ -1,4 +1,5 @@
-//! Encoding of group and alert views, for peers and for the records of `keep_firing`.
+//! The binary encoding of rule group and alert status, for responses to peers and for the stored
+//! `keep_firing` records.
 
 use model::wire::Wire;
 

@@ -1,4 +1,4 @@
-//! Serializes groups to YAML by their content, without the original formatting.
+//! Serializes rule groups to YAML from their parsed content, without the original formatting.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,7 +9,7 @@ use crate::file::{GroupSpec, RuleSpec};
 
 impl GroupSpec {
     /// Serializes the group as a standalone YAML document, which [`crate::parse_group`] can read.
-    pub fn to_document(&self) -> String {
+    pub fn to_yaml_document(&self) -> String {
         self.to_yaml(0).lines().map(|line| format!("{}\n", line.get(2..).unwrap_or_default())).collect()
     }
 
@@ -18,27 +18,27 @@ impl GroupSpec {
         let mut out = YamlWriter { out: String::new(), indent: indent + 2 };
         out.write_string("name", &self.name);
         if self.interval != 0 {
-            out.write_plain("interval", &format_duration(self.interval));
+            out.write_unquoted("interval", &format_duration(self.interval));
         }
         if let Some(offset) = self.query_offset {
-            out.write_plain("query_offset", &format_duration(offset));
+            out.write_unquoted("query_offset", &format_duration(offset));
         }
         if self.limit != 0 {
-            out.write_plain("limit", &self.limit.to_string());
+            out.write_unquoted("limit", &self.limit.to_string());
         }
         out.write_map("labels", &self.labels);
 
-        out.write_plain("rules", if self.rules.is_empty() { "[]" } else { "" });
+        out.write_unquoted("rules", if self.rules.is_empty() { "[]" } else { "" });
         for rule in &self.rules {
             let inner = YamlWriter { out: String::new(), indent: indent + 6 }.render_rule(rule);
-            out.out.push_str(&as_list_item(&inner, indent + 4));
+            out.out.push_str(&format_as_list_item(&inner, indent + 4));
         }
-        as_list_item(&out.out, indent)
+        format_as_list_item(&out.out, indent)
     }
 }
 
 /// Turns lines that are indented by `indent` + 2 spaces into a YAML list item.
-fn as_list_item(lines: &str, indent: usize) -> String {
+fn format_as_list_item(lines: &str, indent: usize) -> String {
     format!("{:indent$}- {}", "", lines.get(indent + 2..).unwrap_or_default())
 }
 
@@ -49,20 +49,20 @@ struct YamlWriter {
 
 impl YamlWriter {
     /// Writes a key with an unquoted value. Writing into a `String` cannot fail.
-    fn write_plain(&mut self, key: &str, value: &str) {
+    fn write_unquoted(&mut self, key: &str, value: &str) {
         let space = if value.is_empty() { "" } else { " " };
         let _ = writeln!(self.out, "{:1$}{key}:{space}{value}", "", self.indent);
     }
 
     fn write_string(&mut self, key: &str, value: &str) {
-        self.write_plain(key, &yaml_scalar(value));
+        self.write_unquoted(key, &yaml_scalar(value));
     }
 
     fn write_map(&mut self, key: &str, entries: &BTreeMap<String, String>) {
         if entries.is_empty() {
             return;
         }
-        self.write_plain(key, "");
+        self.write_unquoted(key, "");
         for (name, value) in entries {
             let _ = writeln!(
                 self.out,
@@ -83,7 +83,7 @@ impl YamlWriter {
         }
         for (key, ms) in [("for", rule.for_duration), ("keep_firing_for", rule.keep_firing_for)] {
             if ms != 0 {
-                self.write_plain(key, &format_duration(ms));
+                self.write_unquoted(key, &format_duration(ms));
             }
         }
         self.write_map("labels", &rule.labels);
@@ -143,10 +143,14 @@ rules:
 "#;
 
         let options = ParseOptions::default();
-        let group = crate::parse_group(text, &options).unwrap();
+        let group = crate::parse_rule_group(text, &options).unwrap();
         let yaml = group.to_yaml(2);
-        let file = crate::parse(&format!("groups:\n{yaml}{yaml}").replacen("a: b", "c", 1), false, &options)
-            .unwrap();
+        let file = crate::parse_rule_file(
+            &format!("groups:\n{yaml}{yaml}").replacen("a: b", "c", 1),
+            false,
+            &options,
+        )
+        .unwrap();
 
         let reserialized = file.groups[1].to_yaml(2);
         assert_eq!(reserialized, yaml);
@@ -159,9 +163,9 @@ rules:
         assert_eq!(file.groups[1].labels["team"], "yes");
         assert!(yaml.starts_with("  - name: \"a: b\"\n    interval: 1m30s\n"), "{yaml}");
 
-        assert!(crate::parse_group("name: a\nrules: [{record: a}]", &options).is_err());
-        assert_eq!(crate::parse_group(&group.to_document(), &options).unwrap().to_yaml(2), yaml);
-        let empty = crate::parse_group("name: a", &options).unwrap();
+        assert!(crate::parse_rule_group("name: a\nrules: [{record: a}]", &options).is_err());
+        assert_eq!(crate::parse_rule_group(&group.to_yaml_document(), &options).unwrap().to_yaml(2), yaml);
+        let empty = crate::parse_rule_group("name: a", &options).unwrap();
         assert_eq!(empty.to_yaml(0), "- name: a\n  rules: []\n");
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use formats::buckets::{MAX_SCHEMA, limit_buckets, reduce_resolution, schema_for_factor};
+use formats::buckets::{MAX_SCHEMA, reduce_resolution, reduce_to_bucket_limit, schema_for_growth_factor};
 use formats::negotiate::ExpositionFormat;
 use formats::protobuf::{self, HistogramOptions, Item, ParsedExemplar, Value};
 use formats::text::custom::{ConvertedEntry, CustomBucketsParser};
@@ -21,7 +21,8 @@ use crate::cache::{MAX_LABEL_BYTES, SeriesCache, SeriesResolution};
 use crate::config::JobConfig;
 use crate::fast_path::{CachedBody, SampleLines};
 
-/// Samples further ahead of the scrape time than this are rejected, in milliseconds.
+/// How far a sample's timestamp may be ahead of the scrape time, in milliseconds. Later samples are
+/// rejected.
 pub(crate) const MAX_AHEAD_MS: i64 = 10 * 60 * 1000;
 
 /// An error that fails a scrape, so that none of its samples is stored.
@@ -33,7 +34,7 @@ pub(crate) enum AppendError {
     /// The labels of a series are not a valid label set.
     #[error("{error} in series {series}")]
     Labels {
-        /// The series text as exposed, truncated.
+        /// The series as it appears in the scrape body, truncated to 200 characters.
         series: String,
         /// The reason why the labels are invalid.
         error: model::LabelError,
@@ -53,7 +54,7 @@ pub(crate) enum AppendError {
     /// A native histogram exceeds `native_histogram_bucket_limit` even at the lowest resolution.
     #[error("histogram bucket limit exceeded")]
     BucketLimit,
-    /// The labels of all series together are too large.
+    /// The total size of the labels of the target's series exceeds `MAX_LABEL_BYTES`.
     #[error("labels of all series exceed {MAX_LABEL_BYTES} bytes")]
     LabelBytes,
 }
@@ -61,25 +62,26 @@ pub(crate) enum AppendError {
 /// The series, samples and counts parsed from one scrape body.
 #[derive(Debug, Default)]
 pub(crate) struct AppendStats {
-    /// Series with ranges into the cache's label bytes.
+    /// The scraped series. Their labels are byte ranges into the scrape cache's label buffer.
     pub(crate) series: Shared<BatchSeries>,
     /// Whether the scrape took the fast path. If so, `series` already includes the report series.
-    pub(crate) is_steady: bool,
-    /// The template with which the next scrape can take the fast path.
+    pub(crate) used_fast_path: bool,
+    /// The template of this body, with which the next scrape can skip parsing labels (the fast
+    /// path).
     pub(crate) cached_body: Option<CachedBody>,
-    /// Samples of all series.
+    /// The float samples of all scraped series.
     pub(crate) samples: Vec<Sample>,
     /// The start timestamp of each of `samples`; 0 if the target exposes none.
     pub(crate) starts: Vec<i64>,
-    /// Native histograms of all series.
+    /// The native histogram samples of all scraped series, with their timestamps.
     pub(crate) histograms: Vec<(i64, Arc<Histogram>)>,
     /// The start timestamp of each of `histograms`; empty if the target exposes none.
     pub(crate) histogram_starts: Vec<i64>,
-    /// Exemplars of all series.
+    /// The exemplars of all scraped series.
     pub(crate) exemplars: Vec<Exemplar>,
-    /// Samples in the body.
+    /// The number of samples in the scrape body, before metric relabelling.
     pub(crate) scraped: u64,
-    /// Samples after relabelling.
+    /// The number of samples that remain after metric relabelling.
     pub(crate) after_relabelling: u64,
     /// The number of series that the previous scrape did not have.
     pub(crate) series_added: u64,
@@ -97,7 +99,8 @@ pub(crate) struct ScrapeInput<'a> {
     pub(crate) format: ExpositionFormat,
     /// The scrape time in milliseconds.
     pub(crate) timestamp: i64,
-    /// The forms in which the target's histograms are ingested.
+    /// Selects whether the target's histograms are ingested as native, classic or converted
+    /// histograms.
     pub(crate) histograms: HistogramOptions,
     /// The target's labels.
     pub(crate) target: &'a Labels,
@@ -112,17 +115,17 @@ pub(crate) fn append_scrape(
     job: &JobConfig,
     cache: &mut SeriesCache,
 ) -> (AppendStats, Result<(), AppendError>) {
-    if let Some(steady) = cache.steady_scrape().and_then(|steady| steady.try_parse(input)) {
-        return (steady, Ok(()));
+    if let Some(parsed) = cache.fast_path_template().and_then(|parsed| parsed.try_parse_values(input)) {
+        return (parsed, Ok(()));
     }
 
     cache.begin_scrape();
-    let capacity = cache.len_hint() + 16;
+    let capacity = cache.series_count_hint() + 16;
     let out = AppendStats { samples: Vec::with_capacity(capacity), ..AppendStats::default() };
     let mut reader = BodyReader {
         job,
         input,
-        max_schema: schema_for_factor(job.native_histogram_min_bucket_factor),
+        max_schema: schema_for_growth_factor(job.native_histogram_min_bucket_factor),
         cache,
         out,
         series: Vec::with_capacity(capacity),
@@ -133,9 +136,9 @@ pub(crate) fn append_scrape(
     };
 
     let result = match input.format {
-        ExpositionFormat::Prometheus => reader.read_text(TextFormat::Prometheus),
-        ExpositionFormat::OpenMetrics => reader.read_text(TextFormat::OpenMetrics),
-        ExpositionFormat::Protobuf => reader.read_protobuf(),
+        ExpositionFormat::Prometheus => reader.append_text_body(TextFormat::Prometheus),
+        ExpositionFormat::OpenMetrics => reader.append_text_body(TextFormat::OpenMetrics),
+        ExpositionFormat::Protobuf => reader.append_protobuf_body(),
     };
     let result = result.and(reader.limit_error.map_or(Ok(()), Err));
 
@@ -161,13 +164,14 @@ struct BodyReader<'a> {
     cache: &'a mut SeriesCache,
     out: AppendStats,
     series: Vec<BatchSeries>,
-    /// The sample lines so far; `None` once a sample has a timestamp or an exemplar.
+    /// The sample lines parsed so far, for building the fast-path template; `None` once a sample
+    /// has a timestamp or an exemplar.
     lines: Option<SampleLines>,
     builder: LabelsBuilder,
     /// The metric family of the latest metadata; `None` unless type and unit labels are enabled.
     family: Option<Family>,
-    /// The error of an exceeded limit. It fails the scrape, but the body is still parsed to the
-    /// end.
+    /// The error of a sample or bucket limit that was exceeded. It fails the scrape, but the body
+    /// is still parsed to the end.
     limit_error: Option<AppendError>,
 }
 
@@ -175,7 +179,8 @@ struct BodyReader<'a> {
 #[derive(Debug, Default)]
 struct Family {
     name: String,
-    /// Applies until the next type declaration, even across families, as in upstream.
+    /// The declared metric type. It applies until the next type declaration, even across families,
+    /// as in Prometheus.
     kind: MetricKind,
     unit: String,
     /// A reusable buffer for building cache keys.
@@ -184,7 +189,7 @@ struct Family {
 
 impl Family {
     /// Makes `name` the current family, and clears the unit if the family has changed.
-    fn switch_to(&mut self, name: &str) -> &mut Self {
+    fn switch_to_family(&mut self, name: &str) -> &mut Self {
         if self.name != name {
             name.clone_into(&mut self.name);
             self.unit.clear();
@@ -193,7 +198,7 @@ impl Family {
     }
 
     /// Sets the type and unit labels, overriding exposed labels of the same names.
-    fn add_labels(&self, builder: &mut LabelsBuilder) {
+    fn set_type_and_unit_labels(&self, builder: &mut LabelsBuilder) {
         if self.kind != MetricKind::Unknown {
             builder.set(TYPE_LABEL, self.kind.as_str());
         }
@@ -206,7 +211,8 @@ impl Family {
 /// A sample from a text or protobuf exposition.
 struct ScrapedSample<'a> {
     series: &'a str,
-    /// Decides how `le` and `quantile` of the series are normalised.
+    /// The type of the sample's metric family, which decides how the `le` and `quantile` labels are
+    /// normalised.
     kind: MetricKind,
     value: Value,
     timestamp: Option<i64>,
@@ -217,17 +223,18 @@ struct ScrapedSample<'a> {
 /// The exemplars of a sample. Text exemplars are decoded only if the sample is kept.
 enum Exemplars<'a> {
     Text(Option<ExemplarEntry<'a>>),
-    /// The exemplars of a converted histogram. Those without a timestamp are ignored.
+    /// The exemplars of a classic histogram that was converted to a native one. Exemplars without a
+    /// timestamp are ignored.
     Texts(Vec<ExemplarEntry<'a>>),
     Decoded(Vec<ParsedExemplar>),
 }
 
 impl BodyReader<'_> {
-    fn read_text(&mut self, format: TextFormat) -> Result<(), AppendError> {
+    fn append_text_body(&mut self, format: TextFormat) -> Result<(), AppendError> {
         let parser = Parser::new(self.input.body, format);
         let HistogramOptions { convert, keep_classic, .. } = self.input.histograms;
         if convert {
-            return self.read_converted_text(CustomBucketsParser::new(parser, keep_classic));
+            return self.append_text_converting_histograms(CustomBucketsParser::new(parser, keep_classic));
         }
 
         let mut parser = parser;
@@ -236,7 +243,7 @@ impl BodyReader<'_> {
             let samples_before = self.out.samples.len();
             self.append_entry(&entry)?;
             if let (Entry::Series(series), Some(lines)) = (entry, &mut self.lines) {
-                lines.ends.push(parser.offset() as u32);
+                lines.ends.push(parser.byte_offset() as u32);
                 lines.appended.push(self.out.samples.len() > samples_before);
                 if series.timestamp.is_some() || series.exemplar.is_some() {
                     self.lines = None;
@@ -246,7 +253,10 @@ impl BodyReader<'_> {
         Ok(())
     }
 
-    fn read_converted_text(&mut self, mut parser: CustomBucketsParser<'_>) -> Result<(), AppendError> {
+    fn append_text_converting_histograms(
+        &mut self,
+        mut parser: CustomBucketsParser<'_>,
+    ) -> Result<(), AppendError> {
         while let Some(converted) = parser.next()? {
             match converted {
                 ConvertedEntry::Entry(entry) => self.append_entry(&entry)?,
@@ -278,29 +288,29 @@ impl BodyReader<'_> {
                 });
             }
             Entry::Type { family, kind } => {
-                let name = family.unescaped();
+                let name = family.to_unescaped();
                 if let Some(family) = &mut self.family {
-                    family.switch_to(&name).kind = *kind;
+                    family.switch_to_family(&name).kind = *kind;
                 }
                 self.cache.record_metadata(&name, |m| m.kind == *kind, |m| m.kind = *kind);
             }
             Entry::Help { family, help } => {
-                let help = help.unescaped();
+                let help = help.to_unescaped();
                 if let Some(current_family) = &mut self.family {
-                    current_family.switch_to(&family.unescaped());
+                    current_family.switch_to_family(&family.to_unescaped());
                 }
                 self.cache.record_metadata(
-                    &family.unescaped(),
+                    &family.to_unescaped(),
                     |m| m.help == help,
                     |m| m.help = help.to_string(),
                 );
             }
             Entry::Unit { family, unit } => {
                 if let Some(current_family) = &mut self.family {
-                    (*unit).clone_into(&mut current_family.switch_to(&family.unescaped()).unit);
+                    (*unit).clone_into(&mut current_family.switch_to_family(&family.to_unescaped()).unit);
                 }
                 self.cache.record_metadata(
-                    &family.unescaped(),
+                    &family.to_unescaped(),
                     |m| m.unit == *unit,
                     |m| m.unit = (*unit).to_owned(),
                 );
@@ -309,11 +319,11 @@ impl BodyReader<'_> {
         Ok(())
     }
 
-    fn read_protobuf(&mut self) -> Result<(), AppendError> {
-        protobuf::read(self.input.body, self.input.histograms, |item| match item {
+    fn append_protobuf_body(&mut self) -> Result<(), AppendError> {
+        protobuf::parse_exposition(self.input.body, self.input.histograms, |item| match item {
             Item::Family { name, kind, help, unit } => {
                 if let Some(family) = &mut self.family {
-                    family.switch_to(name).kind = kind;
+                    family.switch_to_family(name).kind = kind;
                     unit.clone_into(&mut family.unit);
                 }
                 let is_current = |m: &MetricMetadata| m.kind == kind && m.help == help && m.unit == unit;
@@ -444,7 +454,7 @@ impl BodyReader<'_> {
         }
         let Value::Histogram(mut histogram) = value else { return Some(value) };
         let inner = Arc::make_mut(&mut histogram);
-        if limit > 0 && !limit_buckets(inner, limit) {
+        if limit > 0 && !reduce_to_bucket_limit(inner, limit) {
             return None;
         }
         reduce_resolution(inner, self.max_schema);
@@ -452,21 +462,23 @@ impl BodyReader<'_> {
     }
 
     /// Appends the exemplars of a sample. As in upstream, an invalid one does not fail the scrape.
-    fn append_exemplars(&mut self, exemplars: Exemplars<'_>, now: i64) {
+    fn append_exemplars(&mut self, exemplars: Exemplars<'_>, default_timestamp: i64) {
         let out = &mut self.out.exemplars;
         let first_new = out.len();
 
         match exemplars {
-            Exemplars::Text(entry) => out.extend(entry.and_then(|entry| entry.decode(now).ok())),
+            Exemplars::Text(entry) => {
+                out.extend(entry.and_then(|entry| entry.decode(default_timestamp).ok()))
+            }
             Exemplars::Texts(entries) => {
                 let timestamped = entries.into_iter().filter(|entry| entry.timestamp.is_some());
-                out.extend(timestamped.filter_map(|entry| entry.decode(now).ok()));
+                out.extend(timestamped.filter_map(|entry| entry.decode(default_timestamp).ok()));
             }
             Exemplars::Decoded(parsed) => {
                 out.extend(parsed.into_iter().map(|ParsedExemplar { labels, value, timestamp }| Exemplar {
                     labels,
                     value,
-                    timestamp: timestamp.unwrap_or(now),
+                    timestamp: timestamp.unwrap_or(default_timestamp),
                 }));
             }
         }
@@ -480,7 +492,7 @@ impl BodyReader<'_> {
         let error = |error| AppendError::Labels { series: series.chars().take(200).collect(), error };
         decode_series_labels(series, kind, &mut self.builder).map_err(error)?;
         if let Some(family) = &self.family {
-            family.add_labels(&mut self.builder);
+            family.set_type_and_unit_labels(&mut self.builder);
         }
         let exposed = self.builder.build().map_err(error)?;
 
@@ -488,7 +500,7 @@ impl BodyReader<'_> {
         let Some(labels) = labels.map_err(error)? else {
             return Ok(None);
         };
-        check_names(&labels, self.job.name_scheme)?;
+        validate_metric_and_label_names(&labels, self.job.name_scheme)?;
         check_label_limits(&labels, self.job)?;
         Ok(Some(labels))
     }
@@ -513,7 +525,8 @@ fn merge_and_relabel(
         builder.set(name, value);
     }
 
-    // The shortest first, so that `exported_x` is free for `x` before an exposed `exported_x` needs a new name.
+    // Rename conflicting labels shortest name first, so that `x` can take `exported_x` before a
+    // conflicting `exported_x` needs a new name.
     conflicts.sort_by_key(|(name, _)| name.len());
     for (name, value) in conflicts {
         let mut renamed = format!("exported_{name}");
@@ -530,7 +543,7 @@ fn merge_and_relabel(
     Ok((!labels.is_empty()).then_some(labels))
 }
 
-fn check_names(labels: &Labels, scheme: NameScheme) -> Result<(), AppendError> {
+fn validate_metric_and_label_names(labels: &Labels, scheme: NameScheme) -> Result<(), AppendError> {
     let name = labels.get(METRIC_NAME).ok_or(AppendError::NoName)?;
     let valid =
         scheme.is_valid_metric_name(name) && labels.iter().all(|(name, _)| scheme.is_valid_label_name(name));

@@ -1,6 +1,7 @@
 //! Buffers scrapes while storage is unavailable, and stores them later in order per target.
 //!
-//! A buffered scrape keeps its fencing token and its mark, so storage treats it as it would have at scrape time.
+//! A buffered scrape keeps its fencing token and its `ScrapeMark` (target and scrape time), so
+//! storage treats it as it would have at scrape time.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -28,7 +29,7 @@ pub(crate) enum Delivery {
     Stored(WriteReport),
     /// Storage rejected the scrape because another node owns the target.
     Fenced,
-    /// The scrape is buffered and will be stored later. Contains the reason for the delay.
+    /// The scrape is buffered and will be stored later. The string is the reason for the delay.
     Buffered(String),
     /// The scrape will never be stored. Contains the reason.
     Dropped(String),
@@ -40,8 +41,8 @@ pub(crate) struct Buffer(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The scrapes of each target with their sizes, oldest first. One task per target writes the
-    /// oldest.
+    /// The queued scrapes of each target with their sizes in bytes, oldest first. One task per
+    /// target writes its queue to storage in that order.
     queues: HashMap<u64, VecDeque<(WriteBatch, usize)>>,
     bytes: usize,
     /// The last write error that was logged; cleared when the buffer becomes empty.
@@ -51,7 +52,7 @@ struct State {
 }
 
 impl State {
-    fn may_log(&mut self, kind: Option<DropReason>) -> bool {
+    fn acquire_log_permit(&mut self, kind: Option<DropReason>) -> bool {
         let is_due = self.last_logged.get(&kind).is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
             self.last_logged.insert(kind, Instant::now());
@@ -59,9 +60,9 @@ impl State {
         is_due
     }
 
-    fn count_dropped(&mut self, metrics: &Metrics, reason: DropReason, scrapes: usize, error: &str) {
+    fn count_dropped_scrapes(&mut self, metrics: &Metrics, reason: DropReason, scrapes: usize, error: &str) {
         let total = metrics.dropped_counter(reason).inc_by(scrapes as u64) + scrapes as u64;
-        if self.may_log(Some(reason)) {
+        if self.acquire_log_permit(Some(reason)) {
             tracing::error!(reason = reason.as_str(), total, %error, "scrapes were dropped without being stored");
         }
     }
@@ -93,9 +94,11 @@ pub(crate) async fn deliver_scrape(
         }
     };
 
-    // A fenced scrape is not forwarded: the target's owner forwards its own samples.
+    // A scrape that storage rejected because another node owns the target is not forwarded to
+    // remote write: that node forwards its own samples.
     if let Some((sink, copy)) = forward.filter(|_| !matches!(delivery, Delivery::Fenced)) {
-        // The sink counts and logs the samples that it rejects.
+        // The result is ignored, because the remote write sink counts and logs the samples that it
+        // rejects.
         let _ = sink.write(copy).await;
     }
     delivery
@@ -116,11 +119,11 @@ fn enqueue_scrape(
         state.last_error.clone().unwrap_or_else(|| "earlier scrapes are not stored yet".into())
     };
 
-    // The limit exempts a target's first queued scrape, which is in memory anyway, and its end
-    // marker, which must not be lost.
+    // The buffer's size limit exempts a target's first queued scrape, which is in memory anyway,
+    // and the empty batch that marks a removed target's series stale, which must not be lost.
     if !is_first && !batch.series.is_empty() && state.bytes + bytes > shared.options.buffer_bytes {
         let reason = reason(&state);
-        state.count_dropped(&shared.metrics, DropReason::BufferFull, 1, &reason);
+        state.count_dropped_scrapes(&shared.metrics, DropReason::BufferFull, 1, &reason);
         return Err(Delivery::Dropped(format!("the scrape buffer is full: {reason}")));
     }
 
@@ -132,7 +135,7 @@ fn enqueue_scrape(
     }
 
     let (outcome_sender, outcome) = oneshot::channel();
-    shared.spawn(shared.pending_writes.track_future(drain_target_queue(
+    shared.spawn_until_shutdown(shared.pending_writes.track_future(drain_target_queue(
         Arc::clone(shared),
         target,
         outcome_sender,
@@ -152,7 +155,8 @@ async fn drain_target_queue(shared: Arc<Shared>, target: u64, first_outcome: one
         let is_buffered = matches!(delivery, Delivery::Buffered(_));
         let is_last = !is_buffered && remove_oldest_scrape(&shared, target);
         if let Some(first_outcome) = first_outcome.take() {
-            // The scrape loop may have stopped waiting for the result.
+            // A send error is ignored, because the scrape loop may have stopped waiting for the
+            // result.
             let _ = first_outcome.send(delivery);
         }
 
@@ -185,11 +189,11 @@ fn classify_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>)
     let mut state = shared.buffer.0.lock();
     let error = failure.to_string();
     if !matches!(failure.code, Code::Unavailable | Code::Timeout | Code::WrongOwner) {
-        state.count_dropped(metrics, DropReason::Rejected, 1, &error);
+        state.count_dropped_scrapes(metrics, DropReason::Rejected, 1, &error);
         return Delivery::Dropped(error);
     }
 
-    if state.may_log(None) {
+    if state.acquire_log_permit(None) {
         let scrapes: usize = state.queues.values().map(VecDeque::len).sum();
         tracing::warn!(scrapes, bytes = state.bytes, %error, "storage is unavailable: scrapes are held in memory");
         state.last_error = Some(error.clone());
@@ -215,12 +219,12 @@ fn remove_oldest_scrape(shared: &Shared, target: u64) -> bool {
 }
 
 /// Discards the remaining scrapes at the end of a shutdown, and counts and logs them.
-pub(crate) fn discard_remaining(shared: &Shared) {
+pub(crate) fn discard_buffered_scrapes(shared: &Shared) {
     let mut state = shared.buffer.0.lock();
     let scrapes = std::mem::take(&mut state.queues).values().map(VecDeque::len).sum();
     if scrapes > 0 {
         let error = state.last_error.take().unwrap_or_else(|| "storage did not respond in time".into());
-        state.count_dropped(&shared.metrics, DropReason::Shutdown, scrapes, &error);
+        state.count_dropped_scrapes(&shared.metrics, DropReason::Shutdown, scrapes, &error);
     }
 }
 

@@ -1,8 +1,10 @@
-//! The scrape cache: maps a target's series text to its labels, so that a steady scrape parses and sorts no labels.
+//! The scrape cache: maps the text of each series that a target exposes to its labels, so that the
+//! labels of series seen before are not parsed and sorted again.
 //!
-//! Targets repeat their order, so the entry after the last hit is tried first by comparing bytes; the text is hashed only
-//! when the order has changed. The canonical labels of all entries are in one buffer that batches share. Eviction follows
-//! upstream's `scrapeCache`.
+//! Targets usually expose their series in the same order, so the entry after the last hit is tried
+//! first by comparing bytes; the text is hashed only when the order has changed. The canonical
+//! labels of all entries are in one buffer that batches share. Eviction follows upstream's
+//! `scrapeCache`.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
@@ -13,25 +15,26 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use model::seam::{BatchSeries, Shared};
 use model::{Labels, MetricKind, MetricMetadata};
 
-use crate::fast_path::{CachedBody, SteadyScrape};
+use crate::fast_path::{CachedBody, FastPathTemplate};
 
-/// The most bytes of labels that one target's series may have together: a hostile target with a body within its
-/// limit must not take the node's memory by the labels that are added to each series.
+/// The maximum total size in bytes of the labels of one target's series. Target labels are added to
+/// every series, so without this limit a hostile target could exhaust the node's memory with a body
+/// that is within the size limit.
 pub(crate) const MAX_LABEL_BYTES: usize = 256 << 20;
 
 /// The number of scrapes for which metadata is kept after it was last seen.
 const METADATA_RETENTION_SCRAPES: u64 = 10;
 
-/// The cached result for a series text.
+/// The cached outcome of relabelling an exposed series: dropped, or kept with its final labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SeriesResolution {
     /// Metric relabelling drops the series.
     Dropped,
     /// The series is kept, and its labels are at this byte range.
     Kept {
-        /// The start offset in [`SeriesCache::label_bytes`].
+        /// The start offset of the series' labels in [`SeriesCache::label_bytes`].
         start: u32,
-        /// The end offset, exclusive.
+        /// The exclusive end offset of the series' labels in [`SeriesCache::label_bytes`].
         end: u32,
         /// Whether the series already appeared in this scrape.
         repeated: bool,
@@ -60,16 +63,17 @@ pub(crate) struct SeriesCache {
     order: Vec<u32>,
     new_order: Vec<u32>,
     order_cursor: usize,
-    /// The number of entries seen in this scrape.
+    /// The number of cache entries that the current scrape has seen so far.
     seen_count: usize,
     label_bytes: Shared<u8>,
-    /// The length of the prefix of `label_bytes` that belongs to no entry.
+    /// The length of the fixed prefix of `label_bytes`, which holds the labels of the report series
+    /// such as `up` and belongs to no cache entry.
     prefix_len: usize,
     len_at_last_success: usize,
     metadata: HashMap<String, Metadata, DefaultHashBuilder>,
     has_unsent_metadata: bool,
-    /// The previous scrape, if the next one can use it for the fast path.
-    steady: Option<SteadyScrape>,
+    /// The template of the previous scrape, if the next scrape can use it to parse only the values.
+    fast_path_template: Option<FastPathTemplate>,
 }
 
 struct Metadata {
@@ -78,8 +82,9 @@ struct Metadata {
     sent: bool,
 }
 
-/// Groups metric kinds by how they affect the labels parsed from the same series text.
-fn kind_class(kind: MetricKind) -> u8 {
+/// Returns a number that is equal for metric types whose labels are normalised alike: histograms
+/// (`le`), summaries (`quantile`), and all others.
+fn label_normalisation_class(kind: MetricKind) -> u8 {
     match kind {
         MetricKind::Histogram => 1,
         MetricKind::Summary => 2,
@@ -94,30 +99,30 @@ impl SeriesCache {
     }
 
     /// Returns the previous scrape, if it can serve as the template for the fast path.
-    pub(crate) fn steady_scrape(&self) -> Option<&SteadyScrape> {
-        self.steady.as_ref()
+    pub(crate) fn fast_path_template(&self) -> Option<&FastPathTemplate> {
+        self.fast_path_template.as_ref()
     }
 
     /// Forces the next scrape to be parsed in full.
-    pub(crate) fn forget_steady(&mut self) {
-        self.steady = None;
+    pub(crate) fn clear_fast_path_template(&mut self) {
+        self.fast_path_template = None;
     }
 
-    /// Saves `body` and the batch's `series` for the fast path. Call it before finishing a
-    /// successful scrape. Does nothing if a series or metadata has disappeared, since labels are
-    /// then about to move and metadata to be evicted.
-    pub(crate) fn keep_steady(&mut self, body: CachedBody, series: &Shared<BatchSeries>) {
+    /// Saves `body` and the batch's `series` as the fast-path template. Call it before finishing a
+    /// successful scrape. Does nothing if a cached series or metadata entry is missing from this
+    /// scrape, because eviction is then about to move labels or remove metadata.
+    pub(crate) fn save_fast_path_template(&mut self, body: CachedBody, series: &Shared<BatchSeries>) {
         let all_entries_seen = self.seen_count == self.entries.len();
         if all_entries_seen
             && self.metadata.values().all(|metadata| metadata.last_scrape == self.scrape_number)
         {
-            self.steady = Some(body.with_series(series.clone()));
+            self.fast_path_template = Some(body.with_series(series.clone()));
         }
     }
 
     /// Begins a scrape, and discards the fast-path template.
     pub(crate) fn begin_scrape(&mut self) {
-        self.forget_steady();
+        self.clear_fast_path_template();
         self.is_scraping = true;
         self.scrape_number += 1;
         self.order_cursor = 0;
@@ -126,18 +131,19 @@ impl SeriesCache {
     }
 
     /// Returns the approximate number of series in the previous scrape.
-    pub(crate) fn len_hint(&self) -> usize {
+    pub(crate) fn series_count_hint(&self) -> usize {
         self.order.len()
     }
 
-    /// Bytes that the ranges of [`SeriesResolution::Kept`] point into.
+    /// Returns the buffer of encoded labels that the ranges of [`SeriesResolution::Kept`] point
+    /// into.
     pub(crate) fn label_bytes(&self) -> &Shared<u8> {
         &self.label_bytes
     }
 
     /// Looks up a series text and marks it as seen. Returns `None` if it is not cached.
     pub(crate) fn get(&mut self, text: &str, kind: MetricKind) -> Option<SeriesResolution> {
-        let class = kind_class(kind);
+        let class = label_normalisation_class(kind);
         let is_match = |entry: &Entry| entry.kind == class && *entry.text == *text;
         let predicted = self.order.get(self.order_cursor).copied();
         let slot = match predicted {
@@ -145,8 +151,8 @@ impl SeriesCache {
             _ => {
                 let hash = self.hasher.hash_one((class, text));
                 let found = self.index.find(hash, |slot| is_match(&self.entries[*slot as usize])).copied()?;
-                // The target may have removed or added series: continue predicting after the entry
-                // found.
+                // The target may have removed or added series. Move the cursor to the entry that
+                // was found, so that the next lookup tries its successor first.
                 if let Some(ahead) = self.order[self.order_cursor.min(self.order.len())..]
                     .iter()
                     .take(64)
@@ -196,7 +202,7 @@ impl SeriesCache {
         let range = start..self.label_bytes.len() as u32;
 
         let slot = self.entries.len() as u32;
-        let class = kind_class(kind);
+        let class = label_normalisation_class(kind);
         self.entries.push(Entry {
             text: text.into(),
             kind: class,
@@ -235,14 +241,15 @@ impl SeriesCache {
             let scrape = self.scrape_number;
             self.metadata.retain(|_, metadata| scrape - metadata.last_scrape <= METADATA_RETENTION_SCRAPES);
             if self.seen_count < self.entries.len() {
-                self.evict_unseen();
+                self.evict_unseen_series();
             }
         }
         forced
     }
 
-    /// Keeps only the entries of this scrape, in scrape order.
-    fn evict_unseen(&mut self) {
+    /// Evicts the cache entries that the current scrape did not see, and stores the rest in scrape
+    /// order.
+    fn evict_unseen_series(&mut self) {
         let mut old: Vec<Option<Entry>> = std::mem::take(&mut self.entries).into_iter().map(Some).collect();
         let old_bytes = std::mem::take(&mut self.label_bytes);
         let mut bytes = old_bytes[..self.prefix_len].to_vec();
@@ -311,7 +318,7 @@ impl SeriesCache {
     }
 
     /// Returns the number of families that have metadata.
-    pub(crate) fn metadata_len(&self) -> usize {
+    pub(crate) fn metadata_family_count(&self) -> usize {
         self.metadata.len()
     }
 
@@ -323,7 +330,7 @@ impl SeriesCache {
     }
 
     /// Marks all metadata as unsent, after a failed write.
-    pub(crate) fn resend_metadata(&mut self) {
+    pub(crate) fn mark_metadata_unsent(&mut self) {
         for metadata in self.metadata.values_mut() {
             metadata.sent = false;
         }
@@ -337,7 +344,7 @@ mod tests {
 
     const KIND: MetricKind = MetricKind::Gauge;
 
-    fn scrape(cache: &mut SeriesCache, texts: &[&str], succeeded: bool) -> String {
+    fn scrape_and_describe_lookups(cache: &mut SeriesCache, texts: &[&str], succeeded: bool) -> String {
         cache.begin_scrape();
         let mut out = Vec::new();
         for text in texts {
@@ -363,12 +370,18 @@ mod tests {
     #[test]
     fn series_of_previous_scrape_are_cached() {
         let mut cache = SeriesCache::default();
-        assert_eq!(scrape(&mut cache, &["a", "b", "c", "d"], true), "new new new new");
-        assert_eq!(scrape(&mut cache, &["a", "b", "c", "d"], true), "known known known -");
-        assert_eq!(scrape(&mut cache, &["c", "a", "a", "x", "b"], true), "known known again new known");
-        assert_eq!(scrape(&mut cache, &["d", "x"], true), "new known");
-        assert_eq!(scrape(&mut cache, &["a"], false), "new");
-        assert_eq!(scrape(&mut cache, &["x", "d", "a"], true), "known - known");
+        assert_eq!(scrape_and_describe_lookups(&mut cache, &["a", "b", "c", "d"], true), "new new new new");
+        assert_eq!(
+            scrape_and_describe_lookups(&mut cache, &["a", "b", "c", "d"], true),
+            "known known known -"
+        );
+        assert_eq!(
+            scrape_and_describe_lookups(&mut cache, &["c", "a", "a", "x", "b"], true),
+            "known known again new known"
+        );
+        assert_eq!(scrape_and_describe_lookups(&mut cache, &["d", "x"], true), "new known");
+        assert_eq!(scrape_and_describe_lookups(&mut cache, &["a"], false), "new");
+        assert_eq!(scrape_and_describe_lookups(&mut cache, &["x", "d", "a"], true), "known - known");
     }
 
     #[test]
@@ -391,16 +404,16 @@ mod tests {
     #[test]
     fn metadata_is_sent_when_it_changes() {
         let mut cache = SeriesCache::default();
-        let help = |cache: &mut SeriesCache, text: &str| {
+        let count_sent_after_help = |cache: &mut SeriesCache, text: &str| {
             cache.begin_scrape();
             cache.record_metadata("m", |m| m.help == text, |m| m.help = text.to_owned());
             cache.finish_scrape(true);
             cache.take_unsent_metadata().len()
         };
-        assert_eq!(help(&mut cache, "x"), 1);
-        assert_eq!(help(&mut cache, "x"), 0);
-        assert_eq!(help(&mut cache, "y"), 1);
-        cache.resend_metadata();
-        assert_eq!(help(&mut cache, "y"), 1);
+        assert_eq!(count_sent_after_help(&mut cache, "x"), 1);
+        assert_eq!(count_sent_after_help(&mut cache, "x"), 0);
+        assert_eq!(count_sent_after_help(&mut cache, "y"), 1);
+        cache.mark_metadata_unsent();
+        assert_eq!(count_sent_after_help(&mut cache, "y"), 1);
     }
 }

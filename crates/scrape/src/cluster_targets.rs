@@ -1,4 +1,5 @@
-//! Merges the targets that all nodes report, and serves the requests of peers.
+//! Merges the scrape targets that all nodes report, and serves the other nodes' requests for this
+//! node's targets.
 //!
 //! The result names each node that does not respond. Its targets are still listed if this node also
 //! discovers them.
@@ -74,8 +75,8 @@ impl Manager {
                 None => TargetsResponse::Unavailable,
             };
             Ok(encode(VERSION, &response))
-        } else if let Some(shown) = PeerRequest::Unlisted.decode_payload::<Vec<u64>>(request) {
-            Ok(encode(VERSION, &self.unlisted_targets(&shown.into_iter().collect())))
+        } else if let Some(listed_keys) = PeerRequest::Unlisted.decode_payload::<Vec<u64>>(request) {
+            Ok(encode(VERSION, &self.unlisted_targets(&listed_keys.into_iter().collect())))
         } else if is_request(PeerRequest::Dropped) {
             let dropped_by_job = self.all_pools().into_iter().map(|(name, pool)| {
                 let (dropped, count) = pool.dropped_targets();
@@ -103,8 +104,8 @@ impl Manager {
         remote_targets.filter(|(_, target)| !listed.contains(&target_key(target))).collect()
     }
 
-    /// Sends `request` to the nodes that run discovery for this node's jobs. Skips nodes that do
-    /// not respond; those are reported elsewhere.
+    /// Sends `request` to the nodes that run discovery for this node's jobs. Nodes that do not
+    /// respond are skipped; `query_other_nodes` produces the warnings about them.
     async fn query_discovery_nodes<T: Wire>(&self, request: &[u8]) -> Vec<(NodeId, T)> {
         let Some(store) = self.coordination_store() else { return Vec::new() };
         let discovery_nodes: BTreeSet<NodeId> =
@@ -144,8 +145,8 @@ impl Manager {
         request: PeerRequest,
     ) -> (Vec<(NodeId, T)>, Vec<String>) {
         let local_node = store.node_id();
-        let peers = store.peers();
-        let others = store.members().into_iter().filter(|(node, _)| *node != local_node);
+        let peers = store.reachable_nodes();
+        let others = store.member_names().into_iter().filter(|(node, _)| *node != local_node);
         let requests = others.map(|(node, name)| {
             let peers = &peers;
             async move {
@@ -184,7 +185,7 @@ impl Manager {
     /// Returns the merged targets of all nodes.
     pub(crate) async fn cluster_targets(&self) -> ClusterTargets {
         let local = self.local_targets();
-        let names = self.coordination_store().map(|store| store.members()).unwrap_or_default();
+        let names = self.coordination_store().map(|store| store.member_names()).unwrap_or_default();
         let Some(store) = self.coordination_store().filter(|_| names.len() > 1) else {
             let active =
                 local.active.into_iter().map(|target| TargetStatus { node_reason: String::new(), ..target });
@@ -197,7 +198,7 @@ impl Manager {
 
         let names: BTreeMap<NodeId, String> = names.into_iter().collect();
         let name = |node: NodeId| names.get(&node).cloned().unwrap_or_else(|| node.to_string());
-        let (mut reports, mut notes) =
+        let (mut reports, mut warnings) =
             self.query_other_nodes::<NodeTargets>(&**store, PeerRequest::Targets).await;
 
         for (node, report) in &reports {
@@ -207,7 +208,8 @@ impl Manager {
             if !jobs.is_empty() {
                 let node_name = name(*node);
                 let jobs = jobs.join(", ");
-                notes.push(format!("the configuration of node {node_name} differs for these jobs: {jobs}"));
+                warnings
+                    .push(format!("the configuration of node {node_name} differs for these jobs: {jobs}"));
             }
         }
 
@@ -261,7 +263,7 @@ impl Manager {
                 &b.node,
             ))
         });
-        ClusterTargets { active, pools: pools.into_iter().collect(), notes }
+        ClusterTargets { active, pools: pools.into_iter().collect(), notes: warnings }
     }
 
     /// Returns the metadata of the targets of all nodes, and a warning for each node that did not
@@ -270,7 +272,7 @@ impl Manager {
         let mut metadata = self.target_metadata();
         let Some(store) = self.coordination_store() else { return (metadata, Vec::new()) };
         type NodeMetadata = Vec<(Labels, Vec<MetricMetadata>)>;
-        let (responses, notes) =
+        let (responses, warnings) =
             self.query_other_nodes::<NodeMetadata>(&**store, PeerRequest::Metadata).await;
         let others = responses.into_iter().flat_map(|(_, response)| response);
         metadata.extend(
@@ -278,7 +280,7 @@ impl Manager {
                 .map(|(labels, families)| (labels, families.into_iter().map(std::sync::Arc::new).collect())),
         );
         metadata.sort_by(|a, b| a.0.cmp(&b.0));
-        (metadata, notes)
+        (metadata, warnings)
     }
 }
 

@@ -13,11 +13,12 @@ use model::relabel::{NameScheme, Rule};
 /// The scrape configuration, which a reload replaces as a whole.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Config {
-    /// The jobs; their names are unique.
+    /// The scrape jobs. Their names are unique.
     pub jobs: Vec<JobConfig>,
 }
 
-/// The body limit of jobs that set none: one hostile target must not take the node's memory.
+/// The body size limit in bytes for jobs that set none, so that one hostile target cannot exhaust
+/// the node's memory.
 pub const DEFAULT_BODY_LIMIT: u64 = 64 << 20;
 
 /// The configuration of one scrape job. [`JobConfig::new`] has upstream's defaults.
@@ -25,25 +26,25 @@ pub const DEFAULT_BODY_LIMIT: u64 = 64 << 20;
 pub struct JobConfig {
     /// The value of the label `job`, unless discovery or relabelling overrides it.
     pub job_name: String,
-    /// Keep scraped labels that collide with the target's.
+    /// Whether scraped labels take precedence over target labels of the same name.
     pub honor_labels: bool,
-    /// Keep scraped timestamps.
+    /// Whether timestamps that the target exposes are used instead of the scrape time.
     pub honor_timestamps: bool,
-    /// Track staleness of samples with scraped timestamps too.
+    /// Whether series with exposed timestamps also get staleness markers.
     pub track_timestamps_staleness: bool,
     /// Query parameters of the scrape URL, by name.
     pub params: BTreeMap<String, Vec<String>>,
-    /// Time between scrapes; positive.
+    /// The time between two scrapes of a target; must be positive.
     pub interval: Duration,
     /// The timeout of one scrape; at most `interval`.
     pub timeout: Duration,
-    /// The formats to request, in order of preference; never empty.
+    /// The exposition formats to request from targets, in order of preference; never empty.
     pub protocols: Vec<ScrapeProtocol>,
     /// The format to assume if the target's `Content-Type` is missing or unknown.
     pub fallback_protocol: Option<ScrapeProtocol>,
     /// The path of the scrape URL.
     pub metrics_path: String,
-    /// `http` or `https`.
+    /// The scheme of the scrape URL: `http` or `https`.
     pub scheme: String,
     /// Whether to request gzip compression.
     pub enable_compression: bool,
@@ -65,7 +66,8 @@ pub struct JobConfig {
     pub name_scheme: NameScheme,
     /// The escaping scheme requested from targets for names that are not valid legacy names.
     pub escaping: Escaping,
-    /// Also store `scrape_timeout_seconds`, `scrape_sample_limit` and `scrape_body_size_bytes`.
+    /// Whether each scrape also stores `scrape_timeout_seconds`, `scrape_sample_limit` and
+    /// `scrape_body_size_bytes`.
     pub extra_scrape_metrics: bool,
     /// Value of the label `__scrape_native_histograms__`: whether native histograms are ingested.
     pub scrape_native_histograms: bool,
@@ -88,7 +90,7 @@ pub struct JobConfig {
     /// `instance`, so that the local targets of different nodes are distinct. `None` keeps the
     /// address.
     pub loopback_name: Option<String>,
-    /// How to connect and authenticate.
+    /// The HTTP client settings for connecting and authenticating to targets.
     pub http: HttpConfig,
     /// The relabelling rules for targets.
     pub relabel: Vec<Rule>,
@@ -99,7 +101,7 @@ pub struct JobConfig {
 }
 
 impl JobConfig {
-    /// A job with upstream's defaults and no target.
+    /// Creates a job with Prometheus's default settings and no targets.
     pub fn new(job_name: impl Into<String>) -> Self {
         Self {
             job_name: job_name.into(),
@@ -142,12 +144,13 @@ impl JobConfig {
 /// The scheme with which a target escapes names that are not valid legacy names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Escaping {
-    /// Names are not escaped.
+    /// Metric and label names are not escaped; any UTF-8 is allowed.
     #[default]
     AllowUtf8,
-    /// Invalid characters become `_`.
+    /// Characters that are invalid in legacy metric and label names become `_`.
     Underscores,
-    /// Dots become `_dot_`, and other invalid characters become underscores.
+    /// Dots in metric and label names become `_dot_`, and other invalid characters become
+    /// underscores.
     Dots,
     /// Invalid characters are encoded as code points, in a name with the prefix `U__`.
     Values,

@@ -1,5 +1,6 @@
-//! The fast path for a scrape that differs from the previous one only in its values, as most do. The parsed series are
-//! reused, and so is the series list, which consumers of the batch recognise.
+//! The fast path for a scrape that differs from the previous one only in its values, as most do.
+//! The parsed labels are reused, and so is the batch's series list, whose reuse consumers of the
+//! batch can detect.
 
 use formats::negotiate::ExpositionFormat;
 use formats::text::Template;
@@ -11,13 +12,14 @@ use crate::append::{AppendStats, ScrapeInput};
 /// The sample lines of a body in which no sample has a timestamp or an exemplar.
 #[derive(Debug, Default)]
 pub(crate) struct SampleLines {
-    /// The end offset of each line.
+    /// The byte offset in the scrape body at which each sample line ends.
     pub(crate) ends: Vec<u32>,
     /// Whether the sample of each line was appended.
     pub(crate) appended: Vec<bool>,
 }
 
-/// A body without its values, and the counts from parsing it.
+/// The template of a scrape body (its text without the sample values), and the sample counts from
+/// parsing it.
 #[derive(Clone, Debug)]
 pub(crate) struct CachedBody {
     template: Template,
@@ -28,9 +30,10 @@ pub(crate) struct CachedBody {
     duplicates: u64,
 }
 
-/// A cached body together with the series of its batch.
+/// The template of the previous scrape's body and the series of its batch, with which the next
+/// scrape parses only values.
 #[derive(Debug)]
-pub(crate) struct SteadyScrape {
+pub(crate) struct FastPathTemplate {
     body: CachedBody,
     series: Shared<BatchSeries>,
 }
@@ -38,23 +41,24 @@ pub(crate) struct SteadyScrape {
 impl CachedBody {
     /// Builds the template of a body that was parsed without error, from its sample `lines`.
     pub(crate) fn new(input: &ScrapeInput<'_>, lines: SampleLines, stats: &AppendStats) -> Option<Self> {
-        let AppendStats { scraped: count, after_relabelling, duplicates, .. } = *stats;
+        let AppendStats { scraped, after_relabelling, duplicates, .. } = *stats;
         let template = Template::new(input.body, &lines.ends)?;
         let format = input.format;
         let appended = lines.appended;
-        Some(Self { template, format, appended, scraped: count, after_relabelling, duplicates })
+        Some(Self { template, format, appended, scraped, after_relabelling, duplicates })
     }
 
-    /// Attaches the `series` of the whole batch, including the report series.
-    pub(crate) fn with_series(self, series: Shared<BatchSeries>) -> SteadyScrape {
-        SteadyScrape { body: self, series }
+    /// Completes the fast-path template with the `series` of the whole batch, including report
+    /// series such as `up`.
+    pub(crate) fn with_series(self, series: Shared<BatchSeries>) -> FastPathTemplate {
+        FastPathTemplate { body: self, series }
     }
 }
 
-impl SteadyScrape {
+impl FastPathTemplate {
     /// Parses `input` on the fast path. Returns `None` if it differs from the cached body in more
     /// than its values.
-    pub(crate) fn try_parse(&self, input: &ScrapeInput<'_>) -> Option<AppendStats> {
+    pub(crate) fn try_parse_values(&self, input: &ScrapeInput<'_>) -> Option<AppendStats> {
         let cached = &self.body;
         if input.format != cached.format {
             return None;
@@ -74,7 +78,7 @@ impl SteadyScrape {
             scraped: cached.scraped,
             after_relabelling: cached.after_relabelling,
             duplicates: cached.duplicates,
-            is_steady: true,
+            used_fast_path: true,
             ..AppendStats::default()
         })
     }
@@ -101,7 +105,7 @@ mod tests {
         labels: ReportLabels,
         cache: SeriesCache,
         /// The number of scrapes that took the fast path.
-        steady: usize,
+        fast_path_scrapes: usize,
     }
 
     impl Scraper {
@@ -113,12 +117,12 @@ mod tests {
             job.metric_relabel = vec![Rule::new(name, NameScheme::Utf8).unwrap()];
             let target = Labels::from_pairs([("job", "j"), ("instance", "i")]).unwrap();
             let labels = ReportLabels::new(&target).unwrap();
-            Self { job, target, cache: labels.new_cache(), labels, steady: 0 }
+            Self { job, target, cache: labels.new_series_cache(), labels, fast_path_scrapes: 0 }
         }
 
         /// Scrapes `body`. Returns a text rendering of the batch and the cached metadata, and the
         /// batch itself.
-        fn scrape(&mut self, body: &str, timestamp: i64) -> (String, WriteBatch) {
+        fn scrape_into_batch(&mut self, body: &str, timestamp: i64) -> (String, WriteBatch) {
             let input = ScrapeInput {
                 body: body.as_bytes(),
                 format: ExpositionFormat::Prometheus,
@@ -129,7 +133,7 @@ mod tests {
             };
 
             let (mut appended, result) = append_scrape(&input, &self.job, &mut self.cache);
-            self.steady += usize::from(appended.is_steady);
+            self.fast_path_scrapes += usize::from(appended.used_fast_path);
             if result.is_err() {
                 appended = AppendStats::default();
             }
@@ -155,8 +159,8 @@ mod tests {
                 &report,
             );
 
-            if let Some(known) = cached_body {
-                self.cache.keep_steady(known, &batch.series);
+            if let Some(cached_body) = cached_body {
+                self.cache.save_fast_path_template(cached_body, &batch.series);
             }
             self.cache.finish_scrape(report.up);
             (format!("{} {duplicates} {:?}", format_batch(&batch), self.cache.all_metadata()), batch)
@@ -176,39 +180,40 @@ mod tests {
     fn second_scrape_takes_fast_path_and_reuses_series_list() {
         let mut scraper = Scraper::new();
         let mut scrape = |body: &str| {
-            let (_, batch) = scraper.scrape(body, 5);
-            (scraper.steady, batch)
+            let (_, batch) = scraper.scrape_into_batch(body, 5);
+            (scraper.fast_path_scrapes, batch)
         };
         let (_, first) = scrape("a 1\nb 2\n");
-        let (steady, second) = scrape("a 3\nb 2e1\n");
-        assert!(steady == 1 && second.has_same_series(&first.weak_series_ref()));
+        let (fast_path_scrapes, second) = scrape("a 3\nb 2e1\n");
+        assert!(fast_path_scrapes == 1 && second.has_same_series(&first.weak_series_ref()));
         assert_eq!(scrape("a 3\n").0, 1);
     }
 
     proptest! {
         /// The fast path gives the same result as a full parse.
         #[test]
-        fn recognised_scrapes_are_as_if_they_were_read(
+        fn fast_path_matches_full_parse(
             texts in proptest::collection::vec(
                 proptest::collection::vec("a|b|da|a\\{x=\"[12]\"\\}|# TYPE a (counter|gauge)|# HELP [ab] [xy]", 0..6),
                 2,
             ),
             scrapes in proptest::collection::vec((0..8usize, proptest::collection::vec("[0-9]{1,3}|NaN|1e3|x", 6)), 1..12),
         ) {
-            let mut steady = Scraper::new();
-            let mut read = Scraper::new();
-            for (at, (text, values)) in scrapes.into_iter().enumerate() {
-                // Repeat the first text most of the time.
+            let mut fast_scraper = Scraper::new();
+            let mut full_scraper = Scraper::new();
+            for (timestamp, (text, values)) in scrapes.into_iter().enumerate() {
+                // Use the first of the two generated bodies in 7 of 8 scrapes, so that the fast
+                // path often applies.
                 let lines = texts[text / 7].iter().zip(&values);
                 let line = |(text, value): (&String, &String)| match text.starts_with('#') {
                     true => format!("{text}\n"),
                     false => format!("{text} {value}\n"),
                 };
                 let body: String = lines.map(line).collect();
-                read.cache.forget_steady();
-                prop_assert_eq!(steady.scrape(&body, at as i64).0, read.scrape(&body, at as i64).0);
+                full_scraper.cache.clear_fast_path_template();
+                prop_assert_eq!(fast_scraper.scrape_into_batch(&body, timestamp as i64).0, full_scraper.scrape_into_batch(&body, timestamp as i64).0);
             }
-            prop_assert_eq!(read.steady, 0);
+            prop_assert_eq!(full_scraper.fast_path_scrapes, 0);
         }
     }
 }

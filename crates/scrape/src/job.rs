@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use discovery::Discovery;
 use http_client::HttpClient;
-use model::text::without_passwords;
+use model::text::mask_url_passwords;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::JobConfig;
@@ -26,14 +26,15 @@ impl JobRuntime {
     }
 }
 
-/// Nodes of different versions compare this hash of `Debug` output, so the types within [`JobConfig`] must keep their names,
-/// fields and variants. `config/src/job_fingerprint_tests.rs` pins that output.
+/// Returns a hash of the job configuration's `Debug` output. Nodes of different versions compare
+/// it, so the types within [`JobConfig`] must keep their names, fields and variants.
+/// `config/src/job_fingerprint_tests.rs` pins that output.
 fn fingerprint_job(job: &JobConfig) -> u64 {
-    // Secrets are not in it, nor what follows from the node.
-    let everywhere = JobConfig { loopback_name: None, ..job.clone() };
-    let servers = job.discovery.iter().flat_map(Discovery::server_urls).map(without_passwords);
+    // The fingerprint excludes secrets and the node-specific `loopback_name`.
+    let node_independent = JobConfig { loopback_name: None, ..job.clone() };
+    let servers = job.discovery.iter().flat_map(Discovery::server_urls).map(mask_url_passwords);
     let servers: Vec<_> = servers.collect();
-    xxh3_64(format!("{everywhere:?} {servers:?}").as_bytes())
+    xxh3_64(format!("{node_independent:?} {servers:?}").as_bytes())
 }
 
 /// The state of a job that its scrape loops share.

@@ -7,11 +7,11 @@
 //! If several nodes have the same jobs, `sharding` selects this node's targets, and
 //! `cluster_targets` merges the targets of all nodes.
 //!
-//! Not here: sample storage, staleness markers (the shard's leader derives them from the batch's
-//! mark), YAML.
+//! This crate does not store samples, write staleness markers (the shard's leader derives them from
+//! the batch's `ScrapeMark`) or parse YAML.
 //!
 //! A scrape that differs from the previous one only in its values reuses the batch's buffer and
-//! label ranges, which all later steps recognise. `buffer` holds the scrapes that storage does not
+//! label ranges, which all later steps detect. `buffer` holds the scrapes that storage does not
 //! accept yet, in order per target, and passes each to remote write once, stored or not.
 //!
 //! # Sharing targets among nodes

@@ -46,8 +46,11 @@ impl Manager {
     pub fn enable_sharding(&self, store: Arc<dyn CoordinationStore>) {
         if self.shared.coordination_store.set(Arc::clone(&store)).is_ok() {
             self.shared.share.enable_sharding(store.node_id(), store.cluster_seed());
-            self.shared.spawn(sharding::watch_assignments(Arc::clone(&self.shared), Arc::clone(&store)));
-            self.shared.spawn(sharding::run_assigner(Arc::clone(&self.shared), store));
+            self.shared.spawn_until_shutdown(sharding::watch_assignments(
+                Arc::clone(&self.shared),
+                Arc::clone(&store),
+            ));
+            self.shared.spawn_until_shutdown(sharding::run_assigner(Arc::clone(&self.shared), store));
         }
     }
 
@@ -99,7 +102,7 @@ impl Manager {
 
         for (name, prepared) in prepared {
             match running.get(&name) {
-                Some(pool) => pool.reload(prepared),
+                Some(pool) => pool.reload_job(prepared),
                 None => {
                     let pool = Pool::start(prepared, &self.shared);
                     self.pools.lock().insert(name, pool);
@@ -124,7 +127,7 @@ impl Manager {
         self.pools.lock().clone()
     }
 
-    /// Returns the scrape load of this node's targets, by bucket.
+    /// Returns the scrape load of this node's targets, summed per sharding bucket.
     pub(crate) fn bucket_loads(&self) -> BucketLoads {
         let mut loads: BTreeMap<u16, (u64, u8)> = BTreeMap::new();
         for (bucket, load) in self.all_pools().values().flat_map(|pool| pool.target_loads()) {
@@ -161,7 +164,7 @@ impl Manager {
         self.shared.shutdown.cancel();
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
-        buffer::discard_remaining(&self.shared);
+        buffer::discard_buffered_scrapes(&self.shared);
     }
 }
 

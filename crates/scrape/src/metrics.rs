@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-/// The label of per-job metrics.
+/// The `scrape_job` label that the per-job scrape metrics carry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct JobLabel {
     /// The name of the job.
@@ -37,7 +37,7 @@ impl DropReason {
 /// Handles to all metrics of this crate. Clones share the same values.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
-    /// All scrapes, whether they succeeded or not.
+    /// The number of scrapes performed, including failed ones.
     pub(crate) scrapes: Counter,
     pub(crate) failures: Counter,
     pub(crate) write_failures: Counter,
@@ -88,14 +88,14 @@ impl Metrics {
             sync_failures: Family::default(),
         };
 
-        metrics.register(registry);
+        metrics.register_all(registry);
         for reason in [DropReason::BufferFull, DropReason::Rejected, DropReason::Shutdown] {
             metrics.dropped_counter(reason);
         }
         metrics
     }
 
-    fn register(&self, registry: &mut Registry) {
+    fn register_all(&self, registry: &mut Registry) {
         let counters = [
             ("isobar_scrapes", "Scrapes performed", &self.scrapes),
             ("isobar_scrape_failures", "Scrapes that failed (up is 0)", &self.failures),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use discovery::is_loopback;
+use discovery::is_loopback_host;
 use model::TenantId;
 use model::seam::SampleSink;
 use xxhash_rust::xxh3::xxh3_64;
@@ -20,7 +20,7 @@ pub struct Options {
     /// Shifts the scrape offsets of targets that are not sharded, so that nodes do not scrape at
     /// the same times. See [`Options::seed_from_node_name`].
     pub offset_seed: u64,
-    /// How this node is reached from outside, for links on the targets page.
+    /// The external URL of this node, for links on the targets page.
     pub external_url: Option<ExternalUrl>,
     /// Value of the `User-Agent` header.
     pub user_agent: String,
@@ -34,14 +34,15 @@ pub struct Options {
     pub buffer_bytes: usize,
 }
 
-/// How a node is reached from outside.
+/// The scheme, host and port under which a node is reachable from outside.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExternalUrl {
-    /// `http` or `https`.
+    /// The scheme of the external URL: `http` or `https`.
     pub scheme: String,
-    /// The host, with the port unless it is the scheme's default.
+    /// The host of the external URL, with the port unless it is the scheme's default.
     pub host: String,
-    /// The port on which this node listens itself.
+    /// The local port on which this node listens, which may differ from the port of the external
+    /// URL.
     pub own_port: u16,
 }
 
@@ -67,14 +68,15 @@ impl Options {
         xxh3_64(node_name.as_bytes())
     }
 
-    /// `url` as reachable from outside: loopback names become the external host, as upstream's page does.
+    /// Returns `url` as reachable from outside: a loopback host is replaced with the external host,
+    /// as on Prometheus's targets page.
     pub(crate) fn global_url(&self, url: &str) -> String {
         let Some(external) = &self.external_url else { return url.to_owned() };
         let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
         let end = rest.find(['/', '?']).unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
         let Some((host, port)) = authority.rsplit_once(':') else { return url.to_owned() };
-        if !is_loopback(host) {
+        if !is_loopback_host(host) {
             return url.to_owned();
         }
 

@@ -53,11 +53,11 @@ pub(crate) struct Pool {
     /// The job's ID, which is the same on all nodes.
     id: u64,
     state: Mutex<State>,
-    /// Cancelled when the job is stopped.
+    /// A token that is cancelled when the job is stopped, which ends the pool's background tasks.
     stopped: CancellationToken,
-    /// Incremented whenever the targets reported to other nodes may have changed.
+    /// A counter that is incremented whenever the targets reported to other nodes may have changed.
     changes: watch::Sender<u64>,
-    /// Incremented on each reload of the job's configuration.
+    /// A counter that is incremented on each reload of the job's configuration.
     reloads: watch::Sender<u64>,
 }
 
@@ -82,8 +82,8 @@ struct State {
     has_all_targets: bool,
     /// The node that runs discovery on behalf of this node.
     discovery_node: Option<NodeId>,
-    /// The hashes received from the discovery node, each with the key of its discovered target, or
-    /// `None` if there is no such target.
+    /// The target hashes received from the discovery node. Each maps to the key of its entry in
+    /// `discovered`, or to `None` if it has no entry.
     received: HashMap<u64, Option<u64>>,
     /// The targets that recently disappeared from discovery.
     removed: Vec<RemovedTarget>,
@@ -92,10 +92,11 @@ struct State {
 /// A target returned by service discovery.
 struct DiscoveredTarget {
     target: Arc<Target>,
-    /// The bucket that determines which node scrapes the target; `None` if every node scrapes its
-    /// own.
+    /// The sharding bucket that determines which node scrapes the target; `None` for a node-local
+    /// target, which every node scrapes.
     bucket: Option<u16>,
-    /// See [`target_updates::target_hash`].
+    /// The hash of the target's content, by which nodes compare their targets; see
+    /// [`target_updates::target_hash`].
     hash: u64,
     /// Whether the target was received from another node and not discovered locally.
     is_from_peer: bool,
@@ -132,12 +133,12 @@ impl Pool {
             pool.start_discovery(sources, Vec::new());
         }
         if let Some(store) = shared.coordination_store.get() {
-            shared.spawn(Arc::clone(&pool).run_shared_discovery(Arc::clone(store)));
+            shared.spawn_until_shutdown(Arc::clone(&pool).run_shared_discovery(Arc::clone(store)));
         }
 
         let task_pool = Arc::clone(&pool);
-        let mut owned_buckets = shared.share.subscribe();
-        shared.spawn(async move {
+        let mut owned_buckets = shared.share.subscribe_owned_buckets();
+        shared.spawn_until_shutdown(async move {
             loop {
                 tokio::select! {
                     () = task_pool.stopped.cancelled() => return,
@@ -160,7 +161,7 @@ impl Pool {
         self.pool_shared.runtime.load().fingerprint
     }
 
-    /// The job's configuration.
+    /// Returns the job's current configuration.
     pub(crate) fn job_config(&self) -> Arc<JobConfig> {
         Arc::clone(&self.pool_shared.runtime.load().job)
     }
@@ -171,13 +172,14 @@ impl Pool {
     }
 
     /// Applies a new configuration. Unchanged targets keep their schedule.
-    pub(crate) fn reload(self: &Arc<Self>, prepared: PreparedJob) {
+    pub(crate) fn reload_job(self: &Arc<Self>, prepared: PreparedJob) {
         let PreparedJob { runtime, sources } = prepared;
         let old = self.job_config();
         let new = Arc::clone(&runtime.job);
         self.pool_shared.runtime.store(Arc::new(runtime));
 
-        // Unchanged sources are restarted, but keep their groups until they report again.
+        // Unchanged discovery sources are restarted too, but keep their target groups until they
+        // deliver new ones.
         let kept_groups = {
             let state = self.state.lock();
             let groups_of = |config| match state.discovery_fingerprint {
@@ -202,7 +204,7 @@ impl Pool {
         self.reloads.send_modify(|count| *count += 1);
     }
 
-    /// Stops the job and ends all its targets.
+    /// Stops the job and schedules staleness markers for the series of all its targets.
     pub(crate) fn stop(&self) {
         self.stopped.cancel();
         let mut state = self.state.lock();
@@ -230,11 +232,11 @@ impl Pool {
 
         let (sender, mut receiver) = mpsc::channel::<Update>(16);
         for (i, source) in sources.into_iter().enumerate() {
-            self.shared.spawn(source.run(i, sender.clone(), stop.clone()));
+            self.shared.spawn_until_shutdown(source.run(i, sender.clone(), stop.clone()));
         }
 
         let pool = Arc::clone(self);
-        self.shared.spawn(async move {
+        self.shared.spawn_until_shutdown(async move {
             loop {
                 let update = tokio::select! {
                     biased;
@@ -249,7 +251,8 @@ impl Pool {
             }
         });
 
-        // Dropping the last sender ends the task above when all sources are done (static ones).
+        // Dropping this sender lets the update task exit once all discovery sources have finished,
+        // as static sources do.
         drop(sender);
     }
 
@@ -305,8 +308,8 @@ impl Pool {
         let all_sources_reported = state.groups.iter().all(Option::is_some);
         state.has_all_targets |= all_sources_reported;
 
-        // Activate new targets before ending old ones, so that a target whose interval changed is
-        // never marked as ended.
+        // Start new targets before removing old ones, so that the series of a target whose interval
+        // changed are never marked stale.
         self.reconcile_ownership(&mut state);
         // Targets received from another node are kept until all local sources have reported.
         self.retain_targets(&mut state, |key, entry| {
@@ -333,8 +336,8 @@ impl Pool {
         }
     }
 
-    /// Returns the bucket that determines which node scrapes `target`, or `None` if every node
-    /// scrapes its own.
+    /// Returns the sharding bucket that determines which node scrapes `target`, or `None` for a
+    /// node-local target, which every node scrapes.
     fn target_bucket(&self, target: &Target) -> Option<u16> {
         (!target.is_node_local)
             .then(|| bucket_of_key(placement_key(&self.shared.options.tenant, &target.labels)))
@@ -346,7 +349,7 @@ impl Pool {
         let owned_buckets = self.shared.share.owned_buckets();
         let State { discovered, active, .. } = state;
         for (key, DiscoveredTarget { target, bucket, .. }) in &*discovered {
-            let ownership = bucket.map(|bucket| owned_buckets.ownership(self.id, bucket));
+            let ownership = bucket.map(|bucket| owned_buckets.target_ownership(self.id, bucket));
             match (active.get(key), ownership) {
                 (Some(active), Some(Ownership::Local(since))) => active.ownership.update_epoch(since),
                 (None, Some(Ownership::Local(since))) => {
@@ -362,12 +365,12 @@ impl Pool {
                 (None, None) => {
                     active.insert(
                         *key,
-                        self.start_target_loop(Arc::clone(target), OwnershipPeriod::node_local()),
+                        self.start_target_loop(Arc::clone(target), OwnershipPeriod::for_node_local_target()),
                     );
                 }
                 (Some(_), Some(Ownership::Remote(from))) => {
                     if let Some(active) = active.remove(key) {
-                        active.ownership.end_at(from, self.shared.clock.now_ms());
+                        active.ownership.end_ownership_at(from, self.shared.clock.now_ms());
                         self.shared.unregister_active_target(active.target.id);
                     }
                 }
@@ -382,9 +385,10 @@ impl Pool {
         self.shared.metrics.targets.get_or_create(&self.job_label()).set(count);
     }
 
-    /// Removes and ends the discovered targets for which `keep` returns false. This includes the
-    /// targets of other nodes if this node discovered them: the node that owns a target when its
-    /// end marker is due writes the marker.
+    /// Removes the discovered targets for which `keep` returns false, and schedules their end
+    /// markers (empty scrapes that mark their series stale). This includes the targets of other
+    /// nodes if this node discovered them: the node that owns a target when its end marker is due
+    /// writes the marker.
     fn retain_targets(&self, state: &mut State, keep: impl Fn(&u64, &DiscoveredTarget) -> bool) {
         let owned_buckets = self.shared.share.owned_buckets();
         let now = self.shared.clock.monotonic_time();
@@ -400,7 +404,7 @@ impl Pool {
             let DiscoveredTarget { target, bucket, .. } = entry;
             let is_owned_by_peer = || {
                 bucket.is_some_and(|bucket| {
-                    matches!(owned_buckets.ownership(self.id, bucket), Ownership::Remote(_))
+                    matches!(owned_buckets.target_ownership(self.id, bucket), Ownership::Remote(_))
                 })
             };
             if let Some(active) = active.remove(key) {
@@ -416,26 +420,23 @@ impl Pool {
         });
     }
 
-    /// Schedules the end marker of a target that this node does not scrape. It is written only if
-    /// this node owns the target by then.
+    /// Schedules the end marker (an empty scrape that marks all series stale) of a target that this
+    /// node does not scrape. It is written only if this node owns the target by then.
     fn schedule_end_marker(&self, target: &Arc<Target>, bucket: Option<u16>) {
         if bucket.is_some() && self.shared.share.owned_buckets().is_sharded() {
             let shared = Arc::clone(&self.shared);
             let name = self.pool_shared.name.clone();
             let target = Arc::clone(target);
-            self.shared.spawn(async move { write_end_marker(&shared, &name, &target, bucket).await });
+            self.shared
+                .spawn_until_shutdown(async move { write_end_marker(&shared, &name, &target, bucket).await });
         }
     }
 
     fn start_target_loop(&self, target: Arc<Target>, ownership: OwnershipPeriod) -> ActiveTarget {
         self.shared.register_active_target(target.id);
-        let tenure = Arc::new(ownership);
-        let active = ActiveTarget {
-            target,
-            ownership: tenure,
-            health: Arc::default(),
-            stop: CancellationToken::new(),
-        };
+        let ownership = Arc::new(ownership);
+        let active =
+            ActiveTarget { target, ownership, health: Arc::default(), stop: CancellationToken::new() };
         let target_loop = TargetLoop {
             shared: Arc::clone(&self.shared),
             pool: Arc::clone(&self.pool_shared),
@@ -444,7 +445,7 @@ impl Pool {
             health: Arc::clone(&active.health),
             stop: active.stop.clone(),
         };
-        self.shared.spawn(target_loop.run());
+        self.shared.spawn_until_shutdown(target_loop.run());
         active
     }
 

@@ -18,13 +18,14 @@ pub(crate) struct Report {
     pub(crate) up: bool,
     /// The duration of the scrape in seconds.
     pub(crate) duration: f64,
-    /// The number of samples in the body.
+    /// The number of samples in the scrape body (`scrape_samples_scraped`).
     pub(crate) scraped: u64,
     /// The number of samples after metric relabelling.
     pub(crate) after_relabelling: u64,
     /// The number of series that the previous scrape did not have.
     pub(crate) series_added: u64,
-    /// Set with `extra_scrape_metrics`.
+    /// The values of the additional report series; `None` unless the job enables
+    /// `extra_scrape_metrics`.
     pub(crate) extra: Option<ExtraReport>,
 }
 
@@ -35,11 +36,12 @@ pub(crate) struct ExtraReport {
     pub(crate) timeout: f64,
     /// The job's `sample_limit`.
     pub(crate) sample_limit: u64,
-    /// Decoded bytes of the body; −1 when it was over its limit.
+    /// The size of the decompressed scrape body in bytes, or −1 if it exceeded the body size limit.
     pub(crate) body_bytes: f64,
 }
 
-/// The labels of a target's report series, in canonical bytes. They come first in the label bytes of its cache.
+/// The encoded labels of a target's report series (`up` and others). They form the prefix of the
+/// label buffer of the target's scrape cache.
 #[derive(Debug)]
 pub(crate) struct ReportLabels {
     bytes: Vec<u8>,
@@ -61,7 +63,7 @@ impl ReportLabels {
     }
 
     /// Creates an empty series cache that starts with the report labels.
-    pub(crate) fn new_cache(&self) -> SeriesCache {
+    pub(crate) fn new_series_cache(&self) -> SeriesCache {
         SeriesCache::new(&self.bytes)
     }
 }
@@ -78,7 +80,7 @@ pub(crate) fn build_scrape_batch(
 ) -> WriteBatch {
     let AppendStats {
         mut series,
-        is_steady,
+        used_fast_path: is_steady,
         mut samples,
         mut starts,
         histograms,
@@ -123,7 +125,8 @@ pub(crate) fn build_scrape_batch(
     }
 }
 
-/// Builds a target's end marker: a complete scrape without series.
+/// Builds a target's end marker: a complete scrape without series, which marks all of the target's
+/// series stale.
 pub(crate) fn end_marker_batch(
     tenant: &TenantId,
     mark: ScrapeMark,

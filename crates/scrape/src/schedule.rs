@@ -11,7 +11,7 @@ const TOLERANCE_MS: i64 = 2;
 /// The minimum number of distinct offsets in an interval. Targets with the same offset share thread
 /// wake-ups and warm CPU caches, which account for most of the cost of a scrape.
 const MIN_OFFSETS: i64 = 60;
-/// The maximum distance between two adjacent offsets, in milliseconds.
+/// The maximum distance between two adjacent scrape offsets within an interval, in milliseconds.
 const MAX_STEP_MS: i64 = 250;
 
 /// The scheduled scrape times of a target, in milliseconds. They are the same after a restart, and
@@ -29,8 +29,8 @@ impl Schedule {
         Self { interval, phase: phase - phase % (interval / MIN_OFFSETS).clamp(1, MAX_STEP_MS) }
     }
 
-    /// Returns the first scheduled time that is not before `from`.
-    pub(crate) fn first_at_or_after(self, from: i64) -> i64 {
+    /// Returns the first scheduled scrape time that is not before `from`.
+    pub(crate) fn first_scrape_at_or_after(self, from: i64) -> i64 {
         from + (self.phase - from).rem_euclid(self.interval)
     }
 
@@ -38,7 +38,7 @@ impl Schedule {
     /// one if that is less than a sixteenth of the interval away, to allow for clock skew between
     /// nodes.
     pub(crate) fn scheduled_time(self, now: i64) -> i64 {
-        self.first_at_or_after(now + self.interval / 16 + 1) - self.interval
+        self.first_scrape_at_or_after(now + self.interval / 16 + 1) - self.interval
     }
 
     /// Returns the time of the next scrape, after the one scheduled for `last` has ended at `now`.
@@ -69,10 +69,10 @@ mod tests {
         for key in 0..6000u64 {
             let key = xxhash_rust::xxh3::xxh3_64(&key.to_le_bytes());
             let schedule = Schedule::new(Duration::from_secs(15), key, 7);
-            let first = schedule.first_at_or_after(1_700_000_000_123);
+            let first = schedule.first_scrape_at_or_after(1_700_000_000_123);
             assert!((0..15_000).contains(&(first - 1_700_000_000_123)));
             assert_eq!(
-                [first, first + 1].map(|from| schedule.first_at_or_after(from)),
+                [first, first + 1].map(|from| schedule.first_scrape_at_or_after(from)),
                 [first, first + 15_000]
             );
             *targets_by_offset.entry(first).or_default() += 1;
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn scrape_between_scheduled_times_belongs_to_the_earlier() {
+    fn time_between_two_scheduled_scrapes_maps_to_the_earlier_one() {
         let due = |now| EVERY_16S.scheduled_time(now);
         assert_eq!([0, 1, 5000, 14_990].map(due), [0; 4]);
         assert_eq!([-990, -1].map(due), [0; 2], "a clock that is a little behind");
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn small_delays_do_not_show_in_timestamps() {
+    fn slightly_late_scrapes_get_the_scheduled_timestamp() {
         let timestamps = [0, 16_001, 32_002, 48_003, 63_999].map(|now| EVERY_16S.aligned_timestamp(now));
         assert_eq!(timestamps, [0, 16_000, 32_000, 48_003, 63_999]);
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 /// The response to an in-process scrape of this node.
 #[derive(Clone, Debug)]
 pub struct SelfScrapeResponse {
-    /// Value of `Content-Type`.
+    /// The value of the response's `Content-Type` header.
     pub content_type: String,
     /// The metrics in the exposition format.
     pub body: Vec<u8>,
@@ -25,7 +25,7 @@ impl OwnMetrics {
         Self(Arc::new(render))
     }
 
-    pub(crate) fn render(&self, accept: &str) -> Result<SelfScrapeResponse, String> {
+    pub(crate) fn render_response(&self, accept: &str) -> Result<SelfScrapeResponse, String> {
         (self.0)(accept)
     }
 }

@@ -1,9 +1,10 @@
 //! Selects this node's targets when several nodes have the same jobs.
 //!
-//! One node assigns 4,096 buckets of targets (`assigner`) and publishes the assignment (`table`), which every node follows.
-//! A node scrapes a bucket that it loses until the time given in the table. It scrapes a bucket that it gains once storage
-//! rejects the former owner's writes from that time on. A target thus has one owner at any point of its interval, whatever a
-//! frozen or partitioned node still believes.
+//! One node assigns 4,096 buckets of targets (`assigner`) and publishes the assignment (`table`),
+//! which every node follows. A node scrapes a bucket that it loses until the time given in the
+//! table. It scrapes a bucket that it gains once storage rejects the former owner's writes from
+//! that time on. A target thus has one owner at any point of its interval, even if a frozen or
+//! partitioned node has an outdated table.
 //!
 //! A scraper without sharding ([`crate::Manager::enable_sharding`] was not called) owns all
 //! targets.
@@ -35,12 +36,13 @@ const TABLE_KEY: &str = "owners";
 const JOBS_KEY_PREFIX: &str = "jobs/";
 /// The encoding version of a node's job list.
 const JOBS_VERSION: u8 = 1;
-/// The delay for batching changes, which arrive in bursts.
+/// How long the sharding tasks wait before handling the next change in the coordination store,
+/// because changes arrive in bursts.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
-/// How long a node waits for all shards to accept its fence. A shard without a leader stores no
-/// samples either.
+/// How long a node waits for all shards to accept its fence before it starts scraping anyway. A
+/// shard without a leader cannot accept the fence, but it stores no samples either.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The delay before a failed operation is retried.
+/// The delay before retrying to apply the target assignment or to install a fence.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for other nodes to take over its targets.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -55,7 +57,8 @@ pub(crate) fn job_id(name: &str) -> u64 {
 pub(crate) enum Ownership {
     /// This node owns the target, since the given time and under the given epoch.
     Local(OwnedSince),
-    /// The owner is not known yet, or it is this node as soon as storage has the fence.
+    /// The target's owner is not known yet, or this node becomes the owner once its fence is
+    /// installed in storage.
     Pending,
     /// Another node owns the target from the given time, in milliseconds.
     Remote(i64),
@@ -69,23 +72,24 @@ pub(crate) struct OwnedBuckets {
     table: Arc<AssignmentTable>,
     /// The buckets for which storage accepts this node's writes, each with its epoch and start
     /// time.
-    terms: BTreeMap<u16, OwnedSince>,
+    fenced_buckets: BTreeMap<u16, OwnedSince>,
 }
 
 impl OwnedBuckets {
     /// Returns the ownership of the targets of `job` in `bucket`.
-    pub(crate) fn ownership(&self, job: u64, bucket: u16) -> Ownership {
+    pub(crate) fn target_ownership(&self, job: u64, bucket: u16) -> Ownership {
         let Some((local_node, _)) = self.membership else {
             return Ownership::Local(OwnedSince { epoch: 0, from: i64::MIN });
         };
-        let (Some(since), Some(owner)) = (self.table.owned_since(bucket), self.table.owner(job, bucket))
+        let (Some(since), Some(owner)) =
+            (self.table.owned_since(bucket), self.table.target_owner(job, bucket))
         else {
             return Ownership::Pending;
         };
         if owner != local_node {
             return Ownership::Remote(since.from);
         }
-        let term = self.terms.get(&bucket).filter(|term| term.epoch == since.epoch);
+        let term = self.fenced_buckets.get(&bucket).filter(|term| term.epoch == since.epoch);
         term.map_or(Ownership::Pending, |term| Ownership::Local(*term))
     }
 
@@ -106,12 +110,13 @@ impl OwnedBuckets {
     }
 
     /// Returns the node that scrapes the targets of `job` in `bucket`.
-    pub(crate) fn owner(&self, job: u64, bucket: u16) -> Option<NodeId> {
-        self.table.owner(job, bucket)
+    pub(crate) fn target_owner(&self, job: u64, bucket: u16) -> Option<NodeId> {
+        self.table.target_owner(job, bucket)
     }
 }
 
-/// This node's share of the targets, to which the pools subscribe.
+/// The buckets of targets that this node owns, and its jobs. The scrape pools subscribe to changes
+/// of ownership.
 #[derive(Debug)]
 pub(crate) struct TargetShare {
     owned_buckets: watch::Sender<Arc<OwnedBuckets>>,
@@ -130,7 +135,7 @@ impl TargetShare {
         Arc::clone(&self.owned_buckets.borrow())
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<OwnedBuckets>> {
+    pub(crate) fn subscribe_owned_buckets(&self) -> watch::Receiver<Arc<OwnedBuckets>> {
         self.owned_buckets.subscribe()
     }
 
@@ -139,7 +144,7 @@ impl TargetShare {
         self.jobs.send_replace(Some(jobs));
     }
 
-    /// Restricts this node to the targets that the assignment table gives it.
+    /// Restricts this node to the targets that the assignment table assigns to it.
     pub(crate) fn enable_sharding(&self, local_node: NodeId, seed: u64) {
         self.owned_buckets.send_replace(Arc::new(OwnedBuckets {
             membership: Some((local_node, seed)),
@@ -157,24 +162,24 @@ pub(crate) async fn watch_assignments(shared: Arc<Shared>, store: Arc<dyn Coordi
     let mut changes = store.subscribe_changes();
     let mut jobs = shared.share.jobs.subscribe();
     let mut applied_table = Vec::new();
-    let mut failed = false;
+    let mut last_sync_failed = false;
 
     loop {
         changes.borrow_and_update();
         let local_jobs = jobs.borrow_and_update().clone();
         let outcome = sync_assignments(&shared, &store, local_jobs, &mut applied_table).await;
         if let Err(error) = &outcome
-            && !failed
+            && !last_sync_failed
         {
             tracing::info!(%error, "target assignment pending");
         }
-        failed = outcome.is_err();
+        last_sync_failed = outcome.is_err();
 
         tokio::time::sleep(DEBOUNCE_DELAY).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             changed = jobs.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RETRY_DELAY), if failed => {}
+            () = tokio::time::sleep(RETRY_DELAY), if last_sync_failed => {}
         }
     }
 }
@@ -190,12 +195,12 @@ async fn sync_assignments(
     if let Some(jobs) = jobs {
         let key = format!("{JOBS_KEY_PREFIX}{:016x}", store.node_id().0);
         let value = model::wire::encode(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
-        if store.read(&key)?.first().map(|(_, stored)| stored) != Some(&value) {
+        if store.read_prefix(&key)?.first().map(|(_, stored)| stored) != Some(&value) {
             store.write_node_key(key, value).await?;
         }
     }
 
-    let Some((_, bytes)) = store.read(TABLE_KEY)?.into_iter().next() else { return Ok(()) };
+    let Some((_, bytes)) = store.read_prefix(TABLE_KEY)?.into_iter().next() else { return Ok(()) };
     if bytes == *applied_table {
         return Ok(());
     }
@@ -207,10 +212,10 @@ async fn sync_assignments(
     let mut gained: BTreeMap<OwnedSince, Vec<u16>> = BTreeMap::new();
     shared.share.update_owned_buckets(|owned| {
         owned.membership = Some((store.node_id(), store.cluster_seed()));
-        owned.terms.retain(|bucket, _| assigned.binary_search(bucket).is_ok());
+        owned.fenced_buckets.retain(|bucket, _| assigned.binary_search(bucket).is_ok());
         for bucket in &assigned {
             if let Some(since) = table.owned_since(*bucket)
-                && owned.terms.get(bucket).is_none_or(|term| term.epoch != since.epoch)
+                && owned.fenced_buckets.get(bucket).is_none_or(|term| term.epoch != since.epoch)
             {
                 gained.entry(since).or_default().push(*bucket);
             }
@@ -219,7 +224,8 @@ async fn sync_assignments(
     });
 
     let fences = gained.into_iter().map(|(since, buckets)| {
-        // The assigner's clock may be wrong, so the wait for the start time is capped.
+        // The clock of the node that assigned the buckets may be wrong, so the wait for the start
+        // time is capped.
         let from = since.from.min(shared.clock.now_ms() + HANDOVER_DELAY_MS);
         Fence { buckets, epoch: since.epoch, from }
     });
@@ -230,9 +236,9 @@ async fn sync_assignments(
     shared.share.update_owned_buckets(|owned| {
         for Fence { buckets, epoch, from } in &fences {
             // Samples that the former owner wrote before the fence remain valid, so this node
-            // starts after them.
+            // starts scraping only after them.
             let since = OwnedSince { epoch: *epoch, from: now.max(*from) };
-            owned.terms.extend(buckets.iter().map(|bucket| (*bucket, since)));
+            owned.fenced_buckets.extend(buckets.iter().map(|bucket| (*bucket, since)));
         }
     });
 
@@ -253,7 +259,7 @@ async fn install_fence(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>,
     tracing::warn!(%error, "failed to notify a shard that targets have a new owner; will retry");
     let store = Arc::clone(store);
     let fence = fence.clone();
-    shared.spawn(async move {
+    shared.spawn_until_shutdown(async move {
         loop {
             tokio::time::sleep(RETRY_DELAY).await;
             if store.install_fence(&fence).await.is_ok() {
@@ -266,14 +272,14 @@ async fn install_fence(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>,
 /// Hands all buckets over to the other nodes, if there are any.
 pub(crate) async fn hand_over_buckets(shared: &Shared, store: &dyn CoordinationStore) {
     let local_node = store.node_id();
-    let has_peers = store.peers().into_iter().any(|node| node != local_node);
+    let has_peers = store.reachable_nodes().into_iter().any(|node| node != local_node);
     let deadline = tokio::time::Instant::now() + HANDOVER_TIMEOUT;
     store.announce_leave().await;
     if !has_peers {
         return;
     }
 
-    let mut owned = shared.share.subscribe();
+    let mut owned = shared.share.subscribe_owned_buckets();
     let owns_no_buckets = |owned: &Arc<OwnedBuckets>| owned.table.buckets_owned_by(local_node).is_empty();
     let handover = async {
         if let Ok(owned) = owned.wait_for(owns_no_buckets).await.map(|owned| Arc::clone(&owned)) {

@@ -27,18 +27,21 @@ pub(crate) struct Shared {
     pub(crate) metrics: Metrics,
     pub(crate) client: http_client::ClientContext,
     pub(crate) discovery: discovery::Context,
-    /// Limit how many large bodies, and how many huge ones, are parsed concurrently.
+    /// These two semaphores limit how many large and how many huge scrape bodies are parsed
+    /// concurrently.
     pub(crate) large_parse_permits: Semaphore,
     pub(crate) huge_parse_permits: Semaphore,
-    /// Cancelled at shutdown: all tasks stop immediately and write nothing more.
+    /// A token that is cancelled at shutdown: all tasks then stop immediately and write nothing
+    /// more.
     pub(crate) shutdown: CancellationToken,
     pub(crate) tasks: TaskTracker,
     /// Tracks the scrapes that are waiting for the next write tick or are being stored.
     pub(crate) pending_writes: TaskTracker,
     pub(crate) buffer: Buffer,
-    /// Cancelled before a shutdown, to cut delays and timeouts short.
+    /// A token that is cancelled when the node prepares to shut down, to cut delays and timeouts
+    /// short.
     pub(crate) draining: CancellationToken,
-    /// This node's share of the targets.
+    /// The buckets of targets that are assigned to this node.
     pub(crate) share: TargetShare,
     /// The number of active loops of each target, by `Target::id`.
     active_loop_counts: Mutex<HashMap<u64, usize>>,
@@ -86,7 +89,7 @@ impl Shared {
     }
 
     /// Spawns `task`. A shutdown cancels it and waits until it has stopped.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_until_shutdown(&self, task: impl Future<Output = ()> + Send + 'static) {
         let shutdown = self.shutdown.clone();
         self.tasks.spawn(async move {
             tokio::select! {
@@ -118,7 +121,7 @@ impl Shared {
     }
 
     /// Returns whether any loop scrapes the target `id`.
-    pub(crate) fn is_active(&self, id: u64) -> bool {
+    pub(crate) fn is_target_active(&self, id: u64) -> bool {
         self.active_loop_counts.lock().contains_key(&id)
     }
 }

@@ -1,4 +1,5 @@
-//! From a discovered address to a target: labels, relabelling, checks, URL.
+//! Builds a scrape target from a discovered address: default labels, relabelling, validation and
+//! the scrape URL.
 //!
 //! Source: upstream `scrape/target.go` (`PopulateDiscoveredLabels`, `PopulateLabels`, `Target.URL`).
 
@@ -6,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use discovery::{GroupLabels, TargetGroup, check_address, is_loopback, is_loopback_address};
+use discovery::{GroupLabels, TargetGroup, check_target_address, is_loopback_address, is_loopback_host};
 use formats::protobuf::HistogramOptions;
 use http_client::{
     MASK, Redactor, is_secret_label, is_secret_parameter, redact_url, redact_urls, redacted_address,
@@ -54,7 +55,7 @@ pub(crate) struct Target {
     pub(crate) is_node_local: bool,
     /// The scrape URL.
     pub(crate) url: String,
-    /// Time between scrapes.
+    /// The time between two scrapes of the target.
     pub(crate) interval: Duration,
     /// The timeout of one scrape.
     pub(crate) timeout: Duration,
@@ -121,7 +122,7 @@ pub fn populate_labels(
     }
 
     let address = builder.get(ADDRESS).unwrap_or("").to_owned();
-    check_address(&address)?;
+    check_target_address(&address)?;
     let interval = parse_positive_duration(builder.get(INTERVAL).unwrap_or(""), "interval")?;
     let timeout = parse_positive_duration(builder.get(TIMEOUT).unwrap_or(""), "timeout")?;
     if timeout > interval {
@@ -164,8 +165,8 @@ pub fn populate_labels(
 fn default_instance_label(address: &str, node: Option<&str>) -> String {
     let Some(node) = node else { return address.to_owned() };
     match address.rsplit_once(':') {
-        _ if is_loopback(address) => node.to_owned(),
-        Some((host, port)) if is_loopback(host) => format!("{node}:{port}"),
+        _ if is_loopback_host(address) => node.to_owned(),
+        Some((host, port)) if is_loopback_host(host) => format!("{node}:{port}"),
         _ => address.to_owned(),
     }
 }
@@ -239,13 +240,13 @@ impl Target {
         redact_urls(&self.url).into_owned()
     }
 
-    /// Removes the URL's secrets from `error`. A parser error quotes the body, which may repeat
-    /// them.
+    /// Removes the scrape URL's secrets from `error`. A parser error quotes the response body,
+    /// which may contain those secrets.
     pub(crate) fn redact_error(&self, error: &str, job: &JobConfig) -> String {
         let mut redactor = Redactor::new([], &job.http);
         let pairs = self.url.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
         pairs.filter(|(name, _)| is_secret_parameter(name)).for_each(|(_, value)| redactor.add_secret(value));
-        redactor.redact(&redact_urls(error))
+        redactor.redact_secrets(&redact_urls(error))
     }
 
     fn new(labels: &Labels, discovered: Labels, job: &JobConfig) -> Result<Self, String> {
@@ -478,7 +479,7 @@ mod tests {
 
     #[test]
     fn interval_changes_target_key_but_not_staleness_id() {
-        let make = |interval: &str, path: &str| {
+        let build = |interval: &str, path: &str| {
             let group = TargetGroup {
                 targets: vec!["a".into()],
                 labels: GroupLabels::from_iter([
@@ -489,13 +490,13 @@ mod tests {
             };
             match build_group_targets(&group, &job_config(|_| ())).remove(0) {
                 Ok(RelabelOutcome::Kept(target)) => target,
-                _ => panic!("kept"),
+                _ => panic!("expected relabelling to keep the target"),
             }
         };
 
-        let a = make("30s", "/m");
-        let b = make("1m", "/m");
-        let c = make("30s", "/n");
+        let a = build("30s", "/m");
+        let b = build("1m", "/m");
+        let c = build("30s", "/n");
         assert!(a.key != b.key && a.id == b.id);
         assert!(a.key != c.key && a.id != c.id);
         assert_eq!((b.interval, b.timeout), (Duration::from_secs(60), Duration::from_secs(10)));

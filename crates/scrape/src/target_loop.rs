@@ -1,15 +1,16 @@
-//! The scrape loop of one target: waits for its offset, scrapes at every interval, and ends the
-//! target.
+//! The scrape loop of one target: waits for its offset, scrapes at every interval, and marks the
+//! target's series stale after its removal.
 //!
-//! A failed scrape writes `up` 0 and nothing else: the batch is complete, so the leader marks the rest stale. A
-//! removed target writes an empty complete batch, later, and only when it has not come back. At shutdown, and when another
-//! node takes the target over, nothing is written.
+//! A failed scrape writes only the report series, with `up` 0. The batch counts as a complete
+//! scrape, so the shard's leader marks the other series stale. A removed target writes an empty
+//! complete batch (its end marker) after a delay, unless it has come back. At shutdown, and when
+//! another node takes the target over, nothing is written.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use formats::negotiate::{accept_header, scrape_format};
+use formats::negotiate::{build_scrape_accept_header, detect_scrape_format};
 use futures::FutureExt as _;
 use http::header::{ACCEPT, ACCEPT_ENCODING};
 use http::{HeaderName, HeaderValue};
@@ -44,9 +45,11 @@ const MAX_WRITE_TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The body limit in bytes while a target is in backoff for oversized bodies. Most targets expose
 /// less.
 const BACKOFF_BODY_LIMIT: u64 = 1 << 20;
-/// The number of scrapes between the first oversized body and the next full read.
+/// The initial backoff after an oversized body: the number of scrapes until the body is read up to
+/// the job's full limit again.
 const INITIAL_BACKOFF_SCRAPES: u32 = 8;
-/// The maximum number of scrapes between two full reads.
+/// The maximum backoff for oversized bodies: the number of scrapes between two attempts to read the
+/// whole body.
 const MAX_BACKOFF_SCRAPES: u32 = 32;
 
 /// The backoff for a target whose bodies exceed the limit, or are large and time out. Reading such
@@ -54,13 +57,14 @@ const MAX_BACKOFF_SCRAPES: u32 = 32;
 /// occasionally. In between, a scrape fails as soon as the body exceeds `BACKOFF_BODY_LIMIT`.
 #[derive(Debug, Default)]
 struct OversizeBackoff {
-    /// The number of consecutive large bodies that timed out.
+    /// The number of consecutive scrapes that timed out while reading a large body.
     timeouts: u32,
-    /// The number of scrapes between full reads; 0 if there is no backoff.
+    /// The number of scrapes between two attempts to read the whole body; 0 if there is no backoff.
     backoff_scrapes: u32,
-    /// The number of scrapes until the next full read.
+    /// The number of scrapes left until the next attempt to read the whole body.
     remaining_scrapes: u32,
-    /// The error of the last full read.
+    /// The error of the last attempt to read the whole body, which is reported again during the
+    /// backoff.
     last_error: String,
 }
 
@@ -103,7 +107,7 @@ impl OversizeBackoff {
 /// The result of a target's last scrape.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
-    /// Start of the last scrape, ms; 0 = none yet.
+    /// The start time of the last scrape in milliseconds; 0 before the first scrape.
     pub(crate) last_scrape_ms: i64,
     /// The duration of the last scrape in seconds.
     pub(crate) duration: f64,
@@ -117,7 +121,7 @@ pub(crate) struct Health {
     pub(crate) metadata: Vec<Arc<MetricMetadata>>,
 }
 
-/// A target that is being scraped.
+/// The task that scrapes one target at every interval.
 pub(crate) struct TargetLoop {
     pub(crate) shared: Arc<Shared>,
     pub(crate) pool: Arc<PoolShared>,
@@ -125,7 +129,7 @@ pub(crate) struct TargetLoop {
     pub(crate) health: Arc<Mutex<Health>>,
     /// The period during which this node owns the target.
     pub(crate) ownership: Arc<OwnershipPeriod>,
-    /// Cancelled when the target is removed.
+    /// A token that is cancelled when the target is removed, which ends the scrape loop.
     pub(crate) stop: CancellationToken,
 }
 
@@ -133,7 +137,7 @@ pub(crate) struct TargetLoop {
 /// samples.
 #[derive(Debug)]
 pub(crate) struct OwnershipPeriod {
-    /// The bucket of the target; `None` if no other node can own it.
+    /// The sharding bucket of the target; `None` if no other node can own the target.
     bucket: Option<u16>,
     from: i64,
     epoch: AtomicU64,
@@ -141,12 +145,12 @@ pub(crate) struct OwnershipPeriod {
 }
 
 impl OwnershipPeriod {
-    /// Creates the unlimited period of a node-local target.
-    pub(crate) fn node_local() -> Self {
+    /// Creates the ownership period of a node-local target, which has no start and no end.
+    pub(crate) fn for_node_local_target() -> Self {
         Self::new(None, OwnedSince { epoch: 0, from: i64::MIN })
     }
 
-    /// Creates an open-ended period with the start time and epoch of `since`.
+    /// Creates an open-ended ownership period with the start time and epoch of `since`.
     pub(crate) fn new(bucket: Option<u16>, since: OwnedSince) -> Self {
         let epoch = AtomicU64::new(since.epoch);
         let until = AtomicI64::new(i64::MAX);
@@ -158,9 +162,10 @@ impl OwnershipPeriod {
         self.epoch.store(since.epoch, Ordering::Relaxed);
     }
 
-    /// Ends the period at `from` (ms), when another node takes over. The end is capped relative to
-    /// `now`, so that a clock that is far ahead cannot keep the target here.
-    pub(crate) fn end_at(&self, from: i64, now: i64) {
+    /// Ends this node's ownership at `from` (in milliseconds), when another node takes over. The
+    /// end is capped relative to `now`, so that a clock that is far ahead cannot keep the target on
+    /// this node.
+    pub(crate) fn end_ownership_at(&self, from: i64, now: i64) {
         self.until.store(from.min(now.saturating_add(HANDOVER_DELAY_MS)), Ordering::Relaxed);
     }
 
@@ -185,7 +190,7 @@ impl TargetLoop {
             self.target.key,
             self.shared.offset_seed(self.ownership.bucket),
         );
-        let mut next = schedule.first_at_or_after(self.ownership.from.max(clock.now_ms()));
+        let mut next = schedule.first_scrape_at_or_after(self.ownership.from.max(clock.now_ms()));
         let mut scraper = match Scraper::new(&self) {
             Ok(scraper) => scraper,
             Err(error) => {
@@ -194,7 +199,8 @@ impl TargetLoop {
             }
         };
 
-        // Another node may have scraped the target before.
+        // A sharded target needs an end marker even if this loop never scrapes it, because another
+        // node may have scraped it before.
         let mut needs_end_marker = self.ownership.bucket.is_some();
         loop {
             tokio::select! {
@@ -205,21 +211,22 @@ impl TargetLoop {
 
             let now = clock.now_ms();
             let due = schedule.scheduled_time(now);
-            // A shutdown waits for scrapes that are being stored; a new one would only be
-            // cancelled.
+            // Start no scrape after ownership has ended or during a shutdown. A shutdown waits only
+            // for scrapes that are being stored, so a new one would be cancelled.
             if self.ownership.has_ended(due) || self.shared.pending_writes.is_closed() {
                 return;
             }
 
             let timestamp = schedule.aligned_timestamp(now);
             let token = self.ownership.fencing_token(due);
-            let scrape = std::panic::AssertUnwindSafe(scraper.scrape(timestamp, token)).catch_unwind().await;
+            let scrape =
+                std::panic::AssertUnwindSafe(scraper.scrape_and_store(timestamp, token)).catch_unwind().await;
             (needs_end_marker, next) = (true, schedule.next_scrape_time(due, clock.now_ms()));
             if scrape.is_err() {
                 self.shared.metrics.failures.inc();
                 tracing::error!(job = %self.pool.name, url = %self.target.redacted_url(), "a scrape panicked; its cache is dropped");
                 self.health.lock().error = "internal error: the scrape panicked".into();
-                scraper.cache = scraper.report_labels.new_cache();
+                scraper.cache = scraper.report_labels.new_series_cache();
             }
         }
 
@@ -235,27 +242,32 @@ async fn sleep_until(shared: &Shared, deadline_ms: i64) {
         .await;
 }
 
-/// Writes the end marker of a removed target of `job`. As in upstream, it waits a little over two
-/// intervals, since the target may come back. If the target is in a `bucket`, only the node that
-/// owns the bucket by then writes the marker.
+/// Writes the end marker of a removed target of `job`: an empty scrape that marks its series stale.
+/// As in upstream, it waits a little over two intervals, since the target may come back. If the
+/// target is in a `bucket`, only the node that owns the bucket by then writes the marker.
 pub(crate) async fn write_end_marker(shared: &Arc<Shared>, job: &str, target: &Target, bucket: Option<u16>) {
     let interval = target.interval;
     let schedule = Schedule::new(interval, target.key, shared.offset_seed(bucket));
-    sleep_until(shared, schedule.first_at_or_after(schedule.scheduled_time(shared.clock.now_ms()) + 1)).await;
+    sleep_until(
+        shared,
+        schedule.first_scrape_at_or_after(schedule.scheduled_time(shared.clock.now_ms()) + 1),
+    )
+    .await;
     let timestamp = shared.clock.now_ms();
     tokio::time::sleep(interval + interval / 10).await;
-    if shared.is_active(target.id) {
+    if shared.is_target_active(target.id) {
         return;
     }
 
-    let token =
-        match bucket.map(|bucket| (bucket, shared.share.owned_buckets().ownership(job_id(job), bucket))) {
-            None => None,
-            Some((bucket, Ownership::Local(since))) => {
-                Some(FencingToken { bucket, epoch: since.epoch, due: timestamp })
-            }
-            Some((_, Ownership::Pending | Ownership::Remote(_))) => return,
-        };
+    let token = match bucket
+        .map(|bucket| (bucket, shared.share.owned_buckets().target_ownership(job_id(job), bucket)))
+    {
+        None => None,
+        Some((bucket, Ownership::Local(since))) => {
+            Some(FencingToken { bucket, epoch: since.epoch, due: timestamp })
+        }
+        Some((_, Ownership::Pending | Ownership::Remote(_))) => return,
+    };
 
     let mark = ScrapeMark { target: target.id, timestamp };
     deliver_scrape(shared, target.id, end_marker_batch(&shared.options.tenant, mark, token), interval).await;
@@ -297,7 +309,7 @@ impl Scraper {
             health: Arc::clone(&target_loop.health),
             url: Url::parse(&target_loop.target.url),
             headers: build_request_headers(&runtime.job, target_loop.target.timeout)?,
-            cache: report_labels.new_cache(),
+            cache: report_labels.new_series_cache(),
             report_labels,
             oversize_backoff: OversizeBackoff::default(),
             last_reject_reasons: Vec::new(),
@@ -307,7 +319,7 @@ impl Scraper {
 
     /// Performs one scrape: fetches and parses the body, adds the report, and writes the batch.
     /// `token` is set if other nodes could own the target.
-    pub(crate) async fn scrape(&mut self, timestamp: i64, token: Option<FencingToken>) {
+    pub(crate) async fn scrape_and_store(&mut self, timestamp: i64, token: Option<FencingToken>) {
         self.apply_reloaded_config();
         let shared = Arc::clone(&self.shared);
         let started = shared.clock.monotonic_time();
@@ -367,14 +379,16 @@ impl Scraper {
         }
 
         if let Some(cached_body) = cached_body {
-            self.cache.keep_steady(cached_body, &batch.series);
+            self.cache.save_fast_path_template(cached_body, &batch.series);
         }
-        // Finish the cache only after the batch is built, since eviction moves the labels that the
-        // batch refers to.
+        // Call `finish_scrape` only after the batch is built, since cache eviction moves the labels
+        // that the batch refers to.
         if self.cache.finish_scrape(report.up) {
             shared.metrics.cache_flushes.inc();
         }
-        if !batch.metadata.is_empty() || self.health.lock().metadata.len() != self.cache.metadata_len() {
+        if !batch.metadata.is_empty()
+            || self.health.lock().metadata.len() != self.cache.metadata_family_count()
+        {
             let metadata = self.cache.all_metadata();
             self.health.lock().metadata = metadata;
         }
@@ -384,19 +398,20 @@ impl Scraper {
         self.wait_for_write_tick().await;
         let warning = match deliver_scrape(&shared, self.target.id, batch, self.target.interval).await {
             Delivery::Stored(written) => {
-                // A limit that rejects series may have dropped their metadata too.
+                // Series that were rejected by the series limit may have lost their metadata too,
+                // so send it again.
                 if written.rejected.contains_key(&RejectReason::SeriesLimit) {
-                    self.cache.resend_metadata();
+                    self.cache.mark_metadata_unsent();
                 }
                 self.report_rejected_samples(written, sent, skipped)
             }
             Delivery::Buffered(reason) => format!("the scrape is held until it can be stored: {reason}"),
             Delivery::Fenced => {
-                self.cache.resend_metadata();
+                self.cache.mark_metadata_unsent();
                 "nothing of the scrape was stored: another node has the target now".to_owned()
             }
             Delivery::Dropped(reason) => {
-                self.cache.resend_metadata();
+                self.cache.mark_metadata_unsent();
                 format!("nothing of the scrape was stored: {reason}")
             }
         };
@@ -421,9 +436,9 @@ impl Scraper {
             return;
         }
 
-        self.cache.forget_steady();
-        if !yields_same_labels(&runtime.job, &self.runtime.job) {
-            self.cache = self.report_labels.new_cache();
+        self.cache.clear_fast_path_template();
+        if !configs_yield_same_labels(&runtime.job, &self.runtime.job) {
+            self.cache = self.report_labels.new_series_cache();
         }
         if runtime.job.body_size_limit != self.runtime.job.body_size_limit {
             self.oversize_backoff = OversizeBackoff::default();
@@ -498,7 +513,7 @@ impl Scraper {
         let accept = self.headers.iter().find(|(name, _)| name == ACCEPT);
         let accept = accept.and_then(|(_, value)| value.to_str().ok()).unwrap_or("");
         let SelfScrapeResponse { content_type, body } =
-            own_metrics.render(accept).map_err(FetchError::SelfScrape)?;
+            own_metrics.render_response(accept).map_err(FetchError::SelfScrape)?;
         Ok(FetchResponse::from_local_body(content_type, body))
     }
 
@@ -517,7 +532,7 @@ impl Scraper {
         }
 
         let (format, warning) =
-            scrape_format(&response.content_type, job.fallback_protocol).map_err(|e| e.to_string())?;
+            detect_scrape_format(&response.content_type, job.fallback_protocol).map_err(|e| e.to_string())?;
         if let Some(warning) = warning {
             tracing::debug!(job = %self.pool.name, url = %self.target.redacted_url(), %warning, "unusual content type");
         }
@@ -563,7 +578,7 @@ impl Scraper {
 
         let (cache, outcome) = match work.await {
             Ok((cache, outcome)) => (cache, Ok(outcome)),
-            Err(error) => (self.report_labels.new_cache(), Err(format!("internal error: {error}"))),
+            Err(error) => (self.report_labels.new_series_cache(), Err(format!("internal error: {error}"))),
         };
         self.cache = cache;
         outcome
@@ -607,7 +622,7 @@ impl Scraper {
 }
 
 /// Returns whether the same exposed text yields the same labels under both configurations.
-fn yields_same_labels(a: &JobConfig, b: &JobConfig) -> bool {
+fn configs_yield_same_labels(a: &JobConfig, b: &JobConfig) -> bool {
     (a.honor_labels, a.name_scheme, &a.metric_relabel) == (b.honor_labels, b.name_scheme, &b.metric_relabel)
         && (a.label_limit, a.label_name_length_limit, a.label_value_length_limit)
             == (b.label_limit, b.label_name_length_limit, b.label_value_length_limit)
@@ -619,7 +634,7 @@ fn build_request_headers(
 ) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let value = |text: &str| HeaderValue::from_str(text).map_err(|e| e.to_string());
     Ok(vec![
-        (ACCEPT, value(&accept_header(&job.protocols, job.escaping.as_str()))?),
+        (ACCEPT, value(&build_scrape_accept_header(&job.protocols, job.escaping.as_str()))?),
         (ACCEPT_ENCODING, HeaderValue::from_static(if job.enable_compression { "gzip" } else { "identity" })),
         (
             HeaderName::from_static("x-prometheus-scrape-timeout-seconds"),

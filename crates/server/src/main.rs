@@ -3,7 +3,8 @@
 
 use std::process::ExitCode;
 
-/// Heads and caches are many small, long-lived allocations: jemalloc keeps their fragmentation low.
+/// In-memory series and caches consist of many small, long-lived allocations; jemalloc keeps their
+/// fragmentation low.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -16,5 +17,5 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static ALLOCATOR_SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";
 
 fn main() -> ExitCode {
-    cli::run(&std::env::args().collect::<Vec<_>>(), server::role::run)
+    cli::run_command_line(&std::env::args().collect::<Vec<_>>(), server::role::run_server)
 }

@@ -47,7 +47,7 @@ pub struct StatefulSet {
     name: String,
     pod: String,
     bootstrap_expect: usize,
-    /// Whether the API server has returned the StatefulSet to this process.
+    /// Whether this process has ever read the StatefulSet from the Kubernetes API server.
     was_read: AtomicBool,
     shutdown_delayed: Gauge,
     surplus_nodes: Gauge,
@@ -61,14 +61,14 @@ struct StatefulSetSpec {
     selector: String,
 }
 
-/// The deletion of a pod.
+/// A pending deletion of a pod: when it was requested, and its grace period.
 #[derive(Clone, Copy)]
 struct PodDeletion {
     requested_ms: i64,
     grace_period: Duration,
 }
 
-/// The existing pods by name.
+/// The existing pods by name, each with its pending deletion if there is one.
 type Pods = BTreeMap<String, Option<PodDeletion>>;
 
 impl StatefulSet {
@@ -114,8 +114,8 @@ impl StatefulSet {
             set.name
         );
 
-        // Storage must start even without the API server. `reconcile_periodically` reports the
-        // error.
+        // Ignore a failure to read the StatefulSet: storage must start even without the Kubernetes
+        // API server. `reconcile_periodically` reports the error.
         if let Ok(spec) = set.fetch_spec().await {
             set.bootstrap_expect = spec.replicas.max(1);
         }
@@ -143,14 +143,15 @@ impl StatefulSet {
     }
 
     async fn get_resource(&self, group: &str, path: &str) -> Result<Value, ApiError> {
-        let client = self.client.as_ref().map_err(ApiError::other)?;
+        let client = self.client.as_ref().map_err(ApiError::from_message)?;
         client.get(&format!("/{group}/namespaces/{}/{path}", self.namespace)).await
     }
 
     async fn fetch_spec(&self) -> Result<StatefulSetSpec, ApiError> {
         let set = self.get_resource("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
         let replicas = set["spec"]["replicas"].as_u64().and_then(|count| usize::try_from(count).ok());
-        let replicas = replicas.ok_or_else(|| ApiError::other("the StatefulSet has no spec.replicas"))?;
+        let replicas =
+            replicas.ok_or_else(|| ApiError::from_message("the StatefulSet has no spec.replicas"))?;
         let labels = set["spec"]["selector"]["matchLabels"].as_object().into_iter().flatten();
         let terms: Vec<_> =
             labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
@@ -165,7 +166,8 @@ impl StatefulSet {
             .get_resource("api/v1", &format!("pods?labelSelector={}", percent_encode(&spec.selector)))
             .await?;
         let deletion = |metadata: &Value| {
-            // The timestamp is the end of the grace period.
+            // Kubernetes sets `deletionTimestamp` to the end of the grace period, not to the time
+            // of the request.
             let deadline_ms = model::time::parse_rfc3339(metadata["deletionTimestamp"].as_str()?)?;
             let seconds = metadata["deletionGracePeriodSeconds"].as_u64().unwrap_or(0);
             let requested_ms = deadline_ms.saturating_sub_unsigned(seconds.saturating_mul(1000));

@@ -1,4 +1,4 @@
-//! Keeps the members in line with the StatefulSet's `spec.replicas`.
+//! Reconciles the cluster's members with the StatefulSet's `spec.replicas`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use replication::data_dir::MembershipState;
 use super::{StatefulSet, StatefulSetSpec};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// The key prefix, in the coordination store, of the nodes that a scale-down drains. They are
-/// recorded because the leader that undrains a node may never have seen the smaller size.
+/// The key prefix under which the coordination store lists the nodes that a scale-down drains. They
+/// are recorded because the leader that later undrains a node may never have seen the scale-down.
 const DRAINED_PREFIX: &str = "statefulset/drained/";
 
 impl StatefulSet {
@@ -21,7 +21,7 @@ impl StatefulSet {
     /// because the size changed before the cluster was bootstrapped.
     pub async fn reconcile_periodically(&self, replication: &Replication) {
         loop {
-            let is_empty = || replication.identity().standing == MembershipState::Empty;
+            let is_empty = || replication.identity().membership == MembershipState::Empty;
             let outcome = match self.fetch_spec().await {
                 Ok(spec) if spec.replicas == 0 => Ok(()),
                 Ok(spec)
@@ -53,8 +53,9 @@ impl StatefulSet {
         }
     }
 
-    /// Drains and removes surplus members. A reverted scale-down undrains these and no others.
-    /// Every node tracks them; the meta group's leader acts.
+    /// Drains and removes the members that a scale-down made surplus. If the scale-down is
+    /// reverted, only those members are undrained. Every node tracks them, but only the meta
+    /// group's leader acts.
     async fn reconcile_members(&self, replication: &Replication, spec: &StatefulSetSpec) -> Result<()> {
         let members = replication.storage_node_names();
         if members.is_empty() {
@@ -71,7 +72,7 @@ impl StatefulSet {
             return Ok(());
         }
 
-        let status = replication.status().await;
+        let status = replication.cluster_status().await;
         let is_leader = status.members.iter().any(|member| member.node == status.node && member.meta_leader);
         for node in &leaving {
             let Some(member) = status.members.iter().find(|member| member.name == *node) else {
@@ -137,7 +138,8 @@ async fn record_drain(replication: &Replication, node: &str, is_drained: bool) -
 async fn drain_surplus_node(replication: &Replication, node: &str) -> Result<()> {
     record_drain(replication, node, true).await?;
     match replication.set_drained(node.to_owned(), true, false).await {
-        // The pod is already deleted: fewer zones are better than replicas that vanish with it.
+        // The pod is already deleted, so accept replicas in fewer zones rather than lose the
+        // replicas together with the pod.
         Err(failure) if failure.code == Code::Invalid => {
             replication.set_drained(node.to_owned(), true, true).await?;
             tracing::warn!(node, "after this scale-down, the replicas of a shard span fewer zones");

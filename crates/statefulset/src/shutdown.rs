@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::quorum::{QuorumImpact, quorum_impact};
 use super::{Pods, StatefulSet, StatefulSetSpec};
 
-/// At least a second, which is the resolution of deletion times, so that pods that were deleted
-/// together see each other's deletion.
+/// The poll interval while a shutdown is delayed. It must be at least a second, the resolution of
+/// deletion timestamps, so that pods that were deleted together see each other's deletion.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The part of the grace period that is reserved for the preStop hook and a clean shutdown.
 const SHUTDOWN_RESERVE: Duration = Duration::from_secs(45);
@@ -35,7 +35,8 @@ impl StatefulSet {
             };
             match read.await {
                 Ok(state) => last_state = Some(state),
-                // An uninstall deletes the StatefulSet and the permission to read it.
+                // Uninstalling Isobar deletes both the StatefulSet and the permission to read it,
+                // so stop without waiting.
                 Err(error)
                     if matches!(error.status(), Some(401 | 403 | 404))
                         || !self.was_read.load(Ordering::Relaxed) =>
@@ -48,18 +49,19 @@ impl StatefulSet {
             }
 
             let Some((spec, pods)) = &last_state else { continue };
-            // Without a deletion, the kubelet is restarting the container or its machine is shutting down.
+            // If the pod is not being deleted, the kubelet is restarting the container or the
+            // machine is shutting down, so stop without waiting.
             let Some(deletion) = pods.get(&self.pod).copied().flatten().filter(|_| spec.replicas > 0) else {
                 return;
             };
 
-            // Read the status after the pods, so that a pod that has left their list does not count
-            // as running.
-            let status = replication.status().await;
+            // Read the cluster status after the pods, so that a pod that has disappeared from the
+            // pod list does not count as running.
+            let status = replication.cluster_status().await;
             let reason = if self.is_surplus(&self.pod, spec) {
                 self.unfinished_drain_reason(replication, &status, spec).await
             } else {
-                let impact = quorum_impact(&status, |node| self.stops_earlier(node, spec, pods));
+                let impact = quorum_impact(&status, |node| self.is_ahead_in_shutdown_queue(node, spec, pods));
                 lost_since = matches!(impact, QuorumImpact::AlreadyLost)
                     .then(|| lost_since.unwrap_or_else(Instant::now));
                 match impact {
@@ -89,7 +91,7 @@ impl StatefulSet {
 
     /// Returns whether `node` is ahead of this node in the queue of deleted pods. Surplus pods are
     /// not in the queue: they stay until they are drained.
-    fn stops_earlier(&self, node: &str, spec: &StatefulSetSpec, pods: &Pods) -> bool {
+    fn is_ahead_in_shutdown_queue(&self, node: &str, spec: &StatefulSetSpec, pods: &Pods) -> bool {
         let position = |name: &str| Some((pods.get(name)?.as_ref()?.requested_ms, self.pod_ordinal(name)));
         !self.is_surplus(node, spec) && position(node).is_some_and(|other| Some(other) < position(&self.pod))
     }

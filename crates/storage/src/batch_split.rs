@@ -1,12 +1,12 @@
-//! Splits a batch whose entry would be too large into several batches that are committed one after
-//! another.
+//! Splits a write batch whose log entry would be too large into smaller batches, called pieces,
+//! that are committed one after another.
 //!
 //! The samples and histograms come first, then the exemplars, whose series exist by then, and the
 //! metadata. The scrape mark comes last and lists every series of the scrape by its ref. A series
 //! without samples in a marked batch counts as seen, so no series gets a staleness marker because
 //! its samples were in another piece.
 //!
-//! Known series are checked together (`ShardBatch::known_check`), so a piece with samples of one
+//! Known series are checked together (`ShardBatch::known_series_checksum`), so a piece with samples of one
 //! known series lists all of them.
 
 use std::collections::VecDeque;
@@ -19,43 +19,47 @@ use model::{Failure, Histogram, MetricMetadata};
 
 use crate::histogram_sum;
 
-/// The fixed overhead of an entry in bytes.
+/// The fixed overhead of a log entry in bytes.
 const ENTRY_BYTES: usize = 256;
-/// The size in bytes of the definitions of a series and its source, excluding their texts.
+/// The estimated encoded size in bytes of the definitions of a series and its source, excluding
+/// their strings.
 const SERIES_BYTES: usize = 64;
-/// The size in bytes of a row, excluding its samples.
+/// The estimated encoded size in bytes of a row, excluding its samples.
 const ROW_BYTES: usize = 36;
-/// The size in bytes of a sample in a row.
+/// The estimated encoded size in bytes of a sample in a row.
 const SAMPLE_BYTES: usize = 14;
-/// The size in bytes of a start timestamp.
+/// The estimated encoded size in bytes of a start timestamp.
 const START_BYTES: usize = 24;
 /// The size in bytes of a histogram excluding its buckets, or of an exemplar or metadata excluding
 /// their texts.
 const RECORD_BYTES: usize = 80;
 /// The size in bytes of a span, bucket or bound of a histogram.
 const NUMBER_BYTES: usize = 11;
-/// The delay before retrying a batch whose shard changed its leader between two pieces.
+/// The delay before retrying a split batch whose shard changed its leader after only some pieces
+/// were committed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Positions in a batch's lists of samples and histograms.
 type BatchOffsets = (usize, usize);
 
-/// The part of the batch that one piece holds.
+/// The part of an oversized write batch that goes into one of its pieces.
 #[derive(Clone, Debug)]
 enum PieceContent {
-    /// The samples and histograms from the first offsets up to the second.
+    /// The samples and histograms in a range of the batch, given by its start and end offsets.
     Samples(BatchOffsets, BatchOffsets),
     Exemplars(Range<usize>),
     Metadata(Range<usize>),
     Mark,
 }
 
-/// The pieces of a batch. Each piece is planned only after the previous one is applied.
+/// The pieces into which an oversized write batch is split. Each piece is planned only after the
+/// previous one is applied.
 #[derive(Debug)]
 pub struct BatchPieces {
     batch: Arc<ShardBatch>,
     pending: VecDeque<PieceContent>,
-    /// For each series of the last returned piece, its position in the batch.
+    /// For each series of the piece that `next` last returned, the index of that series in the
+    /// original batch.
     origins: Vec<usize>,
     report: ShardReport,
 }
@@ -97,7 +101,7 @@ impl BatchPieces {
                     exemplar.timestamp,
                     RejectReason::ExemplarWithoutSeries,
                 );
-            } else if !splitter.try_add(
+            } else if !splitter.try_add_item(
                 PieceContent::Exemplars(index..index + 1),
                 RECORD_BYTES + exemplar.labels.as_bytes().len(),
             ) {
@@ -107,7 +111,7 @@ impl BatchPieces {
 
         for (index, item) in batch.metadata.iter().enumerate() {
             let bytes = metadata_bytes(item);
-            if !splitter.try_add(PieceContent::Metadata(index..index + 1), bytes) {
+            if !splitter.try_add_item(PieceContent::Metadata(index..index + 1), bytes) {
                 tracing::warn!(family = %item.family, bytes, max = limit, "metadata is too long to be stored");
             }
         }
@@ -115,12 +119,13 @@ impl BatchPieces {
         if splitter.total_bytes <= limit && report.rejected.is_empty() {
             return None;
         }
-        let mut steps = VecDeque::from(splitter.pieces);
-        steps.extend(batch.scrape.map(|_| PieceContent::Mark));
-        Some(Self { batch: Arc::clone(batch), pending: steps, origins: Vec::new(), report })
+        let mut pieces = VecDeque::from(splitter.pieces);
+        pieces.extend(batch.scrape.map(|_| PieceContent::Mark));
+        Some(Self { batch: Arc::clone(batch), pending: pieces, origins: Vec::new(), report })
     }
 
-    /// Returns the next piece to commit, or `None` when all are committed.
+    /// Returns the next piece of the split batch to commit, or `None` when all pieces are
+    /// committed.
     #[allow(
         clippy::should_implement_trait,
         reason = "the next piece depends on the report of the previous one"
@@ -130,7 +135,7 @@ impl BatchPieces {
         let batch = Arc::clone(&self.batch);
 
         let mut piece = match content {
-            PieceContent::Samples(from, until) => self.samples_piece(&batch, from, until),
+            PieceContent::Samples(from, until) => self.build_samples_piece(&batch, from, until),
             PieceContent::Exemplars(range) => {
                 let mut wanted = vec![false; batch.series.len()];
                 for (series, _) in &batch.exemplars[range.clone()] {
@@ -138,7 +143,7 @@ impl BatchPieces {
                         *wanted = true;
                     }
                 }
-                let mut piece = self.piece_with_series(|index| wanted[index]);
+                let mut piece = self.build_piece_with_series(|index| wanted[index]);
                 let exemplars = batch.exemplars[range].iter().filter_map(|(series, exemplar)| {
                     let index = self.origins.binary_search(&(*series as usize)).ok()?;
                     Some((index as u32, exemplar.clone()))
@@ -147,15 +152,15 @@ impl BatchPieces {
                 piece
             }
             PieceContent::Metadata(range) => {
-                let mut piece = self.piece_with_series(|_| false);
+                let mut piece = self.build_piece_with_series(|_| false);
                 piece.metadata = batch.metadata[range].to_vec();
                 piece
             }
             PieceContent::Mark => {
                 let refs = std::mem::take(&mut self.report.refs);
                 self.report.refs = refs.clone();
-                // A series without a ref was rejected entirely.
-                let mut piece = self.piece_with_series(|index| {
+                // Leave out series that have no ref, because all their samples were rejected.
+                let mut piece = self.build_piece_with_series(|index| {
                     refs[index].is_some() || matches!(batch.series[index], ShardSeries::Known(_))
                 });
                 piece.scrape = batch.scrape;
@@ -169,7 +174,8 @@ impl BatchPieces {
         Some(Arc::new(piece))
     }
 
-    /// Merges the report of the last returned piece into the report of the batch.
+    /// Merges the write report of the piece that `next` last returned into the report of the whole
+    /// batch.
     pub fn merge_report(&mut self, report: ShardReport) {
         let merged = &mut self.report;
         merged.incarnation = report.incarnation;
@@ -190,8 +196,9 @@ impl BatchPieces {
         merged.totals.extend(totals.map(|total| RunningTotal { series: origin(total.series), ..total }));
     }
 
-    /// Converts the error of the last returned piece into an error of the batch. If refs that only
-    /// earlier pieces had introduced were lost with the leader, the batch must be resent unchanged.
+    /// Converts the write error of the piece that `next` last returned into an error of the whole
+    /// batch. If a leader change lost series refs that only earlier pieces had introduced, the
+    /// batch must be resent unchanged.
     pub fn to_batch_error(&self, error: ShardWriteError) -> ShardWriteError {
         let had_refs = self.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_)));
         match error {
@@ -204,12 +211,17 @@ impl BatchPieces {
     }
 
     /// Returns the report of the whole batch, once every piece is committed.
-    pub fn finish(self) -> ShardReport {
+    pub fn into_report(self) -> ShardReport {
         self.report
     }
 
-    /// Builds a piece with the samples and histograms between two offsets.
-    fn samples_piece(&mut self, batch: &ShardBatch, from: BatchOffsets, until: BatchOffsets) -> ShardBatch {
+    /// Builds a piece of the split batch with the samples and histograms between two offsets.
+    fn build_samples_piece(
+        &mut self,
+        batch: &ShardBatch,
+        from: BatchOffsets,
+        until: BatchOffsets,
+    ) -> ShardBatch {
         let ranges_of = |index: usize| {
             let first = index.checked_sub(1).map_or((0, 0), |before| series_end_offsets(batch, before));
             let end = series_end_offsets(batch, index);
@@ -221,7 +233,7 @@ impl BatchPieces {
             )
         };
 
-        let mut piece = self.piece_with_series(|index| {
+        let mut piece = self.build_piece_with_series(|index| {
             let (samples, histograms) = ranges_of(index);
             !samples.is_empty() || !histograms.is_empty()
         });
@@ -237,9 +249,9 @@ impl BatchPieces {
         piece
     }
 
-    /// Builds a piece that lists the series passing `is_wanted`, without any data yet. A series
-    /// whose ref an earlier piece returned is listed by that ref.
-    fn piece_with_series(&mut self, is_wanted: impl Fn(usize) -> bool) -> ShardBatch {
+    /// Builds a piece of the split batch that lists the series passing `is_wanted`, without any
+    /// data yet. A series whose ref an earlier piece returned is listed by that ref.
+    fn build_piece_with_series(&mut self, is_wanted: impl Fn(usize) -> bool) -> ShardBatch {
         let batch = &self.batch;
         let is_known = |index: usize| matches!(batch.series[index], ShardSeries::Known(_));
         let has_known_series = (0..batch.series.len()).any(|index| is_known(index) && is_wanted(index));
@@ -257,7 +269,8 @@ impl BatchPieces {
             ..ShardBatch::default()
         };
         if has_known_series {
-            (piece.incarnation, piece.known_check) = (batch.incarnation, batch.known_check);
+            (piece.incarnation, piece.known_series_checksum) =
+                (batch.incarnation, batch.known_series_checksum);
         }
 
         self.origins.clear();
@@ -269,7 +282,7 @@ impl BatchPieces {
             piece.replicas.extend(batch.replicas.get(index).cloned());
             piece.series.push(match (series, self.report.refs[index]) {
                 (ShardSeries::New { labels, .. }, Some(reference)) => {
-                    piece.known_check ^= labels.hash128();
+                    piece.known_series_checksum ^= labels.hash128();
                     if !has_known_series {
                         piece.incarnation = self.report.incarnation;
                     }
@@ -286,7 +299,7 @@ impl BatchPieces {
 struct Splitter {
     max_bytes: usize,
     pieces: Vec<PieceContent>,
-    /// The size of the last piece in bytes.
+    /// The size in bytes of the piece that is currently being filled.
     last_piece_bytes: usize,
     total_bytes: usize,
 }
@@ -294,7 +307,7 @@ struct Splitter {
 impl Splitter {
     /// Adds an item of size `bytes` to the last piece, or starts a new piece. Returns `false` if
     /// the item is too large for any piece.
-    fn try_add(&mut self, item: PieceContent, bytes: usize) -> bool {
+    fn try_add_item(&mut self, item: PieceContent, bytes: usize) -> bool {
         if bytes > self.max_bytes {
             return false;
         }
@@ -329,7 +342,8 @@ impl Splitter {
 
 fn split_samples(batch: &ShardBatch, splitter: &mut Splitter, report: &mut ShardReport) {
     let start_bytes = if batch.starts.is_empty() { 0 } else { START_BYTES };
-    // The entry holds a delta's running total, which has more buckets.
+    // For a delta histogram the log entry stores the running total, which can have more buckets, so
+    // reserve space for them.
     let growth = if batch.is_delta { 2 * NUMBER_BYTES * histogram_sum::MAX_BUCKETS as usize } else { 0 };
 
     let mut last_timestamp = None;
@@ -345,7 +359,7 @@ fn split_samples(batch: &ShardBatch, splitter: &mut Splitter, report: &mut Shard
             last_timestamp = timestamp;
             let next = (offsets.0 + 1, offsets.1);
             if too_large
-                || !splitter.try_add(
+                || !splitter.try_add_item(
                     PieceContent::Samples(offsets, next),
                     definition_bytes + SAMPLE_BYTES + row_bytes + start_bytes,
                 )
@@ -359,7 +373,7 @@ fn split_samples(batch: &ShardBatch, splitter: &mut Splitter, report: &mut Shard
             let next = (offsets.0, offsets.1 + 1);
             if let Some((timestamp, histogram)) = batch.histograms.get(offsets.1)
                 && (too_large
-                    || !splitter.try_add(
+                    || !splitter.try_add_item(
                         PieceContent::Samples(offsets, next),
                         definition_bytes + max_histogram_size(histogram) + growth,
                     ))

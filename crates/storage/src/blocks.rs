@@ -3,7 +3,7 @@
 
 use std::ops::{Index, IndexMut};
 
-/// The number of values in a block.
+/// The number of values in one block of the slab.
 const BLOCK_LEN: usize = 256;
 
 #[derive(Clone, Debug)]
@@ -16,9 +16,10 @@ struct Block<T> {
 #[derive(Clone, Debug)]
 pub(crate) struct Blocks<T> {
     blocks: Vec<Option<Block<T>>>,
-    /// The free positions in allocated blocks. The last one is used next.
+    /// The free positions in the allocated blocks of the slab, as a stack: the next insert uses the
+    /// last one.
     free: Vec<u32>,
-    /// All blocks before this index are allocated.
+    /// All blocks of the slab before this index are allocated.
     allocated_until: usize,
     len: usize,
 }
@@ -30,7 +31,7 @@ impl<T> Default for Blocks<T> {
 }
 
 impl<T> Blocks<T> {
-    /// Inserts a value and returns its position.
+    /// Inserts a value into the slab and returns its position.
     pub(crate) fn insert(&mut self, value: T) -> u32 {
         self.insert_with(|_| value)
     }
@@ -46,8 +47,8 @@ impl<T> Blocks<T> {
         position
     }
 
-    /// Allocates the first missing block and returns its first position. Its other positions are
-    /// used next.
+    /// Allocates the slab's first unallocated block and returns its first position. The following
+    /// inserts use the block's other positions.
     #[allow(clippy::cast_possible_truncation, reason = "2^32 values would not fit into memory")]
     fn allocate_block(&mut self) -> u32 {
         let missing = self.blocks[self.allocated_until..].iter().position(Option::is_none);
@@ -63,7 +64,8 @@ impl<T> Blocks<T> {
         first
     }
 
-    /// Removes and returns the value at a position. Its memory is released by [`Self::shrink`].
+    /// Removes and returns the value at a position of the slab. Its memory is released by
+    /// [`Self::free_empty_blocks`].
     pub(crate) fn remove(&mut self, position: u32) -> Option<T> {
         let block = self.blocks.get_mut(position as usize / BLOCK_LEN)?.as_mut()?;
         let value = block.values[position as usize % BLOCK_LEN].take()?;
@@ -75,7 +77,7 @@ impl<T> Blocks<T> {
 
     /// Frees empty blocks after removals. Later inserts fill the lowest positions first, so that
     /// more blocks become empty.
-    pub(crate) fn shrink(&mut self) {
+    pub(crate) fn free_empty_blocks(&mut self) {
         self.blocks
             .iter_mut()
             .filter(|block| block.as_ref().is_some_and(|b| b.used == 0))
@@ -109,7 +111,7 @@ impl<T> Blocks<T> {
     }
 
     /// Returns the memory in use in bytes, excluding heap memory that the values own.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let block_bytes = self.blocks.iter().flatten().count() * BLOCK_LEN * size_of::<Option<T>>();
         block_bytes + self.blocks.capacity() * size_of::<Option<Block<T>>>() + self.free.capacity() * 4
     }
@@ -143,16 +145,16 @@ mod tests {
         for n in 0..100_000u64 {
             assert_eq!(u64::from(slab.insert(n)), n);
         }
-        let full_memory = slab.memory();
+        let full_memory = slab.memory_bytes();
 
         for at in (0..100_000).filter(|at| *at != 70_000 && *at != 99_999) {
             assert_eq!(slab.remove(at), Some(u64::from(at)));
             assert_eq!(slab.remove(at), None);
         }
-        slab.shrink();
+        slab.free_empty_blocks();
         assert_eq!((slab.len(), slab[70_000], slab[99_999]), (2, 70_000, 99_999));
         assert_eq!(slab.iter().copied().collect::<Vec<_>>(), [70_000, 99_999]);
-        assert!(slab.memory() < full_memory / 50, "{} of {full_memory} bytes", slab.memory());
+        assert!(slab.memory_bytes() < full_memory / 50, "{} of {full_memory} bytes", slab.memory_bytes());
 
         let next: Vec<u32> = (0..2 * BLOCK_LEN as u64).map(|n| slab.insert(n)).collect();
         let block_start = 70_000 / BLOCK_LEN as u32 * BLOCK_LEN as u32;

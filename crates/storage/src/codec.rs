@@ -6,13 +6,13 @@ pub(crate) use model::varint::{push as put_varint, unzigzag, zigzag};
 /// An error from decoding stored bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The input ends too early.
+    /// The input is truncated at the given byte offset.
     #[error("unexpected end of data at offset {0}")]
     Truncated(usize),
     /// A field has a value that no encoder writes.
     #[error("invalid {what} at offset {at}")]
     Invalid {
-        /// The name of the field.
+        /// The name of the field whose value is invalid.
         what: &'static str,
         /// The byte offset of the error.
         at: usize,
@@ -25,7 +25,7 @@ pub enum DecodeError {
     Version(u8),
 }
 
-pub(crate) fn put_signed(out: &mut Vec<u8>, value: i64) {
+pub(crate) fn put_signed_varint(out: &mut Vec<u8>, value: i64) {
     put_varint(out, zigzag(value));
 }
 
@@ -47,20 +47,20 @@ impl<'a> Reader<'a> {
         Self { bytes, offset: 0 }
     }
 
-    pub(crate) fn remaining(&self) -> usize {
+    pub(crate) fn remaining_len(&self) -> usize {
         self.bytes.len() - self.offset
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.remaining() == 0
+        self.remaining_len() == 0
     }
 
     pub(crate) fn invalid_field(&self, field: &'static str) -> DecodeError {
         DecodeError::Invalid { what: field, at: self.offset }
     }
 
-    pub(crate) fn take(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
-        if len > self.remaining() {
+    pub(crate) fn take_bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
+        if len > self.remaining_len() {
             return Err(DecodeError::Truncated(self.offset));
         }
         let part = &self.bytes[self.offset..self.offset + len];
@@ -74,7 +74,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn read_u8(&mut self) -> Result<u8, DecodeError> {
-        Ok(self.take(1)?[0])
+        Ok(self.take_bytes(1)?[0])
     }
 
     #[inline]
@@ -91,7 +91,7 @@ impl<'a> Reader<'a> {
     #[inline]
     pub(crate) fn read_uint_le(&mut self, len: usize) -> Result<u64, DecodeError> {
         let number =
-            varint::read_sized(self.remaining_bytes(), len).ok_or(DecodeError::Truncated(self.offset))?;
+            varint::read_le_uint(self.remaining_bytes(), len).ok_or(DecodeError::Truncated(self.offset))?;
         self.offset += len;
         Ok(number)
     }
@@ -100,7 +100,7 @@ impl<'a> Reader<'a> {
         u32::try_from(self.read_varint()?).map_err(|_| self.invalid_field(field))
     }
 
-    pub(crate) fn read_signed(&mut self) -> Result<i64, DecodeError> {
+    pub(crate) fn read_signed_varint(&mut self) -> Result<i64, DecodeError> {
         Ok(unzigzag(self.read_varint()?))
     }
 
@@ -108,7 +108,7 @@ impl<'a> Reader<'a> {
     /// bounded by the remaining input, so it is safe for reserving memory.
     pub(crate) fn read_count(&mut self, min_item_bytes: usize) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.read_varint()?).map_err(|_| self.invalid_field("count"))?;
-        if count > self.remaining() / min_item_bytes.max(1) {
+        if count > self.remaining_len() / min_item_bytes.max(1) {
             return Err(self.invalid_field("count"));
         }
         Ok(count)
@@ -116,7 +116,7 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn read_bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = usize::try_from(self.read_varint()?).map_err(|_| self.invalid_field("length"))?;
-        self.take(len)
+        self.take_bytes(len)
     }
 
     pub(crate) fn read_str(&mut self) -> Result<&'a str, DecodeError> {
@@ -126,20 +126,20 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn read_u64(&mut self) -> Result<u64, DecodeError> {
         let mut bytes = [0; 8];
-        bytes.copy_from_slice(self.take(8)?);
+        bytes.copy_from_slice(self.take_bytes(8)?);
         Ok(u64::from_le_bytes(bytes))
     }
 
     pub(crate) fn read_u128(&mut self) -> Result<u128, DecodeError> {
         let mut bytes = [0; 16];
-        bytes.copy_from_slice(self.take(16)?);
+        bytes.copy_from_slice(self.take_bytes(16)?);
         Ok(u128::from_le_bytes(bytes))
     }
 }
 
-/// Prefixes `body` with a version and a checksum: {version u8, crc32c of version and body, u32 LE,
-/// body}.
-pub(crate) fn seal_record(version: u8, body: &[u8]) -> Vec<u8> {
+/// Prefixes `body` with a version and a checksum. The layout is the version (u8), the CRC-32C of
+/// version and body (u32, little-endian), and the body.
+pub(crate) fn encode_checksummed_record(version: u8, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(body.len() + 5);
     out.push(version);
     out.extend_from_slice(&record_checksum(version, body).to_le_bytes());
@@ -148,7 +148,7 @@ pub(crate) fn seal_record(version: u8, body: &[u8]) -> Vec<u8> {
 }
 
 /// Verifies the version and checksum of a record and returns its body.
-pub(crate) fn open_record(version: u8, record: &[u8]) -> Result<&[u8], DecodeError> {
+pub(crate) fn decode_checksummed_record(version: u8, record: &[u8]) -> Result<&[u8], DecodeError> {
     let (Some(&found_version), Some(checksum), Some(body)) =
         (record.first(), record.get(1..5), record.get(5..))
     else {
@@ -175,12 +175,12 @@ mod tests {
     fn signed_varints_round_trip() {
         let mut out = Vec::new();
         for v in [0, 1, -1, i64::MIN, i64::MAX, 300] {
-            put_signed(&mut out, v);
+            put_signed_varint(&mut out, v);
         }
 
         let mut reader = Reader::new(&out);
         for v in [0, 1, -1, i64::MIN, i64::MAX, 300] {
-            assert_eq!(reader.read_signed().unwrap(), v);
+            assert_eq!(reader.read_signed_varint().unwrap(), v);
         }
         assert!(reader.is_empty());
         assert!(reader.read_varint().is_err());
@@ -189,13 +189,13 @@ mod tests {
 
     #[test]
     fn record_version_and_checksum_are_verified() {
-        let record = seal_record(1, b"abc");
-        assert_eq!(open_record(1, &record).unwrap(), b"abc");
-        assert_eq!(open_record(2, &record), Err(DecodeError::Version(1)));
+        let record = encode_checksummed_record(1, b"abc");
+        assert_eq!(decode_checksummed_record(1, &record).unwrap(), b"abc");
+        assert_eq!(decode_checksummed_record(2, &record), Err(DecodeError::Version(1)));
         for at in 1..record.len() {
             let mut corrupted = record.clone();
             corrupted[at] ^= 4;
-            assert!(open_record(1, &corrupted).is_err());
+            assert!(decode_checksummed_record(1, &corrupted).is_err());
         }
     }
 }

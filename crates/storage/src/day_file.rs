@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::StorageError;
-use crate::codec::{DecodeError, Reader, open_record, put_varint, seal_record};
+use crate::codec::{DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_varint};
 use crate::head::DAY_MS;
 use crate::kv::Files;
 
@@ -45,7 +45,7 @@ pub(crate) use write::DayWriter;
 pub(crate) const SUFFIX: &str = ".day";
 const VERSION: u8 = 1;
 
-/// The source, slot and ref of a series.
+/// Locates a series within a shard: its source id, its slot in that source, and its series ref.
 pub(crate) type SeriesLocation = (u32, u32, u64);
 
 /// The tenant, labels and location that a day file stores for a series.
@@ -71,16 +71,17 @@ impl FileId {
         put_varint(out, self.size);
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(crate) fn decode_from(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self { hash: reader.read_u128()?, size: reader.read_varint()? })
     }
 }
 
-/// The database's record of a day's file.
+/// The record that RocksDB holds for a day file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileRecord {
     pub(crate) id: FileId,
-    /// Deletions up to this log index are applied to the file. Later ones apply to all of its samples.
+    /// The Raft log index up to which deletions are already applied to the day file. Later
+    /// deletions apply to all of its samples.
     pub(crate) sequence: u64,
 }
 
@@ -89,12 +90,12 @@ impl FileRecord {
         let mut out = Vec::new();
         self.id.encode_into(&mut out);
         put_varint(&mut out, self.sequence);
-        seal_record(VERSION, &out)
+        encode_checksummed_record(VERSION, &out)
     }
 
     pub(crate) fn decode(record: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(open_record(VERSION, record)?);
-        Ok(Self { id: FileId::read(&mut reader)?, sequence: reader.read_varint()? })
+        let mut reader = Reader::new(decode_checksummed_record(VERSION, record)?);
+        Ok(Self { id: FileId::decode_from(&mut reader)?, sequence: reader.read_varint()? })
     }
 }
 
@@ -104,12 +105,12 @@ pub(crate) fn format_date(day: i64) -> String {
 }
 
 /// Returns the common prefix of a shard's file names.
-pub(crate) fn name_prefix(shard: ShardId) -> String {
+pub(crate) fn shard_file_name_prefix(shard: ShardId) -> String {
     format!("{shard}_")
 }
 
-pub(crate) fn file_name(shard: ShardId, day: i64, id: FileId) -> String {
-    format!("{}{}_{:032x}{SUFFIX}", name_prefix(shard), format_date(day), id.hash)
+pub(crate) fn day_file_name(shard: ShardId, day: i64, id: FileId) -> String {
+    format!("{}{}_{:032x}{SUFFIX}", shard_file_name_prefix(shard), format_date(day), id.hash)
 }
 
 /// The state shared by all day files of one replica.
@@ -165,9 +166,14 @@ pub(crate) struct DayFile {
 }
 
 impl DayFile {
-    /// Creates a handle without reading the file.
+    /// Creates a handle to a day file without reading the file.
     pub(crate) fn new(shard: &Arc<ShardFiles>, day: i64, record: FileRecord) -> Arc<Self> {
-        Arc::new(Self { shard: Arc::clone(shard), day, record, name: file_name(shard.shard, day, record.id) })
+        Arc::new(Self {
+            shard: Arc::clone(shard),
+            day,
+            record,
+            name: day_file_name(shard.shard, day, record.id),
+        })
     }
 
     pub(crate) fn report_corruption(&self, reason: &dyn std::fmt::Display) -> StorageError {
@@ -189,7 +195,7 @@ impl DayFile {
     ) -> Result<Vec<u8>, StorageError> {
         self.shard
             .files
-            .read(&self.name, offset, len, readahead_bytes)
+            .read_range(&self.name, offset, len, readahead_bytes)
             .map_err(|error| self.classify_read_error(&error))
     }
 
@@ -201,7 +207,7 @@ impl DayFile {
             }
             ErrorKind::NotFound => self.report_corruption(&"it is missing"),
             ErrorKind::UnexpectedEof => self.report_corruption(&"it is truncated"),
-            _ => StorageError::io(format!("read day file {}", self.name), error),
+            _ => StorageError::from_io_error(format!("read day file {}", self.name), error),
         }
     }
 }

@@ -8,17 +8,17 @@ pub enum StorageError {
     /// A disk or database operation failed. A retry may succeed when `full` is set (no space left).
     #[error("{what}: {message}")]
     Io {
-        /// The operation that failed and its target.
+        /// The I/O operation that failed, and the file or record that it accessed.
         what: String,
         /// The error message of the OS or the database.
         message: String,
-        /// Whether the reason is a full disk.
+        /// Whether the operation failed because the disk is full.
         full: bool,
     },
     /// Stored data failed its checksum or cannot be decoded.
     #[error("{place} is corrupt: {message}")]
     Corrupt {
-        /// The corrupt record or file.
+        /// The name of the record or file that is corrupt.
         place: String,
         /// A description of the corruption.
         message: String,
@@ -27,11 +27,11 @@ pub enum StorageError {
     /// has diverged. Not retryable.
     #[error("log entry {index} is inconsistent with the state of shard {shard}: {message}")]
     Diverged {
-        /// The shard.
+        /// The id of the shard whose replica has diverged.
         shard: u32,
-        /// The log index.
+        /// The Raft log index of the inconsistent entry.
         index: u64,
-        /// A description of the inconsistency.
+        /// A description of how the log entry contradicts the shard's state.
         message: String,
     },
     /// The data was written by a newer version, or not by Isobar.
@@ -44,15 +44,16 @@ pub enum StorageError {
         /// The format version that this binary supports.
         known: u32,
     },
-    /// This binary cannot open the directory.
+    /// This binary cannot open the data directory.
     #[error("failed to open {path}: {message}")]
     Open {
-        /// The path of the directory.
+        /// The path of the directory that cannot be opened.
         path: String,
         /// The reason why the directory cannot be opened.
         message: String,
     },
-    /// A failure that a seam reported (budget, cancellation).
+    /// An error passed through from one of the `model::seam` interfaces, such as an exceeded query
+    /// budget or a cancellation.
     #[error(transparent)]
     Seam(#[from] Failure),
 }
@@ -64,7 +65,7 @@ impl StorageError {
     }
 
     /// Creates an error from a failed file system operation.
-    pub(crate) fn io(what: String, error: &std::io::Error) -> Self {
+    pub(crate) fn from_io_error(what: String, error: &std::io::Error) -> Self {
         Self::Io { what, message: error.to_string(), full: error.kind() == std::io::ErrorKind::StorageFull }
     }
 

@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use model::Histogram;
 use model::histogram::{ResetHint, Span, exponential_bound};
 
-/// The widest range of bucket indexes on each side of a total; a wider one lowers the resolution. A delta with one
-/// observation has the finest resolution, so totals would otherwise grow to thousands of buckets.
+/// The maximum range of positive, or of negative, bucket indexes in an accumulated histogram. A
+/// wider range lowers the resolution. A delta with one observation has the finest resolution, so
+/// totals would otherwise grow to thousands of buckets.
 pub(crate) const MAX_BUCKETS: i64 = 160;
 const MIN_SCHEMA: i8 = -4;
 
-/// Populated buckets by index.
+/// The counts of a histogram's non-empty positive or negative buckets, by bucket index.
 type Buckets = BTreeMap<i64, f64>;
 
 /// Returns the sum of `total` and `delta`, or `None` if their custom bounds differ or only one has
 /// custom bounds.
-pub(crate) fn add_delta(total: &Histogram, delta: &Histogram) -> Option<Histogram> {
+pub(crate) fn add_delta_histogram(total: &Histogram, delta: &Histogram) -> Option<Histogram> {
     let is_custom = total.has_custom_buckets();
     let bounds = |histogram: &Histogram| histogram.custom_values.clone().unwrap_or_default();
     if is_custom != delta.has_custom_buckets() || bounds(total) != bounds(delta) {
@@ -29,7 +30,7 @@ pub(crate) fn add_delta(total: &Histogram, delta: &Histogram) -> Option<Histogra
         zero_count: total.zero_count + delta.zero_count,
         count: total.count + delta.count,
         sum: total.sum + delta.sum,
-        ..empty_like(total)
+        ..empty_histogram_like(total)
     };
 
     let mut sides = [Buckets::new(), Buckets::new()];
@@ -47,7 +48,7 @@ pub(crate) fn add_delta(total: &Histogram, delta: &Histogram) -> Option<Histogra
         );
     }
 
-    while !is_custom && out.schema > MIN_SCHEMA && sides.iter().any(is_too_wide) {
+    while !is_custom && out.schema > MIN_SCHEMA && sides.iter().any(exceeds_max_buckets) {
         out.schema -= 1;
         for side in &mut sides {
             let finer = std::mem::take(side);
@@ -63,8 +64,9 @@ pub(crate) fn add_delta(total: &Histogram, delta: &Histogram) -> Option<Histogra
     Some(out)
 }
 
-/// Returns a histogram of the same kind as `histogram` without observations.
-pub(crate) fn empty_like(histogram: &Histogram) -> Histogram {
+/// Returns a histogram without observations that has the schema, zero threshold and custom bounds
+/// of `histogram`.
+pub(crate) fn empty_histogram_like(histogram: &Histogram) -> Histogram {
     Histogram {
         integer: histogram.integer,
         reset_hint: ResetHint::Unknown,
@@ -85,14 +87,15 @@ fn indexed_buckets<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<It
     indexes.zip(counts.iter().copied())
 }
 
-/// Adds `buckets`, whose schema is higher than that of `side` by `schema_reduction`.
+/// Adds the counts of `buckets` to `side`, after lowering their schema by `schema_reduction` to
+/// match it.
 fn add_buckets(side: &mut Buckets, buckets: impl IntoIterator<Item = (i64, f64)>, schema_reduction: i8) {
     for (index, count) in buckets.into_iter().filter(|(_, count)| *count != 0.0) {
         *side.entry(((index - 1) >> schema_reduction) + 1).or_default() += count;
     }
 }
 
-fn is_too_wide(side: &Buckets) -> bool {
+fn exceeds_max_buckets(side: &Buckets) -> bool {
     side.keys().next().zip(side.keys().next_back()).is_some_and(|(first, last)| last - first >= MAX_BUCKETS)
 }
 
@@ -130,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    fn histogram(schema: i8, buckets: &[(i64, f64)]) -> Histogram {
+    fn histogram_with_buckets(schema: i8, buckets: &[(i64, f64)]) -> Histogram {
         let (positive_spans, positive_buckets) =
             to_spans_and_counts(&buckets.iter().copied().collect()).unwrap();
         let count = positive_buckets.iter().sum();
@@ -146,43 +149,54 @@ mod tests {
     }
 
     fn assert_sum(total: &Histogram, delta: &Histogram, expected: &Histogram) {
-        for found in [add_delta(total, delta).unwrap(), add_delta(delta, total).unwrap()] {
+        for found in [add_delta_histogram(total, delta).unwrap(), add_delta_histogram(delta, total).unwrap()]
+        {
             assert!(found.is_bitwise_equal(expected), "{found:?}");
         }
     }
 
     #[test]
-    fn the_total_has_the_coarser_schema() {
-        let fine = histogram(2, &[(-2, 1.0), (-1, 1.0), (0, 2.0), (1, 4.0), (2, 8.0), (3, 16.0)]);
-        let expected = histogram(1, &[(-1, 1.0), (0, 3.0), (1, 13.0), (2, 16.0), (9, 1.0)]);
-        assert_sum(&fine, &histogram(1, &[(1, 1.0), (9, 1.0)]), &expected);
+    fn sum_of_histograms_has_the_coarser_schema() {
+        let fine =
+            histogram_with_buckets(2, &[(-2, 1.0), (-1, 1.0), (0, 2.0), (1, 4.0), (2, 8.0), (3, 16.0)]);
+        let expected = histogram_with_buckets(1, &[(-1, 1.0), (0, 3.0), (1, 13.0), (2, 16.0), (9, 1.0)]);
+        assert_sum(&fine, &histogram_with_buckets(1, &[(1, 1.0), (9, 1.0)]), &expected);
     }
 
     #[test]
-    fn a_total_that_is_too_wide_loses_resolution() {
-        let single_bucket = |index| histogram(8, &[(index, 1.0)]);
-        assert_sum(&single_bucket(1), &single_bucket(160), &histogram(8, &[(1, 1.0), (160, 1.0)]));
-        assert_sum(&single_bucket(1), &single_bucket(1024), &histogram(5, &[(1, 1.0), (128, 1.0)]));
+    fn sum_with_too_many_buckets_loses_resolution() {
+        let single_bucket = |index| histogram_with_buckets(8, &[(index, 1.0)]);
+        assert_sum(
+            &single_bucket(1),
+            &single_bucket(160),
+            &histogram_with_buckets(8, &[(1, 1.0), (160, 1.0)]),
+        );
+        assert_sum(
+            &single_bucket(1),
+            &single_bucket(1024),
+            &histogram_with_buckets(5, &[(1, 1.0), (128, 1.0)]),
+        );
     }
 
     #[test]
     fn a_wider_zero_bucket_absorbs_the_buckets_that_it_overlaps() {
-        let wide = Histogram { zero_threshold: 3.0, ..histogram(0, &[(4, 1.0)]) };
-        let expected = histogram(0, &[(3, 4.0), (4, 1.0)]);
+        let wide = Histogram { zero_threshold: 3.0, ..histogram_with_buckets(0, &[(4, 1.0)]) };
+        let expected = histogram_with_buckets(0, &[(3, 4.0), (4, 1.0)]);
         let expected = Histogram { zero_threshold: 4.0, zero_count: 3.0, count: 8.0, sum: 8.0, ..expected };
-        assert_sum(&histogram(0, &[(1, 1.0), (2, 2.0), (3, 4.0)]), &wide, &expected);
+        assert_sum(&histogram_with_buckets(0, &[(1, 1.0), (2, 2.0), (3, 4.0)]), &wide, &expected);
     }
 
     #[test]
     fn custom_buckets_are_added_only_with_equal_bounds() {
         let custom = |bound: f64, buckets: &[(i64, f64)]| Histogram {
             custom_values: Some([bound].into()),
-            ..histogram(CUSTOM_BUCKETS_SCHEMA, buckets)
+            ..histogram_with_buckets(CUSTOM_BUCKETS_SCHEMA, buckets)
         };
         let total = custom(1.0, &[(0, 1.0)]);
         assert_sum(&total, &custom(1.0, &[(0, 1.0), (1, 2.0)]), &custom(1.0, &[(0, 2.0), (1, 2.0)]));
         assert!(
-            add_delta(&total, &custom(2.0, &[])).is_none() && add_delta(&total, &histogram(0, &[])).is_none()
+            add_delta_histogram(&total, &custom(2.0, &[])).is_none()
+                && add_delta_histogram(&total, &histogram_with_buckets(0, &[])).is_none()
         );
     }
 }

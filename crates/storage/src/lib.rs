@@ -9,7 +9,7 @@
 //!
 //! # Writing
 //!
-//! `Shard::plan` runs on the leader and turns the waiting batches into one log entry, which records
+//! `Shard::plan_entry` runs on the leader and turns the waiting batches into one log entry, which records
 //! every decision that could differ between replicas. It allocates refs and slots, detects
 //! duplicates and adds staleness markers for complete scrapes. In `shard/write/`:
 //!
@@ -25,7 +25,7 @@
 //! (`batch_split.rs`), and a scrape is complete with its last piece. A single label set, histogram
 //! or exemplar above the limit is rejected alone.
 //!
-//! The WAL does one `fdatasync` for the waiting entries of all groups. `Shard::apply` merges a
+//! The WAL does one `fdatasync` for the waiting entries of all groups. `Shard::apply_entry` merges a
 //! committed entry into the head, using no clock or randomness. A tile is sealed into chunks after
 //! 32 rows or by its age in log time, off the path of the write that closed it. A flush writes
 //! sealed chunks, unsealed rows, series, the mark and the ref counter in one atomic batch; the log
@@ -83,7 +83,7 @@ pub mod transfer;
 pub use batch_split::BatchPieces;
 pub use day_file::FileId;
 #[doc(hidden)]
-pub use day_file::fuzz::fuzz as fuzz_day_file;
+pub use day_file::fuzz::fuzz_decoders as fuzz_day_file;
 pub use error::StorageError;
 pub use meta::{MetaPair, MetaTable, MetaWrite};
 pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};

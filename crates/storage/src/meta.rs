@@ -1,5 +1,5 @@
-//! The meta group's state: a small ordered key-value table, stored with the mark of the last
-//! applied log entry.
+//! The meta group's state: a small ordered key-value table, stored together with its mark (the Raft
+//! state as of the last applied log entry).
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, OnceLock};
@@ -8,24 +8,25 @@ use model::LogIndex;
 use parking_lot::Mutex;
 
 use crate::StorageError;
-use crate::codec::{Reader, open_record, put_bytes, put_varint, seal_record};
+use crate::codec::{Reader, decode_checksummed_record, encode_checksummed_record, put_bytes, put_varint};
 use crate::kv::{Batch, Family, Kv, scan_prefix};
 use crate::transfer::{IncomingState, Packer, PieceSink, Subject};
 
-/// The key of the mark. Table keys are prefixed with the byte 1.
+/// The database key under which the applied log index and Raft state are stored. The table's own
+/// keys are prefixed with the byte 1.
 const MARK_KEY: [u8; 1] = [0];
 const VERSION: u8 = 1;
 /// The pseudo key that counts changes to the whole table. No real key is empty.
 const WHOLE_TABLE_KEY: &[u8] = b"";
 
-/// One change of the table.
+/// One change to the meta group's key-value table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetaWrite {
     /// Sets `key` to `value`.
     Put {
         /// The key to set.
         key: Vec<u8>,
-        /// The new value.
+        /// The value to store under the key.
         value: Vec<u8>,
     },
     /// Removes `key` if it exists.
@@ -35,7 +36,7 @@ pub enum MetaWrite {
     },
 }
 
-/// A key and its value.
+/// A key of the meta table and its value.
 pub type MetaPair = (Vec<u8>, Vec<u8>);
 
 /// The meta group's table. Applied changes are visible at once and durable after the next
@@ -72,7 +73,8 @@ impl MetaTable {
         let mark = match record {
             None => (0, Vec::new()),
             Some(record) => {
-                let mut reader = Reader::new(open_record(VERSION, &record).map_err(corruption_error)?);
+                let mut reader =
+                    Reader::new(decode_checksummed_record(VERSION, &record).map_err(corruption_error)?);
                 (
                     reader.read_varint().map_err(corruption_error)?,
                     reader.read_bytes().map_err(corruption_error)?.to_vec(),
@@ -109,7 +111,7 @@ impl MetaTable {
 
     fn decode_value(&self, key: &[u8], record: &[u8]) -> Result<Vec<u8>, StorageError> {
         decode_meta_record(key, record).inspect_err(|error| {
-            // Only the first corruption is kept.
+            // Ignores the result, because only the first corruption is remembered.
             let _ = self.first_corruption.set(error.to_string());
         })
     }
@@ -123,7 +125,7 @@ impl MetaTable {
     }
 
     /// Returns all pairs whose key begins with `prefix`, in ascending order.
-    pub fn scan(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, StorageError> {
+    pub fn scan_by_prefix(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, StorageError> {
         let mut pairs = Vec::new();
         scan_prefix(&*self.kv, Family::Meta, &table_key(prefix), |key, record| {
             pairs.push((key[1..].to_vec(), self.decode_value(&key[1..], record)?));
@@ -132,9 +134,14 @@ impl MetaTable {
         Ok(pairs)
     }
 
-    /// Applies `writes` atomically and moves the mark to (`index`, `mark`). Replaying an index that
-    /// is already applied changes nothing.
-    pub fn apply(&self, index: LogIndex, writes: &[MetaWrite], mark: &[u8]) -> Result<(), StorageError> {
+    /// Applies `writes` atomically, and stores the entry's `index` and the encoded Raft state
+    /// `mark` with them. Replaying an index that is already applied changes nothing.
+    pub fn apply_writes(
+        &self,
+        index: LogIndex,
+        writes: &[MetaWrite],
+        mark: &[u8],
+    ) -> Result<(), StorageError> {
         let mut marks = self.marks.lock();
         if marks.has_applied && index.0 <= marks.applied.0 {
             return Ok(());
@@ -144,7 +151,7 @@ impl MetaTable {
         for write in writes {
             match write {
                 MetaWrite::Put { key, value } => {
-                    batch.put(Family::Meta, table_key(key), seal_record(VERSION, value));
+                    batch.put(Family::Meta, table_key(key), encode_checksummed_record(VERSION, value));
                 }
                 MetaWrite::Delete { key } => batch.delete(Family::Meta, table_key(key)),
             }
@@ -153,7 +160,7 @@ impl MetaTable {
         let mut body = Vec::new();
         put_varint(&mut body, index.0);
         put_bytes(&mut body, mark);
-        batch.put(Family::Meta, MARK_KEY.to_vec(), seal_record(VERSION, &body));
+        batch.put(Family::Meta, MARK_KEY.to_vec(), encode_checksummed_record(VERSION, &body));
 
         self.kv.write(batch)?;
         marks.has_applied = true;
@@ -164,25 +171,29 @@ impl MetaTable {
         Ok(())
     }
 
-    /// Exports the current table in pieces to `sink`.
-    pub fn export(&self, known: &HashSet<u128>, sink: &mut PieceSink<'_>) -> Result<(), StorageError> {
+    /// Exports a snapshot of the table to `sink` in pieces, for transfer to another replica.
+    pub fn export_snapshot(
+        &self,
+        known: &HashSet<u128>,
+        sink: &mut PieceSink<'_>,
+    ) -> Result<(), StorageError> {
         // The lock blocks applies during the export, which is acceptable because the table is
         // small.
         let marks = self.marks.lock();
         let mark = (LogIndex(marks.applied.0), marks.applied.1.clone());
-        let mut packer = Packer::begin(Subject::Meta, &mark, known, sink);
+        let mut packer = Packer::begin_snapshot(Subject::Meta, &mark, known, sink);
         packer.begin_section(Family::Meta);
         scan_prefix(&*self.kv, Family::Meta, &[], |key, record| {
             packer.add_record(key, record);
             Ok(())
         })?;
-        packer.finish();
+        packer.finish_snapshot();
         Ok(())
     }
 
     /// Atomically replaces the table with the content of `incoming`. It is durable when this
     /// returns.
-    pub(crate) fn install(&self, incoming: &IncomingState) -> Result<(), StorageError> {
+    pub(crate) fn install_snapshot(&self, incoming: &IncomingState) -> Result<(), StorageError> {
         let mut marks = self.marks.lock();
         let mut batch = Batch::default();
         batch.delete_range(Family::Meta, Vec::new(), vec![0xff; 16]);
@@ -199,7 +210,7 @@ impl MetaTable {
 
         self.kv.write(batch)?;
         self.kv.flush()?;
-        if let Some((index, mark)) = incoming.mark() {
+        if let Some((index, mark)) = incoming.snapshot_mark() {
             marks.has_applied = true;
             marks.applied = (index.0, mark.clone());
             marks.durable = marks.applied.clone();
@@ -208,13 +219,14 @@ impl MetaTable {
         Ok(())
     }
 
-    /// Returns the index and mark of the last applied entry.
+    /// Returns the index of the last applied log entry, and the encoded Raft state stored with it.
     pub fn applied_mark(&self) -> (LogIndex, Vec<u8>) {
         let marks = self.marks.lock();
         (LogIndex(marks.applied.0), marks.applied.1.clone())
     }
 
-    /// Returns the index and mark that survive a crash.
+    /// Returns the last applied log index that survives a crash, and the encoded Raft state stored
+    /// with it.
     pub fn durable_mark(&self) -> (LogIndex, Vec<u8>) {
         let marks = self.marks.lock();
         (LogIndex(marks.durable.0), marks.durable.1.clone())
@@ -228,12 +240,13 @@ impl MetaTable {
         Ok(self.durable_mark().0)
     }
 
-    /// Returns the mark that the next flush of the database makes durable.
+    /// Returns the log index and Raft state that the next flush of the database makes durable.
     pub(crate) fn mark_to_flush(&self) -> (u64, Vec<u8>) {
         self.marks.lock().applied.clone()
     }
 
-    /// Records that a flush that began after `mark` was taken has succeeded.
+    /// Records that `mark`, taken from [`Self::mark_to_flush`] before a successful flush, is now
+    /// durable.
     pub(crate) fn record_flushed_mark(&self, mark: (u64, Vec<u8>)) {
         let mut marks = self.marks.lock();
         if mark.0 >= marks.durable.0 {
@@ -244,7 +257,7 @@ impl MetaTable {
 
 fn decode_meta_record(key: &[u8], record: &[u8]) -> Result<Vec<u8>, StorageError> {
     let place = || format!("meta record {:?}", String::from_utf8_lossy(key));
-    open_record(VERSION, record)
+    decode_checksummed_record(VERSION, record)
         .map(<[u8]>::to_vec)
         .map_err(|e| StorageError::corrupt(place(), e.to_string()))
 }
@@ -260,15 +273,15 @@ mod tests {
         let table = MetaTable::open(kv.clone()).unwrap();
         let put = |k: &str, v: &str| MetaWrite::Put { key: k.into(), value: v.into() };
 
-        table.apply(LogIndex(3), &[put("a/1", "x"), put("a/2", "y"), put("b", "z")], b"m3").unwrap();
+        table.apply_writes(LogIndex(3), &[put("a/1", "x"), put("a/2", "y"), put("b", "z")], b"m3").unwrap();
         assert_eq!(table.get(b"a/1").unwrap(), Some(b"x".to_vec()));
-        assert_eq!(table.scan(b"a/").unwrap().len(), 2);
+        assert_eq!(table.scan_by_prefix(b"a/").unwrap().len(), 2);
         assert_eq!([b"a/".as_slice(), b"b", b"c"].map(|part| table.change_count(part)), [2, 1, 0]);
         assert_eq!(table.durable_mark().0, LogIndex(0));
 
         assert_eq!(table.flush().unwrap(), LogIndex(3));
-        table.apply(LogIndex(4), &[MetaWrite::Delete { key: b"b".to_vec() }], b"m4").unwrap();
-        table.apply(LogIndex(4), &[put("b", "again")], b"m4").unwrap();
+        table.apply_writes(LogIndex(4), &[MetaWrite::Delete { key: b"b".to_vec() }], b"m4").unwrap();
+        table.apply_writes(LogIndex(4), &[put("b", "again")], b"m4").unwrap();
         assert_eq!(table.get(b"b").unwrap(), None);
 
         kv.cut_power();

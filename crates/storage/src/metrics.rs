@@ -7,17 +7,18 @@ use prometheus_client::registry::Registry;
 /// The handles of one node's storage metrics. Clones share the same values.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
-    /// Entries applied.
+    /// The number of log entries that the node's shards applied.
     pub entries: Counter,
-    /// Samples stored or found to be stored already, excluding staleness markers.
+    /// The number of samples that were stored or were already stored with the same value, excluding
+    /// staleness markers.
     pub samples: Counter,
-    /// Histograms stored or found to be stored already.
+    /// The number of native histograms that were stored or were already stored with the same value.
     pub histograms: Counter,
-    /// Exemplars stored or found to be stored already.
+    /// The number of exemplars that were stored or were already stored.
     pub exemplars: Counter,
-    /// Samples rejected by apply because a different value is stored.
+    /// The number of samples rejected because a different value is stored for their timestamp.
     pub duplicates: Counter,
-    /// Samples that arrived when their slot already had a newer one.
+    /// The number of samples that arrived when their series already had a newer one.
     pub out_of_order_samples: Counter,
     /// Out-of-order samples that fell between samples of their series, in shards that this node leads.
     pub interleaved: Counter,
@@ -25,13 +26,13 @@ pub struct Metrics {
     pub dropped_markers: Counter,
     /// Staleness markers created for series missing from a scrape.
     pub staleness_markers: Counter,
-    /// Series created.
+    /// The number of series created in the node's shards.
     pub series_created: Counter,
-    /// Active series, over all shards.
+    /// The number of active series, summed over the node's shards.
     pub series: Gauge,
-    /// Flushes that succeeded.
+    /// The number of successful flushes to the database.
     pub flushes: Counter,
-    /// Flushes that failed.
+    /// The number of failed flushes to the database.
     pub flush_failures: Counter,
     /// Bytes of pages written by flushes.
     pub flushed_bytes: Counter,
@@ -39,25 +40,27 @@ pub struct Metrics {
     pub compacted_bytes: Counter,
     /// Corrupt records encountered. Each fails the read that found it.
     pub corruptions: Counter,
-    /// Day files written.
+    /// The number of day files written.
     pub day_files_written: Counter,
     /// Attempts to write a day file that failed.
     pub day_file_failures: Counter,
     /// Samples removed from disk by retention rules.
     pub expired_samples: Counter,
-    /// Retired sources removed from memory.
+    /// The number of retired sources (targets whose series have all ended) removed from memory.
     pub sources_removed: Counter,
-    /// Label indexes and directories of sealed days that were not cached.
+    /// The number of cache misses for the label indexes and directories of sealed days.
     pub index_cache_misses: Counter,
-    /// Blocks of day files that were not cached.
+    /// The number of cache misses for blocks of day files.
     pub block_cache_misses: Counter,
-    /// Samples of HA pairs that were dropped because another replica had covered them.
+    /// The number of samples dropped because the other Prometheus of their HA pair had already
+    /// written that period.
     pub ha_deduplicated: Counter,
-    /// Samples of HA pairs that filled a gap.
+    /// The number of samples that filled a gap left by the other Prometheus of their HA pair.
     pub ha_filled: Counter,
-    /// Samples of HA pairs that were dropped although they may not be covered.
+    /// The number of samples from the standby of an HA pair that arrived too late and were dropped,
+    /// even if they would have filled a gap.
     pub ha_too_late: Counter,
-    /// Changes of a pair's active replica, counted in each shard.
+    /// The number of changes of an HA pair's active replica, counted once in each shard.
     pub ha_failovers: Counter,
 }
 

@@ -13,7 +13,7 @@ use crate::StoreConfig;
 use crate::head::is_far_future;
 use crate::metrics::Metrics;
 
-/// The maximum number of warnings kept. The least recently updated one is evicted.
+/// The maximum number of out-of-order warnings kept. The least recently updated one is evicted.
 const MAX_WARNINGS: usize = 200;
 /// The minimum time between two log lines about the same tenant and anomaly, in ms.
 const LOG_INTERVAL_MS: u64 = 60_000;
@@ -23,21 +23,22 @@ const LOG_INTERVAL_MS: u64 = 60_000;
 pub(crate) enum Anomaly {
     /// The sample falls between samples of its series, as when two senders write the series.
     Interleaved,
-    /// The sample is a staleness marker of a series that has continued, and is dropped.
+    /// The out-of-order sample is a staleness marker for a series that has received samples since,
+    /// and is dropped.
     OutOfOrderMarker,
 }
 
 /// The out-of-order time window, which decides which samples of a batch are accepted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OutOfOrderWindow {
-    /// The length of the window in ms. `None` accepts all samples.
+    /// The length of the out-of-order window in ms. `None` accepts all samples.
     pub(crate) length_ms: Option<i64>,
     /// Timestamp of the tenant's newest sample.
     tenant_newest: i64,
 }
 
 impl OutOfOrderWindow {
-    /// Accepts every sample.
+    /// An out-of-order window that accepts every sample.
     pub(crate) const UNLIMITED: Self = Self { length_ms: None, tenant_newest: i64::MIN };
 
     /// Returns whether a sample that is older than `series_newest` is accepted. As in Prometheus,
@@ -51,10 +52,12 @@ impl OutOfOrderWindow {
 /// The out-of-order settings and warnings, shared by the shards of a node.
 #[derive(Debug)]
 pub(crate) struct OutOfOrderPolicy {
-    /// A sample continues its series when it follows another one within this time, ms.
+    /// The lookback delta in ms. A series counts as continuous while each sample follows the
+    /// previous one within this time.
     pub(crate) lookback_ms: i64,
     window_ms: Mutex<Option<i64>>,
-    /// The newest timestamp of each tenant, while a window is set.
+    /// The newest sample timestamp of each tenant. It is tracked only while an out-of-order window
+    /// is set.
     newest_by_tenant: Mutex<HashMap<TenantId, i64>>,
     warnings: Mutex<BTreeMap<(TenantId, Anomaly), Warning>>,
     metrics: Metrics,
@@ -64,7 +67,7 @@ pub(crate) struct OutOfOrderPolicy {
 struct Warning {
     report: OrderWarning,
     last_logged_ms: i64,
-    /// The number of writes since the last log line.
+    /// The number of writes with this anomaly that were not logged since the last log line.
     suppressed: u64,
 }
 
@@ -79,11 +82,11 @@ impl OutOfOrderPolicy {
         }
     }
 
-    pub(crate) fn set_window(&self, window_ms: Option<i64>) {
+    pub(crate) fn set_window_length(&self, window_ms: Option<i64>) {
         *self.window_ms.lock() = window_ms;
     }
 
-    /// Returns the window for a batch of `tenant`.
+    /// Returns the out-of-order window that applies to a write by `tenant`.
     pub(crate) fn window_for_tenant(&self, tenant: &TenantId, now_ms: i64) -> OutOfOrderWindow {
         let Some(length) = *self.window_ms.lock() else { return OutOfOrderWindow::UNLIMITED };
         let newest = self
@@ -95,7 +98,8 @@ impl OutOfOrderPolicy {
         OutOfOrderWindow { length_ms: Some(length), tenant_newest: newest.unwrap_or(i64::MIN) }
     }
 
-    /// Moves the end of the tenant's window to `timestamp`, if that is newer.
+    /// Moves the end of the tenant's out-of-order window to `timestamp`, if that is newer or the
+    /// current end is far in the future.
     pub(crate) fn advance_window(&self, tenant: &TenantId, timestamp: i64, now_ms: i64) {
         let mut newest_by_tenant = self.newest_by_tenant.lock();
         let newest = newest_by_tenant.entry(tenant.clone()).or_insert(timestamp);
@@ -168,7 +172,7 @@ impl OutOfOrderPolicy {
         }
     }
 
-    pub(crate) fn warnings(&self) -> Vec<OrderWarning> {
+    pub(crate) fn list_warnings(&self) -> Vec<OrderWarning> {
         self.warnings.lock().values().map(|warning| warning.report.clone()).collect()
     }
 }

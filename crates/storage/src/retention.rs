@@ -4,7 +4,7 @@
 use model::{Labels, MatchOp, Matcher, TenantId};
 use roaring::RoaringBitmap;
 
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_varint};
+use crate::codec::{DecodeError, Reader, put_bytes, put_signed_varint, put_varint};
 use crate::head::day_of;
 use crate::index::{IndexError, SeriesIndex};
 
@@ -14,7 +14,7 @@ const OPERATORS: [MatchOp; 4] = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Reg
 /// The series of one or all tenants that satisfy all matchers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeriesSelector {
-    /// `None` selects every tenant.
+    /// The tenant whose series are selected. `None` selects every tenant.
     pub tenant: Option<TenantId>,
     /// The label matchers. An empty list selects every series.
     pub matchers: Vec<Matcher>,
@@ -36,7 +36,7 @@ impl SeriesSelector {
 pub struct SelectorTable(pub Vec<(SeriesSelector, i64)>);
 
 impl SelectorTable {
-    /// Serializes the table.
+    /// Serializes the selectors and their values into bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for (selector, ms) in &self.0 {
@@ -47,7 +47,7 @@ impl SelectorTable {
                 put_bytes(&mut out, matcher.name().as_bytes());
                 put_bytes(&mut out, matcher.value().as_bytes());
             }
-            put_signed(&mut out, *ms);
+            put_signed_varint(&mut out, *ms);
         }
         out
     }
@@ -67,20 +67,20 @@ impl SelectorTable {
                 let matcher = Matcher::new(reader.read_str()?, *op, reader.read_str()?);
                 matchers.push(matcher.map_err(|_| reader.invalid_field("regular expression"))?);
             }
-            rows.push((SeriesSelector { tenant, matchers }, reader.read_signed()?));
+            rows.push((SeriesSelector { tenant, matchers }, reader.read_signed_varint()?));
         }
         Ok(Self(rows))
     }
 
-    /// Returns a hash of the encoded table.
+    /// Returns a hash of all selectors and their values, for comparing tables.
     pub fn fingerprint(&self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(&self.encode())
     }
 }
 
-/// The retention floors of series, each at the start of a day. With several tables the lowest floor
-/// applies, because replaced rules stay in force during the retention delay. A series that a table
-/// does not match has no floor.
+/// The retention floors of series: the start of the day before which their samples are expired.
+/// With several tables the lowest floor applies, because replaced rules stay in force during the
+/// retention delay. A series that a table does not match has no floor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeriesFloors(pub Vec<SelectorTable>);
 
@@ -89,14 +89,15 @@ impl SeriesFloors {
         self.0.iter().flat_map(|table| &table.0)
     }
 
-    /// Returns an upper bound on the floors of the tenant's series.
-    pub(crate) fn highest_floor(&self, tenant: &TenantId) -> i64 {
+    /// Returns an upper bound on the retention floors of the tenant's series.
+    pub(crate) fn highest_retention_floor(&self, tenant: &TenantId) -> i64 {
         let tenant_rules = self.all_rules().filter(|(selector, _)| selector.applies_to_tenant(tenant));
         tenant_rules.map(|(_, floor)| *floor).max().unwrap_or(i64::MIN)
     }
 
-    /// Returns the floor of a series, or `i64::MIN` if it has none.
-    pub fn floor_for_series(&self, tenant: &TenantId, labels: &Labels) -> i64 {
+    /// Returns the time before which the samples of a series are expired, or `i64::MIN` if no
+    /// retention rule limits it.
+    pub fn retention_floor_for_series(&self, tenant: &TenantId, labels: &Labels) -> i64 {
         let floor = |table: &SelectorTable| {
             let row = table.0.iter().find(|(selector, _)| selector.matches(tenant, labels));
             row.map_or(i64::MIN, |(_, floor)| *floor)
@@ -111,7 +112,7 @@ impl SeriesFloors {
         index: &dyn SeriesIndex,
         day: i64,
     ) -> Result<RoaringBitmap, IndexError> {
-        if day >= day_of(self.highest_floor(tenant)) {
+        if day >= day_of(self.highest_retention_floor(tenant)) {
             return Ok(RoaringBitmap::new());
         }
 
@@ -120,7 +121,7 @@ impl SeriesFloors {
             let mut undecided = std::mem::take(&mut expired);
             for (selector, floor) in table.0.iter().filter(|(selector, _)| selector.applies_to_tenant(tenant))
             {
-                let matching = index.select(&selector.matchers)? & &undecided;
+                let matching = index.select_series(&selector.matchers)? & &undecided;
                 undecided -= &matching;
                 if day < day_of(*floor) {
                     expired |= matching;
@@ -130,8 +131,9 @@ impl SeriesFloors {
         Ok(expired)
     }
 
-    /// Returns whether some series may have a lower floor than under `other`.
-    pub(crate) fn may_be_lower_than(&self, other: &Self) -> bool {
+    /// Returns whether some series may have a lower retention floor, and so keep older samples,
+    /// than under `other`.
+    pub(crate) fn may_retain_longer_than(&self, other: &Self) -> bool {
         let has_same_shape =
             self.0.iter().map(|table| table.0.len()).eq(other.0.iter().map(|table| table.0.len()));
         let only_rises =
@@ -153,7 +155,7 @@ impl SeriesFloors {
         self.0.iter().for_each(|table| put_bytes(out, &table.encode()));
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(crate) fn decode_from(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         (0..reader.read_count(1)?)
             .map(|_| SelectorTable::decode(reader.read_bytes()?))
             .collect::<Result<_, _>>()

@@ -10,13 +10,13 @@ use model::TimeRange;
 use model::seam::SeriesData;
 
 use crate::StorageError;
-use crate::codec::open_record;
+use crate::codec::decode_checksummed_record;
 use crate::day_file::salvage::RecordedFile;
 use crate::day_file::{self, FileRecord};
 use crate::index::SealedIndex;
 use crate::kv::{Batch, Family, Kv, RocksConfig, RocksKv};
 use crate::page::{PageReader, PageScratch};
-use crate::shard::{PageKey, StateRecordKind, describe_state, file_key, parse_file_key};
+use crate::shard::{PageKey, StateRecordKind, day_file_key, describe_state_record, parse_day_file_key};
 
 /// The batch size in bytes when copying readable records.
 const COPY_BATCH_BYTES: usize = 4 << 20;
@@ -38,11 +38,11 @@ pub struct SalvagedRecord {
 /// The findings of a salvage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SalvageReport {
-    /// The number of records read.
+    /// The number of database records that the salvage read.
     pub records: u64,
-    /// The number of bytes read.
+    /// The number of bytes of records and day files that the salvage checked.
     pub bytes: u64,
-    /// The corrupt records.
+    /// The corrupt records that the salvage found.
     pub corrupt: Vec<SalvagedRecord>,
     /// Descriptions of the key ranges that the database cannot read.
     pub unreadable: Vec<String>,
@@ -52,7 +52,7 @@ pub struct SalvageReport {
 
 /// Reads every record of the closed database in `dir`, which must exist. With `repair`, quarantines
 /// corrupt records, and replaces the database with a rebuilt one if it has unreadable blocks.
-pub fn salvage(dir: &Path, repair: bool) -> Result<SalvageReport, StorageError> {
+pub fn salvage_database(dir: &Path, repair: bool) -> Result<SalvageReport, StorageError> {
     let config = RocksConfig::default();
     let old = RocksKv::open_for_salvage(dir, &config)?;
     let report = salvage_kv(&old, false)?;
@@ -82,7 +82,7 @@ pub fn salvage(dir: &Path, repair: bool) -> Result<SalvageReport, StorageError> 
         std::fs::remove_dir_all(&new_dir).map_err(io_error("remove", &new_dir))?;
     }
     let new = RocksKv::open(&new_dir, &config)?;
-    let gaps = copy_readable(&old, &new)?;
+    let gaps = copy_readable_records(&old, &new)?;
     old.link_day_files(&new_dir)?;
     let intact_files_dir = sibling_path(".rest");
     copy_records_from_newer_files(&old, &gaps, &intact_files_dir, &config, &new)?;
@@ -111,7 +111,7 @@ pub fn salvage(dir: &Path, repair: bool) -> Result<SalvageReport, StorageError> 
 
 /// A range of unreadable records, between two readable keys.
 #[derive(Debug)]
-struct Gap {
+struct UnreadableRange {
     after: Option<Vec<u8>>,
     before: Option<Vec<u8>>,
     reason: String,
@@ -119,18 +119,18 @@ struct Gap {
 
 /// Calls `visit` for each readable record of a column family in key order. Returns the unreadable
 /// ranges.
-fn scan_readable(
+fn scan_readable_records(
     kv: &dyn Kv,
     family: Family,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
-) -> Result<Vec<Gap>, StorageError> {
+) -> Result<Vec<UnreadableRange>, StorageError> {
     let mut gaps = Vec::new();
     let mut last: Option<Vec<u8>> = None;
     let mut cursor = kv.cursor(family);
     cursor.seek(&[]);
 
     loop {
-        while let Some((key, value)) = cursor.entry() {
+        while let Some((key, value)) = cursor.current_entry() {
             visit(key, value)?;
             last = Some(key.to_vec());
             cursor.advance();
@@ -142,9 +142,9 @@ fn scan_readable(
         let mut before = None;
         if let Some(next) = &next {
             cursor.seek(next);
-            before = cursor.entry().map(|(key, _)| key.to_vec());
+            before = cursor.current_entry().map(|(key, _)| key.to_vec());
         }
-        gaps.push(Gap { after: last.clone(), before: before.clone(), reason: error.to_string() });
+        gaps.push(UnreadableRange { after: last.clone(), before: before.clone(), reason: error.to_string() });
         if before.is_none() {
             return Ok(gaps);
         }
@@ -170,8 +170,8 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
             return Some(key_with_byte(high));
         }
 
-        // Longer keys just below this one may be readable too: find their following bytes by binary
-        // search.
+        // Longer keys that sort just below the readable key found so far may be readable too.
+        // Binary search determines them byte by byte.
         let mut key = key_with_byte(high);
         let mut below = key_with_byte(high - 1);
         for _ in 0..from.len().max(16) {
@@ -199,12 +199,12 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
 }
 
 /// Copies all readable records. Returns the unreadable ranges that were skipped.
-fn copy_readable(from: &dyn Kv, to: &dyn Kv) -> Result<Vec<(Family, Gap)>, StorageError> {
+fn copy_readable_records(from: &dyn Kv, to: &dyn Kv) -> Result<Vec<(Family, UnreadableRange)>, StorageError> {
     let mut gaps = Vec::new();
     for family in Family::ALL {
         let mut batch = Batch::default();
         let mut bytes = 0;
-        let unreadable = scan_readable(from, family, |key, value| {
+        let unreadable = scan_readable_records(from, family, |key, value| {
             bytes += key.len() + value.len();
             batch.put(family, key.to_vec(), value.to_vec());
             if bytes >= COPY_BATCH_BYTES {
@@ -226,7 +226,7 @@ fn copy_readable(from: &dyn Kv, to: &dyn Kv) -> Result<Vec<(Family, Gap)>, Stora
 /// listed from a copy of the database without the corrupt files, created in `dir`.
 fn copy_records_from_newer_files(
     from: &RocksKv,
-    gaps: &[(Family, Gap)],
+    gaps: &[(Family, UnreadableRange)],
     dir: &Path,
     config: &RocksConfig,
     to: &dyn Kv,
@@ -237,11 +237,12 @@ fn copy_records_from_newer_files(
     for (family, gap) in gaps {
         let mut cursor = intact.cursor(*family);
         cursor.seek(gap.after.as_deref().unwrap_or(&[]));
-        while let Some((key, _)) = cursor.entry() {
+        while let Some((key, _)) = cursor.current_entry() {
             if gap.before.as_deref().is_some_and(|before| key >= before) {
                 break;
             }
-            // A record stays lost if only the corrupt block could show whether it was overwritten.
+            // If the lookup fails, the record stays lost, because only the corrupt block could show
+            // whether it was overwritten.
             if let Ok(Some(value)) = from.get(*family, key) {
                 let mut batch = Batch::default();
                 batch.put(*family, key.to_vec(), value);
@@ -285,8 +286,8 @@ impl Findings {
         }
     }
 
-    fn add_gaps(&mut self, family: Family, gaps: &[Gap]) {
-        for Gap { after, before, reason } in gaps {
+    fn add_unreadable_ranges(&mut self, family: Family, gaps: &[UnreadableRange]) {
+        for UnreadableRange { after, before, reason } in gaps {
             let name = |key: &Option<Vec<u8>>, fallback: &str| {
                 key.as_deref().map_or(fallback.into(), |key| describe_record(family, key))
             };
@@ -302,23 +303,24 @@ impl Findings {
 pub(crate) fn describe_record(family: Family, key: &[u8]) -> String {
     match family {
         Family::Pages => PageKey::decode(key).map_or_else(|| format!("page {key:02x?}"), |k| k.describe()),
-        Family::State => describe_state(key).0,
+        Family::State => describe_state_record(key).0,
         Family::Index => format!("label index {key:02x?}"),
         Family::Meta => format!("meta record {:?}", String::from_utf8_lossy(key)),
         Family::Quarantine => format!("quarantined record {key:02x?}"),
     }
 }
 
-/// Like [`salvage`], but for any key-value store. Unreadable ranges are reported and left in place.
+/// Like [`salvage_database`], but for any key-value store. Unreadable ranges are reported and left
+/// in place.
 pub fn salvage_kv(kv: &dyn Kv, repair: bool) -> Result<SalvageReport, StorageError> {
     salvage_records(kv, repair, false)
 }
 
-/// Checks all records and day files. `has_lost_records` means that records of day files may be
-/// missing.
+/// Checks all database records and day files for corruption. `has_lost_records` means that the
+/// records that list day files may be missing.
 fn salvage_records(kv: &dyn Kv, repair: bool, has_lost_records: bool) -> Result<SalvageReport, StorageError> {
     let mut findings = Findings::default();
-    let gaps = scan_readable(kv, Family::Pages, |key, value| {
+    let gaps = scan_readable_records(kv, Family::Pages, |key, value| {
         findings.count_record(value);
         if let Err(reason) = check_page(value) {
             findings.add_corrupt_record(
@@ -330,26 +332,27 @@ fn salvage_records(kv: &dyn Kv, repair: bool, has_lost_records: bool) -> Result<
         }
         Ok(())
     })?;
-    findings.add_gaps(Family::Pages, &gaps);
+    findings.add_unreadable_ranges(Family::Pages, &gaps);
 
     check_state_records(kv, &mut findings)?;
-    check_indexes(kv, &mut findings)?;
+    check_index_records(kv, &mut findings)?;
 
-    let gaps = scan_readable(kv, Family::Meta, |key, value| {
+    let gaps = scan_readable_records(kv, Family::Meta, |key, value| {
         findings.count_record(value);
-        if let Err(error) = open_record(1, value) {
+        if let Err(error) = decode_checksummed_record(1, value) {
             let name = describe_record(Family::Meta, key);
             findings.add_corrupt_record((Family::Meta, key, value), name, error.to_string(), key != [0]);
         }
         Ok(())
     })?;
-    findings.add_gaps(Family::Meta, &gaps);
+    findings.add_unreadable_ranges(Family::Meta, &gaps);
 
     let Findings { mut report, mut batch, mut files } = findings;
     if has_lost_records || batch.changes.iter().any(|change| change.family() == Family::Index) {
-        // Record the day files that lost their record, or they would be deleted as unused.
+        // Adds a new database record for each day file whose record was lost. Otherwise the file
+        // would be deleted as unused.
         for file @ (shard, day, record) in day_file::salvage::find_unrecorded_files(kv, &files)? {
-            batch.put(Family::Index, file_key(day, shard), record.encode());
+            batch.put(Family::Index, day_file_key(day, shard), record.encode());
             files.push(file);
         }
     }
@@ -373,10 +376,10 @@ fn check_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), Stora
     let mut without_mark: BTreeSet<u32> = BTreeSet::new();
     let mut sources: BTreeSet<(u32, u32)> = BTreeSet::new();
 
-    // A shard's mark comes first, then its sources, then its series.
-    let gaps = scan_readable(kv, Family::State, |key, value| {
+    // In key order, a shard's mark (its Raft state) comes first, then its sources, then its series.
+    let gaps = scan_readable_records(kv, Family::State, |key, value| {
         findings.count_record(value);
-        let (name, kind) = describe_state(key);
+        let (name, kind) = describe_state_record(key);
         let shard = key.first_chunk().map_or(0, |shard| u32::from_be_bytes(*shard));
         if kind == StateRecordKind::Mark {
             marks.insert(shard);
@@ -385,7 +388,7 @@ fn check_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), Stora
         }
 
         let record = (Family::State, key, value);
-        if let Err(error) = open_record(crate::shard::STATE_VERSION, value) {
+        if let Err(error) = decode_checksummed_record(crate::shard::STATE_VERSION, value) {
             findings.add_corrupt_record(record, name, error.to_string(), kind != StateRecordKind::Mark);
             return Ok(());
         }
@@ -394,7 +397,7 @@ fn check_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), Stora
                 sources.insert((shard, source));
             }
             StateRecordKind::Series { shard } => {
-                let source = crate::shard::source_of_series(value);
+                let source = crate::shard::source_id_of_series_record(value);
                 if let Some(source) = source.filter(|source| !sources.contains(&(shard, *source))) {
                     findings.add_corrupt_record(record, name, format!("its source {source} is lost"), true);
                 }
@@ -403,7 +406,7 @@ fn check_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), Stora
         }
         Ok(())
     })?;
-    findings.add_gaps(Family::State, &gaps);
+    findings.add_unreadable_ranges(Family::State, &gaps);
 
     for shard in without_mark {
         let name = format!("mark of shard {shard}");
@@ -413,11 +416,11 @@ fn check_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), Stora
     Ok(())
 }
 
-fn check_indexes(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
+fn check_index_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
     let mut lost_days: BTreeSet<Vec<u8>> = BTreeSet::new();
-    let gaps = scan_readable(kv, Family::Index, |key, value| {
+    let gaps = scan_readable_records(kv, Family::Index, |key, value| {
         findings.count_record(value);
-        if let Err(reason) = check_index(key, value) {
+        if let Err(reason) = check_index_record(key, value) {
             lost_days.insert(key.get(..DAY_PREFIX_LEN).unwrap_or(key).to_vec());
             findings.add_corrupt_record(
                 (Family::Index, key, value),
@@ -426,29 +429,29 @@ fn check_indexes(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageErro
                 true,
             );
         }
-        if let (Some((shard, day)), Ok(record)) = (parse_file_key(key), FileRecord::decode(value)) {
+        if let (Some((shard, day)), Ok(record)) = (parse_day_file_key(key), FileRecord::decode(value)) {
             findings.files.push((shard, day, record));
         }
         Ok(())
     })?;
-    findings.add_gaps(Family::Index, &gaps);
+    findings.add_unreadable_ranges(Family::Index, &gaps);
 
     // Unseal each day whose index is corrupt or may be incomplete, so that the index is rebuilt
     // from its pages.
     let day_of =
         |key: &Option<Vec<u8>>| key.as_deref().map(|key| key.get(..DAY_PREFIX_LEN).unwrap_or(key).to_vec());
     let is_lost = |day: &[u8]| {
-        let in_gap = |gap: &Gap| {
+        let in_gap = |gap: &UnreadableRange| {
             day_of(&gap.after).is_none_or(|after| *after <= *day)
                 && day_of(&gap.before).is_none_or(|before| *day <= *before)
         };
         lost_days.contains(day) || gaps.iter().any(in_gap)
     };
 
-    scan_readable(kv, Family::Index, |key, value| {
+    scan_readable_records(kv, Family::Index, |key, value| {
         let is_seal = key.get(DAY_PREFIX_LEN..DAY_PREFIX_LEN + 4) == Some(&[0xff; 4][..])
-            && parse_file_key(key).is_none();
-        if is_seal && open_record(1, value).is_ok() && is_lost(&key[..DAY_PREFIX_LEN]) {
+            && parse_day_file_key(key).is_none();
+        if is_seal && decode_checksummed_record(1, value).is_ok() && is_lost(&key[..DAY_PREFIX_LEN]) {
             let name_and_reason =
                 (format!("seal of a day {key:02x?}"), "an index of the day is corrupt".to_owned());
             findings.add_corrupt_record(
@@ -463,16 +466,17 @@ fn check_indexes(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageErro
     Ok(())
 }
 
-/// Checks a record of a day's label index.
-pub(crate) fn check_index(key: &[u8], value: &[u8]) -> Result<(), String> {
-    // {day prefix of 9 bytes, tenant u32, part u32}
+/// Checks a database record of a day's label index for corruption.
+pub(crate) fn check_index_record(key: &[u8], value: &[u8]) -> Result<(), String> {
+    // The key layout is: day prefix of 9 bytes, tenant as `u32`, part as `u32`. Part 0 of a tenant
+    // is the sealed index itself.
     let is_index = key.len() == DAY_PREFIX_LEN + 8
         && key[DAY_PREFIX_LEN + 4..] == [0; 4]
         && key[DAY_PREFIX_LEN..DAY_PREFIX_LEN + 4] != [0xff; 4];
     if is_index {
         SealedIndex::open(value).map(|_| ()).map_err(|e| e.to_string())
     } else {
-        open_record(1, value).map(|_| ()).map_err(|e| e.to_string())
+        decode_checksummed_record(1, value).map(|_| ()).map_err(|e| e.to_string())
     }
 }
 
@@ -483,7 +487,7 @@ pub(crate) fn check_page(value: &[u8]) -> Result<(), String> {
     let mut data = SeriesData::default();
     for position in 0..page.len() {
         data.clear();
-        page.read(position, TimeRange::ALL, &mut scratch, &mut data).map_err(|e| e.to_string())?;
+        page.read_series(position, TimeRange::ALL, &mut scratch, &mut data).map_err(|e| e.to_string())?;
     }
     Ok(())
 }

@@ -7,8 +7,8 @@
 
 use std::io;
 
-/// Roughly the time that a write-path thread spends on one write, in ns. The kernel's default
-/// slices are 0.7 to 3 ms.
+/// The scheduler time slice to request, in ns: roughly the time that a write-path thread spends on
+/// one write. The kernel's default slices are 0.7 to 3 ms.
 const SLICE_NS: u64 = 300_000;
 
 /// Requests short time slices, so that the calling thread runs soon after it is woken. Threads that

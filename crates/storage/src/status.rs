@@ -10,11 +10,11 @@ use model::METRIC_NAME;
 use model::seam::StorageStatus;
 
 use crate::StorageError;
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_varint};
+use crate::codec::{DecodeError, Reader, put_bytes, put_signed_varint, put_varint};
 
 const VERSION: u8 = 1;
 
-/// The scalar statistics of a status.
+/// The series count, chunk count and time range of a TSDB status.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Totals {
     pub(crate) series: u64,
@@ -29,13 +29,16 @@ impl Default for Totals {
     }
 }
 
-/// Encodes the status of one shard.
-pub(crate) fn encode<'a>(totals: Totals, pairs: impl Iterator<Item = (&'a str, &'a str, u64)>) -> Vec<u8> {
+/// Encodes the TSDB status of one shard: its totals, and the series count of each label pair.
+pub(crate) fn encode_shard_status<'a>(
+    totals: Totals,
+    pairs: impl Iterator<Item = (&'a str, &'a str, u64)>,
+) -> Vec<u8> {
     let mut out = vec![VERSION];
     put_varint(&mut out, totals.series);
     put_varint(&mut out, totals.chunks);
-    put_signed(&mut out, totals.min_time);
-    put_signed(&mut out, totals.max_time);
+    put_signed_varint(&mut out, totals.min_time);
+    put_signed_varint(&mut out, totals.max_time);
     for (name, value, series) in pairs {
         put_bytes(&mut out, name.as_bytes());
         put_bytes(&mut out, value.as_bytes());
@@ -53,8 +56,8 @@ pub struct StatusSum {
 }
 
 impl StatusSum {
-    /// Adds the encoded status of a shard. After an error the sum is invalid.
-    pub fn add(&mut self, status: &[u8]) -> Result<(), StorageError> {
+    /// Adds the encoded TSDB status of a shard to the sum. After an error the sum is invalid.
+    pub fn add_shard_status(&mut self, status: &[u8]) -> Result<(), StorageError> {
         self.decode_and_add(&mut Reader::new(status))
             .map_err(|error| StorageError::corrupt("the status of a shard", error.to_string()))
     }
@@ -68,8 +71,8 @@ impl StatusSum {
         let totals = &mut self.totals;
         totals.series = totals.series.saturating_add(reader.read_varint()?);
         totals.chunks = totals.chunks.saturating_add(reader.read_varint()?);
-        totals.min_time = totals.min_time.min(reader.read_signed()?);
-        totals.max_time = totals.max_time.max(reader.read_signed()?);
+        totals.min_time = totals.min_time.min(reader.read_signed_varint()?);
+        totals.max_time = totals.max_time.max(reader.read_signed_varint()?);
 
         while !reader.is_empty() {
             let name = reader.read_str()?;
@@ -81,7 +84,7 @@ impl StatusSum {
     }
 
     /// Returns the merged status, with each list truncated to `limit` entries.
-    pub fn finish(self, limit: usize) -> StorageStatus {
+    pub fn into_status(self, limit: usize) -> StorageStatus {
         let Totals { series, chunks, min_time, max_time } = self.totals;
         let owned = |list: Vec<(&String, u64)>| list.into_iter().map(|(name, n)| (name.clone(), n)).collect();
         let by_label = |count: fn(&HashMap<String, u64>) -> usize| {

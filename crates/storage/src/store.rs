@@ -1,4 +1,4 @@
-//! One node's storage: one database, its shards, the meta group's table.
+//! The storage of one node: a database that holds its shard replicas and the meta group's table.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -38,18 +38,20 @@ pub struct StoreConfig {
     /// The number of unflushed out-of-order samples in a shard at which batches with further ones
     /// must wait for a flush. A flush becomes urgent at half this number. Default 1,000,000.
     pub max_out_of_order_samples: usize,
-    /// `storage.tsdb.out_of_order_time_window`, ms. Default none: out-of-order samples of any age are accepted.
+    /// The value of `storage.tsdb.out_of_order_time_window` in ms. The default, `None`, accepts
+    /// out-of-order samples of any age.
     pub out_of_order_window_ms: Option<i64>,
-    /// `--query.lookback-delta`, ms: a series has continued after a staleness marker if a sample follows within it. Default 5 min.
+    /// The value of `--query.lookback-delta` in ms. A series counts as continued after a staleness
+    /// marker if a sample follows within this time. Default 5 min.
     pub lookback_ms: i64,
-    /// How long after its end a day's index is sealed, ms. Default 2 h.
+    /// How long after the end of a day its label index is sealed, in ms. Default 2 h.
     pub late_window_ms: i64,
     /// The maximum number of exemplars kept for queries, shared fairly among the node's shards.
     /// Default 100,000.
     pub max_exemplars: usize,
-    /// The WAL that holds the entries. A shard's state is flushed only once its entries are durable
-    /// in the WAL, because a state ahead of its log looks as if part of the log had been lost.
-    /// Default none.
+    /// The WAL that holds the shards' log entries. A shard's state is flushed only once its entries
+    /// are durable in the WAL, because a state ahead of its log looks as if part of the log had
+    /// been lost. Default none.
     pub log: Option<Arc<Wal>>,
 }
 
@@ -78,8 +80,9 @@ impl Collector for StoreSizes {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let Some(store) = self.0.upgrade() else { return Ok(()) };
         let shared = &store.shared;
-        let memory = store.kv.memory();
-        let days_in_pages = store.open_shards().iter().map(|shard| shard.days_in_pages() as u64).sum();
+        let memory = store.kv.memory_usage();
+        let days_in_pages =
+            store.open_shards().iter().map(|shard| shard.count_days_with_pages() as u64).sum();
         for (name, help, value) in [
             (
                 "isobar_storage_write_buffer_bytes",
@@ -89,7 +92,7 @@ impl Collector for StoreSizes {
             (
                 "isobar_storage_cache_bytes",
                 "Memory used by the read caches",
-                memory.cache + shared.page_cache.memory_bytes() + shared.day_cache.memory(),
+                memory.cache + shared.page_cache.memory_bytes() + shared.day_cache.memory_bytes(),
             ),
             ("isobar_storage_day_file_bytes", "Size of the day files", store.day_file_bytes()),
             (
@@ -117,7 +120,7 @@ pub(crate) struct SharedResources {
     pub(crate) compaction: Arc<SharedCompaction>,
 }
 
-/// One node's storage.
+/// The storage of one node: its database, open shard replicas and meta table.
 #[derive(Debug)]
 pub struct Store {
     kv: Arc<dyn Kv>,
@@ -133,8 +136,8 @@ impl Store {
     /// Opens or creates the database in `dir`, which the caller has locked.
     pub fn open(dir: &Path, config: StoreConfig, registry: &mut Registry) -> Result<Arc<Self>, StorageError> {
         let rocks = RocksConfig {
-            // This cache mostly holds the indexes of the database's files, because queries bypass
-            // it.
+            // RocksDB's block cache mostly holds the index blocks of its files, because queries
+            // bypass it.
             cache_bytes: (config.cache_bytes / 8).max(64 << 20),
             write_buffer_bytes: config.write_buffer_bytes,
             compaction_threads: config.compaction_threads,
@@ -142,7 +145,8 @@ impl Store {
         Self::with_kv(Arc::new(RocksKv::open(dir, &rocks)?), config, registry)
     }
 
-    /// Like [`Store::open`], but on any key-value store.
+    /// Opens a store on the given key-value backend, instead of on a RocksDB directory as
+    /// [`Store::open`] does.
     pub fn with_kv(
         kv: Arc<dyn Kv>,
         config: StoreConfig,
@@ -171,11 +175,12 @@ impl Store {
         self.shards.lock().values().map(|(_, shard)| Arc::clone(shard)).collect()
     }
 
-    fn load_lock(&self, shard: ShardId) -> Arc<Mutex<()>> {
+    fn shard_load_lock(&self, shard: ShardId) -> Arc<Mutex<()>> {
         Arc::clone(self.load_locks.lock().entry(shard).or_default())
     }
 
-    /// Seals days into files from now on. Versions before data format 3 cannot read them.
+    /// Enables writing completed days to day files. Versions before data format 3 cannot read such
+    /// files.
     pub fn enable_day_files(&self) {
         self.shared.compaction.writes_day_files.store(true, Ordering::Relaxed);
     }
@@ -188,8 +193,9 @@ impl Store {
         space.free.store(free, Ordering::Relaxed);
     }
 
-    /// Whether work that would free disk space has failed for lack of it since the last call.
-    pub fn take_space_exhausted(&self) -> bool {
+    /// Returns whether work that would free disk space has failed because the disk was too full,
+    /// and resets that flag.
+    pub fn take_disk_space_exhausted_flag(&self) -> bool {
         self.shared.compaction.space.is_exhausted.swap(false, Ordering::Relaxed)
     }
 
@@ -199,10 +205,11 @@ impl Store {
         self.shared.compaction.reclaim_space(&*self.kv, min_bytes)
     }
 
-    /// Stages the day files that the local replica of `shard` has, if there is one, so that they are not transferred.
-    pub fn stage_day_files(&self, shard: ShardId, incoming: &mut IncomingState) {
+    /// Links the day files of the local replica of `shard`, if there is one, into an incoming
+    /// snapshot, so that they need not be transferred.
+    pub fn stage_local_day_files(&self, shard: ShardId, incoming: &mut IncomingState) {
         let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
-        if let Some(Err(error)) = open.map(|handle| handle.stage_day_files(incoming)) {
+        if let Some(Err(error)) = open.map(|handle| handle.stage_local_day_files(incoming)) {
             tracing::warn!(%shard, %error, "failed to reuse local day files; transferring them");
         }
     }
@@ -210,8 +217,8 @@ impl Store {
     /// Returns the replica of `shard` on this node, with its durable state loaded (empty if it is
     /// new). Repeated calls return the same handle. Fails if the data belongs to another replica
     /// id.
-    pub fn shard(&self, shard: ShardId, replica: ReplicaId) -> Result<Arc<Shard>, StorageError> {
-        let load_lock = self.load_lock(shard);
+    pub fn get_or_open_shard(&self, shard: ShardId, replica: ReplicaId) -> Result<Arc<Shard>, StorageError> {
+        let load_lock = self.shard_load_lock(shard);
         let _guard = load_lock.lock();
         if let Some((open_replica, handle)) = self.shards.lock().get(&shard) {
             if *open_replica == replica {
@@ -233,33 +240,34 @@ impl Store {
         self.shards.lock().iter().map(|(shard, (replica, _))| (*shard, *replica)).collect()
     }
 
-    /// Returns the replica whose state of `shard` is stored here, whether or not it is open.
-    pub fn replica_of(&self, shard: ShardId) -> Result<Option<ReplicaId>, StorageError> {
+    /// Returns the id of the replica of `shard` that is stored on this node, whether or not it is
+    /// open.
+    pub fn local_replica_id(&self, shard: ShardId) -> Result<Option<ReplicaId>, StorageError> {
         match self.shards.lock().get(&shard) {
             Some((replica, _)) => Ok(Some(*replica)),
-            None => crate::shard::stored_replica(&*self.kv, shard),
+            None => crate::shard::stored_replica_id(&*self.kv, shard),
         }
     }
 
     /// Deletes the shard's state if it belongs to `replica`. Durable on return; must be repeated
-    /// after a crash. Remaining readers fail with `reason`. Blocks, at the end while the database
-    /// compacts the affected files to free the space.
+    /// after a crash. Remaining readers fail with `reason`. Blocks until the database has compacted
+    /// the affected files to free the space.
     pub fn remove_replica(
         &self,
         shard: ShardId,
         replica: ReplicaId,
         reason: &str,
     ) -> Result<(), StorageError> {
-        let load_lock = self.load_lock(shard);
+        let load_lock = self.shard_load_lock(shard);
         let guard = load_lock.lock();
         let open = self.shards.lock().get(&shard).cloned();
         let days = match open {
             Some((open_replica, handle)) if open_replica == replica => {
-                let days = handle.clear(replica, reason.to_owned())?;
+                let days = handle.delete_all_data(replica, reason.to_owned())?;
                 self.shards.lock().remove(&shard);
                 days
             }
-            None if crate::shard::stored_replica(&*self.kv, shard)? == Some(replica) => {
+            None if crate::shard::stored_replica_id(&*self.kv, shard)? == Some(replica) => {
                 crate::shard::remove_shard_data(&*self.kv, shard)?
             }
             Some(_) | None => return Ok(()),
@@ -268,7 +276,7 @@ impl Store {
 
         let ranges = days.iter().flat_map(|day| crate::shard::day_key_ranges(shard, *day));
         for (family, from, until) in
-            ranges.filter(|(family, from, until)| self.kv.range_bytes(*family, from, until) > 0)
+            ranges.filter(|(family, from, until)| self.kv.disk_bytes_in_range(*family, from, until) > 0)
         {
             // Space that is not freed now is freed when the database next compacts these files.
             if let Err(error) = self.kv.compact_range(family, &from, &until) {
@@ -289,9 +297,9 @@ impl Store {
         incoming: &IncomingState,
     ) -> Result<(), StorageError> {
         match subject {
-            Subject::Meta => self.meta.install(incoming),
+            Subject::Meta => self.meta.install_snapshot(incoming),
             Subject::Shard(shard) => {
-                let load_lock = self.load_lock(shard);
+                let load_lock = self.shard_load_lock(shard);
                 let _guard = load_lock.lock();
                 let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
                 match open {
@@ -302,28 +310,28 @@ impl Store {
         }
     }
 
-    /// Sets [`StoreConfig::max_exemplars`] from now on.
+    /// Changes the maximum number of exemplars kept ([`StoreConfig::max_exemplars`]) at runtime.
     pub fn set_max_exemplars(&self, max: usize) {
-        self.shared.exemplars.set_max(max);
+        self.shared.exemplars.set_limit(max);
     }
 
-    /// Sets [`StoreConfig::out_of_order_window_ms`] from now on.
+    /// Changes the out-of-order time window ([`StoreConfig::out_of_order_window_ms`]) at runtime.
     pub fn set_out_of_order_window(&self, window_ms: Option<i64>) {
-        self.shared.out_of_order.set_window(window_ms);
+        self.shared.out_of_order.set_window_length(window_ms);
     }
 
     /// Returns the out-of-order warnings that the local shards recorded as leaders.
-    pub fn order_warnings(&self) -> Vec<OrderWarning> {
-        self.shared.out_of_order.warnings()
+    pub fn out_of_order_warnings(&self) -> Vec<OrderWarning> {
+        self.shared.out_of_order.list_warnings()
     }
 
     /// Returns the status of the HA pairs that wrote to the local shards while they were leaders.
-    pub fn ha_pairs(&self, now_ms: i64) -> Vec<HaPairStatus> {
-        self.open_shards().iter().flat_map(|shard| shard.ha_pairs(now_ms)).collect()
+    pub fn ha_pair_statuses(&self, now_ms: i64) -> Vec<HaPairStatus> {
+        self.open_shards().iter().flat_map(|shard| shard.ha_pair_statuses(now_ms)).collect()
     }
 
-    /// The meta group's table.
-    pub fn meta(&self) -> &MetaTable {
+    /// Returns the key-value table that holds the state of the meta Raft group.
+    pub fn meta_table(&self) -> &MetaTable {
         &self.meta
     }
 
@@ -359,7 +367,7 @@ impl Store {
                     Err(StorageError::Io { what: "flush".into(), message: message.clone(), full: *full })
                 }
             };
-            // The first error is returned below.
+            // Ignore this shard's result: the database's flush error is returned after the loop.
             let _ = flush.finish(result);
         }
         flushed?;
@@ -368,18 +376,18 @@ impl Store {
 
     /// Returns the TSDB status of one tenant over all open shards, with each list truncated to
     /// `limit` entries.
-    pub fn status(&self, tenant: &TenantId, limit: usize) -> Result<StorageStatus, StorageError> {
+    pub fn tsdb_status(&self, tenant: &TenantId, limit: usize) -> Result<StorageStatus, StorageError> {
         let mut sum = StatusSum::default();
         for shard in self.open_shards() {
-            sum.add(&shard.tsdb_status(tenant)?)?;
+            sum.add_shard_status(&shard.tsdb_status(tenant)?)?;
         }
-        Ok(sum.finish(limit))
+        Ok(sum.into_status(limit))
     }
 
     /// Creates a consistent checkpoint of the database in `dir`, which must not exist, with
     /// everything flushed before this call. The checkpoint shares files with the database, so it is
     /// nearly free and must be on the same file system.
-    pub fn checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
+    pub fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         self.kv.create_checkpoint(dir)
     }
 
@@ -390,7 +398,8 @@ impl Store {
     }
 
     /// Returns the first corrupt database block or meta table record that was found, if any. All
-    /// data in the database is then at risk, because any compaction of the affected files stops it.
+    /// data in the database is then at risk, because compacting the affected files would stop the
+    /// database.
     pub fn first_corruption(&self) -> Option<String> {
         self.kv.first_corruption().or_else(|| self.meta.first_corruption())
     }

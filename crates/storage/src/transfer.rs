@@ -20,16 +20,18 @@ use model::{LogIndex, ShardId};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::StorageError;
-use crate::codec::{DecodeError, Reader, open_record, put_bytes, put_varint, seal_record};
+use crate::codec::{
+    DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_bytes, put_varint,
+};
 use crate::day_file::{DayFile, FileId};
 use crate::kv::{Batch, Family, Kv};
 
 pub(crate) use files::send_file;
 pub use piece::{Piece, partial_file_hash};
 
-/// The format version of pieces and of the order file.
+/// The format version of snapshot pieces and of the file that records their order.
 const VERSION: u8 = 1;
-/// The size in bytes at which a piece of records is full.
+/// The target size in bytes of a snapshot piece.
 const PIECE_BYTES: usize = 1 << 20;
 /// The size in bytes of one database write while a snapshot is installed.
 const INSTALL_BATCH_BYTES: usize = 4 << 20;
@@ -48,22 +50,24 @@ pub type PieceSink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
 /// The Raft group that a snapshot belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// A shard.
+    /// The Raft group of the shard with this id.
     Shard(ShardId),
-    /// The meta group.
+    /// The meta Raft group, which stores cluster membership and settings.
     Meta,
 }
 
 impl Subject {
-    /// The inverse of [`Self::number`].
-    pub fn from_number(number: u64) -> Option<Self> {
+    /// Decodes a Raft group from its wire number: 0 is the meta group, and n + 1 is shard n.
+    /// Returns `None` if the shard id is out of range.
+    pub fn from_group_number(number: u64) -> Option<Self> {
         number
             .checked_sub(1)
             .map_or(Some(Self::Meta), |shard| Some(Self::Shard(ShardId(shard.try_into().ok()?))))
     }
 
-    /// Returns 0 for the meta group, and n + 1 for shard n.
-    pub fn number(self) -> u64 {
+    /// Returns the number that identifies the Raft group on the wire: 0 for the meta group, and n +
+    /// 1 for shard n.
+    pub fn group_number(self) -> u64 {
         match self {
             Self::Shard(shard) => u64::from(shard.0) + 1,
             Self::Meta => 0,
@@ -82,19 +86,19 @@ pub(crate) struct Packer<'a> {
 }
 
 impl<'a> Packer<'a> {
-    /// Starts a snapshot by sending the mark at which its records are read. For pieces in
-    /// `known_hashes`, only the hash is sent.
-    pub(crate) fn begin(
+    /// Starts a snapshot transfer by sending the Raft state (`mark`) at which its records are read.
+    /// For pieces in `known_hashes`, only the hash is sent.
+    pub(crate) fn begin_snapshot(
         subject: Subject,
         mark: &(LogIndex, Vec<u8>),
         known_hashes: &'a HashSet<u128>,
         sink: &'a mut PieceSink<'a>,
     ) -> Self {
         let mut body = vec![BEGIN];
-        put_varint(&mut body, subject.number());
+        put_varint(&mut body, subject.group_number());
         put_varint(&mut body, mark.0.0);
         put_bytes(&mut body, &mark.1);
-        let wants_more = sink(seal_record(VERSION, &body));
+        let wants_more = sink(encode_checksummed_record(VERSION, &body));
         Self { sink, known_hashes, family: Family::Pages, body: Vec::new(), piece_count: 0, wants_more }
     }
 
@@ -137,7 +141,7 @@ impl<'a> Packer<'a> {
             return;
         }
 
-        let mut body = vec![RECORDS, family_number(self.family), u8::from(is_continued)];
+        let mut body = vec![RECORDS, column_family_number(self.family), u8::from(is_continued)];
         body.append(&mut self.body);
         let hash = xxh3_128(&body);
         if self.known_hashes.contains(&hash) {
@@ -145,10 +149,10 @@ impl<'a> Packer<'a> {
             body.extend_from_slice(&hash.to_le_bytes());
         }
         self.piece_count += 1;
-        self.wants_more = (self.sink)(seal_record(VERSION, &body));
+        self.wants_more = (self.sink)(encode_checksummed_record(VERSION, &body));
     }
 
-    /// Sends a day file that was written since the others were sent.
+    /// Sends a day file that was written after the transfer's first round of day files.
     pub(crate) fn send_day_file(&mut self, file: &DayFile) -> Result<(), StorageError> {
         self.wants_more = self.wants_more && send_file(file, self.known_hashes, self.sink)?;
         Ok(())
@@ -156,27 +160,27 @@ impl<'a> Packer<'a> {
 
     /// Sends the list of the snapshot's day files. Sends nothing if there are none, which keeps the
     /// transfer compatible with data format 2.
-    pub(crate) fn list_files(&mut self, files: &[FileId]) {
+    pub(crate) fn send_day_file_list(&mut self, files: &[FileId]) {
         if self.wants_more && !files.is_empty() {
             let mut body = vec![FILES];
             put_varint(&mut body, files.len() as u64);
             files.iter().for_each(|file| file.encode_into(&mut body));
-            self.wants_more = (self.sink)(seal_record(VERSION, &body));
+            self.wants_more = (self.sink)(encode_checksummed_record(VERSION, &body));
         }
     }
 
-    /// Ends the transfer.
-    pub(crate) fn finish(mut self) {
+    /// Sends the remaining records and the end piece, which completes the snapshot transfer.
+    pub(crate) fn finish_snapshot(mut self) {
         self.finish_piece();
         if self.wants_more {
             let mut body = vec![END];
             put_varint(&mut body, self.piece_count);
-            (self.sink)(seal_record(VERSION, &body));
+            (self.sink)(encode_checksummed_record(VERSION, &body));
         }
     }
 }
 
-fn family_number(family: Family) -> u8 {
+fn column_family_number(family: Family) -> u8 {
     Family::ALL.iter().position(|candidate| *candidate == family).unwrap_or_default() as u8
 }
 
@@ -195,8 +199,8 @@ pub struct IncomingState {
 }
 
 impl IncomingState {
-    /// Opens `dir`, creating it if it is missing. Pieces from an earlier attempt are kept, and the
-    /// snapshot is complete if all of them had arrived.
+    /// Opens the snapshot staging directory `dir`, creating it if it is missing. Pieces from an
+    /// earlier attempt are kept, and the snapshot is complete if all of them had arrived.
     pub fn open(dir: &Path, subject: Subject) -> Result<Self, StorageError> {
         let mut incoming = Self {
             dir: dir.to_path_buf(),
@@ -219,7 +223,7 @@ impl IncomingState {
         }
 
         match std::fs::read(dir.join(ORDER_FILE)) {
-            Ok(order_file) => incoming.read_order(&order_file)?,
+            Ok(order_file) => incoming.load_piece_order(&order_file)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(incoming.io_error("read", &error)),
         }
@@ -231,8 +235,9 @@ impl IncomingState {
         self.is_complete
     }
 
-    /// Returns the mark of the snapshot, once the first piece has arrived.
-    pub fn mark(&self) -> Option<&(LogIndex, Vec<u8>)> {
+    /// Returns the log index and Raft state at which the snapshot was taken, once its first piece
+    /// has arrived.
+    pub fn snapshot_mark(&self) -> Option<&(LogIndex, Vec<u8>)> {
         self.mark.as_ref()
     }
 
@@ -246,8 +251,9 @@ impl IncomingState {
         !self.files.is_empty()
     }
 
-    /// Prepares for another transfer, keeping the staged pieces.
-    pub fn restart(&mut self) -> Result<(), StorageError> {
+    /// Resets the progress so that a new snapshot transfer can begin. The staged pieces are kept
+    /// for reuse.
+    pub fn restart_transfer(&mut self) -> Result<(), StorageError> {
         if self.is_complete {
             std::fs::remove_file(self.dir.join(ORDER_FILE))
                 .map_err(|e| self.io_error("remove the order file of", &e))?;
@@ -276,7 +282,7 @@ impl IncomingState {
                 self.order.push(hash);
             }
             (Piece::Same(hash), _) if self.staged.contains(&hash) => self.order.push(hash),
-            (Piece::Files(files), _) if files.iter().all(|file| self.has_file(*file)) => {
+            (Piece::Files(files), _) if files.iter().all(|file| self.has_complete_day_file(*file)) => {
                 File::open(&self.dir)
                     .and_then(|dir| dir.sync_all())
                     .map_err(|e| self.io_error("sync", &e))?;
@@ -285,7 +291,7 @@ impl IncomingState {
                 return invalid("it was expected to exist locally but does not");
             }
             (Piece::End(pieces), _) if pieces == self.order.len() as u64 => {
-                self.write_order()?;
+                self.write_piece_order_file()?;
                 self.is_complete = true;
             }
             (Piece::End(_), _) => return invalid("chunks are missing before the end"),
@@ -294,8 +300,9 @@ impl IncomingState {
     }
 
     /// Removes the staging directory.
-    pub fn remove(&self) -> Result<(), StorageError> {
-        // Remove the order file first, because the snapshot counts as incomplete without it.
+    pub fn remove_staging_dir(&self) -> Result<(), StorageError> {
+        // Remove the `COMPLETE` file first, so that a partly removed snapshot never counts as
+        // complete.
         match std::fs::remove_file(self.dir.join(ORDER_FILE)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(self.io_error("remove", &error));
@@ -306,7 +313,7 @@ impl IncomingState {
     }
 
     fn io_error(&self, action: &str, error: &std::io::Error) -> StorageError {
-        StorageError::io(format!("{action} {}", self.dir.display()), error)
+        StorageError::from_io_error(format!("{action} {}", self.dir.display()), error)
     }
 
     fn write_atomically(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
@@ -321,25 +328,25 @@ impl IncomingState {
         write().map_err(|e| self.io_error("write to", &e))
     }
 
-    fn write_order(&self) -> Result<(), StorageError> {
+    fn write_piece_order_file(&self) -> Result<(), StorageError> {
         let Some((index, mark)) = &self.mark else { return Ok(()) };
         let mut body = Vec::new();
-        put_varint(&mut body, self.subject.number());
+        put_varint(&mut body, self.subject.group_number());
         put_varint(&mut body, index.0);
         put_bytes(&mut body, mark);
         put_varint(&mut body, self.order.len() as u64);
         for hash in &self.order {
             body.extend_from_slice(&hash.to_le_bytes());
         }
-        self.write_atomically(ORDER_FILE, &seal_record(VERSION, &body))
+        self.write_atomically(ORDER_FILE, &encode_checksummed_record(VERSION, &body))
     }
 
-    fn read_order(&mut self, order_file: &[u8]) -> Result<(), StorageError> {
+    fn load_piece_order(&mut self, order_file: &[u8]) -> Result<(), StorageError> {
         let corrupt = |e: DecodeError| {
             StorageError::corrupt(format!("{}", self.dir.join(ORDER_FILE).display()), e.to_string())
         };
 
-        let mut reader = Reader::new(open_record(VERSION, order_file).map_err(corrupt)?);
+        let mut reader = Reader::new(decode_checksummed_record(VERSION, order_file).map_err(corrupt)?);
         let subject = reader.read_varint().map_err(corrupt)?;
         let index = LogIndex(reader.read_varint().map_err(corrupt)?);
         let mark = reader.read_bytes().map_err(corrupt)?.to_vec();
@@ -349,7 +356,7 @@ impl IncomingState {
         }
 
         let is_complete =
-            subject == self.subject.number() && order.iter().all(|hash| self.staged.contains(hash));
+            subject == self.subject.group_number() && order.iter().all(|hash| self.staged.contains(hash));
         (self.mark, self.order, self.is_complete) =
             (is_complete.then_some((index, mark)), order, is_complete);
         Ok(())
@@ -364,7 +371,7 @@ impl IncomingState {
             .and_then(|mut f| f.read_to_end(&mut piece))
             .map_err(|e| self.io_error("read", &e))?;
 
-        let body = open_record(VERSION, &piece).map_err(|e| corrupt(e.to_string()))?;
+        let body = decode_checksummed_record(VERSION, &piece).map_err(|e| corrupt(e.to_string()))?;
         if xxh3_128(body) != hash {
             return Err(corrupt("its content does not match its name".to_owned()));
         }
@@ -444,17 +451,17 @@ mod tests {
         };
 
         let mark = (LogIndex(5), b"m".to_vec());
-        let mut packer = Packer::begin(Subject::Meta, &mark, &known, &mut sink);
+        let mut packer = Packer::begin_snapshot(Subject::Meta, &mark, &known, &mut sink);
         packer.begin_section(Family::Meta);
         packer.add_record(&[1, b'a'], b"xyz");
-        packer.finish();
+        packer.finish_snapshot();
         assert_eq!(pieces[1], example::example_bytes("state piece"));
 
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
         let done: Vec<bool> = pieces.iter().map(|piece| incoming.receive_piece(piece).unwrap()).collect();
         assert_eq!(done, [false, false, true]);
-        assert_eq!(incoming.mark(), Some(&mark));
+        assert_eq!(incoming.snapshot_mark(), Some(&mark));
 
         let mut records = Vec::new();
         incoming
@@ -477,11 +484,11 @@ mod tests {
             true
         };
 
-        let mut packer = Packer::begin(Subject::Meta, &(LogIndex(5), Vec::new()), &known, &mut sink);
+        let mut packer = Packer::begin_snapshot(Subject::Meta, &(LogIndex(5), Vec::new()), &known, &mut sink);
         packer.begin_section(Family::Meta);
         packer.add_record(b"k", &large);
         packer.add_record(b"l", b"small");
-        packer.finish();
+        packer.finish_snapshot();
         assert!(pieces.len() > 4);
 
         let dir = tempfile::tempdir().unwrap();

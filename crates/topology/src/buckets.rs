@@ -20,8 +20,8 @@ pub const BUCKETS: usize = 4096;
 /// The maximum load of a scraper, in percent of the mean, as far as whole buckets allow.
 pub const MAX_LOAD_PERCENT: u64 = 115;
 
-/// The weight that the total load is scaled to. It is large enough that idle buckets, which weigh
-/// 1, are negligible.
+/// The sum to which the loads of all buckets are scaled to give their weights. It is large enough
+/// that idle buckets, which weigh 1, are negligible.
 const TOTAL_WEIGHT: u128 = BUCKETS as u128 * 100;
 
 /// Returns the bucket of the placement key `key`.
@@ -32,14 +32,14 @@ pub fn bucket_of_key(key: u64) -> u16 {
 /// Returns the rendezvous hash of `bucket` and `node`. A bucket prefers the node with the highest
 /// score.
 fn rendezvous_score(bucket: usize, node: NodeId) -> (u64, NodeId) {
-    // The last step of splitmix64.
+    // Mix the bucket and the node id with the output function of splitmix64.
     let mut mixed = (bucket as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node.0;
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     (mixed ^ (mixed >> 31), node)
 }
 
-/// Returns the node that `bucket` prefers, or `None` if `nodes` is empty.
+/// Returns the node with the highest rendezvous hash for `bucket`, or `None` if `nodes` is empty.
 pub fn preferred_node(bucket: u16, nodes: &[NodeId]) -> Option<NodeId> {
     nodes.iter().copied().max_by_key(|node| rendezvous_score(usize::from(bucket), *node))
 }
@@ -76,7 +76,7 @@ pub fn assign_buckets(previous_owners: &[NodeId], nodes: &[NodeId], loads: &[u64
         assignment.assign_bucket(bucket, node);
     }
 
-    assignment.rebalance();
+    assignment.rebalance_buckets();
     assignment.owners.iter().map(|owner| nodes[*owner]).collect()
 }
 
@@ -126,7 +126,7 @@ impl<'a> Assignment<'a> {
 
     /// Moves buckets from the most to the least loaded node while the former exceeds `max_weight`
     /// and a move narrows the gap.
-    fn rebalance(&mut self) {
+    fn rebalance_buckets(&mut self) {
         loop {
             let from = (0..self.node_weights.len())
                 .max_by_key(|node| (self.node_weights[*node], *node))
@@ -140,7 +140,8 @@ impl<'a> Assignment<'a> {
             let gain = |bucket: usize| self.weights[bucket].min(gap.saturating_sub(self.weights[bucket]));
             let owned = (0..BUCKETS).filter(|bucket| self.owners[*bucket] == from);
             let best = owned.max_by_key(|bucket| (gain(*bucket), Reverse(*bucket)));
-            // If whole buckets cannot be divided more evenly, moving empty buckets is pointless.
+            // Stop if the best move gains next to nothing: when whole buckets cannot be divided
+            // more evenly, moving empty buckets is pointless.
             let Some(bucket) = best.filter(|bucket| gain(*bucket) > self.mean_weight / 2000) else { return };
             self.node_weights[from] -= self.weights[bucket];
             self.assign_bucket(bucket, to);
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     fn node_ids(ids: std::ops::Range<u64>) -> Vec<NodeId> {
-        // Real node ids are random.
+        // Scramble the ids, because real node ids are random.
         ids.map(|id| NodeId((id + 1).wrapping_mul(0xd134_2543_de82_ef95))).collect()
     }
 
@@ -193,7 +194,8 @@ mod tests {
                 let shrunk = assign_buckets(&grown, &few, &loads);
 
                 for (owners, nodes) in [(&before, &few), (&grown, &more), (&shrunk, &few)] {
-                    // A single target cannot be divided.
+                    // Allow one target above the load bound, because a single target cannot be
+                    // split between nodes.
                     let bound = 1.16 + nodes.len() as f64 / targets as f64;
                     let max_load = max_relative_load(owners, nodes, &loads);
                     assert!(max_load <= bound, "{targets} targets, {} nodes: {max_load}", nodes.len());
@@ -206,7 +208,7 @@ mod tests {
                 ] {
                     assert!(
                         share < even_share * 1.5 + 0.05,
-                        "{targets} targets, {n} nodes and one: {share} moved"
+                        "{targets} targets, {n} nodes plus one: {share} moved"
                     );
                 }
                 assert_eq!(assign_buckets(&before, &few, &loads), before, "nothing moves without a reason");

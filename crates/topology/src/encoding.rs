@@ -10,7 +10,7 @@ use model::{Epoch, ShardId, varint};
 use crate::TopologyError;
 use crate::shard_map::{KeyRange, MapVersion, ShardMap};
 
-/// Encodes `map` in the format described in the module documentation.
+/// Encodes `map` as a sequence of varints, in the format described in the module documentation.
 pub fn encode(map: &ShardMap) -> Vec<u8> {
     let mut out = Vec::new();
     varint::push(&mut out, map.epoch().0);
@@ -31,7 +31,8 @@ pub fn encode(map: &ShardMap) -> Vec<u8> {
     out
 }
 
-/// Decodes a shard map. Fails on any input that [`encode`] does not produce.
+/// Decodes a shard map from the output of [`encode`]. Fails if the input is truncated, has trailing
+/// bytes or does not describe a valid map.
 pub fn decode(bytes: &[u8]) -> Result<ShardMap, TopologyError> {
     let mut offset = 0;
     let epoch = Epoch(read_varint(bytes, &mut offset)?);
@@ -81,17 +82,17 @@ mod tests {
 
     #[test]
     fn encoding_is_stable() {
-        let bytes = encode(&ShardMap::initial(2));
+        let bytes = encode(&ShardMap::new_initial(2));
         let day = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
         let half = [0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x01];
         let expected = [&[1, 1, 1][..], &day, &[2, 0, 1], &half, &[2]].concat();
         assert_eq!(bytes, expected);
-        assert_eq!(decode(&bytes), Ok(ShardMap::initial(2)));
+        assert_eq!(decode(&bytes), Ok(ShardMap::new_initial(2)));
     }
 
     #[test]
     fn truncated_and_trailing_bytes_are_rejected() {
-        let bytes = encode(&ShardMap::initial(3));
+        let bytes = encode(&ShardMap::new_initial(3));
         for cut in 0..bytes.len() {
             assert!(decode(&bytes[..cut]).is_err(), "cut at {cut}");
         }
@@ -100,7 +101,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_garbage_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             if let Ok(map) = decode(&bytes) {
                 prop_assert_eq!(decode(&encode(&map)), Ok(map));
             }

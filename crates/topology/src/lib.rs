@@ -17,8 +17,8 @@ pub mod replicas;
 pub mod shard_map;
 pub mod space;
 
-pub use placement::{Placement, SourceKey, family_key, place_series, placement_key, source_key};
-pub use shard_map::{KeyRange, MapVersion, ShardMap, day_of};
+pub use placement::{Placement, SourceKey, compute_series_placement, family_key, placement_key, source_key};
+pub use shard_map::{KeyRange, MapVersion, ShardMap, day_of_timestamp};
 
 /// An error from validating or decoding a shard map.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum TopologyError {
     /// The encoded map is truncated or holds an out-of-range number at this byte offset.
     #[error("shard map bytes are corrupt at offset {0}")]
     Corrupt(usize),
-    /// This number of extra bytes follows the encoded map.
+    /// The encoded shard map is followed by extra bytes. Holds their number.
     #[error("shard map has {0} trailing bytes")]
     TrailingBytes(usize),
     /// The map uses a placement scheme that this build does not support.
@@ -38,9 +38,9 @@ pub enum TopologyError {
     /// The ranges of a version do not begin at key 0 or are not strictly ascending.
     #[error("key range {range} of shard map version {version} is out of order")]
     RangeOrder {
-        /// Index of the version.
+        /// The index of the shard map version that has the invalid range.
         version: usize,
-        /// Index of the range within the version.
+        /// The index of the invalid key range within its shard map version.
         range: usize,
     },
 }

@@ -1,9 +1,9 @@
 //! Plans the next replica moves, in this order: replicas of lost nodes, surplus replicas, replicas on drained nodes,
 //! replicas that needlessly share a zone, and load balancing.
 //!
-//! Pure functions of a [`Layout`]; a move waits for space or a free transfer in the best zone, and never takes a
-//! worse zone instead. Each balancing step reduces the spread by more than a tenth of a node's share,
-//! so balancing terminates even while loads fluctuate.
+//! Pure functions of a [`Layout`]. A move waits for disk space or a free transfer slot in the best
+//! zone, and never takes a worse zone instead. Each balancing step narrows the load gap by more
+//! than a tenth of the mean node load, so balancing terminates even while loads fluctuate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub enum NodeCapacity {
     Closed,
     /// The node's replicas move to other nodes, and remain fully valid until then.
     Drained,
-    /// The node is gone, and its replicas count as lost.
+    /// The node is permanently gone, and its replicas count as lost.
     Lost,
 }
 
@@ -141,8 +141,9 @@ impl Layout {
             && (holds_replica || self.space.as_ref().is_none_or(|space| space.replica_fits(shard, node)))
     }
 
-    /// Returns the nodes in the best zones for a replica that joins the replicas on `current`, or
-    /// replaces the one on `from`. Includes nodes that cannot accept it right now.
+    /// Returns the candidate nodes for a replica that joins the replicas on `current`, or replaces
+    /// the one on `from`: those in the zones with the fewest other replicas of the shard. Includes
+    /// nodes that cannot accept the replica right now.
     fn candidates_in_best_zones(&self, current: &BTreeSet<NodeId>, from: Option<NodeId>) -> Vec<NodeId> {
         let others = current.iter().copied().filter(|node| Some(*node) != from).collect();
         let ranked: Vec<(usize, NodeId)> = self
@@ -213,12 +214,13 @@ impl Layout {
         added
     }
 
-    /// Whether any shard has too few or too many replicas, or one that must move and has a node to move to.
-    pub fn needs_changes(&self) -> bool {
+    /// Whether any shard has too few or too many replicas, or has a replica on a lost or drained
+    /// node and another node to move it to.
+    pub fn needs_replica_changes(&self) -> bool {
         self.shards.values().any(|replicas| {
             self.lacks_replicas(replicas)
                 || replicas.nodes.len() > self.replication_factor
-                || !self.candidates_for_eviction(replicas).is_empty()
+                || !self.eviction_target_candidates(replicas).is_empty()
         })
     }
 
@@ -229,7 +231,7 @@ impl Layout {
             if self.lacks_replicas(replicas) {
                 return self.pick_targets_for_missing_replicas(**shard).is_none();
             }
-            let candidates = self.candidates_for_eviction(replicas);
+            let candidates = self.eviction_target_candidates(replicas);
             !replicas.is_leaderless
                 && !candidates.is_empty()
                 && !candidates.iter().any(|node| self.can_accept_replica(**shard, *node))
@@ -238,7 +240,7 @@ impl Layout {
     }
 
     /// Returns the lost or drained node whose replica moves next.
-    fn next_eviction(&self, replicas: &ShardReplicas) -> Option<NodeId> {
+    fn next_node_to_evict(&self, replicas: &ShardReplicas) -> Option<NodeId> {
         let threshold = if replicas.is_moving() { NodeCapacity::Lost } else { NodeCapacity::Drained };
         replicas
             .nodes
@@ -248,8 +250,8 @@ impl Layout {
             .max_by_key(|node| self.node_capacity(*node))
     }
 
-    fn candidates_for_eviction(&self, replicas: &ShardReplicas) -> Vec<NodeId> {
-        self.next_eviction(replicas)
+    fn eviction_target_candidates(&self, replicas: &ShardReplicas) -> Vec<NodeId> {
+        self.next_node_to_evict(replicas)
             .map(|from| self.candidates_in_best_zones(&replicas.nodes, Some(from)))
             .unwrap_or_default()
     }
@@ -268,20 +270,23 @@ impl Layout {
             return Vec::new();
         }
 
-        let exposed = self.shards.iter().filter(|(_, ShardReplicas { nodes: on, .. })| {
-            on.len() > 1 && on.iter().any(|node| (self.replicas_in_same_zone(*node, on) + 1) * 2 > on.len())
+        let exposed = self.shards.iter().filter(|(_, ShardReplicas { nodes, .. })| {
+            nodes.len() > 1
+                && nodes.iter().any(|node| (self.replicas_in_same_zone(*node, nodes) + 1) * 2 > nodes.len())
         });
         exposed.map(|(shard, _)| *shard).collect()
     }
 
-    /// Returns the next changes that, unlike balancing, do not wait for a quiet cluster. They all
+    /// Returns the next required replica changes: removals of surplus replicas, or a move off a
+    /// lost or drained node. Unlike balancing, these do not wait for a quiet cluster. They all
     /// concern one shard; shards with the fewest live replicas come first.
     pub fn next_required_changes(&self) -> Vec<ReplicaChange> {
         let live_replicas = |replicas: &ShardReplicas| {
             replicas.nodes.iter().filter(|node| self.node_capacity(**node) != NodeCapacity::Lost).count()
         };
 
-        // A cheap filter before the detailed check below. Usually no shard passes it.
+        // Filter the shards cheaply before computing their required changes. Usually no shard
+        // passes the filter.
         let may_need_change = |replicas: &ShardReplicas| {
             let needs_eviction =
                 || replicas.nodes.iter().any(|node| self.node_capacity(*node) >= NodeCapacity::Drained);
@@ -327,12 +332,12 @@ impl Layout {
             return removals;
         }
 
-        let Some(from) = self.next_eviction(replicas) else { return Vec::new() };
+        let Some(from) = self.next_node_to_evict(replicas) else { return Vec::new() };
         self.pick_move_target(shard, from, loads).map(|to| change(from, Some(to))).into_iter().collect()
     }
 
     /// Returns the next move that improves zone spread or load balance, or `None` if none is
-    /// needed. Do not call this while a node is closed because it is unhealthy.
+    /// needed. Do not call this while an unhealthy node is marked [`NodeCapacity::Closed`].
     pub fn next_balancing_move(&self) -> Option<ReplicaChange> {
         self.next_zone_spreading_move().or_else(|| self.next_load_balancing_move())
     }
@@ -415,10 +420,10 @@ impl Layout {
         let Some(replicas) = self.shards.get_mut(&change.shard) else { return };
         if let Some(space) = &mut self.space {
             if let Some(to) = change.to.filter(|to| !replicas.leaving.contains(to)) {
-                space.reserve(change.shard, to);
+                space.reserve_replica_space(change.shard, to);
             }
             if let Some(from) = change.from.filter(|_| is_done) {
-                space.release(change.shard, from);
+                space.release_replica_space(change.shard, from);
             }
         }
 
@@ -436,7 +441,7 @@ impl Layout {
     /// Returns the changes that may start now, and marks them as in progress in the layout. These
     /// are the required changes, plus balancing moves if `allow_balancing` is set and no node is
     /// closed.
-    pub fn start_changes(&mut self, allow_balancing: bool) -> Vec<ReplicaChange> {
+    pub fn start_replica_changes(&mut self, allow_balancing: bool) -> Vec<ReplicaChange> {
         let is_healthy = self.nodes.values().all(|(_, capacity)| *capacity != NodeCapacity::Closed);
         let mut started = Vec::new();
 
@@ -462,7 +467,7 @@ impl Layout {
         self.max_incoming_transfers = usize::MAX;
         for (shard, replicas) in &mut self.shards {
             if let Some(space) = &mut self.space {
-                replicas.leaving.iter().for_each(|node| space.release(*shard, *node));
+                replicas.leaving.iter().for_each(|node| space.release_replica_space(*shard, *node));
             }
             replicas.leaving.clear();
             replicas.is_leaderless = false;
@@ -495,11 +500,11 @@ impl Layout {
             remaining_sites.map(|(_, (site, _))| site)
         };
 
-        let left = remaining_sites(Some(node)).count();
+        let remaining_nodes = remaining_sites(Some(node)).count();
         let factor = self.replication_factor;
-        if left < factor.max(1) {
+        if remaining_nodes < factor.max(1) {
             return Some(format!(
-                "each shard has {factor} replicas, which need {factor} nodes, and {left} would be left: add a node first, or \
+                "each shard has {factor} replicas, which need {factor} nodes, and {remaining_nodes} would be left: add a node first, or \
                  lower the replication factor (isobar cluster settings replication-factor=N)"
             ));
         }
@@ -547,7 +552,7 @@ mod tests {
             max_incoming_transfers: 2,
             ..Layout::default()
         };
-        for (shard, node) in crate::replicas::missing_replicas(&sites, &empty, factor) {
+        for (shard, node) in crate::replicas::place_missing_replicas(&sites, &empty, factor) {
             layout.apply_change(&ReplicaChange { shard, from: None, to: Some(node) }, true);
         }
         layout.set_shard_weights(
@@ -561,21 +566,21 @@ mod tests {
         layout.nodes.insert(site.node, (site, NodeCapacity::Open));
     }
 
-    fn layout_after(layout: &Layout, plan: &[ReplicaChange]) -> Layout {
+    fn layout_after_changes(layout: &Layout, plan: &[ReplicaChange]) -> Layout {
         let mut after = layout.clone();
         plan.iter().for_each(|change| after.apply_change(change, true));
         after
     }
 
     #[test]
-    fn new_node_gets_its_share_and_little_else_moves() {
+    fn new_node_gets_its_share_of_replicas_with_few_extra_moves() {
         for count in [3, 4, 7, 11_usize] {
             for seed in 0..4_u64 {
                 // Some shards are five times as large as others.
                 let weights: Vec<u64> = (0..64).map(|n| 100 + (n * 7919 + seed * 104_729) % 400).collect();
                 let mut layout = initial_layout(&vec![""; count], &weights, 3);
                 // Balance by weight first, as a running cluster would have done.
-                layout = layout_after(&layout, &layout.clone().plan_all_changes());
+                layout = layout_after_changes(&layout, &layout.clone().plan_all_changes());
                 assert_eq!(layout.clone().plan_all_changes(), [], "the layout is balanced");
 
                 add_node(&mut layout, 100, "");
@@ -583,7 +588,7 @@ mod tests {
                 let moved: f64 = plan.iter().map(|change| layout.shards[&change.shard].weight).sum();
                 assert!(moved / 3.0 <= 1.2 / count as f64, "{count} nodes, seed {seed}: {moved}");
 
-                let after = layout_after(&layout, &plan);
+                let after = layout_after_changes(&layout, &plan);
                 let mean = 3.0 / (count + 1) as f64;
                 assert!(
                     after.node_loads().values().all(|load| (0.75 * mean..1.25 * mean).contains(load)),
@@ -613,7 +618,7 @@ mod tests {
         assert_eq!(moves, 6);
 
         let plan = layout.clone().plan_all_changes();
-        let after = layout_after(&layout, &plan);
+        let after = layout_after_changes(&layout, &plan);
         assert!(
             after
                 .shards
@@ -625,9 +630,9 @@ mod tests {
         // too, there is none.
         for (capacity, has_target) in [(NodeCapacity::Open, true), (NodeCapacity::Lost, false)] {
             let mut few = initial_layout(&[""; 4], &[1], 3);
-            let on = few.shards[&ShardId(1)].nodes.clone();
-            few.nodes.get_mut(on.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
-            let spare = few.nodes.keys().copied().find(|node| !on.contains(node)).unwrap();
+            let replica_nodes = few.shards[&ShardId(1)].nodes.clone();
+            few.nodes.get_mut(replica_nodes.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
+            let spare = few.nodes.keys().copied().find(|node| !replica_nodes.contains(node)).unwrap();
             few.nodes.get_mut(&spare).unwrap().1 = capacity;
             assert_eq!(!few.next_required_changes().is_empty(), has_target);
         }
@@ -635,8 +640,8 @@ mod tests {
         // A replica is lost during a move, so the leaving node is chosen again. Without a leader,
         // nothing changes.
         let mut lost = initial_layout(&[""; 5], &[1], 3);
-        let on = lost.shards[&ShardId(1)].nodes.clone();
-        lost.nodes.get_mut(on.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
+        let replica_nodes = lost.shards[&ShardId(1)].nodes.clone();
+        lost.nodes.get_mut(replica_nodes.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
         let replicas = lost.shards.get_mut(&ShardId(1)).unwrap();
         let leaving_node = NodeId(replicas.nodes.last().unwrap().0 % 5 + 1);
         replicas.leaving.insert(leaving_node);
@@ -653,16 +658,16 @@ mod tests {
     fn incoming_transfers_per_node_are_limited() {
         let mut layout = initial_layout(&[""; 3], &[1; 12], 3);
         add_node(&mut layout, 4, "");
-        assert_eq!(layout.start_changes(false), []);
-        assert_eq!(layout.start_changes(true).len(), 2);
-        assert_eq!(layout.start_changes(true), []);
+        assert_eq!(layout.start_replica_changes(false), []);
+        assert_eq!(layout.start_replica_changes(true).len(), 2);
+        assert_eq!(layout.start_replica_changes(true), []);
     }
 
     #[test]
-    fn zones_take_precedence_over_load_and_least_useful_surplus_replicas_are_removed() {
+    fn zone_spread_precedes_load_and_surplus_replicas_leave_drained_nodes() {
         let mut layout = initial_layout(&["a", "a", "b"], &[1; 6], 3);
         add_node(&mut layout, 4, "c");
-        let spread_out = layout_after(&layout, &layout.clone().plan_all_changes());
+        let spread_out = layout_after_changes(&layout, &layout.clone().plan_all_changes());
         for replicas in spread_out.shards.values() {
             assert!(
                 replicas.nodes.contains(&NodeId(3)) && replicas.nodes.contains(&NodeId(4)),
@@ -672,7 +677,7 @@ mod tests {
 
         layout.replication_factor = 1;
         layout.nodes.get_mut(&NodeId(3)).unwrap().1 = NodeCapacity::Drained;
-        let unreplicated = layout_after(&layout, &layout.clone().plan_all_changes());
+        let unreplicated = layout_after_changes(&layout, &layout.clone().plan_all_changes());
         assert!(
             unreplicated
                 .shards
@@ -684,20 +689,20 @@ mod tests {
 
     const SIX_NODES_IN_THREE_ZONES: [&str; 6] = ["a", "b", "c", "a", "b", "c"];
 
-    fn set_capacity(layout: &mut Layout, node: u64, capacity: NodeCapacity) {
+    fn set_node_capacity(layout: &mut Layout, node: u64, capacity: NodeCapacity) {
         layout.nodes.get_mut(&NodeId(node)).unwrap().1 = capacity;
     }
 
-    /// Returns `layout` with 100 bytes per shard, and with this disk capacity and size limit on
-    /// every node.
-    fn with_sizes(layout: &Layout, capacity: u64, limit: Option<u64>) -> Layout {
+    /// Returns a copy of `layout` with 100 bytes per shard, and with the disk capacity `capacity`
+    /// and the size limit `limit` on every node.
+    fn layout_with_sizes(layout: &Layout, capacity: u64, limit: Option<u64>) -> Layout {
         let empty = NodeSpace { used: 0, capacity, limit, headroom: HEADROOM };
         let mut space = Space {
             nodes: layout.nodes.keys().map(|node| (*node, empty)).collect(),
             shards: layout.shards.keys().map(|shard| (*shard, 100)).collect(),
         };
         for (shard, replicas) in &layout.shards {
-            replicas.nodes.iter().for_each(|node| space.reserve(*shard, *node));
+            replicas.nodes.iter().for_each(|node| space.reserve_replica_space(*shard, *node));
         }
         space.reduce_headroom_to_fullest_node();
         Layout { space: Some(space), ..layout.clone() }
@@ -707,12 +712,13 @@ mod tests {
     fn a_move_waits_for_a_busy_or_closed_node_in_its_zone() {
         for capacity in [NodeCapacity::Drained, NodeCapacity::Lost] {
             let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 24], 3);
-            set_capacity(&mut layout, 1, capacity);
-            set_capacity(&mut layout, 4, NodeCapacity::Closed);
-            assert_eq!(layout.start_changes(false), []);
+            set_node_capacity(&mut layout, 1, capacity);
+            set_node_capacity(&mut layout, 4, NodeCapacity::Closed);
+            assert_eq!(layout.start_replica_changes(false), []);
 
-            set_capacity(&mut layout, 4, NodeCapacity::Open);
-            let targets: Vec<_> = layout.start_changes(false).iter().map(|change| change.to).collect();
+            set_node_capacity(&mut layout, 4, NodeCapacity::Open);
+            let targets: Vec<_> =
+                layout.start_replica_changes(false).iter().map(|change| change.to).collect();
             assert_eq!(targets, [Some(NodeId(4)); 2]);
             assert_eq!(layout.shards_waiting_for_space(), []);
             assert_eq!(layout.shards_with_quorum_in_one_zone(), []);
@@ -721,16 +727,16 @@ mod tests {
 
     #[test]
     fn repair_counts_moves_in_flight_and_keeps_headroom() {
-        // Each node has 400 bytes.
+        // Each node holds four replicas of 100 bytes, so it starts with 400 bytes in use.
         let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
-        set_capacity(&mut layout, 3, NodeCapacity::Lost);
-        set_capacity(&mut layout, 6, NodeCapacity::Lost);
+        set_node_capacity(&mut layout, 3, NodeCapacity::Lost);
+        set_node_capacity(&mut layout, 6, NodeCapacity::Lost);
 
         for (capacity, limit, moves) in
             [(9000, Some(500), 0), (9000, Some(600), 4), (520, None, 0), (600, None, 4), (9000, None, 8)]
         {
-            let mut layout = with_sizes(&layout, capacity, limit);
-            assert_eq!(layout.start_changes(true).len(), moves, "{capacity} {limit:?}");
+            let mut layout = layout_with_sizes(&layout, capacity, limit);
+            assert_eq!(layout.start_replica_changes(true).len(), moves, "{capacity} {limit:?}");
             assert_eq!(layout.shards_waiting_for_space().len(), 8 - moves);
             assert_eq!(layout.shards_with_quorum_in_one_zone().len(), moves);
         }
@@ -739,33 +745,33 @@ mod tests {
     #[test]
     fn unknown_sizes_count_as_no_space() {
         let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
-        set_capacity(&mut layout, 1, NodeCapacity::Lost);
-        let Space { nodes, shards } = with_sizes(&layout, 9000, None).space.unwrap();
+        set_node_capacity(&mut layout, 1, NodeCapacity::Lost);
+        let Space { nodes, shards } = layout_with_sizes(&layout, 9000, None).space.unwrap();
 
         for space in [Space { nodes, ..Space::default() }, Space { shards, ..Space::default() }] {
             layout.space = Some(space);
-            assert_eq!(layout.start_changes(true), []);
+            assert_eq!(layout.start_replica_changes(true), []);
             assert_eq!(layout.shards_waiting_for_space().len(), 4);
         }
     }
 
     #[test]
-    fn a_cluster_at_its_limit_fills_an_empty_node() {
+    fn replicas_move_to_an_empty_node_even_at_the_size_limit() {
         let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 8], 3);
         add_node(&mut layout, 4, "a");
-        assert_eq!(with_sizes(&layout, 1000, Some(801)).plan_all_changes().len(), 4);
+        assert_eq!(layout_with_sizes(&layout, 1000, Some(801)).plan_all_changes().len(), 4);
 
-        set_capacity(&mut layout, 1, NodeCapacity::Drained);
-        assert_eq!(with_sizes(&layout, 1000, Some(801)).plan_all_changes().len(), 8);
+        set_node_capacity(&mut layout, 1, NodeCapacity::Drained);
+        assert_eq!(layout_with_sizes(&layout, 1000, Some(801)).plan_all_changes().len(), 8);
     }
 
     #[test]
     fn a_higher_replication_factor_waits_for_space() {
         let layout =
             Layout { replication_factor: 3, ..initial_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 6], 1) };
-        assert_eq!(with_sizes(&layout, 9000, None).add_missing_replicas().len(), 12);
+        assert_eq!(layout_with_sizes(&layout, 9000, None).add_missing_replicas().len(), 12);
 
-        let mut layout = with_sizes(&layout, 9000, Some(500));
+        let mut layout = layout_with_sizes(&layout, 9000, Some(500));
         assert_eq!(layout.add_missing_replicas().len(), 6);
         assert_eq!(layout.shards_waiting_for_space().len(), 3);
     }

@@ -12,7 +12,7 @@
 //! `a / b` and all series that become the same when their names are dropped. A change here is a new placement
 //! scheme ([`crate::shard_map::SCHEME`]).
 
-use model::labels::push_pair;
+use model::labels::push_label_pair;
 use model::{Labels, METRIC_NAME, TenantId};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
@@ -37,27 +37,28 @@ mod domain {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SourceKey(pub u128);
 
-/// The placement key and the source of one series.
+/// The placement key and the source key of one series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The placement key, as passed to [`crate::ShardMap::route`].
+    /// The placement key, as passed to [`crate::ShardMap::route_sample`].
     pub key: u64,
-    /// The source of the series.
+    /// The key of the source that the series belongs to, which is usually its scrape target.
     pub source: SourceKey,
 }
 
-/// Returns the placement key of the series `labels` of `tenant`.
+/// Returns the placement key, which selects the shard, of the series with `labels` in `tenant`.
 pub fn placement_key(tenant: &TenantId, labels: &Labels) -> u64 {
-    place_series(tenant, labels).key
+    compute_series_placement(tenant, labels).key
 }
 
-/// Returns the source of the series `labels` of `tenant`.
+/// Returns the key of the source (usually a scrape target) that the series with `labels` in
+/// `tenant` belongs to.
 pub fn source_key(tenant: &TenantId, labels: &Labels) -> SourceKey {
-    place_series(tenant, labels).source
+    compute_series_placement(tenant, labels).source
 }
 
 /// Computes the placement key and the source of a series in one pass.
-pub fn place_series(tenant: &TenantId, labels: &Labels) -> Placement {
+pub fn compute_series_placement(tenant: &TenantId, labels: &Labels) -> Placement {
     let mut job = "";
     let mut instance = "";
     let mut rest = Vec::with_capacity(labels.as_bytes().len() + 16);
@@ -67,60 +68,60 @@ pub fn place_series(tenant: &TenantId, labels: &Labels) -> Placement {
             "job" => job = value,
             "instance" => instance = value,
             METRIC_NAME | "__type__" | "__unit__" | "le" | "quantile" => {}
-            _ => push_pair(&mut rest, name, value),
+            _ => push_label_pair(&mut rest, name, value),
         }
     }
 
     if instance.is_empty() {
-        let key = whole_series_key(tenant, job, &rest[1..]);
-        return Placement { key, source: source_without_instance(tenant, job, key) };
+        let key = placement_key_without_instance(tenant, job, &rest[1..]);
+        return Placement { key, source: source_key_without_instance(tenant, job, key) };
     }
 
     let target = target_hash(tenant, job, instance);
     let low = xxh3_64(&rest) >> (64 - LOW_BITS);
-    Placement { key: high_bits(target) | low, source: SourceKey(target) }
+    Placement { key: target_key_prefix(target) | low, source: SourceKey(target) }
 }
 
 /// Returns the first and last placement key that series of the target (tenant, `job`, `instance`)
 /// can have. `instance` must not be empty; `job` is empty for series without that label.
 pub fn target_key_range(tenant: &TenantId, job: &str, instance: &str) -> (u64, u64) {
-    let first = high_bits(target_hash(tenant, job, instance));
+    let first = target_key_prefix(target_hash(tenant, job, instance));
     (first, first | ((1 << LOW_BITS) - 1))
 }
 
 /// Returns the key by which the metadata of the metric family `family` is routed.
 pub fn family_key(tenant: &TenantId, family: &str) -> u64 {
     let mut bytes = vec![domain::FAMILY];
-    push_pair(&mut bytes, tenant.as_str(), family);
+    push_label_pair(&mut bytes, tenant.as_str(), family);
     xxh3_64(&bytes)
 }
 
-fn high_bits(target: u128) -> u64 {
+fn target_key_prefix(target: u128) -> u64 {
     ((target >> 64) as u64) >> LOW_BITS << LOW_BITS
 }
 
 fn target_hash(tenant: &TenantId, job: &str, instance: &str) -> u128 {
     let mut bytes = Vec::with_capacity(8 + tenant.as_str().len() + job.len() + instance.len());
     bytes.push(domain::TARGET);
-    push_pair(&mut bytes, tenant.as_str(), job);
-    push_pair(&mut bytes, instance, "");
+    push_label_pair(&mut bytes, tenant.as_str(), job);
+    push_label_pair(&mut bytes, instance, "");
     xxh3_128(&bytes)
 }
 
 /// Returns the placement key of a series without `instance`. `rest` holds the encoded label pairs
 /// other than `job` and the excluded labels.
-fn whole_series_key(tenant: &TenantId, job: &str, rest: &[u8]) -> u64 {
+fn placement_key_without_instance(tenant: &TenantId, job: &str, rest: &[u8]) -> u64 {
     let mut bytes = Vec::with_capacity(8 + tenant.as_str().len() + job.len() + rest.len());
     bytes.push(domain::WHOLE_SERIES);
-    push_pair(&mut bytes, tenant.as_str(), job);
+    push_label_pair(&mut bytes, tenant.as_str(), job);
     bytes.extend_from_slice(rest);
     xxh3_64(&bytes)
 }
 
-fn source_without_instance(tenant: &TenantId, job: &str, key: u64) -> SourceKey {
+fn source_key_without_instance(tenant: &TenantId, job: &str, key: u64) -> SourceKey {
     let top = (key >> 56) as u8;
     let mut bytes = vec![domain::SOURCE_WITHOUT_INSTANCE, top];
-    push_pair(&mut bytes, tenant.as_str(), job);
+    push_label_pair(&mut bytes, tenant.as_str(), job);
     let hash = xxh3_128(&bytes);
     SourceKey(hash >> 8 | u128::from(top) << 120)
 }
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn tenant(name: &str) -> TenantId {
+    fn tenant_id(name: &str) -> TenantId {
         TenantId::new(name).unwrap()
     }
 
@@ -140,16 +141,17 @@ mod tests {
             .unwrap()
     }
 
-    fn key_of_labels(text: &str) -> u64 {
+    fn placement_key_of_labels(text: &str) -> u64 {
         placement_key(&TenantId::anonymous(), &parse_labels(text))
     }
 
-    /// Do not change these values: already stored data would be looked up in the wrong shard or
-    /// source.
+    /// Do not change these golden hashes: already stored data would be looked up in the wrong shard
+    /// or source.
     #[test]
     fn hashes_match_golden_values() {
         let check = |tenant_name: &str, text: &str, expected: &str| {
-            let Placement { key, source } = place_series(&tenant(tenant_name), &parse_labels(text));
+            let Placement { key, source } =
+                compute_series_placement(&tenant_id(tenant_name), &parse_labels(text));
             assert_eq!(format!("{key:016x} {:032x}", source.0), expected, "{tenant_name} {text}");
         };
         check("anonymous", "", "affdc09c28bebfb5 af35254704bd1a9e491fa00c4f95fa18");
@@ -179,17 +181,23 @@ mod tests {
             "b50d050b955a2db9 b57590c9304eb42db15b1d1e5ac6bf29",
         );
         check("anonymous", "__name__=x,zone=eu", "5725cf49c837991f 5722cf381f094ca411b65167ea2c26e6");
-        assert_eq!(format!("{:016x}", family_key(&tenant("anonymous"), "up")), "ce4d318bd12d62c6");
+        assert_eq!(format!("{:016x}", family_key(&tenant_id("anonymous"), "up")), "ce4d318bd12d62c6");
     }
 
     #[test]
     fn series_of_a_target_have_adjacent_keys_and_share_a_source() {
-        let a = place_series(&TenantId::anonymous(), &parse_labels("__name__=up,instance=a:80,job=api"));
-        let b = place_series(
+        let a = compute_series_placement(
+            &TenantId::anonymous(),
+            &parse_labels("__name__=up,instance=a:80,job=api"),
+        );
+        let b = compute_series_placement(
             &TenantId::anonymous(),
             &parse_labels("__name__=x,instance=a:80,job=api,code=500,path=/"),
         );
-        let c = place_series(&TenantId::anonymous(), &parse_labels("__name__=up,instance=b:80,job=api"));
+        let c = compute_series_placement(
+            &TenantId::anonymous(),
+            &parse_labels("__name__=up,instance=b:80,job=api"),
+        );
 
         assert_eq!(a.key >> LOW_BITS, b.key >> LOW_BITS);
         assert_ne!(a.key, b.key);
@@ -208,22 +216,26 @@ mod tests {
     #[test]
     fn buckets_quantiles_and_both_sides_of_a_ratio_share_a_key() {
         for target in ["instance=a:80,job=api,", "job=api,", ""] {
-            let bucket = key_of_labels(&format!("{target}__name__=h_bucket,le=0.5,code=200"));
-            assert_eq!(bucket, key_of_labels(&format!("{target}__name__=h_bucket,le=+Inf,code=200")));
-            assert_eq!(bucket, key_of_labels(&format!("{target}__name__=h_sum,code=200")));
-            assert_eq!(bucket, key_of_labels(&format!("{target}__name__=s,quantile=0.9,code=200")));
+            let bucket = placement_key_of_labels(&format!("{target}__name__=h_bucket,le=0.5,code=200"));
             assert_eq!(
                 bucket,
-                key_of_labels(&format!("{target}__name__=g,__type__=gauge,__unit__=s,code=200"))
+                placement_key_of_labels(&format!("{target}__name__=h_bucket,le=+Inf,code=200"))
             );
-            assert_ne!(bucket, key_of_labels(&format!("{target}__name__=h_sum,code=500")));
+            assert_eq!(bucket, placement_key_of_labels(&format!("{target}__name__=h_sum,code=200")));
+            assert_eq!(bucket, placement_key_of_labels(&format!("{target}__name__=s,quantile=0.9,code=200")));
+            assert_eq!(
+                bucket,
+                placement_key_of_labels(&format!("{target}__name__=g,__type__=gauge,__unit__=s,code=200"))
+            );
+            assert_ne!(bucket, placement_key_of_labels(&format!("{target}__name__=h_sum,code=500")));
         }
     }
 
     #[test]
     fn tenant_job_and_instance_are_delimited_in_the_hash() {
-        let placement =
-            |tenant_name: &str, text: &str| place_series(&tenant(tenant_name), &parse_labels(text));
+        let placement = |tenant_name: &str, text: &str| {
+            compute_series_placement(&tenant_id(tenant_name), &parse_labels(text))
+        };
         assert_ne!(placement("ab", "job=c,instance=d"), placement("a", "job=bc,instance=d"));
         assert_ne!(placement("a", "job=cd,instance=d"), placement("a", "job=c,instance=dd"));
         assert_ne!(placement("a", "job=cd").key, placement("a", "job=c,d=d").key);
@@ -231,18 +243,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_of_sources_follows_order_of_keys(
-            a in "[a-c]{0,2}", b in "[a-c]{0,2}", zone in "[a-z]{1,3}", other in "[a-z]{1,3}", with in any::<bool>(),
+        fn source_keys_sort_like_placement_keys(
+            a in "[a-c]{0,2}", b in "[a-c]{0,2}", zone in "[a-z]{1,3}", other in "[a-z]{1,3}", has_instance in any::<bool>(),
         ) {
-            let make = |job: &str, zone: &str| {
-                let instance = if with { zone } else { "" };
+            let build_labels = |job: &str, zone: &str| {
+                let instance = if has_instance { zone } else { "" };
                 Labels::from_pairs([("job", job), ("instance", instance), ("zone", zone), ("__name__", "x")]).unwrap()
             };
-            let x = make(&a, &zone);
-            let y = make(&b, &other);
-            let x = place_series(&TenantId::anonymous(), &x);
-            let y = place_series(&TenantId::anonymous(), &y);
-            let shift = if with { LOW_BITS } else { 56 };
+            let x = build_labels(&a, &zone);
+            let y = build_labels(&b, &other);
+            let x = compute_series_placement(&TenantId::anonymous(), &x);
+            let y = compute_series_placement(&TenantId::anonymous(), &y);
+            let shift = if has_instance { LOW_BITS } else { 56 };
             prop_assert_eq!(x.key >> shift, (x.source.0 >> 64) as u64 >> shift);
             if x.key >> shift < y.key >> shift {
                 prop_assert!(x.source < y.source);

@@ -12,12 +12,12 @@ use model::{NodeId, ShardId};
 pub struct Site {
     /// The id of the node.
     pub node: NodeId,
-    /// The zone of the node. A node with an empty zone counts as a separate zone.
+    /// The zone of the node. A node whose zone is empty counts as being alone in its own zone.
     pub zone: String,
 }
 
 impl Site {
-    /// Whether both sites are in the same failure domain.
+    /// Whether both nodes are in the same zone. A node without a zone shares it only with itself.
     pub(crate) fn is_in_same_zone(&self, other: &Self) -> bool {
         if self.zone.is_empty() { self.node == other.node } else { self.zone == other.zone }
     }
@@ -32,7 +32,7 @@ impl Site {
 ///
 /// `placed` holds the existing replicas and must list every shard. Zones without a replica of the
 /// shard are preferred, then nodes with the fewest replicas, then the lowest node id.
-pub fn missing_replicas(
+pub fn place_missing_replicas(
     sites: &[Site],
     placed: &BTreeMap<ShardId, Vec<NodeId>>,
     factor: usize,
@@ -66,7 +66,7 @@ pub fn missing_replicas(
 
 /// Returns the number of voters in a meta group of `nodes` nodes. It is odd, because an even number
 /// tolerates no more failures than the odd number below it.
-fn voter_count(nodes: usize) -> usize {
+fn meta_voter_count(nodes: usize) -> usize {
     match nodes {
         0 => 0,
         1 | 2 => 1,
@@ -80,7 +80,7 @@ fn voter_count(nodes: usize) -> usize {
 pub fn meta_voters(sites: &[Site], current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let mut voters: BTreeSet<NodeId> = BTreeSet::new();
     let mut zones: BTreeMap<(String, u64), usize> = BTreeMap::new();
-    while voters.len() < voter_count(sites.len()) {
+    while voters.len() < meta_voter_count(sites.len()) {
         let candidates = sites.iter().filter(|site| !voters.contains(&site.node));
         let best = candidates.min_by_key(|site| {
             let in_zone = zones.get(&site.zone_key()).copied().unwrap_or(0);
@@ -116,7 +116,7 @@ pub fn next_leadership_transfer(
 mod tests {
     use super::*;
 
-    fn sites(zones: &[&str]) -> Vec<Site> {
+    fn sites_in_zones(zones: &[&str]) -> Vec<Site> {
         (1..).zip(zones).map(|(node, zone)| Site { node: NodeId(node), zone: (*zone).to_owned() }).collect()
     }
 
@@ -126,8 +126,8 @@ mod tests {
 
     #[test]
     fn replicas_are_spread_over_zones_first_and_evenly() {
-        let sites = sites(&["a", "a", "b", "c", ""]);
-        let missing = missing_replicas(&sites, &unplaced_shards(10), 3);
+        let sites = sites_in_zones(&["a", "a", "b", "c", ""]);
+        let missing = place_missing_replicas(&sites, &unplaced_shards(10), 3);
         assert_eq!(missing.len(), 30);
 
         let mut by_shard: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
@@ -138,35 +138,43 @@ mod tests {
         }
 
         for nodes in by_shard.values() {
-            assert!(!(nodes.contains(&NodeId(1)) && nodes.contains(&NodeId(2))), "two of zone a: {nodes:?}");
+            assert!(
+                !(nodes.contains(&NodeId(1)) && nodes.contains(&NodeId(2))),
+                "two replicas in zone a: {nodes:?}"
+            );
         }
         assert!(by_node.values().all(|count| (3..=8).contains(count)), "{by_node:?}");
-        assert!(missing_replicas(&sites, &by_shard, 3).is_empty(), "existing replicas are kept");
+        assert!(place_missing_replicas(&sites, &by_shard, 3).is_empty(), "existing replicas are kept");
     }
 
     #[test]
     fn new_nodes_get_missing_replicas_up_to_one_per_node() {
         let placed: BTreeMap<_, _> = (1..=8).map(|shard| (ShardId(shard), vec![NodeId(1)])).collect();
-        let missing = missing_replicas(&sites(&["", "", ""]), &placed, 3);
+        let missing = place_missing_replicas(&sites_in_zones(&["", "", ""]), &placed, 3);
         assert_eq!(missing.len(), 16);
         assert!(missing.iter().all(|(_, node)| *node != NodeId(1)));
-        assert_eq!(missing_replicas(&sites(&["", ""]), &placed, 3).len(), 8);
+        assert_eq!(place_missing_replicas(&sites_in_zones(&["", ""]), &placed, 3).len(), 8);
     }
 
     #[test]
-    fn meta_voters_are_odd_spread_and_sticky() {
+    fn meta_voters_are_odd_in_number_spread_over_zones_and_kept_if_possible() {
         let none = BTreeSet::new();
-        assert_eq!(meta_voters(&sites(&[""]), &none).len(), 1);
-        assert_eq!(meta_voters(&sites(&["", ""]), &BTreeSet::from([NodeId(2)])), BTreeSet::from([NodeId(2)]));
-        let spread = meta_voters(&sites(&["a", "a", "b", "c"]), &none);
+        assert_eq!(meta_voters(&sites_in_zones(&[""]), &none).len(), 1);
+        assert_eq!(
+            meta_voters(&sites_in_zones(&["", ""]), &BTreeSet::from([NodeId(2)])),
+            BTreeSet::from([NodeId(2)])
+        );
+
+        let spread = meta_voters(&sites_in_zones(&["a", "a", "b", "c"]), &none);
         assert_eq!(spread, BTreeSet::from([NodeId(1), NodeId(3), NodeId(4)]));
         let current = BTreeSet::from([NodeId(2), NodeId(3), NodeId(4)]);
-        assert_eq!(meta_voters(&sites(&["a", "a", "b", "c"]), &current), current);
-        assert_eq!(meta_voters(&sites(&["a"; 7]), &none).len(), 5);
+        assert_eq!(meta_voters(&sites_in_zones(&["a", "a", "b", "c"]), &current), current);
+
+        assert_eq!(meta_voters(&sites_in_zones(&["a"; 7]), &none).len(), 5);
     }
 
     #[test]
-    fn transfers_end_in_balance() {
+    fn leadership_transfers_converge_to_an_even_distribution() {
         // Each shard has replicas on three of five nodes. Initially the node with the lowest id
         // leads.
         let replicas = |shard: u64| [0, 1, 3].map(|step| NodeId((shard + step) % 5 + 1));
@@ -188,7 +196,7 @@ mod tests {
         while let Some((shard, node)) = (1..=5).find_map(|from| next(&leaders, NodeId(from))) {
             leaders.insert(shard.0.into(), node);
             moves += 1;
-            assert!(moves <= 16, "does not settle");
+            assert!(moves <= 16, "leadership transfers do not converge");
         }
 
         assert!(load(&leaders).values().all(|led| (3..=4).contains(led)), "{leaders:?}");

@@ -13,11 +13,11 @@ use crate::placement::target_key_range;
 /// [`crate::placement`].
 pub const SCHEME: u32 = 1;
 
-/// The length of a partition in milliseconds.
+/// The length of a time partition, one UTC day, in milliseconds.
 pub const DAY_MS: i64 = 86_400_000;
 
 /// Returns the partition (days since 1970-01-01 UTC) that contains a timestamp in milliseconds.
-pub fn day_of(timestamp: i64) -> i64 {
+pub fn day_of_timestamp(timestamp: i64) -> i64 {
     timestamp.div_euclid(DAY_MS)
 }
 
@@ -26,11 +26,12 @@ pub fn day_of(timestamp: i64) -> i64 {
 pub struct KeyRange {
     /// The first placement key of the range.
     pub first: u64,
-    /// The shard that holds the range.
+    /// The shard that holds the placement keys of this range.
     pub shard: ShardId,
 }
 
-/// The division of keys into shards that applies from one day until the next version's first day.
+/// One version of the shard map: the division of placement keys into shards that applies from one
+/// day until the next version's first day.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapVersion {
     valid_from_day: i64,
@@ -38,29 +39,31 @@ pub struct MapVersion {
 }
 
 impl MapVersion {
-    /// Creates a version without validating it; [`ShardMap::new`] does that. `valid_from_day` is
-    /// `i64::MIN` for the first version of a map.
+    /// Creates a shard map version without validating it; [`ShardMap::new`] does that.
+    /// `valid_from_day` is `i64::MIN` for the first version of a map.
     pub fn new(valid_from_day: i64, ranges: Vec<KeyRange>) -> Self {
         Self { valid_from_day, ranges }
     }
 
-    /// The first day to which this version applies. `i64::MIN` means no lower bound.
+    /// Returns the first day to which this shard map version applies. `i64::MIN` means no lower
+    /// bound.
     pub fn valid_from_day(&self) -> i64 {
         self.valid_from_day
     }
 
-    /// The key ranges in ascending order. The first one starts at key 0.
+    /// Returns this version's placement key ranges in ascending order. The first one starts at key
+    /// 0.
     pub fn ranges(&self) -> &[KeyRange] {
         &self.ranges
     }
 
-    /// The first timestamp to which this version applies, in milliseconds.
+    /// Returns the first sample timestamp to which this shard map version applies, in milliseconds.
     pub fn first_timestamp(&self) -> i64 {
         self.valid_from_day.saturating_mul(DAY_MS)
     }
 
-    /// Returns the shard that holds `key`.
-    pub fn shard_of(&self, key: u64) -> ShardId {
+    /// Returns the shard that holds the placement key `key` in this version of the map.
+    pub fn shard_for_key(&self, key: u64) -> ShardId {
         self.ranges[self.range_index(key)].shard
     }
 
@@ -115,24 +118,24 @@ impl ShardMap {
 
     /// Creates the first map of a cluster: `n_shards` equal ranges (at least one) for shards 1 to
     /// `n_shards`, at epoch 1. Shard id 0 is never used for data.
-    pub fn initial(n_shards: u32) -> Self {
+    pub fn new_initial(n_shards: u32) -> Self {
         let n = n_shards.max(1);
         let first_key = |i: u32| ((u128::from(i) << 64) / u128::from(n)) as u64;
         let ranges = (0..n).map(|i| KeyRange { first: first_key(i), shard: ShardId(i + 1) }).collect();
         Self { epoch: Epoch(1), scheme: SCHEME, versions: vec![MapVersion::new(i64::MIN, ranges)] }
     }
 
-    /// The epoch, which increases with every change of the map.
+    /// Returns the epoch of the shard map, which increases with every change of the map.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The placement scheme with which the keys were computed.
+    /// Returns the version of the mapping from labels to placement keys that this shard map uses.
     pub fn scheme(&self) -> u32 {
         self.scheme
     }
 
-    /// The versions in ascending order of time. There is at least one.
+    /// Returns the versions of the shard map in ascending order of time. There is at least one.
     pub fn versions(&self) -> &[MapVersion] {
         &self.versions
     }
@@ -141,7 +144,7 @@ impl ShardMap {
     /// the time range in which it applies. Callers can reuse the result for all samples in that
     /// range.
     pub fn version_at(&self, timestamp: i64) -> (usize, TimeRange) {
-        let day = day_of(timestamp);
+        let day = day_of_timestamp(timestamp);
         let next = self.versions.partition_point(|version| version.valid_from_day <= day);
         let until = self.versions.get(next).map_or(i64::MAX, |version| version.first_timestamp() - 1);
         let after = if next <= 1 { i64::MIN } else { self.versions[next - 1].first_timestamp() - 1 };
@@ -149,8 +152,8 @@ impl ShardMap {
     }
 
     /// Returns the shard that holds `key` at sample time `timestamp`.
-    pub fn route(&self, key: u64, timestamp: i64) -> ShardId {
-        self.versions[self.version_at(timestamp).0].shard_of(key)
+    pub fn route_sample(&self, key: u64, timestamp: i64) -> ShardId {
+        self.versions[self.version_at(timestamp).0].shard_for_key(key)
     }
 
     /// Returns the shards that may hold samples in `range`, sorted and deduplicated.
@@ -210,35 +213,36 @@ mod tests {
     use model::Labels;
     use proptest::prelude::*;
 
-    fn key_ranges(list: &[(u64, u32)]) -> Vec<KeyRange> {
+    fn build_key_ranges(list: &[(u64, u32)]) -> Vec<KeyRange> {
         list.iter().map(|(first, shard)| KeyRange { first: *first, shard: ShardId(*shard) }).collect()
     }
 
-    fn build_map(versions: &[(i64, &[(u64, u32)])]) -> Result<ShardMap, TopologyError> {
-        let versions = versions.iter().map(|(day, list)| MapVersion::new(*day, key_ranges(list))).collect();
+    fn build_shard_map(versions: &[(i64, &[(u64, u32)])]) -> Result<ShardMap, TopologyError> {
+        let versions =
+            versions.iter().map(|(day, list)| MapVersion::new(*day, build_key_ranges(list))).collect();
         ShardMap::new(Epoch(3), SCHEME, versions)
     }
 
     #[test]
     fn initial_maps_cover_all_keys_evenly() {
-        let map = ShardMap::initial(8);
+        let map = ShardMap::new_initial(8);
         assert_eq!(map.all_shards(), (1..=8).map(ShardId).collect::<Vec<_>>());
-        assert_eq!(map.route(0, 0), ShardId(1));
-        assert_eq!(map.route(u64::MAX, i64::MIN), ShardId(8));
-        assert_eq!(map.route(1 << 61, i64::MAX), ShardId(2));
-        assert_eq!(map.route((1 << 61) - 1, -1), ShardId(1));
-        assert_eq!(ShardMap::initial(0), ShardMap::initial(1));
+        assert_eq!(map.route_sample(0, 0), ShardId(1));
+        assert_eq!(map.route_sample(u64::MAX, i64::MIN), ShardId(8));
+        assert_eq!(map.route_sample(1 << 61, i64::MAX), ShardId(2));
+        assert_eq!(map.route_sample((1 << 61) - 1, -1), ShardId(1));
+        assert_eq!(ShardMap::new_initial(0), ShardMap::new_initial(1));
         let rebuilt = ShardMap::new(map.epoch(), map.scheme(), map.versions().to_vec());
         assert_eq!(rebuilt.as_ref(), Ok(&map));
     }
 
     #[test]
     fn later_version_applies_only_from_its_first_day() {
-        let map =
-            build_map(&[(i64::MIN, &[(0, 1)]), (10, &[(0, 1), (1 << 63, 2)]), (20, &[(0, 3)])]).unwrap();
+        let map = build_shard_map(&[(i64::MIN, &[(0, 1)]), (10, &[(0, 1), (1 << 63, 2)]), (20, &[(0, 3)])])
+            .unwrap();
         let high = u64::MAX;
         let check = |timestamp: i64, shard: u32| {
-            assert_eq!(map.route(high, timestamp), ShardId(shard), "{timestamp}")
+            assert_eq!(map.route_sample(high, timestamp), ShardId(shard), "{timestamp}")
         };
         check(i64::MIN, 1);
         check(10 * DAY_MS - 1, 1);
@@ -259,14 +263,14 @@ mod tests {
 
     #[test]
     fn job_and_instance_matchers_select_a_single_shard() {
-        let map = ShardMap::initial(8);
+        let map = ShardMap::new_initial(8);
         let tenant = TenantId::anonymous();
         let both =
             [Matcher::equal("job", "api"), Matcher::equal("instance", "a:80"), Matcher::equal("x", "y")];
         let labels =
             Labels::from_pairs([("job", "api"), ("instance", "a:80"), ("x", "y"), ("__name__", "up")])
                 .unwrap();
-        let shard = map.route(placement_key(&tenant, &labels), 0);
+        let shard = map.route_sample(placement_key(&tenant, &labels), 0);
         assert_eq!(map.candidate_shards(&tenant, &both, TimeRange::ALL), [shard]);
         assert_eq!(map.candidate_shards(&tenant, &both[1..], TimeRange::ALL).len(), 8);
 
@@ -277,25 +281,28 @@ mod tests {
         let labels = Labels::from_pairs([("instance", "a:80"), ("__name__", "up")]).unwrap();
         assert_eq!(
             map.candidate_shards(&tenant, &without_job, TimeRange::ALL),
-            [map.route(placement_key(&tenant, &labels), 0)]
+            [map.route_sample(placement_key(&tenant, &labels), 0)]
         );
     }
 
     #[test]
     fn unordered_maps_are_rejected() {
-        assert_eq!(build_map(&[]), Err(TopologyError::VersionOrder(0)));
-        assert_eq!(build_map(&[(0, &[(0, 1)])]), Err(TopologyError::VersionOrder(0)));
+        assert_eq!(build_shard_map(&[]), Err(TopologyError::VersionOrder(0)));
+        assert_eq!(build_shard_map(&[(0, &[(0, 1)])]), Err(TopologyError::VersionOrder(0)));
         assert_eq!(
-            build_map(&[(i64::MIN, &[(0, 1)]), (i64::MIN, &[(0, 1)])]),
+            build_shard_map(&[(i64::MIN, &[(0, 1)]), (i64::MIN, &[(0, 1)])]),
             Err(TopologyError::VersionOrder(1))
         );
-        assert_eq!(build_map(&[(i64::MIN, &[])]), Err(TopologyError::RangeOrder { version: 0, range: 0 }));
         assert_eq!(
-            build_map(&[(i64::MIN, &[(1, 1)])]),
+            build_shard_map(&[(i64::MIN, &[])]),
             Err(TopologyError::RangeOrder { version: 0, range: 0 })
         );
         assert_eq!(
-            build_map(&[(i64::MIN, &[(0, 1), (0, 2)])]),
+            build_shard_map(&[(i64::MIN, &[(1, 1)])]),
+            Err(TopologyError::RangeOrder { version: 0, range: 0 })
+        );
+        assert_eq!(
+            build_shard_map(&[(i64::MIN, &[(0, 1), (0, 2)])]),
             Err(TopologyError::RangeOrder { version: 0, range: 1 })
         );
         assert_eq!(ShardMap::new(Epoch(1), 9, vec![]), Err(TopologyError::UnknownScheme(9)));
@@ -304,7 +311,7 @@ mod tests {
     proptest! {
         /// Compares routing with a linear scan through versions and ranges.
         #[test]
-        fn routing_agrees_with_a_scan(
+        fn routing_matches_a_linear_scan_of_the_map(
             days in proptest::collection::btree_set(-50i64..50, 0..4),
             cuts in proptest::collection::vec(proptest::collection::btree_set(1u64.., 0..5), 5),
             keys in proptest::collection::vec(any::<u64>(), 8),
@@ -322,9 +329,9 @@ mod tests {
             let map = ShardMap::new(Epoch(1), SCHEME, versions).unwrap();
 
             for (key, timestamp) in keys.iter().zip(&timestamps) {
-                let version = map.versions().iter().rfind(|v| v.valid_from_day() <= day_of(*timestamp)).unwrap();
+                let version = map.versions().iter().rfind(|v| v.valid_from_day() <= day_of_timestamp(*timestamp)).unwrap();
                 let expected = version.ranges().iter().rfind(|r| r.first <= *key).unwrap().shard;
-                prop_assert_eq!(map.route(*key, *timestamp), expected);
+                prop_assert_eq!(map.route_sample(*key, *timestamp), expected);
                 let (index, range) = map.version_at(*timestamp);
                 prop_assert_eq!(&map.versions()[index], version);
                 prop_assert!(range.contains(*timestamp) || *timestamp == i64::MIN);

@@ -12,8 +12,9 @@ use model::{NodeId, ShardId};
 /// compaction.
 pub const HEADROOM: f64 = 0.1;
 
-/// Returns the fraction of the size limit that moves leave unused for this retention (0 =
-/// unlimited). Only whole days expire, so the data grows by one day's worth before any is deleted.
+/// Returns the fraction of the size limit that replica moves leave unused, given the retention
+/// period `retention_ms` (0 = unlimited). Only whole days expire, so the data grows by one day's
+/// worth before any is deleted.
 pub fn headroom_for_retention(retention_ms: i64) -> f64 {
     const DAY_MS: f64 = 86_400_000.0;
     if retention_ms == 0 {
@@ -22,16 +23,16 @@ pub fn headroom_for_retention(retention_ms: i64) -> f64 {
     HEADROOM.max(DAY_MS / (DAY_MS.max(retention_ms as f64) + DAY_MS))
 }
 
-/// The space of one node, in bytes.
+/// The disk usage, capacity and size limit of one node, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct NodeSpace {
     /// The size of the node's replicas, including those that are arriving or leaving.
     pub used: u64,
     /// The amount of data that the node's disk can hold: its current data plus the free space.
     pub capacity: u64,
-    /// The node's size limit, if it has one.
+    /// The node's size limit (`retention-size`) in bytes, if it has one.
     pub limit: Option<u64>,
-    /// The fraction of the size limit that moves leave unused.
+    /// The fraction of the size limit that replica moves must leave unused.
     pub headroom: f64,
 }
 
@@ -49,7 +50,7 @@ impl NodeSpace {
 /// shard fits on no node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Space {
-    /// The space of each node.
+    /// The disk usage, capacity and size limit of each node.
     pub nodes: BTreeMap<NodeId, NodeSpace>,
     /// The size of one replica of each shard, in bytes.
     pub shards: BTreeMap<ShardId, u64>,
@@ -79,7 +80,7 @@ impl Space {
     /// Returns how many bytes a node with the size limit `limit` may take over from a lost node. In
     /// a cluster that is bounded by size, the estimates can exceed the limit. That is safe: a node
     /// that is no fuller than another deletes nothing that the other keeps.
-    pub fn replacement_limit(&self, limit: u64) -> u64 {
+    pub fn size_limit_for_replacement_node(&self, limit: u64) -> u64 {
         let scaled_usage = |space: &NodeSpace| {
             let scaled = (u128::from(space.used) * u128::from(limit)).checked_div(space.limit?.into())?;
             u64::try_from(scaled).ok()
@@ -87,13 +88,13 @@ impl Space {
         self.nodes.values().filter_map(scaled_usage).fold(limit, u64::max)
     }
 
-    pub(crate) fn reserve(&mut self, shard: ShardId, node: NodeId) {
+    pub(crate) fn reserve_replica_space(&mut self, shard: ShardId, node: NodeId) {
         if let Some((space, bytes)) = self.nodes.get_mut(&node).zip(self.shards.get(&shard)) {
             space.used = space.used.saturating_add(*bytes);
         }
     }
 
-    pub(crate) fn release(&mut self, shard: ShardId, node: NodeId) {
+    pub(crate) fn release_replica_space(&mut self, shard: ShardId, node: NodeId) {
         if let Some((space, bytes)) = self.nodes.get_mut(&node).zip(self.shards.get(&shard)) {
             space.used = space.used.saturating_sub(*bytes);
         }
@@ -111,15 +112,15 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_exceeds_its_limit_only_as_far_as_another_node_does() {
+    fn replacement_node_may_exceed_its_size_limit_only_as_much_as_another_node() {
         let with_node = |used, limit| {
             let node = NodeSpace { used, limit, ..NodeSpace::default() };
             Space { nodes: [(NodeId(1), node)].into(), ..Space::default() }
         };
 
-        assert_eq!(with_node(700, Some(1000)).replacement_limit(1000), 1000);
-        assert_eq!(with_node(1030, Some(1000)).replacement_limit(1000), 1030);
-        assert_eq!(with_node(1030, Some(1000)).replacement_limit(500), 515);
-        assert_eq!(with_node(1030, None).replacement_limit(500), 500);
+        assert_eq!(with_node(700, Some(1000)).size_limit_for_replacement_node(1000), 1000);
+        assert_eq!(with_node(1030, Some(1000)).size_limit_for_replacement_node(1000), 1030);
+        assert_eq!(with_node(1030, Some(1000)).size_limit_for_replacement_node(500), 515);
+        assert_eq!(with_node(1030, None).size_limit_for_replacement_node(500), 500);
     }
 }

@@ -1,6 +1,6 @@
-//! Mocks of Slack (port 8010) and PagerDuty (8011): they print one line per notification and respond as the
-//! services do, also to requests that those would reject. Used by `make demo`; nothing here is part of the
-//! product.
+//! Mocks of Slack (port 8010) and PagerDuty (8011). They print one line per notification and
+//! respond as the real services do, including rejecting invalid requests. Used by `make demo`;
+//! nothing here is part of the product.
 //!
 //! Usage: `example-receivers [PORT [PORT]]`. Port 0 picks a free port. The addresses are printed
 //! first, one per line.

@@ -1,5 +1,6 @@
-//! Input of an import: the files of a TSDB block, streamed remote read, and the importer's requests. Where a checksum would
-//! stop nearly every input, the input is also tried with a correct one.
+//! Fuzz targets for TSDB import: the files of a TSDB block, streamed remote read, and the
+//! importer's requests. Where a checksum would reject nearly every input, the input is also tried
+//! with a correct checksum.
 
 use formats::import::{self, Digest, Series};
 use formats::tsdb::{Index, Meta, Segment, SeriesEntry, Tombstones, decode_chunk};
@@ -21,7 +22,7 @@ fn encode_varint(value: usize) -> Vec<u8> {
 }
 
 /// Checks that decoded samples form a valid import request.
-fn check_samples(data: SeriesData) {
+fn check_samples_are_importable(data: SeriesData) {
     if data.timestamps.first() != Some(&i64::MIN) {
         let request = import::encode(&[Series { range: TimeRange::ALL, data }]);
         let decoded = import::decode(&request, &RequestLimits::default());
@@ -31,13 +32,14 @@ fn check_samples(data: SeriesData) {
 
 /// Fuzzes TSDB chunks. The input is read as a segment file of `chunks/`, and as an encoding byte
 /// followed by a chunk.
-pub(crate) fn fuzz_chunk(data: &[u8]) {
+pub(crate) fn fuzz_tsdb_chunk(data: &[u8]) {
     if let Ok(mut segment) = Segment::open(data) {
         let _ = segment.read_chunk(8, CHUNK_LIMIT, &|_| true, &mut SeriesData::default());
     }
 
     let Some((encoding, bytes)) = data.split_first() else { return };
-    // A float can be encoded in one bit, so large inputs keep only some of their samples.
+    // Keep only some of the samples of a large input: a float can be encoded in one bit, so the
+    // input can decode to very many.
     let keep = |timestamp: i64| data.len() < 1_000 || timestamp % 64 == 0;
     let mut direct = SeriesData::default();
     let mut framed = SeriesData::default();
@@ -49,13 +51,13 @@ pub(crate) fn fuzz_chunk(data: &[u8]) {
         .and_then(|mut segment| segment.read_chunk(8, CHUNK_LIMIT, &keep, &mut framed));
     assert_eq!((read.is_ok(), &framed.timestamps), (is_valid, &direct.timestamps));
     if is_valid {
-        check_samples(direct);
+        check_samples_are_importable(direct);
     }
 }
 
 /// Fuzzes the TSDB index. The input is read as an index file, and as a length byte, a symbol table
 /// and a series, which are wrapped into an index file.
-pub(crate) fn fuzz_index(data: &[u8]) {
+pub(crate) fn fuzz_tsdb_index(data: &[u8]) {
     check_index_file(data);
 
     let Some((symbols, series)) =
@@ -82,9 +84,9 @@ fn check_index_file(file: &[u8]) {
     while let Ok(true) = index.next_series(&mut position, &mut scanned) {
         assert!(index.read_series(scanned.id, &mut looked_up).is_ok());
         assert_eq!(scanned.chunks, looked_up.chunks);
-        index.reset_cache(0);
+        index.reset_symbol_cache(0);
         let uncached = index.resolve_labels(&scanned).ok();
-        index.reset_cache(1 << 20);
+        index.reset_symbol_cache(1 << 20);
         assert_eq!(index.resolve_labels(&looked_up).ok(), uncached);
     }
 }
@@ -111,12 +113,13 @@ pub(crate) fn fuzz_remote_read_frame(data: &[u8]) {
     {
         let Ok(Some((frame_series, length))) = remote_read::read_frame(bytes) else { continue };
         assert!(length <= bytes.len());
-        // A float can be encoded in one bit, so only a limited time range is kept.
+        // Decode only a limited time range: a float can be encoded in one bit, so a frame can hold
+        // very many samples.
         let range = TimeRange::closed(0, 10_000);
         frame_series
             .iter()
-            .filter_map(|series| series.decode(CHUNK_LIMIT, range).ok())
-            .for_each(check_samples);
+            .filter_map(|series| series.decode_samples(CHUNK_LIMIT, range).ok())
+            .for_each(check_samples_are_importable);
     }
 }
 
@@ -127,15 +130,15 @@ pub(crate) fn fuzz_import_request(data: &[u8]) {
     for series in &all_series {
         let count = series.data.timestamps.len() as u64;
         assert_eq!(Digest::from_samples(&series.data, series.range).samples, count);
-        assert_eq!(import::compare(series, &series.data).identical, count);
-        let comparison = import::compare(series, &all_series[0].data);
+        assert_eq!(import::compare_with_stored(series, &series.data).identical, count);
+        let comparison = import::compare_with_stored(series, &all_series[0].data);
         assert_eq!(
             comparison.identical + comparison.conflicting + comparison.covered + comparison.missing,
             count
         );
 
         let mut remaining = series.clone();
-        import::remove_stored(&mut remaining, &all_series[0].data);
+        import::remove_stored_samples(&mut remaining, &all_series[0].data);
         let mut batch = WriteBatch::new(TenantId::anonymous());
         import::push_to_batch(&mut batch, &remaining.data, remaining.range);
         assert_eq!(batch.samples.len() + batch.histograms.len(), remaining.data.timestamps.len());

@@ -39,7 +39,8 @@ pub(crate) fn fuzz_chunk_round_trip(data: &[u8]) {
     let mut integers: Vec<i64> = match mode % 3 {
         0 => rest.chunks_exact(8).map(to_i64).collect(),
         1 => rest.iter().map(|byte| i64::from(*byte)).collect(),
-        // Accumulated deltas, like timestamps and counters.
+        // Treat the bytes as deltas and sum them up, so that the integers resemble timestamps and
+        // counters.
         _ => rest
             .iter()
             .scan(1_700_000_000_000, |total, byte| {

@@ -5,14 +5,15 @@ use golang::{Budget, Functions, Limits, Mode, Signature, Templates, Time, Value}
 
 /// Checks that a valid YAML document round-trips through printing, and that every error has a
 /// position.
-pub(crate) fn yaml(data: &[u8]) {
+pub(crate) fn fuzz_yaml(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    assert!(text.starts_with(yaml::first_document(text).0));
+    assert!(text.starts_with(yaml::first_document_text(text).0));
     for version in [Version::V2, Version::V3] {
-        match yaml::parse_with_version(text, version).map(|node| node.to_flow()) {
+        match yaml::parse_with_version(text, version).map(|node| node.to_flow_yaml()) {
             Ok(flow) => match yaml::parse_with_version(&flow, version) {
-                Ok(reparsed) => assert_eq!(reparsed.to_flow(), flow, "{text:?}"),
-                // Null keys print as empty strings, and a key without `?` has a limited length.
+                Ok(reparsed) => assert_eq!(reparsed.to_flow_yaml(), flow, "{text:?}"),
+                // Reparsing may fail for two reasons: null keys print as empty strings, and a YAML
+                // key without `?` has a limited length.
                 Err(error) => assert!(flow.contains("\"\": ") || flow.len() > 1024, "{text:?}: {error}"),
             },
             Err(error) => assert!(error.line > 0 && error.column > 0, "{text:?}"),
@@ -23,19 +24,19 @@ pub(crate) fn yaml(data: &[u8]) {
 struct DateFunctions;
 
 impl Functions for DateFunctions {
-    fn signature(&self, name: &str) -> Option<Signature> {
-        (name == "toDate").then_some(Signature::fixed(&[golang::Param::Text; 2]))
+    fn function_signature(&self, name: &str) -> Option<Signature> {
+        (name == "toDate").then_some(Signature::with_fixed_params(&[golang::Param::Text; 2]))
     }
 
-    fn call(&self, _: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
+    fn call_function(&self, _: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
         let text = |i: usize| arguments[i].as_text().unwrap_or_default();
         Time::parse(text(0), text(1)).map(Value::Time)
     }
 }
 
-/// Checks that a template terminates within its limits, and that tracking its constants does not
-/// change its output.
-pub(crate) fn template(data: &[u8]) {
+/// Checks that a Go template terminates within its limits, and that tracking the `<` of its string
+/// constants (`Mode::Escaped`) does not change its output.
+pub(crate) fn fuzz_template(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let limits = Limits { steps: 20_000, output: 10_000 };
     let data = Value::any_map(
@@ -49,11 +50,12 @@ pub(crate) fn template(data: &[u8]) {
     );
 
     let [plain, html, tracked] = [Mode::Text, Mode::Html, Mode::Escaped(str::to_owned)].map(|mode| {
-        Templates::default().execute("t", text, &data, &DateFunctions, mode, &Budget::new(limits))
+        Templates::default().parse_and_execute("t", text, &data, &DateFunctions, mode, &Budget::new(limits))
     });
 
     assert!(plain.0.len() <= limits.output && html.0.len() <= limits.output);
-    // U+FDD0 is reserved for the tracking.
+    // Skip the comparison if the output has U+FDD0, which `Mode::Escaped` reserves to mark a `<`
+    // from a string constant.
     if plain.1.is_ok()
         && tracked.1.is_ok()
         && !plain.0.contains('\u{fdd0}')

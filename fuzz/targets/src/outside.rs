@@ -1,7 +1,7 @@
 //! Fuzz targets for external input: expositions, remote write and read, OTLP, compression and
 //! headers.
 
-use formats::otlp::{Context, OtlpEncoding, Settings, Strategy, translate};
+use formats::otlp::{Context, OtlpEncoding, Settings, Strategy, translate_otlp_request};
 use formats::protobuf::{self, HistogramOptions, Item, Value};
 use formats::text::custom::{ConvertedEntry, CustomBucketsParser};
 use formats::text::{Entry, Parser, TextFormat, decode_series_labels};
@@ -15,12 +15,12 @@ const LIMITS: RequestLimits = RequestLimits { max_bytes: 8 << 10 };
 const MAX_DECOMPRESSED: usize = 1 << 20;
 
 /// Fuzzes the Prometheus text format, with and without conversion of classic histograms.
-pub(crate) fn text(data: &[u8]) {
+pub(crate) fn fuzz_text_exposition(data: &[u8]) {
     check_exposition(data, TextFormat::Prometheus);
 }
 
 /// Fuzzes the OpenMetrics text format.
-pub(crate) fn openmetrics(data: &[u8]) {
+pub(crate) fn fuzz_openmetrics(data: &[u8]) {
     check_exposition(data, TextFormat::OpenMetrics);
 }
 
@@ -51,12 +51,12 @@ fn check_exposition(data: &[u8], format: TextFormat) {
 }
 
 /// Fuzzes delimited `MetricFamily` messages with every combination of histogram options.
-pub(crate) fn protobuf_scrape(data: &[u8]) {
+pub(crate) fn fuzz_protobuf_scrape(data: &[u8]) {
     let mut builder = LabelsBuilder::new();
     for bits in 0..8 {
         let histograms =
             HistogramOptions { native: bits & 1 != 0, keep_classic: bits & 2 != 0, convert: bits & 4 != 0 };
-        let _: Result<(), DecodeError> = protobuf::read(data, histograms, |item| {
+        let _: Result<(), DecodeError> = protobuf::parse_exposition(data, histograms, |item| {
             if let Item::Sample(sample) = item {
                 let decoded = decode_series_labels(sample.series, model::MetricKind::Unknown, &mut builder);
                 assert!(decoded.is_ok(), "an emitted series must decode: {:?}", sample.series);
@@ -73,23 +73,23 @@ pub(crate) fn protobuf_scrape(data: &[u8]) {
 }
 
 /// Fuzzes decompressed remote write 1.0 requests.
-pub(crate) fn remote_write_v1(data: &[u8]) {
-    if let Ok(decoded) = remote_write::decode_v1_limited(data.to_vec(), TenantId::anonymous(), &LIMITS) {
-        check_batch(&decoded.batch);
+pub(crate) fn fuzz_remote_write_v1(data: &[u8]) {
+    if let Ok(decoded) = remote_write::decode_v1_with_limits(data.to_vec(), TenantId::anonymous(), &LIMITS) {
+        check_batch_bounds(&decoded.batch);
     }
 }
 
 /// Fuzzes decompressed remote write 2.0 requests.
-pub(crate) fn remote_write_v2(data: &[u8]) {
+pub(crate) fn fuzz_remote_write_v2(data: &[u8]) {
     for typed in [false, true] {
         if let Ok(decoded) = remote_write::decode_v2(data, TenantId::anonymous(), &LIMITS, typed) {
-            check_batch(&decoded.batch);
+            check_batch_bounds(&decoded.batch);
         }
     }
 }
 
 /// Fuzzes decompressed remote read requests.
-pub(crate) fn remote_read(data: &[u8]) {
+pub(crate) fn fuzz_remote_read(data: &[u8]) {
     if let Ok(request) = remote_read::decode(data) {
         assert!(request.queries.len() <= remote_read::MAX_QUERIES);
         assert!(request.queries.iter().all(|query| query.matchers.len() <= remote_read::MAX_MATCHERS));
@@ -97,38 +97,38 @@ pub(crate) fn remote_read(data: &[u8]) {
 }
 
 /// Fuzzes the parsing of the `Accept` and `Content-Type` headers.
-pub(crate) fn headers(data: &[u8]) {
+pub(crate) fn fuzz_negotiation_headers(data: &[u8]) {
     let Ok(header) = std::str::from_utf8(data) else { return };
     let _ = negotiate::negotiate_text_format(header);
     let fallback = negotiate::ScrapeProtocol::PrometheusText0_0_4;
-    assert!(negotiate::scrape_format(header, Some(fallback)).is_ok(), "the fallback always applies");
+    assert!(negotiate::detect_scrape_format(header, Some(fallback)).is_ok(), "the fallback always applies");
     for result in
-        [negotiate::scrape_format(header, None).err(), negotiate::parse_write_protocol(header).err()]
+        [negotiate::detect_scrape_format(header, None).err(), negotiate::parse_write_protocol(header).err()]
     {
         assert!(result.is_none_or(|error| error.to_string().len() < 2_000), "messages are short");
     }
 }
 
 /// Fuzzes OTLP requests in protobuf encoding.
-pub(crate) fn otlp_protobuf(data: &[u8]) {
-    check_otlp(data, OtlpEncoding::Protobuf);
+pub(crate) fn fuzz_otlp_protobuf(data: &[u8]) {
+    check_otlp_translation(data, OtlpEncoding::Protobuf);
 }
 
 /// Fuzzes OTLP requests in JSON encoding.
-pub(crate) fn otlp_json(data: &[u8]) {
-    check_otlp(data, OtlpEncoding::Json);
+pub(crate) fn fuzz_otlp_json(data: &[u8]) {
+    check_otlp_translation(data, OtlpEncoding::Json);
 }
 
-fn check_otlp(data: &[u8], encoding: OtlpEncoding) {
+fn check_otlp_translation(data: &[u8], encoding: OtlpEncoding) {
     for (strategy, convert_histograms) in
         [(Strategy::UnderscoreEscapingWithSuffixes, false), (Strategy::NoTranslation, true)]
     {
         let settings = Settings { strategy, convert_histograms, promote_scope: true, ..Settings::default() };
         let context = Context { tenant: TenantId::anonymous(), now_ms: 1_700_000_000_000, limits: LIMITS };
-        let Ok(translated) = translate(data, encoding, &context, &settings) else { continue };
+        let Ok(translated) = translate_otlp_request(data, encoding, &context, &settings) else { continue };
 
         assert!(translated.rejected <= translated.points);
-        check_batch(&translated.batch);
+        check_batch_bounds(&translated.batch);
 
         let mut builder = LabelsBuilder::new();
         for series in &translated.batch.series {
@@ -140,23 +140,23 @@ fn check_otlp(data: &[u8], encoding: OtlpEncoding) {
 }
 
 /// Fuzzes the decompression of snappy blocks.
-pub(crate) fn snappy(data: &[u8]) {
+pub(crate) fn fuzz_snappy(data: &[u8]) {
     if let Ok(out) = snappy::decompress(data, MAX_DECOMPRESSED) {
         assert!(out.len() <= MAX_DECOMPRESSED);
     }
 }
 
 /// Fuzzes the decompression of gzip streams.
-pub(crate) fn gzip(data: &[u8]) {
+pub(crate) fn fuzz_gzip(data: &[u8]) {
     if let Ok(out) = gzip::decompress(data, MAX_DECOMPRESSED) {
         assert!(out.len() <= MAX_DECOMPRESSED);
     }
-    let _ = gzip::declared_length(data);
+    let _ = gzip::declared_uncompressed_length(data);
 }
 
 /// Checks that all ranges of a batch are in bounds, and that the batch is within the request
 /// limits.
-fn check_batch(batch: &WriteBatch) {
+fn check_batch_bounds(batch: &WriteBatch) {
     let assert_in_bounds = |range: &std::ops::Range<u32>, length: usize| {
         assert!(range.start <= range.end && range.end as usize <= length, "{range:?} of {length}");
     };

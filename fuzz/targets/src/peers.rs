@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 
 use engine::EvalContext;
-use engine::distribute::{Fragment, Part, Partial, Pushdown, plan, run};
+use engine::distribute::{Fragment, Part, Partial, Pushdown, plan_query, run_parts};
 use model::seam::{QueryBudget, SeriesData};
 use model::{StepGrid, TenantId};
 use promql::ParseOptions;
@@ -38,11 +38,11 @@ pub(crate) fn fuzz_shard_batch(data: &[u8]) {
     check_round_trip(data, convert::batch::decode, convert::batch::encode);
 }
 
-/// Fuzzes the decoder of the series in a part of a select response.
+/// Fuzzes the decoder of the series that a peer streams in response to a select request.
 pub(crate) fn fuzz_select_series(data: &[u8]) {
     let mut part = data;
     let mut decoded = SeriesData::default();
-    while let Ok(true) = convert::series::decode(&mut part, false, &mut decoded) {
+    while let Ok(true) = convert::series::decode_records(&mut part, false, &mut decoded) {
         assert_eq!(decoded.timestamps.len(), decoded.values.len());
         assert!(decoded.starts.is_empty() || decoded.starts.len() == decoded.timestamps.len());
         assert!(decoded.histograms.iter().all(|(index, _)| (*index as usize) < decoded.timestamps.len()));
@@ -55,22 +55,22 @@ pub(crate) fn fuzz_shard_report(data: &[u8]) {
 }
 
 /// Fuzzes the encoding of a `Failure`.
-pub(crate) fn fuzz_failure(data: &[u8]) {
+pub(crate) fn fuzz_failure_encoding(data: &[u8]) {
     check_round_trip(data, convert::status::decode, convert::status::encode);
 }
 
-/// Fuzzes Raft messages and responses, commands and records of the meta state, applied marks, and
-/// membership messages.
+/// Fuzzes the decoders of the replication layer: Raft messages and responses, commands and records
+/// of the meta group's state, the marks stored with applied entries, and membership messages.
 pub(crate) fn fuzz_raft_messages(data: &[u8]) {
     replication::fuzz::check_messages(data);
 }
 
 /// Fuzzes the encoding of query fragments.
-pub(crate) fn fuzz_fragment(data: &[u8]) {
+pub(crate) fn fuzz_query_fragment(data: &[u8]) {
     check_round_trip(data, Fragment::decode, Fragment::encode);
 }
 
-/// The planned parts of a few example queries, which cover each kind of part.
+/// The distributed plans of a few example queries, which together cover each kind of [`Part`].
 static EXAMPLE_PARTS: LazyLock<Vec<Vec<Part>>> = LazyLock::new(|| {
     ["g", "sum by (job) (rate(c_total[5m]))", "topk(2, h)", "g + on (job) group_left c_total"]
         .map(plan_query_parts)
@@ -80,31 +80,33 @@ static EXAMPLE_PARTS: LazyLock<Vec<Vec<Part>>> = LazyLock::new(|| {
 fn plan_query_parts(text: &str) -> Vec<Part> {
     let expr = promql::parse(text, &ParseOptions::ALL).expect("the query is valid");
     let grid = StepGrid::range(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
-    let plan = plan(&expr, grid, &eval_context(), Pushdown::Everything).expect("the query can be planned");
+    let plan =
+        plan_query(&expr, grid, &eval_context(), Pushdown::Everything).expect("the query can be planned");
     plan.parts().to_vec()
 }
 
 fn eval_context() -> EvalContext {
-    EvalContext::range(TenantId::anonymous(), TIME_RANGE_MS.1, QueryBudget::unlimited())
+    EvalContext::for_range_query(TenantId::anonymous(), TIME_RANGE_MS.1, QueryBudget::unlimited())
 }
 
-/// Returns the encoded partial results of the example queries, as seeds.
-pub(crate) fn seed_partials() -> Vec<Vec<u8>> {
+/// Returns the encoded partial results of the example queries, as fuzzing seeds.
+pub(crate) fn partial_result_seeds() -> Vec<Vec<u8>> {
     let source = some_series(&mut Random::new(1));
     let run = |parts: &Vec<Part>| {
-        run(parts, &source, &eval_context(), 0).expect("reading from memory succeeds").encode()
+        run_parts(parts, &source, &eval_context(), 0).expect("reading from memory succeeds").encode()
     };
     EXAMPLE_PARTS.iter().map(run).collect()
 }
 
-/// Returns the parts of all example queries, for a seed.
-pub(crate) fn seed_parts() -> Vec<Part> {
+/// Returns the distributed plan parts of all example queries, from which the query fragment seed is
+/// built.
+pub(crate) fn example_query_parts() -> Vec<Part> {
     EXAMPLE_PARTS.concat()
 }
 
 /// Returns a seed with a client's opening handshake message: {magic, version, lane, cluster id,
 /// node, name, nonce}.
-pub(crate) fn seed_hello() -> Vec<u8> {
+pub(crate) fn handshake_seed() -> Vec<u8> {
     let mut hello = [&b"isobarpr"[..], &rpc::WIRE_VERSION.to_be_bytes(), &[1]].concat();
     hello.extend_from_slice(&7u64.to_be_bytes());
     hello.extend_from_slice(&2u64.to_be_bytes());
@@ -119,7 +121,7 @@ pub(crate) fn seed_hello() -> Vec<u8> {
 }
 
 /// Fuzzes the encoding of a node's partial results for the example queries.
-pub(crate) fn fuzz_partial(data: &[u8]) {
+pub(crate) fn fuzz_partial_result(data: &[u8]) {
     let budget = QueryBudget::unlimited();
     for parts in EXAMPLE_PARTS.iter() {
         check_round_trip(data, |bytes| Partial::decode(bytes, parts, &budget), Partial::encode);

@@ -22,7 +22,7 @@ static SERIES: LazyLock<(MemorySource, NaiveEvaluator)> = LazyLock::new(|| {
 });
 
 /// Checks that the engine agrees with the naive evaluator on every query that both can evaluate.
-pub(crate) fn promql_eval(data: &[u8]) {
+pub(crate) fn fuzz_promql_eval(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
 
     // Skip large queries, so that the naive evaluator finishes, and the features it lacks: duration
@@ -38,10 +38,12 @@ pub(crate) fn promql_eval(data: &[u8]) {
 
     let Ok(expr) = parse(text, &OPTIONS) else { return };
     let grid = StepGrid::range(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
-    let ctx = EvalContext::range(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+    let ctx = EvalContext::for_range_query(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
     let (source, naive) = &*SERIES;
     let Ok(result) = engine::evaluate(&expr, grid, source, &ctx) else { return };
-    let Ok(expected) = naive.evaluate(&expr, (0..grid.count).map(|step| grid.time_at(step))) else { return };
+    let Ok(expected) = naive.evaluate_at_times(&expr, (0..grid.count).map(|step| grid.time_at(step))) else {
+        return;
+    };
 
     let Value::Matrix(actual) = &result.value else { return };
     // The naive evaluator does not support histograms.
@@ -72,20 +74,21 @@ fn is_approx_equal(a: f64, b: f64) -> bool {
 }
 
 /// Fuzzes query strings and forms, including the times, durations and limits in them.
-pub(crate) fn http_params(data: &[u8]) {
+pub(crate) fn fuzz_http_params(data: &[u8]) {
     api::fuzz::fuzz_params(data);
 }
 
 /// Fuzzes the encoding of text as a JSON string.
-pub(crate) fn json_text(data: &[u8]) {
+pub(crate) fn fuzz_json_text(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     api::fuzz::fuzz_json_string(text);
 }
 
 /// Checks that a valid `prometheus.yml` round-trips through its displayed YAML.
-pub(crate) fn config(data: &[u8]) {
+pub(crate) fn fuzz_config(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    // `scrape_config_files` would read files on this machine.
+    // Skip configurations with `scrape_config_files`, because loading them would read files on this
+    // machine.
     if text.contains("scrape_config_files") {
         return;
     }
@@ -102,7 +105,7 @@ pub(crate) fn config(data: &[u8]) {
 }
 
 /// Fuzzes the loading of the `--web.config.file` file.
-pub(crate) fn web_config(data: &[u8]) {
+pub(crate) fn fuzz_web_config(data: &[u8]) {
     let Ok(file) = tempfile::NamedTempFile::new() else { return };
     if std::fs::write(file.path(), data).is_ok() {
         let _ = config::load_web_config(file.path());
@@ -111,7 +114,7 @@ pub(crate) fn web_config(data: &[u8]) {
 
 /// Fuzzes email address lists. An accepted address must not be able to break an SMTP command or a
 /// header, and must round-trip.
-pub(crate) fn email_addresses(data: &[u8]) {
+pub(crate) fn fuzz_email_addresses(data: &[u8]) {
     for address in alert::parse_addresses(&String::from_utf8_lossy(data)).unwrap_or_default() {
         let text = format!("{}@{}", address.local, address.domain);
         assert!(
@@ -125,7 +128,7 @@ pub(crate) fn email_addresses(data: &[u8]) {
 
 /// Fuzzes the parser of the AWS shared config and credentials files. Values become parts of
 /// requests, so none may span lines.
-pub(crate) fn aws_profiles(data: &[u8]) {
+pub(crate) fn fuzz_aws_profiles(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     for (key, value) in http_client::auth::aws::parse_ini(&text).values().flatten() {
         assert!(!key.contains('\n') && !value.contains('\n') && text.contains(value), "{key:?} = {value:?}");

@@ -1,5 +1,5 @@
-//! Fuzzing seeds in addition to the files of `fuzz/corpus`: small values, encoded. They are regenerated each
-//! time, so that they have the version that the decoders read.
+//! Generates fuzzing seeds, in addition to the files of `fuzz/corpus`, by encoding small values.
+//! They are regenerated on each run, so that they have the format version that the decoders read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ fn labels_from_pairs(pairs: &[(&str, &str)]) -> Labels {
 
 const NOW: i64 = 1_700_000_000_000;
 
-/// Returns a batch with each kind of sample.
+/// Returns a write batch with float samples, a histogram and an exemplar.
 fn example_batch() -> ShardBatch {
     let series = ["up", "h"].map(|name| ShardSeries::New {
         labels: labels_from_pairs(&[("__name__", name), ("job", "a"), ("instance", "b:80")]),
@@ -58,7 +58,7 @@ fn example_batch() -> ShardBatch {
     }
 }
 
-fn seed_series() -> Vec<u8> {
+fn encoded_series_seed() -> Vec<u8> {
     let data = SeriesData {
         labels: labels_from_pairs(&[("__name__", "h")]),
         timestamps: vec![NOW, NOW + 15_000],
@@ -67,11 +67,11 @@ fn seed_series() -> Vec<u8> {
         ..SeriesData::default()
     };
     let mut out = Vec::new();
-    convert::series::encode(&data, 0, &mut out);
+    convert::series::encode_record(&data, 0, &mut out);
     out
 }
 
-fn seed_page() -> Vec<u8> {
+fn page_seed() -> Vec<u8> {
     let mut builder = PageBuilder::new();
     builder.begin_page(PageMeta::in_order(LogIndex(5)));
     let timestamps = [NOW, NOW + 15_000, NOW + 30_000];
@@ -94,7 +94,7 @@ fn seed_page() -> Vec<u8> {
     out
 }
 
-fn seed_columns() -> [Vec<u8>; 3] {
+fn encoded_column_seeds() -> [Vec<u8>; 3] {
     let mut encoder = chunk::Encoder::new();
     let mut columns = [vec![1], vec![1], vec![1]];
     encoder.encode_values(&[1.5, 2.25, 2.25, 1e300, f64::NAN], &mut columns[0]);
@@ -103,7 +103,7 @@ fn seed_columns() -> [Vec<u8>; 3] {
     columns
 }
 
-fn seed_fragment() -> Vec<u8> {
+fn query_fragment_seed() -> Vec<u8> {
     Fragment {
         tenant: TenantId::anonymous(),
         shards: vec![ShardId(0), ShardId(5)],
@@ -115,14 +115,14 @@ fn seed_fragment() -> Vec<u8> {
         lookback_ms: 300_000,
         features: Features::default(),
         step_count_grid: Some(StepGrid::range(0, 600_000, 60_000)),
-        parts: peers::seed_parts(),
+        parts: peers::example_query_parts(),
         extra_label: None,
     }
     .encode()
 }
 
 /// Returns a log entry without its checksum, which the fuzz target computes.
-fn seed_log_entry() -> Vec<u8> {
+fn log_entry_seed() -> Vec<u8> {
     let mut entry = stored::plan_write_entry(example_batch());
     entry.drain(2..6);
     entry
@@ -130,7 +130,7 @@ fn seed_log_entry() -> Vec<u8> {
 
 /// Returns the message of a remote read frame and an import request, both with floats and a
 /// histogram.
-fn seed_import_messages() -> [Vec<u8>; 2] {
+fn import_message_seeds() -> [Vec<u8>; 2] {
     let series = |timestamps: [i64; 4]| SeriesData {
         omitted: Vec::new(),
         labels: labels_from_pairs(&[("__name__", "h")]),
@@ -142,7 +142,7 @@ fn seed_import_messages() -> [Vec<u8>; 2] {
 
     let mut frame = Vec::new();
     let chunks = formats::remote_read::encode_chunks(&series([10, 20, 30, 41]));
-    formats::remote_read::put_frames(&mut frame, &[("__name__", "h")], &chunks, 0, 1 << 20);
+    formats::remote_read::write_chunked_frames(&mut frame, &[("__name__", "h")], &chunks, 0, 1 << 20);
     let header_len = model::varint::read(&frame).expect("a length").1 + 4;
 
     let range = model::TimeRange::closed(0, 99);
@@ -152,15 +152,15 @@ fn seed_import_messages() -> [Vec<u8>; 2] {
 }
 
 /// Returns the generated seeds as (target name, seed name, bytes).
-pub fn seeds() -> Vec<(&'static str, String, Vec<u8>)> {
+pub fn generate_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     let mut seeds: Vec<(&str, &str, Vec<u8>)> = Vec::new();
-    for (name, column) in ["values", "stamps", "histograms"].into_iter().zip(seed_columns()) {
+    for (name, column) in ["values", "stamps", "histograms"].into_iter().zip(encoded_column_seeds()) {
         seeds.push(("chunk_decode", name, column));
     }
     seeds.push(("chunk_round_trip", "distances", [&[8u8; 1][..], &[60; 40], &[0, 1, 255, 60]].concat()));
     seeds.push(("chunk_round_trip", "bits", [&[0u8; 1][..], &f64::NAN.to_le_bytes(), &[7; 24]].concat()));
 
-    let [frame, request] = seed_import_messages();
+    let [frame, request] = import_message_seeds();
     seeds.push(("remote_read_frame", "three_chunks", frame));
     seeds.push(("import_request", "two_series", request));
     seeds.push((
@@ -172,16 +172,16 @@ pub fn seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     let meta = r#"{"version":1,"ulid":"x","minTime":1,"maxTime":2,"thanos":{"labels":{"a":"b"},"downsample":{"resolution":0}}}"#;
     seeds.push(("tsdb_meta", "thanos", meta.into()));
 
-    seeds.push(("page", "two_series", seed_page()));
-    seeds.push(("index", "three_series", stored::seed_index()));
-    seeds.push(("entry", "write", seed_log_entry()));
-    seeds.push(("state_transfer", "shard", stored::seed_state_transfer(example_batch())));
+    seeds.push(("page", "two_series", page_seed()));
+    seeds.push(("index", "three_series", stored::sealed_index_seed()));
+    seeds.push(("entry", "write", log_entry_seed()));
+    seeds.push(("state_transfer", "shard", stored::state_transfer_seed(example_batch())));
     seeds.push(("log", "header_of_the_second_record", [&[0x20, 0x10, 4][..], &[0xff; 4]].concat()));
 
-    seeds.push(("shard_map", "eight_shards", topology::encoding::encode(&ShardMap::initial(8))));
-    seeds.push(("handshake", "hello", peers::seed_hello()));
+    seeds.push(("shard_map", "eight_shards", topology::encoding::encode(&ShardMap::new_initial(8))));
+    seeds.push(("handshake", "hello", peers::handshake_seed()));
     seeds.push(("peer_batch", "each_kind", convert::batch::encode(&example_batch())));
-    seeds.push(("peer_series", "floats_and_a_histogram", seed_series()));
+    seeds.push(("peer_series", "floats_and_a_histogram", encoded_series_seed()));
     seeds.push(("peer_report", "report", convert::report::encode(&Ok(ShardReport::default()))));
     let failure = ShardWriteError::Failed(Failure::new(Code::Unavailable, "no leader"));
     seeds.push(("peer_report", "failure", convert::report::encode(&Err(failure))));
@@ -190,14 +190,14 @@ pub fn seeds() -> Vec<(&'static str, String, Vec<u8>)> {
         "unavailable",
         convert::status::encode(&Failure::new(Code::Unavailable, "x")),
     ));
-    seeds.push(("fragment", "two_shards", seed_fragment()));
+    seeds.push(("fragment", "two_shards", query_fragment_seed()));
     for (name, bytes) in replication::fuzz::seed_corpus() {
         seeds.push(("raft", name, bytes));
     }
 
     let mut seeds: Vec<_> =
         seeds.into_iter().map(|(target, name, bytes)| (target, name.to_owned(), bytes)).collect();
-    for (i, bytes) in peers::seed_partials().into_iter().enumerate() {
+    for (i, bytes) in peers::partial_result_seeds().into_iter().enumerate() {
         seeds.push(("partial", format!("of_query_{i}"), bytes));
     }
     seeds

@@ -25,11 +25,11 @@ pub(crate) fn fuzz_page(data: &[u8]) {
 
     let mut scratch = PageScratch::new();
     let mut series = SeriesData::default();
-    let entries: Vec<_> = page.series().collect();
+    let entries: Vec<_> = page.iter_series().collect();
     for (i, entry) in entries.iter().enumerate() {
-        assert_eq!(page.find_slot(entry.slot), Some(i));
+        assert_eq!(page.position_of_slot(entry.slot), Some(i));
         series.clear();
-        if page.read(i, TimeRange::ALL, &mut scratch, &mut series).is_ok() {
+        if page.read_series(i, TimeRange::ALL, &mut scratch, &mut series).is_ok() {
             assert!(series.timestamps.len() <= entry.rows);
             assert_eq!(series.timestamps.len(), series.values.len());
         }
@@ -38,7 +38,7 @@ pub(crate) fn fuzz_page(data: &[u8]) {
 
 /// Fuzzes the sealed index. The input is an index block, whose length and checksum are corrected
 /// first.
-pub(crate) fn fuzz_index(data: &[u8]) {
+pub(crate) fn fuzz_sealed_index(data: &[u8]) {
     let mut bytes = data.to_vec();
     if bytes.len() >= 12 {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
@@ -48,30 +48,30 @@ pub(crate) fn fuzz_index(data: &[u8]) {
     }
 
     let Ok(index) = SealedIndex::open(bytes) else { return };
-    let _ = index.find_witnesses(Terms::Names, None, &|_| true);
-    let _ = index.find_witnesses(Terms::ValuesOf("job"), None, &|_| true);
+    let _ = index.find_terms_with_series(Terms::Names, None, &|_| true);
+    let _ = index.find_terms_with_series(Terms::ValuesOf("job"), None, &|_| true);
     let _ = index.series_with_term(Terms::Names, "job");
     for matcher in [Matcher::equal("job", "a"), Matcher::equal("job", "")] {
-        if let Ok(found) = index.select(&[matcher]) {
-            let _ = index.find_witnesses(Terms::Names, Some(&found), &|_| true);
+        if let Ok(found) = index.select_series(&[matcher]) {
+            let _ = index.find_terms_with_series(Terms::Names, Some(&found), &|_| true);
         }
     }
 
     let mut visited = 0u64;
-    if let Ok(everything) = index.select(&[])
-        && index.visit_labels(&everything, &mut |_, _| count_and_continue(&mut visited)).is_ok()
+    if let Ok(everything) = index.select_series(&[])
+        && index.visit_labels(&everything, &mut |_, _| count_visited_series(&mut visited)).is_ok()
     {
         assert!(visited <= index.len());
     }
 }
 
-fn count_and_continue(counter: &mut u64) -> bool {
+fn count_visited_series(counter: &mut u64) -> bool {
     *counter += 1;
     true
 }
 
-/// Returns a sealed index of a few series, as a seed.
-pub(crate) fn seed_index() -> Vec<u8> {
+/// Returns a sealed label index of a few series, as a fuzzing seed.
+pub(crate) fn sealed_index_seed() -> Vec<u8> {
     let mut index = MemIndex::new();
     for (ordinal, job) in (0..).zip(["a", "a", "b"]) {
         let labels = Labels::from_pairs([("__name__", "up"), ("job", job)]).expect("a label set");
@@ -82,20 +82,21 @@ pub(crate) fn seed_index() -> Vec<u8> {
     out
 }
 
-/// Returns a log entry that writes `batch`, for a seed.
+/// Returns the encoded log entry that writes `batch` to an empty shard, from which a fuzzing seed
+/// is built.
 pub(crate) fn plan_write_entry(batch: ShardBatch) -> Vec<u8> {
     let shard = empty_shard();
     shard.begin_term(1);
-    shard.plan(&[Arc::new(batch)], 1_700_000_000_000).entry
+    shard.plan_entry(&[Arc::new(batch)], 1_700_000_000_000).entry
 }
 
-/// Returns a seed with the exported state of a shard that holds `batch`, in the input format of
-/// `state_transfer`.
-pub(crate) fn seed_state_transfer(batch: ShardBatch) -> Vec<u8> {
+/// Returns a fuzzing seed with the exported state of a shard that holds `batch`, in the input
+/// format of `fuzz_state_transfer`.
+pub(crate) fn state_transfer_seed(batch: ShardBatch) -> Vec<u8> {
     let shard = empty_shard();
     shard.begin_term(1);
-    let plan = shard.plan(&[Arc::new(batch)], 1_700_000_000_000);
-    shard.apply(LogIndex(1), &plan.entry, b"mark").expect("a planned entry applies");
+    let plan = shard.plan_entry(&[Arc::new(batch)], 1_700_000_000_000);
+    shard.apply_entry(LogIndex(1), &plan.entry, b"mark").expect("a planned entry applies");
 
     let mut out = Vec::new();
     let mut append_piece = |mut piece: Vec<u8>| {
@@ -111,7 +112,9 @@ pub(crate) fn seed_state_transfer(batch: ShardBatch) -> Vec<u8> {
 fn empty_shard() -> Arc<Shard> {
     let kv = Arc::new(MemoryKv::new()) as Arc<dyn Kv>;
     let store = Store::with_kv(kv, StoreConfig::default(), &mut Registry::default());
-    store.and_then(|store| store.shard(ShardId(0), ReplicaId(1))).expect("an in-memory store opens")
+    store
+        .and_then(|store| store.get_or_open_shard(ShardId(0), ReplicaId(1)))
+        .expect("an in-memory store opens")
 }
 
 /// Fuzzes applying a log entry to an empty shard, twice. The input is an entry without its
@@ -123,14 +126,14 @@ pub(crate) fn fuzz_log_entry(data: &[u8]) {
     bytes.extend_from_slice(body);
 
     let shard = empty_shard();
-    if shard.apply(LogIndex(1), &bytes, b"").is_ok() {
+    if shard.apply_entry(LogIndex(1), &bytes, b"").is_ok() {
         let hash = shard.state_hash();
         assert!(
-            shard.apply(LogIndex(1), &bytes, b"").is_ok_and(|reports| reports.is_empty()),
+            shard.apply_entry(LogIndex(1), &bytes, b"").is_ok_and(|reports| reports.is_empty()),
             "an entry is applied only once"
         );
         assert_eq!(shard.state_hash(), hash);
-        let _ = shard.apply(LogIndex(2), &bytes, b"");
+        let _ = shard.apply_entry(LogIndex(2), &bytes, b"");
     }
 }
 
@@ -141,8 +144,8 @@ fn expected_log_entry(group: GroupId, index: u64) -> LogEntry {
     LogEntry { id: LogId { term: 1 + index / 3, index }, tag: 1, bytes: Bytes::from(bytes) }
 }
 
-/// Corrupts a WAL of two groups and checks that it never returns a corrupt entry. The input is a
-/// list of patches: {offset (2 bytes), length (1 byte), bytes}.
+/// Corrupts a WAL with the entries of two Raft groups, and checks that it never returns a corrupt
+/// entry. The input is a list of patches: {offset (2 bytes), length (1 byte), bytes}.
 pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
     let config = LogConfig { segment_bytes: 16 << 10, ..LogConfig::default() };
     let open = |files: &FaultyFiles| {
@@ -158,14 +161,15 @@ pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
     let log = open(&files).expect("an empty log opens");
     for index in 1..6 {
         for group in GROUPS {
-            log.append_wait(group, vec![expected_log_entry(group, index)])
+            log.append_blocking(group, vec![expected_log_entry(group, index)])
                 .expect("writing to memory succeeds");
         }
     }
     log.close().expect("writing to memory succeeds");
 
     let files = files.after_kill();
-    let name = files.list().expect("listing in-memory files succeeds").into_iter().max().unwrap_or_default();
+    let name =
+        files.list_names().expect("listing in-memory files succeeds").into_iter().max().unwrap_or_default();
     files.corrupt_file(&name, |bytes| {
         let mut rest = data;
         while let [low, high, length, tail @ ..] = rest {
@@ -184,7 +188,7 @@ pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
 
     for group in GROUPS {
         for index in 1..6 {
-            match log.read(group, index, index + 1, 1 << 20) {
+            match log.read_entries(group, index, index + 1, 1 << 20) {
                 Ok(entries) => {
                     for entry in entries {
                         assert_eq!(
@@ -202,9 +206,9 @@ pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
     let _ = log.close();
 }
 
-/// Fuzzes state transfer from another node. The input is a list of pieces without their checksums,
-/// each prefixed with its length (2 bytes).
-pub(crate) fn state_transfer(data: &[u8]) {
+/// Fuzzes the receipt of a shard's state from another node. The input is a list of snapshot pieces
+/// without their checksums, each prefixed with its length (2 bytes).
+pub(crate) fn fuzz_state_transfer(data: &[u8]) {
     let Ok(dir) = tempfile::tempdir() else { return };
     let subject = Subject::Shard(ShardId(0));
     let Ok(mut incoming) = IncomingState::open(&dir.path().join("in"), subject) else { return };
@@ -238,7 +242,7 @@ pub(crate) fn state_transfer(data: &[u8]) {
         let store = Store::with_kv(kv, StoreConfig::default(), &mut Registry::default());
         let store = store.expect("an in-memory store opens");
         if store.install_snapshot(subject, ReplicaId(2), &reopened).is_ok() {
-            let _ = store.shard(ShardId(0), ReplicaId(2));
+            let _ = store.get_or_open_shard(ShardId(0), ReplicaId(2));
         }
     }
 }

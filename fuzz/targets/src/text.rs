@@ -8,7 +8,7 @@ use promql::{ParseOptions, Style, parse, parse_metric, parse_selector, parse_ser
 pub(crate) const OPTIONS: ParseOptions = ParseOptions::ALL;
 
 /// Checks that valid PromQL round-trips through printing and parsing.
-pub(crate) fn promql(data: &[u8]) {
+pub(crate) fn fuzz_promql(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let Ok(expr) = parse(text, &OPTIONS) else { return };
     let canonical = print_with(&expr, Style::default());
@@ -24,7 +24,7 @@ pub(crate) fn promql(data: &[u8]) {
 
 /// Fuzzes the parsers of `match[]` selectors, metrics with labels, and series descriptions in test
 /// scripts.
-pub(crate) fn selector(data: &[u8]) {
+pub(crate) fn fuzz_selector(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Ok(matchers) = parse_selector(text, &OPTIONS) {
         for matcher in &matchers {
@@ -49,10 +49,10 @@ pub(crate) fn selector(data: &[u8]) {
 
 /// Fuzzes regular expressions. The first line of the input is the pattern, and the rest is the text
 /// to match.
-pub(crate) fn regex(data: &[u8]) {
+pub(crate) fn fuzz_regex(data: &[u8]) {
     let Ok(input) = std::str::from_utf8(data) else { return };
     let (pattern, text) = input.split_once('\n').unwrap_or((input, ""));
-    let Ok(regex) = model::regex::Regex::anchored(pattern) else { return };
+    let Ok(regex) = model::regex::Regex::compile_anchored(pattern) else { return };
     for text in [text, "", pattern] {
         let is_match = regex.is_match(text);
         assert_eq!(is_match, regex.captures(text).is_some(), "{pattern:?} {text:?}");
@@ -65,7 +65,7 @@ pub(crate) fn regex(data: &[u8]) {
 }
 
 /// Checks that floats, durations and times round-trip through formatting and parsing.
-pub(crate) fn numbers(data: &[u8]) {
+pub(crate) fn fuzz_numbers_and_times(data: &[u8]) {
     if let Some(bits) = data.first_chunk::<8>() {
         let value = f64::from_le_bytes(*bits);
         let mut api_text = String::new();
@@ -115,7 +115,7 @@ const ACTIONS: [Action; 11] = [
 /// Fuzzes relabelling. The first byte selects the action. The following lines are the source
 /// labels, separator, regex, target label and replacement, and then alternating label names and
 /// values.
-pub(crate) fn relabel(data: &[u8]) {
+pub(crate) fn fuzz_relabel(data: &[u8]) {
     let Some((action, rest)) = data.split_first() else { return };
     let Ok(text) = std::str::from_utf8(rest) else { return };
 

@@ -26,7 +26,7 @@ fn load_corpus(target: &str) -> Vec<(String, Vec<u8>)> {
     files.sort();
 
     let read = |path: PathBuf| (path.display().to_string(), std::fs::read(&path).expect("a readable file"));
-    let generated = seeds()
+    let generated = generate_seeds()
         .into_iter()
         .filter(|(seed_target, ..)| *seed_target == target)
         .map(|(_, name, bytes)| (name, bytes));
@@ -37,7 +37,7 @@ fn load_corpus(target: &str) -> Vec<(String, Vec<u8>)> {
 struct Random(u64);
 
 impl Random {
-    fn next_below(&mut self, end: usize) -> usize {
+    fn random_below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % end.max(1)
     }
@@ -47,17 +47,17 @@ impl Random {
 fn mutate_input(input: &[u8], random: &mut Random) -> Vec<u8> {
     const SPECIAL_BYTES: [u8; 8] = [0, 1, 0x7f, 0x80, 0xff, b'"', b'\\', b'{'];
     let mut out = input.to_vec();
-    for _ in 0..=random.next_below(4) {
+    for _ in 0..=random.random_below(4) {
         if out.is_empty() {
             break;
         }
-        let offset = random.next_below(out.len());
-        match random.next_below(4) {
-            0 => out[offset] ^= 1 << random.next_below(8),
-            1 => out[offset] = SPECIAL_BYTES[random.next_below(SPECIAL_BYTES.len())],
+        let offset = random.random_below(out.len());
+        match random.random_below(4) {
+            0 => out[offset] ^= 1 << random.random_below(8),
+            1 => out[offset] = SPECIAL_BYTES[random.random_below(SPECIAL_BYTES.len())],
             2 => out.truncate(offset),
             _ => {
-                let end = (offset + random.next_below(20)).min(out.len());
+                let end = (offset + random.random_below(20)).min(out.len());
                 let piece = out[offset..end].to_vec();
                 out.splice(offset..offset, piece);
             }
@@ -80,8 +80,8 @@ fn run_within_memory_limit(target: &Target, input: &[u8], description: &str) {
     );
 }
 
-/// Keeps mutating earlier mutations for `ISOBAR_FUZZ_SECONDS` seconds. Unlike the fuzzer, this has
-/// no coverage guidance and needs no separate build.
+/// Runs a fuzz target on repeatedly mutated inputs for `ISOBAR_FUZZ_SECONDS` seconds. Unlike the
+/// real fuzzer, this has no coverage guidance and needs no separate build.
 #[allow(
     clippy::disallowed_methods,
     clippy::print_stdout,
@@ -94,15 +94,15 @@ fn run_repeated_mutations(target: &Target, files: Vec<(String, Vec<u8>)>, random
     let mut count = 0;
 
     while std::time::Instant::now() < deadline {
-        let from = random.next_below(pool.len());
+        let from = random.random_below(pool.len());
         let mutated = mutate_input(&pool[from], random);
         run_within_memory_limit(target, &mutated, &format!("mutation {mutated:02x?}"));
         count += 1;
 
         if pool.len() < 200 {
             pool.push(mutated);
-        } else if random.next_below(10) == 0 {
-            let to = random.next_below(pool.len());
+        } else if random.random_below(10) == 0 {
+            let to = random.random_below(pool.len());
             pool[to] = mutated;
         }
     }
@@ -113,13 +113,14 @@ fn run_repeated_mutations(target: &Target, files: Vec<(String, Vec<u8>)>, random
 }
 
 #[test]
-fn corpora_and_mutations_pass_within_memory_limits() {
+fn fuzz_corpora_and_their_mutations_run_within_memory_limits() {
     let mut random = Random(42);
     for target in targets() {
         let files = load_corpus(target.name);
         assert!(!files.is_empty(), "{} has a corpus", target.name);
 
-        // Warm up, so that lazily initialized state is not counted against an input.
+        // Run the target once first, so that lazily initialized state does not count towards an
+        // input's memory limit.
         (target.run)(&files[0].1);
 
         for (name, input) in &files {
@@ -138,12 +139,12 @@ fn corpora_and_mutations_pass_within_memory_limits() {
 }
 
 #[test]
-fn every_corpus_directory_and_seed_belongs_to_a_target() {
+fn every_corpus_directory_and_seed_belongs_to_a_fuzz_target() {
     let corpus_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus");
     let dir_names =
         std::fs::read_dir(corpus_dir).expect("the corpus").map(|entry| entry.expect("an entry").file_name());
     let dir_names = dir_names.map(|name| name.into_string().expect("a plain name"));
-    for name in dir_names.chain(seeds().into_iter().map(|(target, ..)| target.to_owned())) {
+    for name in dir_names.chain(generate_seeds().into_iter().map(|(target, ..)| target.to_owned())) {
         assert!(find(&name).is_some(), "{name} is not a fuzz target");
     }
 }
@@ -156,7 +157,7 @@ fn seeds_are_written_to_the_requested_directory() {
         println!("skipped: tier fuzz: ISOBAR_SEEDS names no directory to write the seed corpus to");
         return;
     };
-    for (target, name, bytes) in seeds() {
+    for (target, name, bytes) in generate_seeds() {
         let dir = Path::new(&dir).join(target);
         std::fs::create_dir_all(&dir).expect("the directory is created");
         std::fs::write(dir.join(name), bytes).expect("the seed is written");

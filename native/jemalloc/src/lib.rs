@@ -7,7 +7,8 @@ use libc::{c_char, c_int, c_void, size_t};
 
 pub const MALLOCX_ZERO: c_int = 0x40;
 
-/// The flag for an alignment of `align` bytes, a power of two.
+/// Returns the `mallocx` flag that requests an alignment of `align` bytes, which must be a power of
+/// two.
 #[inline]
 pub const fn MALLOCX_ALIGN(align: usize) -> c_int {
     align.trailing_zeros() as c_int

@@ -1,4 +1,5 @@
-//! Zstandard's one-shot functions. The library is linked for RocksDB, and the crate `zstd` would link a second copy.
+//! Wrappers for Zstandard's one-shot compression functions. They call the library that is already
+//! linked for RocksDB, because the crate `zstd` would link a second copy.
 
 use libc::{c_int, c_uint};
 
@@ -10,7 +11,8 @@ unsafe extern "C" {
     safe fn ZSTD_isError(result: usize) -> c_uint;
 }
 
-/// Compresses `bytes` into one frame. Returns `None` if the frame would be longer than `max_len`.
+/// Compresses `bytes` into one Zstandard frame. Returns `None` if the frame would be longer than
+/// `max_len`.
 pub fn compress(bytes: &[u8], max_len: usize) -> Option<Vec<u8>> {
     let mut out = vec![0; max_len];
     // SAFETY: both buffers are valid for the lengths that are passed, and do not overlap.
@@ -19,8 +21,8 @@ pub fn compress(bytes: &[u8], max_len: usize) -> Option<Vec<u8>> {
     (ZSTD_isError(len) == 0).then_some(out)
 }
 
-/// Decompresses `frame`. Returns `None` unless it is valid and its content is exactly `len` bytes
-/// long.
+/// Decompresses the Zstandard `frame`. Returns `None` unless it is valid and its content is exactly
+/// `len` bytes long.
 pub fn decompress(frame: &[u8], len: usize) -> Option<Vec<u8>> {
     let mut out = vec![0; len];
     // SAFETY: both buffers are valid for the lengths that are passed, and do not overlap.

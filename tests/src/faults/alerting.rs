@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Fault, clocks, run_load_for, run_load_until, wait_for_progress};
+use super::{Fault, clocks, run_load_for, run_load_until, wait_for_load_progress};
 use crate::alerts::PATH;
 use crate::proxy::LinkCondition;
 use crate::receivers::{Received, ReceiverBehavior, Receivers};
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 
-/// The longest time between two notifications.
+/// How long a test waits for an expected alert notification before it fails.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(40);
 /// The delay and the jitter of messages between nodes, which stretch the steps of an evaluation.
 const STEP_DELAY_AND_JITTER: (Duration, Duration) = (Duration::from_millis(60), Duration::from_millis(30));
@@ -25,9 +25,10 @@ const WRONG_CLOCK_MS: u64 = 12_000;
 /// A step of the evaluation of a rule group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// The evaluation time is claimed, and the rules are being evaluated.
+    /// The node has claimed the evaluation and is evaluating the rules.
     Evaluate,
-    /// The results are being stored and passed to the notifying node.
+    /// The rule results are being stored, and the alerts passed to the node that sends
+    /// notifications.
     Store,
     /// The evaluation has finished, and its completion is being recorded.
     RecordCompletion,
@@ -77,7 +78,7 @@ fn interrupt_evaluation(
     inject: impl Fn(&mut Scenario, usize) -> Result<()>,
 ) -> Result<bool> {
     let (delay, jitter) = STEP_DELAY_AND_JITTER;
-    s.cluster.proxy.set_baseline(&LinkCondition::delayed(delay, jitter));
+    s.cluster.proxy.set_baseline(&LinkCondition::with_delay(delay, jitter));
     run_load_for(s, 1_000, 2_000);
 
     let positions = s.cluster.log_positions();
@@ -103,10 +104,11 @@ fn interrupt_evaluation(
     )?;
     let resumed_time: i64 = log_field(&takeover_line, "slot")?.parse()?;
 
-    // The completion may have been recorded before the fault hit.
+    // The node may have recorded the evaluation as complete before the fault hit, so that the next
+    // owner starts with a later one.
     let was_recorded = step == Step::RecordCompletion && resumed_time > eval_time;
     let finished = format!("{} group={group} slot={eval_time}", Step::RecordCompletion.log_message());
-    if !was_recorded && resumed_time > eval_time && s.cluster.logs().contains(&finished) {
+    if !was_recorded && resumed_time > eval_time && s.cluster.all_node_logs().contains(&finished) {
         return Ok(false);
     }
     ensure!(
@@ -116,8 +118,9 @@ fn interrupt_evaluation(
     Ok(true)
 }
 
-/// Injects a fault until it hits its step, which a signal can miss on a busy machine. Any error ends the test.
-fn retry_until_hit(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
+/// Repeats a fault injection until it interrupts the intended evaluation step, which a signal can
+/// miss on a busy machine. Any error ends the test.
+fn retry_until_step_is_interrupted(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
     for _ in 0..5 {
         if inject()? {
             return Ok(1);
@@ -127,28 +130,30 @@ fn retry_until_hit(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
 }
 
 /// Kills a node at `step` of an evaluation, which another node must then complete.
-pub(super) fn kill_ruler(s: &mut Scenario, step: Step) -> Result<u64> {
-    retry_until_hit(|| {
-        let is_hit = interrupt_evaluation(s, step, |s, node| s.cluster.kill(node))?;
-        wait_for_progress(s)?;
-        s.cluster.restart_stopped()?;
+pub(super) fn kill_evaluating_node(s: &mut Scenario, step: Step) -> Result<u64> {
+    retry_until_step_is_interrupted(|| {
+        let is_hit = interrupt_evaluation(s, step, |s, node| s.cluster.kill_node(node))?;
+        wait_for_load_progress(s)?;
+        s.cluster.restart_stopped_nodes()?;
         Ok(is_hit)
     })
 }
 
 /// Freezes a node that is about to store rule results, and resumes it some time after another node
 /// has taken over.
-pub(super) fn freeze_ruler(s: &mut Scenario) -> Result<u64> {
-    retry_until_hit(|| {
-        let is_hit = interrupt_evaluation(s, Step::Store, |s, index| s.cluster.node(index)?.signal("STOP"));
+pub(super) fn freeze_evaluating_node(s: &mut Scenario) -> Result<u64> {
+    retry_until_step_is_interrupted(|| {
+        let is_hit = interrupt_evaluation(s, Step::Store, |s, index| {
+            s.cluster.running_node(index)?.send_signal("STOP")
+        });
         if is_hit.is_ok() {
             run_load_for(s, 5_000, 2_000);
         }
-        for node in s.cluster.running_nodes() {
-            s.cluster.node(node)?.signal("CONT")?;
+        for node in s.cluster.running_node_indexes() {
+            s.cluster.running_node(node)?.send_signal("CONT")?;
         }
         let is_hit = is_hit?;
-        wait_for_progress(s)?;
+        wait_for_load_progress(s)?;
         Ok(is_hit)
     })
 }
@@ -162,9 +167,11 @@ pub(super) fn alert_receivers(s: &Scenario) -> Result<Receivers> {
 pub(super) fn find_notifier(s: &Scenario, is_candidate: impl Fn(usize) -> bool) -> Result<usize> {
     let mut found = None;
     run_load_until(s, "a node sends the notifications", |s| {
-        for node in s.cluster.running_nodes().into_iter().filter(|node| is_candidate(*node)) {
-            // A node that does not respond is not the notifier.
-            let metrics = s.cluster.node(node)?.get("/metrics").map(|(_, text)| text).unwrap_or_default();
+        for node in s.cluster.running_node_indexes().into_iter().filter(|node| is_candidate(*node)) {
+            // A node that does not respond is treated as not being the one that sends
+            // notifications.
+            let metrics =
+                s.cluster.running_node(node)?.http_get("/metrics").map(|(_, text)| text).unwrap_or_default();
             if metrics.lines().any(|line| line == "isobar_alerting_here 1") {
                 found = Some(node);
                 return Ok(true);
@@ -186,7 +193,7 @@ fn wait_for_notifications(
 ) -> Result<Vec<Received>> {
     let deadline = s.clock.monotonic_time() + NOTIFICATION_TIMEOUT;
     loop {
-        let matching = alert_receivers(s)?.received(PATH).into_iter().skip(skip).filter(&predicate);
+        let matching = alert_receivers(s)?.notifications_at(PATH).into_iter().skip(skip).filter(&predicate);
         let matching: Vec<Received> = matching.collect();
         if matching.len() >= count {
             return Ok(matching);
@@ -196,7 +203,7 @@ fn wait_for_notifications(
             s.clock.monotonic_time() < deadline,
             "not within {NOTIFICATION_TIMEOUT:?}: {description} ({} of {count}, {} messages in all)",
             matching.len(),
-            alert_receivers(s)?.received(PATH).len() - skip
+            alert_receivers(s)?.notifications_at(PATH).len() - skip
         );
         s.load.run_for(Duration::from_millis(5));
     }
@@ -211,7 +218,7 @@ fn idempotency_key(message: &Received) -> String {
 /// the same idempotency key.
 pub(super) fn kill_notifier(s: &mut Scenario, after_response: bool) -> Result<u64> {
     let receiver = alert_receivers(s)?;
-    let before = receiver.received(PATH).len();
+    let before = receiver.notifications_at(PATH).len();
     receiver.set_behavior(PATH, ReceiverBehavior::Held);
 
     let held = wait_for_notifications(s, before, 1, "a notification arrives", |_| true);
@@ -219,14 +226,15 @@ pub(super) fn kill_notifier(s: &mut Scenario, after_response: bool) -> Result<u6
         let node = find_notifier(s, |_| true)?;
         let from = s.clock.now_ms();
         if after_response {
-            s.cluster.node(node)?.signal("STOP")?;
+            s.cluster.running_node(node)?.send_signal("STOP")?;
             receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
             wait_for_notifications(s, before, 1, "the response is in flight", |message| {
                 message.status == 200
             })?;
         }
-        s.cluster.kill(node)?;
-        // Allow repeats only for this period, because the next notifier records its deliveries.
+        s.cluster.kill_node(node)?;
+        // Allow repeated notifications only until the kill, because the next notifying node records
+        // its deliveries.
         s.disruption_window = Some((from, s.clock.now_ms()));
         Ok(idempotency_key(&held[0]))
     });
@@ -237,8 +245,8 @@ pub(super) fn kill_notifier(s: &mut Scenario, after_response: bool) -> Result<u6
     wait_for_notifications(s, before, 2, "the notification is repeated", |message| {
         idempotency_key(message) == interrupted_key
     })?;
-    wait_for_progress(s)?;
-    s.cluster.restart_stopped()?;
+    wait_for_load_progress(s)?;
+    s.cluster.restart_stopped_nodes()?;
     Ok(1)
 }
 
@@ -246,14 +254,14 @@ pub(super) fn kill_notifier(s: &mut Scenario, after_response: bool) -> Result<u6
 /// another node has taken over.
 pub(super) fn freeze_notifier(s: &mut Scenario) -> Result<u64> {
     let receiver = alert_receivers(s)?;
-    let before = receiver.received(PATH).len();
+    let before = receiver.notifications_at(PATH).len();
     receiver.set_behavior(PATH, ReceiverBehavior::Held);
 
     let held = wait_for_notifications(s, before, 1, "a notification arrives", |_| true);
     let frozen = held.and_then(|_| {
         let node = find_notifier(s, |_| true)?;
         let from = s.clock.now_ms();
-        s.cluster.node(node)?.signal("STOP")?;
+        s.cluster.running_node(node)?.send_signal("STOP")?;
         Ok((node, from))
     });
     receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
@@ -263,13 +271,13 @@ pub(super) fn freeze_notifier(s: &mut Scenario) -> Result<u64> {
     if successor.is_ok() {
         run_load_for(s, 3_000, 3_000);
     }
-    s.cluster.node(node)?.signal("CONT")?;
+    s.cluster.running_node(node)?.send_signal("CONT")?;
     s.disruption_window = Some((from, s.clock.now_ms()));
     successor?;
 
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
     run_load_until(s, "the resumed node no longer sends notifications", |s| {
-        let (_, text) = s.cluster.node(node)?.get("/metrics")?;
+        let (_, text) = s.cluster.running_node(node)?.http_get("/metrics")?;
         Ok(text.lines().any(|line| line == "isobar_alerting_here 0"))
     })?;
     Ok(1)
@@ -288,7 +296,7 @@ pub(super) fn skew_notifier_clock(s: &mut Scenario) -> Result<u64> {
 /// are retried. Returns the number of affected notifications.
 pub(super) fn degrade_receiver(s: &mut Scenario, behavior: ReceiverBehavior) -> Result<u64> {
     let receiver = alert_receivers(s)?;
-    let before = receiver.received(PATH).len();
+    let before = receiver.notifications_at(PATH).len();
     receiver.set_behavior(PATH, behavior);
     let affected = wait_for_notifications(s, before, 3, "notifications get the faulty response", |message| {
         message.status != 0
@@ -322,9 +330,10 @@ pub(super) fn break_receiver_tls(s: &mut Scenario) -> Result<u64> {
     let receiver = alert_receivers(s)?;
     let before = receiver.tls_handshakes();
     reload_webhook_scheme(s, "https")?;
-    let attempted = run_load_until_within(s, NOTIFICATION_TIMEOUT, "a TLS handshake is attempted", |_| {
-        Ok(receiver.tls_handshakes() >= before + 2)
-    });
+    let attempted =
+        run_load_until_with_timeout(s, NOTIFICATION_TIMEOUT, "a TLS handshake is attempted", |_| {
+            Ok(receiver.tls_handshakes() >= before + 2)
+        });
     reload_webhook_scheme(s, "http")?;
     attempted?;
     Ok(receiver.tls_handshakes() - before)
@@ -333,10 +342,13 @@ pub(super) fn break_receiver_tls(s: &mut Scenario) -> Result<u64> {
 /// Changes the scheme of the webhook URL and makes all running nodes reload it.
 fn reload_webhook_scheme(s: &Scenario, scheme: &str) -> Result<()> {
     s.cluster.alerts.as_ref().context("a cluster with alerts")?.set_webhook_scheme(scheme)?;
-    s.cluster.running_nodes().into_iter().try_for_each(|node| s.cluster.configure(node, ""))
+    s.cluster
+        .running_node_indexes()
+        .into_iter()
+        .try_for_each(|node| s.cluster.write_and_reload_config(node, ""))
 }
 
-fn run_load_until_within(
+fn run_load_until_with_timeout(
     s: &Scenario,
     timeout: Duration,
     description: &str,

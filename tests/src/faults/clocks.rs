@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
 
-use super::{Fault, run_load_for, wait_for_progress};
+use super::{Fault, run_load_for, wait_for_load_progress};
 use crate::oracle::encode_write_request;
 use crate::scenario::{Scenario, all_shards, find_instance_in_shard};
 use benches::http::{Client, percent_encode};
@@ -17,10 +17,10 @@ const TOLERANCE_MS: i64 = 60_000;
 pub(super) fn skew_each_clock(s: &mut Scenario, fault: Fault, nodes: &[usize]) -> Result<u64> {
     for node in nodes {
         let outcome = apply_clock_fault(s, fault, *node);
-        node_clocks(s)?.set(*node, "+0")?;
+        node_clocks(s)?.set_clock(*node, "+0")?;
         outcome.with_context(|| format!("the clock of node {node}"))?;
-        // Correcting the clock is another jump, backwards or forwards.
-        wait_for_progress(s)?;
+        // Correcting the clock is another time jump, which the load must survive too.
+        wait_for_load_progress(s)?;
     }
     Ok(nodes.len() as u64)
 }
@@ -28,9 +28,9 @@ pub(super) fn skew_each_clock(s: &mut Scenario, fault: Fault, nodes: &[usize]) -
 /// Applies a clock fault to a node, and keeps it for `duration_ms` after it has been verified.
 pub(super) fn skew_clock_for(s: &mut Scenario, fault: Fault, node: usize, duration_ms: u64) -> Result<()> {
     let outcome = apply_clock_fault(s, fault, node).map(|()| run_load_for(s, duration_ms, 1));
-    node_clocks(s)?.set(node, "+0")?;
+    node_clocks(s)?.set_clock(node, "+0")?;
     outcome.with_context(|| format!("the clock of node {node}"))?;
-    wait_for_progress(s)
+    wait_for_load_progress(s)
 }
 
 /// Simulates machines without a clock battery: first the node `first`, then all nodes start 40 days
@@ -40,9 +40,9 @@ pub(super) fn start_with_clocks_ahead(s: &mut Scenario, first: usize) -> Result<
     let all_nodes: Vec<usize> = (0..s.cluster.len()).collect();
     let mut verified = 0;
     for nodes in [vec![first], all_nodes] {
-        s.cluster.kill_together(&nodes)?;
-        nodes.iter().try_for_each(|node| node_clocks(s)?.set(*node, "+3456000"))?;
-        s.cluster.restart_stopped()?;
+        s.cluster.kill_nodes_simultaneously(&nodes)?;
+        nodes.iter().try_for_each(|node| node_clocks(s)?.set_clock(*node, "+3456000"))?;
+        s.cluster.restart_stopped_nodes()?;
 
         for node in &nodes {
             let offset_ms = clock_offset_ms(s, *node)?;
@@ -53,19 +53,19 @@ pub(super) fn start_with_clocks_ahead(s: &mut Scenario, first: usize) -> Result<
             verified += 1;
         }
 
-        wait_for_progress(s)?;
+        wait_for_load_progress(s)?;
         run_load_for(s, 4_000, 1);
-        wait_for_progress(s)?;
-        nodes.iter().try_for_each(|node| node_clocks(s)?.set(*node, "+0"))?;
-        wait_for_progress(s)?;
+        wait_for_load_progress(s)?;
+        nodes.iter().try_for_each(|node| node_clocks(s)?.set_clock(*node, "+0"))?;
+        wait_for_load_progress(s)?;
     }
     Ok(verified)
 }
 
-/// Makes the clocks of all nodes wrong in different ways, until [`correct_all_clocks`].
+/// Makes the clocks of all nodes wrong in different ways, until [`correct_all_clocks`] is called.
 pub(super) fn skew_all_clocks(s: &Scenario) -> Result<()> {
     let settings = ["+3600", "-3600", "+0 x10"];
-    (0..s.cluster.len()).try_for_each(|node| node_clocks(s)?.set(node, settings[node % settings.len()]))
+    (0..s.cluster.len()).try_for_each(|node| node_clocks(s)?.set_clock(node, settings[node % settings.len()]))
 }
 
 /// Corrects all clocks, and returns how many were wrong.
@@ -73,7 +73,7 @@ pub(super) fn correct_all_clocks(s: &Scenario) -> Result<u64> {
     let mut wrong_clocks = 0;
     for node in 0..s.cluster.len() {
         wrong_clocks += u64::from(clock_offset_ms(s, node)?.abs() > 1_000);
-        node_clocks(s)?.set(node, "+0")?;
+        node_clocks(s)?.set_clock(node, "+0")?;
     }
     Ok(wrong_clocks)
 }
@@ -84,13 +84,13 @@ fn node_clocks(s: &Scenario) -> Result<&crate::clock::Clocks> {
 
 /// Measures how far a node's clock is ahead, in milliseconds.
 fn clock_offset_ms(s: &Scenario, node: usize) -> Result<i64> {
-    let result = s.cluster.node(node)?.query("time()", None)?;
+    let result = s.cluster.running_node(node)?.instant_query("time()", None)?;
     let seconds: f64 = result[1].as_str().context("a scalar")?.parse()?;
     Ok((seconds * 1000.0) as i64 - s.clock.now_ms())
 }
 
 fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> {
-    let set_clock = |s: &Scenario, setting: &str| node_clocks(s)?.set(node, setting);
+    let set_clock = |s: &Scenario, setting: &str| node_clocks(s)?.set_clock(node, setting);
     let check_offset = |s: &Scenario, expectation: &str, is_expected: fn(i64) -> bool| -> Result<()> {
         let offset_ms = clock_offset_ms(s, node)?;
         ensure!(is_expected(offset_ms), "the clock should {expectation}, but it is {offset_ms} ms ahead");
@@ -101,13 +101,13 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
         Fault::ClockAhead => {
             set_clock(s, "+3600")?;
             check_offset(s, "be an hour ahead", |offset_ms| (offset_ms - HOUR_MS).abs() < TOLERANCE_MS)?;
-            wait_for_progress(s)
+            wait_for_load_progress(s)
         }
         Fault::ClockBehind => {
             set_clock(s, "-3600")?;
             check_offset(s, "be an hour behind", |offset_ms| (offset_ms + HOUR_MS).abs() < TOLERANCE_MS)?;
-            wait_for_progress(s)?;
-            check_future_limit(s, node)
+            wait_for_load_progress(s)?;
+            check_future_timestamp_limit(s, node)
         }
         Fault::ClockFrozen => {
             // libfaketime expects whole seconds and no time zone.
@@ -115,7 +115,7 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
             set_clock(s, now.get(..19).context("a date and a time")?)?;
             run_load_for(s, 2_500, 1);
             check_offset(s, "stand still", |offset_ms| offset_ms < -1_000)?;
-            wait_for_progress(s)
+            wait_for_load_progress(s)
         }
         Fault::ClockFast => {
             let before = clock_offset_ms(s, node)?;
@@ -128,7 +128,7 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
                 gained > 5_000 && first > before,
                 "the clock should run ten times as fast: {gained} ms were gained in one second"
             );
-            wait_for_progress(s)
+            wait_for_load_progress(s)
         }
         _ => {
             let mut times_ahead = 0;
@@ -144,7 +144,7 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
                 times_ahead > 3 && times_behind > 3,
                 "the clock should step: {times_ahead} times ahead, {times_behind} times behind"
             );
-            wait_for_progress(s)
+            wait_for_load_progress(s)
         }
     }
 }
@@ -152,7 +152,7 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
 /// Checks that the limit on future timestamps is applied once, by the node that receives the write,
 /// and in cluster time. A node whose clock is an hour behind must accept current samples and reject
 /// those an hour ahead. No node may store a rejected sample (I3, I18).
-fn check_future_limit(s: &mut Scenario, slow_node: usize) -> Result<()> {
+fn check_future_timestamp_limit(s: &mut Scenario, slow_node: usize) -> Result<()> {
     let correct_node = (slow_node + 1) % s.cluster.len();
     let leaders = s.cluster.shard_leaders(correct_node)?;
     let led_shard = all_shards().into_iter().zip(&leaders).find(|(_, leader)| **leader == slow_node);
@@ -169,7 +169,7 @@ fn check_future_limit(s: &mut Scenario, slow_node: usize) -> Result<()> {
         let body = encode_write_request([(labels, vec![(time, 1.0)])]);
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
         let mut client = Client::new(&s.cluster.addresses[node]);
-        let (status, text) = client.request("POST", "/api/v1/write", &headers, &body)?;
+        let (status, text) = client.fetch_status_and_body("POST", "/api/v1/write", &headers, &body)?;
         Ok((status, String::from_utf8_lossy(&text).into_owned()))
     };
 

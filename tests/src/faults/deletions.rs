@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 
 use super::oversized::query_count;
-use super::wait_for_progress;
+use super::wait_for_load_progress;
 use crate::oracle::encode_write_request;
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario, all_shards, find_instance_in_shard};
 
@@ -19,14 +19,15 @@ const SERIES_PER_REQUEST: usize = 5_000;
 const MAX_WRITE_LATENCY: Duration = Duration::from_secs(2);
 /// The interval between the writes that measure the latency.
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
-/// The bits of a staleness marker.
+/// The bit pattern of the NaN that Prometheus uses as a staleness marker.
 const STALE_NAN: u64 = 0x7ff0_0000_0000_0002;
 
 /// Writes many series and deletes them with one request. Returns the number of deleted series.
 pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
     let now = s.clock.now_ms();
     let run = now.to_string();
-    // The series belong to the same target as those of the probe writer.
+    // Give the series the same target labels as the probe writer's, so that both write to the same
+    // shard.
     let shard = all_shards()[0];
     let instance = find_instance_in_shard(shard)?;
     let address = s.cluster.addresses[0].clone();
@@ -47,7 +48,9 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
         let body = encode_write_request(series);
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
         let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
-        while !client.request("POST", "/api/v1/write", &headers, &body).is_ok_and(|(status, _)| status < 300)
+        while !client
+            .fetch_status_and_body("POST", "/api/v1/write", &headers, &body)
+            .is_ok_and(|(status, _)| status < 300)
         {
             ensure!(
                 s.clock.monotonic_time() < deadline,
@@ -57,24 +60,25 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
     }
 
     let selector = format!("doomed{{run=\"{run}\"}}");
-    let before = (now - 45_000) as f64 / 1_000.0;
-    let count_query = format!("count({selector} @ {before})");
+    let query_time_seconds = (now - 45_000) as f64 / 1_000.0;
+    let count_query = format!("count({selector} @ {query_time_seconds})");
     let found = query_count(s, 0, &count_query)?;
-    ensure!(found == SERIES, "{found} of {SERIES} series are there before they are deleted");
+    ensure!(found == SERIES, "{found} of {SERIES} series exist before the deletion");
 
     let mut probe = s.new_probe_writer(Some(shard))?;
     let mut max_latency = Duration::ZERO;
     let deleted = std::thread::scope(|scope| -> Result<_> {
         let deleting = scope.spawn(|| {
             let path = format!("/api/v1/admin/tsdb/delete_series?match[]={}", percent_encode(&selector));
-            client.request("POST", &path, &[], &[])
+            client.fetch_status_and_body("POST", &path, &[], &[])
         });
         let mut remaining_probes = 3;
-        // A few writes follow the deletion, in case it has left background work.
+        // Send a few more writes after the deletion has returned, in case it has left background
+        // work.
         while remaining_probes > 0 {
             remaining_probes -= u32::from(deleting.is_finished());
             let started = s.clock.monotonic_time();
-            let reply = probe.send_or_retry(&address)?;
+            let reply = probe.retry_or_send_next_write(&address)?;
             ensure!(reply.status < 300, "a write during the deletion: {reply:?}");
             max_latency = max_latency.max(s.clock.monotonic_time() - started);
             s.load.run_for(PROBE_INTERVAL);
@@ -93,6 +97,6 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
         let remaining = query_count(s, node, &count_query)?;
         ensure!(remaining == 0, "node {node} shows {remaining} deleted series");
     }
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
     Ok(SERIES as u64)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
 
-use super::{read_metric, run_load_for, run_load_until, wait_for_injections, wait_for_progress};
+use super::{read_metric, run_load_for, run_load_until, wait_for_injections, wait_for_load_progress};
 use crate::node::LaunchOptions;
 use crate::scenario::{Scenario, all_shards};
 use crate::trace::{SyscallInjector, count_injected_calls};
@@ -20,27 +20,27 @@ pub(super) fn fill_some_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> 
     fill_disks_and_wait(s, nodes)?;
     let handover_result = s
         .load
-        .wait_for_progress(&s.load.progress(), 1, 1, s.cluster.latency_bound(HANDOVER_TIMEOUT))
+        .wait_for_progress(&s.load.progress_snapshot(), 1, 1, s.cluster.latency_bound(HANDOVER_TIMEOUT))
         .and_then(|()| {
             run_load_until(s, "nodes with full disks lead no shard", |s| {
                 let led_shards = nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_leaders"));
                 Ok(led_shards.sum::<Result<u64>>()? == 0)
             })?;
-            let status = s.cluster.status(nodes[0])?;
+            let status = s.cluster.fetch_status(nodes[0])?;
             let full =
                 status["members"].as_array().into_iter().flatten().filter(|m| m["diskFull"] == true).count();
             ensure!(full == nodes.len(), "I15: the status shows {full} full disks, not {}", nodes.len());
-            wait_for_progress(s)
+            wait_for_load_progress(s)
         });
 
     for node in nodes {
-        s.cluster.disks[*node].remove_filler()?;
+        s.cluster.disks[*node].remove_filler_file()?;
     }
     handover_result.context("I15: writes must continue while other nodes have space")?;
 
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
     run_load_until(s, "the node leads again once there is space", |s| {
-        // With more nodes than shards, leaderships are evenly spread when some nodes lead nothing.
+        // With more nodes than shards, some nodes lead no shard even when leadership is balanced.
         let may_lead_nothing = s.cluster.len() > all_shards().len();
         Ok(may_lead_nothing || read_metric(s, nodes[0], "isobar_replication_leaders")? > 0)
     })?;
@@ -52,9 +52,9 @@ pub(super) fn fill_some_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> 
 pub(super) fn fill_all_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
     fill_disks_and_wait(s, nodes)?;
     let mut probe = s.new_probe_writer(None)?;
-    let reply = probe.send(&s.cluster.addresses[0]);
+    let reply = probe.send_next_write(&s.cluster.addresses[0]);
     for node in nodes {
-        s.cluster.disks[*node].remove_filler()?;
+        s.cluster.disks[*node].remove_filler_file()?;
     }
 
     let reply = reply.context("a node whose disk is full must respond")?;
@@ -63,39 +63,43 @@ pub(super) fn fill_all_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
         "I15: a write for which no node has space must be rejected with 503, Retry-After and the reason: {reply:?}"
     );
 
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
     nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_refused_disk_full_total")).sum()
 }
 
 /// Fills the disks of `nodes` completely, and waits until the nodes have detected it.
 fn fill_disks_and_wait(s: &mut Scenario, nodes: &[usize]) -> Result<()> {
-    let filled: u64 =
-        nodes.iter().map(|node| s.cluster.disks[*node].fill()).collect::<Result<Vec<_>>>()?.iter().sum();
-    ensure!(filled > 1 << 20, "the disks were full before");
+    let filled: u64 = nodes
+        .iter()
+        .map(|node| s.cluster.disks[*node].fill_completely())
+        .collect::<Result<Vec<_>>>()?
+        .iter()
+        .sum();
+    ensure!(filled > 1 << 20, "the disks were already full");
 
-    let noticed = run_load_until(s, "nodes notice that their disks are full", |s| {
+    let detection_result = run_load_until(s, "nodes notice that their disks are full", |s| {
         let full = nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_disk_full"));
         Ok(full.collect::<Result<Vec<_>>>()?.iter().all(|full| *full == 1))
     });
-    if noticed.is_err() {
-        nodes.iter().try_for_each(|node| s.cluster.disks[*node].remove_filler())?;
+    if detection_result.is_err() {
+        nodes.iter().try_for_each(|node| s.cluster.disks[*node].remove_filler_file())?;
     }
-    noticed
+    detection_result
 }
 
 /// Makes a node's fsyncs fail: all of them (`"fdatasync:error=EIO"`) or only the first. The node
 /// must acknowledge nothing more, the others must continue, and a restart must repair it.
-pub(super) fn fail_fsyncs(s: &mut Scenario, node: usize, inject: &str) -> Result<u64> {
-    let traced = SyscallInjector::inject(s.cluster.node(node)?.pid(), inject)?;
-    wait_for_injections(s, &traced, 1)?;
-    let outcome = wait_for_progress(s);
-    let injected = traced.injected_calls()?;
-    drop(traced);
+pub(super) fn fail_fsyncs(s: &mut Scenario, node: usize, injection_spec: &str) -> Result<u64> {
+    let injector = SyscallInjector::attach_to_process(s.cluster.running_node(node)?.pid(), injection_spec)?;
+    wait_for_injections(s, &injector, 1)?;
+    let outcome = wait_for_load_progress(s);
+    let injected = injector.injected_calls()?;
+    drop(injector);
     outcome?;
 
     check_wal_failed(s, node)?;
-    s.cluster.kill(node)?;
-    s.cluster.restart_stopped()?;
+    s.cluster.kill_node(node)?;
+    s.cluster.restart_stopped_nodes()?;
     Ok(injected as u64)
 }
 
@@ -105,14 +109,16 @@ fn check_wal_failed(s: &mut Scenario, node: usize) -> Result<()> {
     run_load_until(s, "I16: the WAL failure is permanent", |s| {
         Ok(read_metric(s, node, "isobar_log_failed")? == 1)
     })?;
-    let (code, reason) = s.cluster.node(node)?.get("/-/ready")?;
+    let (code, reason) = s.cluster.running_node(node)?.http_get("/-/ready")?;
     ensure!(
         code == 503 && reason.contains("WAL"),
         "a node whose WAL has failed must not be ready: {code} {reason}"
     );
 
     let mut probe = s.new_probe_writer(None)?;
-    let reply = probe.send(&s.cluster.addresses[node]).context("a node whose WAL has failed must respond")?;
+    let reply = probe
+        .send_next_write(&s.cluster.addresses[node])
+        .context("a node whose WAL has failed must respond")?;
     ensure!(reply.status < 300, "I16: the shard must accept writes sent through the failed node: {reply:?}");
     Ok(())
 }
@@ -121,45 +127,51 @@ fn check_wal_failed(s: &mut Scenario, node: usize) -> Result<()> {
 pub(super) fn make_disk_read_only(s: &mut Scenario, node: usize) -> Result<u64> {
     run_load_for(s, 0, 300);
     s.cluster.disks.get(node).context("the node has no disk of its own")?.force_read_only()?;
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
     check_wal_failed(s, node)?;
 
-    s.cluster.kill(node)?;
+    s.cluster.kill_node(node)?;
     s.cluster.disks[node].remount()?;
-    s.cluster.restart_stopped()?;
-    wait_for_progress(s)?;
+    s.cluster.restart_stopped_nodes()?;
+    wait_for_load_progress(s)?;
     Ok(1)
 }
 
 /// Makes reads of a node's files fail, then restarts it. The node must not serve results for data
 /// that it cannot read, and the others must continue.
 pub(super) fn fail_reads(s: &mut Scenario, node: usize) -> Result<u64> {
-    let traced = SyscallInjector::inject(s.cluster.node(node)?.pid(), "pread64:error=EIO")?;
-    let address = s.cluster.node(node)?.address.clone();
+    let injector =
+        SyscallInjector::attach_to_process(s.cluster.running_node(node)?.pid(), "pread64:error=EIO")?;
+    let address = s.cluster.running_node(node)?.address.clone();
 
     // Data in memory needs no reads, so trigger a compaction of the data on disk.
     let read_failed = run_load_until(s, "reads fail", |_| {
-        let cleaned = Client::new(&address).request("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[]);
-        // An error status is acceptable.
+        let cleaned = Client::new(&address).fetch_status_and_body(
+            "POST",
+            "/api/v1/admin/tsdb/clean_tombstones",
+            &[],
+            &[],
+        );
+        // Ignore the response status: the compaction may fail, because its reads do.
         cleaned.map(|_| ())?;
-        Ok(traced.injected_calls()? > 0)
+        Ok(injector.injected_calls()? > 0)
     });
 
-    let outcome = read_failed.and_then(|()| wait_for_progress(s));
-    let injected = traced.injected_calls()?;
-    drop(traced);
+    let outcome = read_failed.and_then(|()| wait_for_load_progress(s));
+    let injected = injector.injected_calls()?;
+    drop(injector);
     outcome?;
 
-    s.cluster.kill(node)?;
-    s.cluster.restart_stopped()?;
-    wait_for_progress(s)?;
+    s.cluster.kill_node(node)?;
+    s.cluster.restart_stopped_nodes()?;
+    wait_for_load_progress(s)?;
     Ok(injected as u64)
 }
 
 /// Starts a node while renames fail. It must either serve or report why it cannot start, and the
 /// others must continue.
 pub(super) fn fail_renames(s: &mut Scenario, node: usize) -> Result<u64> {
-    s.cluster.kill(node)?;
+    s.cluster.kill_node(node)?;
 
     let dir = tempfile::tempdir()?;
     let trace = dir.path().join("trace");
@@ -180,10 +192,10 @@ pub(super) fn fail_renames(s: &mut Scenario, node: usize) -> Result<u64> {
     let wrapper =
         strace_args.iter().map(|word| (*word).to_owned()).chain([trace.display().to_string()]).collect();
 
-    match s.cluster.spawn_node_with(node, &LaunchOptions { wrapper, ..LaunchOptions::default() }) {
+    match s.cluster.spawn_node_with_options(node, &LaunchOptions { wrapper, ..LaunchOptions::default() }) {
         Ok(()) => {
-            wait_for_progress(s)?;
-            s.cluster.kill(node)?;
+            wait_for_load_progress(s)?;
+            s.cluster.kill_node(node)?;
         }
         Err(error) => {
             let text = format!("{error:#}");
@@ -192,13 +204,13 @@ pub(super) fn fail_renames(s: &mut Scenario, node: usize) -> Result<u64> {
                 "a node that does not start must report why: {text}"
             );
             ensure!(!text.contains("panicked at"), "{text}");
-            wait_for_progress(s)?;
+            wait_for_load_progress(s)?;
         }
     }
 
     let injected = count_injected_calls(&trace)?;
     ensure!(injected > 0, "no rename failed");
-    s.cluster.restart_stopped()?;
-    wait_for_progress(s)?;
+    s.cluster.restart_stopped_nodes()?;
+    wait_for_load_progress(s)?;
     Ok(injected as u64)
 }

@@ -35,7 +35,7 @@ pub enum Fault {
     BrokenLink,
     /// F5: every message between nodes takes 75 ± 50 ms.
     SlowNetwork,
-    /// F5: the links of one node carry 1 Mbit/s and take 300 ms.
+    /// F5: the network links of one node are limited to 1 Mbit/s and have a latency of 300 ms.
     NarrowLinks,
     /// F5: connections between nodes are reset at random, and in the middle of messages.
     Resets,
@@ -77,13 +77,13 @@ pub enum Fault {
     /// F10: the leader, then all nodes, start with clocks 40 days ahead, which are corrected a few
     /// seconds later.
     ClockAheadAtStart,
-    /// F15: more than ten times the usual write load.
+    /// F15: clients send more than ten times the usual write load.
     WriteStorm,
-    /// F15: thirty clients with large queries.
+    /// F15: thirty clients send expensive queries concurrently.
     QueryStorm,
     /// F15: clients that slowly send half a request, or do not read responses.
     SlowClients,
-    /// F15: ten thousand idle connections.
+    /// F15: clients hold ten thousand idle connections open.
     IdleClients,
     /// F15: clients that connect for each request, and disconnect with or without a response.
     Reconnects,
@@ -106,9 +106,9 @@ pub enum Fault {
     /// F18: SIGTERM of the leader while all other nodes are frozen, so that its pending operations
     /// cannot complete.
     TerminateStuck,
-    /// F5 below TCP: every node loses a fifth of the packets from other nodes.
+    /// F5 at the IP level: every node loses a fifth of the packets from other nodes.
     PacketLoss,
-    /// F4 below TCP: all packets between the leader and the other nodes are dropped.
+    /// F4 at the IP level: all packets between the leader and the other nodes are dropped.
     PacketPartition,
     /// F13: SIGKILL of a node while it evaluates a rule group.
     KillRulerAtEvaluation,
@@ -140,49 +140,50 @@ pub enum Fault {
     BrokenTlsReceiver,
     /// F1 with F13: SIGKILL of all nodes but one while alerts fire.
     QuorumLossWithAlerts,
-    /// F18: one node after the other restarts with tenancy, other rule files and another Alertmanager configuration, and back.
+    /// F18: the nodes restart one by one with tenancy, other rule files and another Alertmanager
+    /// configuration, and then again with the original configuration.
     RollingConfiguration,
 }
 
-/// A requirement of a fault on the machine and on the cluster's
-/// [`Options`](crate::cluster::Options).
+/// A prerequisite for injecting a fault, which the machine and the cluster's
+/// [`Options`](crate::cluster::Options) must meet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
-    /// Nodes with disks of their own.
+    /// The fault needs a separate disk for each node.
     Disks,
-    /// The `strace` tool, to inject system call errors and delays.
+    /// The fault needs `strace`, to inject system call errors and delays.
     Strace,
-    /// Nodes with wall clocks of their own.
+    /// The fault needs a separate fake wall clock for each node.
     Clocks,
-    /// Control groups, to limit memory and CPU.
+    /// The fault needs control groups, to limit memory and CPU.
     Limits,
-    /// A network namespace for each node.
+    /// The fault needs a network namespace for each node.
     Namespaces,
-    /// Scheduled alerts, and a receiver for their notifications.
+    /// The fault needs the scheduled test alerts, and a receiver for their notifications.
     Alerts,
 }
 
 impl Requirement {
-    /// All requirements.
+    /// Every prerequisite that a fault can have.
     pub const ALL: [Self; 6] =
         [Self::Disks, Self::Strace, Self::Clocks, Self::Limits, Self::Namespaces, Self::Alerts];
 
-    /// Whether this machine meets the requirement. If not, each call prints the reason
-    /// ([`crate::tier`]).
+    /// Returns whether this machine meets the requirement. If not, each call prints the reason
+    /// ([`crate::can_run_tier`]).
     pub fn is_met(self) -> bool {
         match self {
-            Self::Disks => crate::tier("root", crate::power::missing_prerequisite()),
-            Self::Strace => crate::tier("tools", crate::trace::missing_prerequisite()),
-            Self::Clocks => crate::tier("tools", crate::clock::missing_prerequisite()),
-            Self::Limits => crate::tier("root", crate::limits::missing_prerequisite()),
-            Self::Namespaces => crate::tier("root", crate::packets::missing_prerequisite()),
+            Self::Disks => crate::can_run_tier("root", crate::power::missing_prerequisite()),
+            Self::Strace => crate::can_run_tier("tools", crate::trace::missing_prerequisite()),
+            Self::Clocks => crate::can_run_tier("tools", crate::clock::missing_prerequisite()),
+            Self::Limits => crate::can_run_tier("root", crate::limits::missing_prerequisite()),
+            Self::Namespaces => crate::can_run_tier("root", crate::packets::missing_prerequisite()),
             Self::Alerts => true,
         }
     }
 }
 
 impl Fault {
-    /// All faults.
+    /// Every fault that the tests can inject.
     pub const ALL: [Self; 63] = [
         Self::KillLeader,
         Self::KillFollower,
@@ -251,7 +252,7 @@ impl Fault {
 
     /// Returns the invariants that this fault tests. I1 to I6 hold in every scenario, and I22 to
     /// I24 in every scenario with alerts.
-    pub fn invariants(self) -> &'static str {
+    pub fn tested_invariants(self) -> &'static str {
         match self {
             Self::KillLeader | Self::KillFollower | Self::Terminate => "I1 to I6, I12",
             Self::KillTwo => "I1 to I6, I13",
@@ -310,7 +311,7 @@ impl Fault {
     }
 
     /// Whether this fault always causes a leader change.
-    pub fn replaces_leaders(self) -> bool {
+    pub fn causes_leader_change(self) -> bool {
         matches!(
             self,
             Self::KillLeader

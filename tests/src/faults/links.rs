@@ -5,26 +5,26 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::{RESUME_TIMEOUT, check_write_rejected, run_load_for, wait_for_progress};
+use super::{RESUME_TIMEOUT, check_write_rejected, run_load_for, wait_for_load_progress};
 use crate::proxy::{Counters, LinkCondition, LinkEnd};
 use crate::scenario::{Scenario, all_shards};
 
 pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, LinkEnd)]) -> Result<u64> {
     let both_ways = links.len() == s.cluster.peer_links(node).len();
-    let held_before = s.cluster.proxy.counters().held;
+    let held_before = s.cluster.proxy.total_counters().held_bytes;
     run_load_for(s, 0, 300);
 
     for (from, to) in links {
-        s.cluster.proxy.set_condition(*from, *to, LinkCondition::blocked());
+        s.cluster.proxy.set_condition(*from, *to, LinkCondition::fully_blocked());
     }
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
     if both_ways {
         check_write_rejected(s, node)?;
     }
 
-    let held = s.cluster.proxy.counters().held - held_before;
-    s.cluster.proxy.heal();
-    wait_for_progress(s)?;
+    let held = s.cluster.proxy.total_counters().held_bytes - held_before;
+    s.cluster.proxy.heal_links();
+    wait_for_load_progress(s)?;
     ensure!(held > 0, "the partition affected no traffic");
     Ok(held)
 }
@@ -34,18 +34,21 @@ pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, L
 pub(super) fn break_link(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
     let forward = (LinkEnd::Node(first), LinkEnd::Node(second));
     let backward = (LinkEnd::Node(second), LinkEnd::Node(first));
-    let held_before = s.cluster.proxy.counters().held;
+    let held_before = s.cluster.proxy.total_counters().held_bytes;
 
     for broken in [&[forward, backward][..], &[forward], &[backward]] {
         for (from, to) in broken {
-            s.cluster.proxy.set_condition(*from, *to, LinkCondition::blocked());
+            s.cluster.proxy.set_condition(*from, *to, LinkCondition::fully_blocked());
         }
 
         let deadline = s.clock.monotonic_time() + RESUME_TIMEOUT;
         for node in [first, second] {
             for shard in all_shards() {
                 let mut probe = s.new_probe_writer(Some(shard))?;
-                while !probe.send_or_retry(&s.cluster.addresses[node]).is_ok_and(|reply| reply.status < 300) {
+                while !probe
+                    .retry_or_send_next_write(&s.cluster.addresses[node])
+                    .is_ok_and(|reply| reply.status < 300)
+                {
                     let timed_out = s.clock.monotonic_time() >= deadline;
                     ensure!(
                         !timed_out,
@@ -56,31 +59,31 @@ pub(super) fn break_link(s: &mut Scenario, first: usize, second: usize) -> Resul
             }
         }
 
-        wait_for_progress(s)?;
-        s.cluster.proxy.heal();
-        wait_for_progress(s)?;
+        wait_for_load_progress(s)?;
+        s.cluster.proxy.heal_links();
+        wait_for_load_progress(s)?;
     }
 
-    let held = s.cluster.proxy.counters().held - held_before;
+    let held = s.cluster.proxy.total_counters().held_bytes - held_before;
     ensure!(held > 0, "the broken link affected no traffic");
     Ok(held)
 }
 
 pub(super) fn isolate_random_nodes(s: &mut Scenario) -> Result<u64> {
-    let held_before = s.cluster.proxy.counters().held;
+    let held_before = s.cluster.proxy.total_counters().held_bytes;
     for _ in 0..4 {
-        let node = s.random.below(s.cluster.len());
+        let node = s.random.next_below(s.cluster.len());
         for (from, to) in s.cluster.peer_links(node) {
-            s.cluster.proxy.set_condition(from, to, LinkCondition::blocked());
+            s.cluster.proxy.set_condition(from, to, LinkCondition::fully_blocked());
         }
         run_load_for(s, 1_000, 1_500);
-        s.cluster.proxy.heal();
+        s.cluster.proxy.heal_links();
         run_load_for(s, 100, 500);
     }
 
-    let held = s.cluster.proxy.counters().held - held_before;
+    let held = s.cluster.proxy.total_counters().held_bytes - held_before;
     ensure!(held > 0, "the partitions affected no traffic");
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
     Ok(held)
 }
 
@@ -92,40 +95,41 @@ pub(super) fn degrade_links(
     condition: &LinkCondition,
     counter: fn(&Counters) -> u64,
 ) -> Result<u64> {
-    let before = counter(&s.cluster.proxy.counters());
+    let before = counter(&s.cluster.proxy.total_counters());
     for (from, to) in links {
         s.cluster.proxy.set_condition(*from, *to, condition.clone());
     }
 
-    // Wait twice, because the first rounds may have been sent before the change.
-    wait_for_progress(s)?;
-    wait_for_progress(s)?;
+    // Wait for progress twice, because the first acknowledged writes may have been sent before the
+    // links were degraded.
+    wait_for_load_progress(s)?;
+    wait_for_load_progress(s)?;
 
-    let affected = counter(&s.cluster.proxy.counters()) - before;
-    s.cluster.proxy.heal();
+    let affected = counter(&s.cluster.proxy.total_counters()) - before;
+    s.cluster.proxy.heal_links();
     ensure!(affected > 0, "no traffic was affected by {condition:?}");
     Ok(affected)
 }
 
 pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
-    let before = s.cluster.proxy.counters();
+    let before = s.cluster.proxy.total_counters();
     let count = s.cluster.len();
     for turn in 0..12 {
-        let from = s.random.below(count);
-        let to = (from + 1 + s.random.below(count - 1)) % count;
+        let from = s.random.next_below(count);
+        let to = (from + 1 + s.random.next_below(count - 1)) % count;
         if turn % 2 == 0 {
             s.cluster.proxy.reset_connections(LinkEnd::Node(from), LinkEnd::Node(to));
         } else {
-            let bytes = s.random.below(30_000) as u64;
-            s.cluster.proxy.cut_after(LinkEnd::Node(from), LinkEnd::Node(to), bytes);
+            let bytes = s.random.next_below(30_000) as u64;
+            s.cluster.proxy.cut_after_bytes(LinkEnd::Node(from), LinkEnd::Node(to), bytes);
         }
         run_load_for(s, 100, 200);
     }
 
-    wait_for_progress(s)?;
-    s.cluster.proxy.heal();
+    wait_for_load_progress(s)?;
+    s.cluster.proxy.heal_links();
 
-    let after = s.cluster.proxy.counters();
+    let after = s.cluster.proxy.total_counters();
     let resets = after.resets - before.resets;
     let cuts = after.cuts - before.cuts;
     ensure!(resets > 0 && cuts > 0, "{resets} connections were reset, {cuts} cut in the middle");
@@ -133,22 +137,22 @@ pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
 }
 
 pub(super) fn cut_client_connections(s: &mut Scenario) -> Result<u64> {
-    let before = s.cluster.proxy.counters().cuts;
+    let before = s.cluster.proxy.total_counters().cuts;
     for turn in 0..20 {
         // A request has about 200 bytes of headers and 1,500 bytes of body; responses are short.
         let from = LinkEnd::Client;
         let to = LinkEnd::Node(turn % s.cluster.len());
-        if s.random.once_in(4) {
-            s.cluster.proxy.cut_after(to, from, s.random.below(400) as u64);
+        if s.random.chance_one_in(4) {
+            s.cluster.proxy.cut_after_bytes(to, from, s.random.next_below(400) as u64);
         } else {
-            s.cluster.proxy.cut_after(from, to, 250 + s.random.below(4_000) as u64);
+            s.cluster.proxy.cut_after_bytes(from, to, 250 + s.random.next_below(4_000) as u64);
         }
         run_load_for(s, 50, 100);
     }
 
-    s.cluster.proxy.heal();
-    wait_for_progress(s)?;
-    let cuts = s.cluster.proxy.counters().cuts - before;
+    s.cluster.proxy.heal_links();
+    wait_for_load_progress(s)?;
+    let cuts = s.cluster.proxy.total_counters().cuts - before;
     ensure!(cuts > 0, "no connection of a client was cut");
     Ok(cuts)
 }

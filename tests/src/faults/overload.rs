@@ -11,18 +11,18 @@ use anyhow::{Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 
-use super::{RESUME_TIMEOUT, read_metric, wait_for_progress};
+use super::{RESUME_TIMEOUT, read_metric, wait_for_load_progress};
 use crate::limits::process_memory_bytes;
 use crate::oracle::encode_write_request;
 use crate::scenario::Scenario;
 
-/// The number of clients in a storm, across all nodes.
+/// The number of concurrent clients in an overload test, across all nodes.
 const CLIENTS: usize = 30;
 const MIN_STORM_DURATION: Duration = Duration::from_secs(2);
-/// The time within which a rejection must arrive: writes wait for at most 10 s, and the node may be
-/// busy.
+/// The time within which an overloaded node must reject a request: writes wait for at most 10 s,
+/// and the node may be busy.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// The bound on the memory of each node in a storm.
+/// The maximum memory that each node may use under overload.
 const MAX_MEMORY_BYTES: u64 = 1 << 30;
 /// The number of idle connections, across all nodes.
 const IDLE_CONNECTIONS: usize = 10_000;
@@ -32,10 +32,10 @@ const MAX_CONNECTIONS: u64 = 512;
 const SLOW_CONNECTIONS: usize = 200;
 /// The number of connections per node whose responses are not read.
 const UNREAD_CONNECTIONS: usize = 5;
-/// The number of series in each request of a write storm.
+/// The number of series in each request of the write overload test.
 const SERIES: u64 = 500;
 
-/// The numbers of successful and rejected requests in a storm.
+/// The numbers of successful and rejected requests in an overload test.
 #[derive(Debug, Default)]
 struct StormCounts {
     succeeded: AtomicU64,
@@ -45,15 +45,16 @@ struct StormCounts {
 /// Calls `request` repeatedly from many threads, with the thread number and the call number, while
 /// the regular load must make progress. `request` returns the response status and whether it has
 /// `Retry-After`.
-fn run_storm(
+fn run_concurrent_clients(
     s: &Scenario,
     request: impl Fn(&mut Client, u64, u64) -> Result<(u16, bool)> + Sync,
 ) -> Result<StormCounts> {
     let counts = StormCounts::default();
     let should_stop = AtomicBool::new(false);
     let bound = s.cluster.latency_bound(REJECTION_TIMEOUT);
-    let addresses: Vec<String> =
-        (0..s.cluster.len()).map(|node| Ok(s.cluster.node(node)?.address.clone())).collect::<Result<_>>()?;
+    let addresses: Vec<String> = (0..s.cluster.len())
+        .map(|node| Ok(s.cluster.running_node(node)?.address.clone()))
+        .collect::<Result<_>>()?;
 
     let outcome = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
@@ -70,8 +71,8 @@ fn run_storm(
                             break;
                         }
                         let sent_at = clock.monotonic_time();
-                        // The node may close a connection to make room for others, which is not a
-                        // response.
+                        // The node may close a connection to make room for others. That counts as
+                        // neither a success nor a rejection.
                         let Ok((status, has_retry_after)) = request(&mut connection, thread as u64, call)
                         else {
                             continue;
@@ -98,7 +99,7 @@ fn run_storm(
         let started = s.clock.monotonic_time();
         let mut outcome = Ok(());
         while outcome.is_ok() && s.clock.monotonic_time() - started < MIN_STORM_DURATION {
-            outcome = s.load.wait_for_progress(&s.load.progress(), 1, 1, RESUME_TIMEOUT);
+            outcome = s.load.wait_for_progress(&s.load.progress_snapshot(), 1, 1, RESUME_TIMEOUT);
         }
 
         should_stop.store(true, Ordering::Relaxed);
@@ -115,21 +116,21 @@ fn run_storm(
 fn check_nodes_survived(s: &mut Scenario) -> Result<()> {
     for node in 0..s.cluster.len() {
         ensure!(s.cluster.is_running(node)?, "I25: node {node} has exited");
-        let memory = process_memory_bytes(s.cluster.node(node)?.pid())?;
+        let memory = process_memory_bytes(s.cluster.running_node(node)?.pid())?;
         ensure!(memory < MAX_MEMORY_BYTES, "I25: node {node} has {memory} bytes of memory");
     }
-    wait_for_progress(s)
+    wait_for_load_progress(s)
 }
 
 /// Writes more than ten times the samples of the regular load. Returns the number of stored or
 /// rejected requests.
 pub(super) fn run_write_storm(s: &mut Scenario) -> Result<u64> {
-    let before = s.load.progress();
-    // Old enough for nodes whose clocks are an hour behind, because samples far in the future are
-    // rejected permanently.
+    let before = s.load.progress_snapshot();
+    // Use timestamps that are in the past even for nodes whose clocks are an hour behind, because
+    // samples far in the future are rejected permanently.
     let start_ms = s.clock.now_ms() - 3 * 3_600_000;
 
-    let counts = run_storm(s, |client, thread, call| {
+    let counts = run_concurrent_clients(s, |client, thread, call| {
         let series = (0..SERIES).map(|n| {
             let labels = vec![
                 ("__name__", "storm".to_owned()),
@@ -150,7 +151,7 @@ pub(super) fn run_write_storm(s: &mut Scenario) -> Result<u64> {
 
     let succeeded = counts.succeeded.into_inner();
     let rejected = counts.rejected.into_inner();
-    let regular_samples = s.load.acked_since(&before) * 14;
+    let regular_samples = s.load.writes_acked_since(&before) * 14;
     let storm_samples = succeeded * SERIES * 4;
     ensure!(
         storm_samples > regular_samples * 10 || rejected > 0,
@@ -168,15 +169,15 @@ pub(super) fn run_query_storm(s: &mut Scenario) -> Result<u64> {
     let query = percent_encode("sum by (n) (rate(oracle[5m])) / count(oracle)");
     let path = format!("/api/v1/query_range?query={query}&start={}&end={end}&step=3", end - 9_000);
 
-    let reads_before = s.load.progress().reads;
-    let counts = run_storm(s, |client, _, _| {
+    let reads_before = s.load.progress_snapshot().reads;
+    let counts = run_concurrent_clients(s, |client, _, _| {
         let response = client.send_request("GET", &path, &[], &[])?;
         Ok((response.status, response.header("retry-after").is_some()))
     })?;
 
     let succeeded = counts.succeeded.into_inner();
     let rejected = counts.rejected.into_inner();
-    let regular_reads = s.load.progress().reads - reads_before;
+    let regular_reads = s.load.progress_snapshot().reads - reads_before;
     ensure!(
         succeeded + rejected > regular_reads,
         "{succeeded} queries succeeded, {rejected} rejected, {regular_reads} in the regular load"
@@ -189,7 +190,7 @@ pub(super) fn run_query_storm(s: &mut Scenario) -> Result<u64> {
 fn open_connections(s: &Scenario, count: usize, text: &str) -> Result<Vec<TcpStream>> {
     let mut streams = Vec::new();
     for node in 0..s.cluster.len() {
-        let address = &s.cluster.node(node)?.address;
+        let address = &s.cluster.running_node(node)?.address;
         for _ in 0..count {
             let mut stream = TcpStream::connect(address)?;
             stream.set_write_timeout(Some(Duration::from_secs(5)))?;
@@ -210,7 +211,8 @@ pub(super) fn run_slow_clients(s: &mut Scenario) -> Result<u64> {
         SLOW_CONNECTIONS,
         "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n",
     )?);
-    // Only a few, because each costs as much as a reading client until the socket buffers are full.
+    // Open only a few connections that never read, because each costs as much as a reading client
+    // until the socket buffers are full.
     slow.extend(open_connections(
         s,
         UNREAD_CONNECTIONS,
@@ -223,7 +225,7 @@ pub(super) fn run_slow_clients(s: &mut Scenario) -> Result<u64> {
             // The write fails on connections that are full or closed.
             let _ = stream.write(b"x");
         }
-        wait_for_progress(s)?;
+        wait_for_load_progress(s)?;
     }
 
     let count = slow.len() as u64;
@@ -235,7 +237,7 @@ pub(super) fn run_slow_clients(s: &mut Scenario) -> Result<u64> {
 /// Opens ten thousand idle connections. Other clients must still be served.
 pub(super) fn run_idle_clients(s: &mut Scenario) -> Result<u64> {
     let idle = open_connections(s, IDLE_CONNECTIONS / s.cluster.len(), "")?;
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
 
     for node in 0..s.cluster.len() {
         let connections = read_metric(s, node, "isobar_http_connections")?;
@@ -251,10 +253,11 @@ pub(super) fn run_idle_clients(s: &mut Scenario) -> Result<u64> {
 /// Runs clients that repeatedly connect, send a request and disconnect. Every third request does
 /// not wait for the response.
 pub(super) fn run_reconnect_storm(s: &mut Scenario) -> Result<u64> {
-    let addresses: Vec<String> =
-        (0..s.cluster.len()).map(|node| Ok(s.cluster.node(node)?.address.clone())).collect::<Result<_>>()?;
+    let addresses: Vec<String> = (0..s.cluster.len())
+        .map(|node| Ok(s.cluster.running_node(node)?.address.clone()))
+        .collect::<Result<_>>()?;
 
-    let counts = run_storm(s, |_, thread, call| {
+    let counts = run_concurrent_clients(s, |_, thread, call| {
         let mut stream = TcpStream::connect(&addresses[thread as usize % addresses.len()])?;
         stream.set_read_timeout(Some(REJECTION_TIMEOUT))?;
         stream.write_all(b"GET /api/v1/labels HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;

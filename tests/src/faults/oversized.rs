@@ -11,12 +11,12 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::MAX_ENTRY_BYTES;
 
-use super::{run_load_until, wait_for_progress};
+use super::{run_load_until, wait_for_load_progress};
 use crate::oracle::encode_write_request;
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 
-/// The number of series in a giant scrape or request. They are few and have long labels, so that
-/// only the size matters.
+/// The number of series in an oversized scrape or write request. There are few series with long
+/// labels, so that only the size in bytes is unusual.
 const SERIES: usize = 3_000;
 /// The number of labels per series whose values are `VALUE_BYTES` long.
 const LONG_LABELS: usize = 2;
@@ -45,14 +45,14 @@ pub(super) fn query_count(s: &Scenario, node: usize, query: &str) -> Result<usiz
 
 /// A giant scrape target that can drop its first series on demand. It counts the scrapes that it
 /// served completely.
-struct Target {
+struct GiantTarget {
     address: String,
     drop_first_series: Arc<AtomicBool>,
     scrapes: Arc<AtomicU64>,
     bytes: usize,
 }
 
-impl Target {
+impl GiantTarget {
     fn start() -> Result<Self> {
         let lines = (0..SERIES).map(|n| {
             format!(
@@ -92,14 +92,14 @@ impl Target {
 /// Makes `node` scrape a giant target until all nodes return all its series. Then drops one series
 /// from the target, and checks that only this one becomes stale. Returns the number of scrapes.
 pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> {
-    let target = Target::start()?;
-    ensure!(target.bytes > 2 * MAX_ENTRY_BYTES, "{} bytes are no giant scrape", target.bytes);
+    let target = GiantTarget::start()?;
+    ensure!(target.bytes > 2 * MAX_ENTRY_BYTES, "{} bytes are too few for a giant scrape", target.bytes);
     let config = format!(
         "scrape_configs:\n  - job_name: giant\n    scrape_interval: {SCRAPE_INTERVAL_SECONDS}s\n    scrape_timeout: {SCRAPE_INTERVAL_SECONDS}s\n    \
          static_configs:\n      - targets: [\"{}\"]\n",
         target.address
     );
-    s.cluster.configure(node, &config)?;
+    s.cluster.write_and_reload_config(node, &config)?;
 
     let nodes = 0..s.cluster.len();
     let all_nodes_return = |s: &Scenario, expected: usize| -> Result<bool> {
@@ -112,24 +112,25 @@ pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> 
     };
 
     run_load_until(s, "every node returns the complete giant scrape", |s| all_nodes_return(s, SERIES))?;
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
 
     target.drop_first_series.store(true, Ordering::SeqCst);
     run_load_until(s, "the dropped series is stale", |s| all_nodes_return(s, SERIES - 1))?;
     check_scrapes_are_complete(s, node)?;
     run_load_until(s, "all other series continue", |s| all_nodes_return(s, SERIES - 1))?;
 
-    s.cluster.configure(node, "")?;
-    wait_for_progress(s)?;
+    s.cluster.write_and_reload_config(node, "")?;
+    wait_for_load_progress(s)?;
     Ok(target.scrapes.load(Ordering::SeqCst))
 }
 
-/// Requires that the next successful scrapes store a sample of every remaining series, not a staleness marker.
+/// Checks that the next successful scrapes store a sample of every remaining series, not a
+/// staleness marker.
 fn check_scrapes_are_complete(s: &Scenario, node: usize) -> Result<()> {
     let since = s.clock.now_ms() as f64 / 1000.0;
     let mut times: Vec<f64> = Vec::new();
     run_load_until(s, "two more scrapes succeed", |s| {
-        let up = s.cluster.node(node)?.query("up{job=\"giant\"}[1m]", None)?;
+        let up = s.cluster.running_node(node)?.instant_query("up{job=\"giant\"}[1m]", None)?;
         // A scrape can time out on a busy machine, and the newest one may be partly committed.
         let committed = up[0]["values"].as_array().into_iter().flatten().rev().skip(1);
         let successful = committed.filter(|sample| sample[1] == "1");
@@ -164,7 +165,7 @@ pub(super) fn send_giant_writes(s: &mut Scenario) -> Result<u64> {
         });
 
         let body = encode_write_request(series);
-        ensure!(body.len() > 2 * MAX_ENTRY_BYTES, "{} bytes are no giant request", body.len());
+        ensure!(body.len() > 2 * MAX_ENTRY_BYTES, "{} bytes are too few for a giant request", body.len());
 
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
         let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
@@ -185,7 +186,7 @@ pub(super) fn send_giant_writes(s: &mut Scenario) -> Result<u64> {
         }
 
         bytes += body.len() as u64;
-        wait_for_progress(s)?;
+        wait_for_load_progress(s)?;
 
         let query = format!("count(heavy{{at=\"{node}-{timestamp}\"}} @ {})", timestamp as f64 / 1000.0);
         for queried_node in 0..s.cluster.len() {

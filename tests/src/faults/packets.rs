@@ -1,8 +1,8 @@
-//! F4 and F5 below TCP: partial or total packet loss between nodes.
+//! F4 and F5 at the IP level: partial or total packet loss between nodes.
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{check_write_rejected, run_load_for, wait_for_progress};
+use super::{check_write_rejected, run_load_for, wait_for_load_progress};
 use crate::packets::PacketNetwork;
 use crate::scenario::Scenario;
 
@@ -16,9 +16,9 @@ fn packet_network(s: &Scenario) -> Result<&PacketNetwork> {
 pub(super) fn inject_packet_loss(s: &mut Scenario) -> Result<u64> {
     let nodes = 0..s.cluster.len();
     nodes.clone().try_for_each(|node| packet_network(s)?.set_packet_loss(node, LOSS_PERCENT))?;
-    let outcome = wait_for_progress(s).and_then(|()| wait_for_progress(s));
+    let outcome = wait_for_load_progress(s).and_then(|()| wait_for_load_progress(s));
     let dropped = nodes.clone().map(|node| packet_network(s)?.dropped_packets(node)).sum::<Result<u64>>()?;
-    nodes.clone().try_for_each(|node| packet_network(s)?.heal(node))?;
+    nodes.clone().try_for_each(|node| packet_network(s)?.remove_drop_rules(node))?;
     outcome?;
     ensure!(dropped > 20, "only {dropped} packets were lost");
     Ok(dropped)
@@ -27,13 +27,13 @@ pub(super) fn inject_packet_loss(s: &mut Scenario) -> Result<u64> {
 /// Drops all packets between a node and the others, in both directions.
 pub(super) fn partition_node(s: &mut Scenario, node: usize) -> Result<u64> {
     run_load_for(s, 0, 300);
-    packet_network(s)?.isolate(node)?;
-    let outcome = wait_for_progress(s).and_then(|()| check_write_rejected(s, node));
+    packet_network(s)?.isolate_node(node)?;
+    let outcome = wait_for_load_progress(s).and_then(|()| check_write_rejected(s, node));
     let dropped = packet_network(s)?.dropped_packets(node)?;
-    packet_network(s)?.heal(node)?;
+    packet_network(s)?.remove_drop_rules(node)?;
 
     outcome?;
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
     ensure!(dropped > 0, "no packet was dropped");
     Ok(dropped)
 }

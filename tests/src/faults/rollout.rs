@@ -3,16 +3,17 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{read_metric, run_load_until, wait_for_progress};
-use crate::remote_write::{Series, Version, encode_v1, send};
+use super::{read_metric, run_load_until, wait_for_load_progress};
+use crate::remote_write::{Series, Version, encode_v1, send_write_request};
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 
-/// The settings in which the changed configuration differs.
-const CHANGED: [&str; 3] = ["alertmanager-config", "rule-files", "tenancy"];
+/// The names of the settings that the rolled-out configuration changes, as the cluster status
+/// reports them.
+const CHANGED_SETTINGS: [&str; 3] = ["alertmanager-config", "rule-files", "tenancy"];
 
-/// Returns the settings in which any node has drift, as seen by `node`.
+/// Returns the settings that differ between the cluster's nodes, according to the status of `node`.
 fn drifting_settings(s: &Scenario, node: usize) -> Result<Vec<String>> {
-    let status = s.cluster.status(node)?;
+    let status = s.cluster.fetch_status(node)?;
     let members = status["members"].as_array().context("members")?;
     let drifts = members.iter().flat_map(|member| member["drift"].as_array().into_iter().flatten());
     let settings = drifts.filter_map(|drift: &Value| drift["setting"].as_str().map(str::to_owned));
@@ -22,18 +23,18 @@ fn drifting_settings(s: &Scenario, node: usize) -> Result<Vec<String>> {
 /// Restarts each node with tenancy, another spelling of its rule file's path, an additional rule
 /// file and another Alertmanager configuration, then again with the original configuration. Returns
 /// the number of steps in which the nodes differed.
-pub(super) fn roll_out_and_revert(s: &mut Scenario) -> Result<u64> {
+pub(super) fn roll_out_and_revert_config(s: &mut Scenario) -> Result<u64> {
     let alerts = s.cluster.alerts.as_ref().context("a cluster with alerts")?;
     let nodes = s.cluster.len();
     let mut steps_with_drift = 0;
-    for (config, forward) in [(alerts.changed_config()?, true), (alerts.config(), false)] {
+    for (config, forward) in [(alerts.changed_node_config()?, true), (alerts.node_config(), false)] {
         for restarted in 0..nodes {
-            s.cluster.stop(restarted)?;
+            s.cluster.stop_node(restarted)?;
             s.cluster.replace_config(restarted, &config)?;
-            s.cluster.restart_stopped()?;
+            s.cluster.restart_stopped_nodes()?;
             s.cluster.wait_until_healthy(RECOVERY_TIMEOUT)?;
 
-            let expected: &[&str] = if restarted + 1 == nodes { &[] } else { &CHANGED };
+            let expected: &[&str] = if restarted + 1 == nodes { &[] } else { &CHANGED_SETTINGS };
             for node in 0..nodes {
                 run_load_until(s, &format!("node {node} shows drift in {expected:?}"), |s| {
                     Ok(drifting_settings(s, node)? == expected)
@@ -45,11 +46,11 @@ pub(super) fn roll_out_and_revert(s: &mut Scenario) -> Result<u64> {
                 run_load_until(s, "the metric shows drift", |s| {
                     let drift_counts =
                         (0..nodes).map(|node| read_metric(s, node, "isobar_cluster_settings_drift"));
-                    Ok(drift_counts.sum::<Result<u64>>()? >= CHANGED.len() as u64)
+                    Ok(drift_counts.sum::<Result<u64>>()? >= CHANGED_SETTINGS.len() as u64)
                 })?;
                 check_tenant_isolation(s, |node| (node <= restarted) == forward)?;
             }
-            wait_for_progress(s)?;
+            wait_for_load_progress(s)?;
         }
     }
     Ok(steps_with_drift)
@@ -59,13 +60,13 @@ pub(super) fn roll_out_and_revert(s: &mut Scenario) -> Result<u64> {
 /// and that the anonymous tenant cannot read it.
 fn check_tenant_isolation(s: &Scenario, has_tenancy: impl Fn(usize) -> bool) -> Result<()> {
     for index in 0..s.cluster.len() {
-        let node = s.cluster.node(index)?;
+        let node = s.cluster.running_node(index)?;
         let body = encode_v1(&[
             Series::from_labels(&[("__name__", "of_a_tenant")]).with_float(s.clock.now_ms(), 1.0)
         ]);
-        let write = || send(&mut node.client(), Version::V1, Some("team-a"), &body);
+        let write = || send_write_request(&mut node.client(), Version::V1, Some("team-a"), &body);
         if has_tenancy(index) {
-            // Leaders may be changing.
+            // Retry the write, because shard leaders may still be changing after the restart.
             run_load_until(s, "a node with tenancy stores the sample", |_| Ok(write()?.status == 204))?;
         } else {
             let status = write()?.status;
@@ -75,11 +76,11 @@ fn check_tenant_isolation(s: &Scenario, has_tenancy: impl Fn(usize) -> bool) -> 
 
     let mut found = Value::Null;
     run_load_until(s, "a query succeeds", |s| {
-        Ok(s.cluster.node(0)?.query("of_a_tenant", None).map(|result| found = result).is_ok())
+        Ok(s.cluster.running_node(0)?.instant_query("of_a_tenant", None).map(|result| found = result).is_ok())
     })?;
     ensure!(
         found.as_array().is_some_and(Vec::is_empty),
-        "the anonymous tenant reads another's sample: {found}"
+        "the anonymous tenant reads another tenant's sample: {found}"
     );
     Ok(())
 }

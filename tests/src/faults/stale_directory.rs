@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{run_load_for, wait_for_progress};
+use super::{run_load_for, wait_for_load_progress};
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 
 /// The text that a node logs when it detects a stale data directory.
@@ -33,21 +33,21 @@ pub(super) fn roll_back_data_dir(s: &mut Scenario, node: usize, witness: usize) 
     let data = s.cluster.data_dir(node);
     let backup = data.with_extension("before");
 
-    s.cluster.kill(node)?;
+    s.cluster.kill_node(node)?;
     copy_dir(&data, &backup)?;
-    s.cluster.restart_stopped()?;
+    s.cluster.restart_stopped_nodes()?;
     s.cluster.wait_until_healthy(RECOVERY_TIMEOUT)?;
-    wait_for_progress(s)?;
+    wait_for_load_progress(s)?;
 
     let has_three_nodes = s.cluster.len() == 3;
     let third =
         (0..s.cluster.len()).find(|index| *index != node && *index != witness).context("a third node")?;
     if has_three_nodes {
-        s.cluster.kill(third)?;
-        wait_for_progress(s)?;
-        s.cluster.kill_together(&[node, witness])?;
+        s.cluster.kill_node(third)?;
+        wait_for_load_progress(s)?;
+        s.cluster.kill_nodes_simultaneously(&[node, witness])?;
     } else {
-        s.cluster.kill(node)?;
+        s.cluster.kill_node(node)?;
     }
 
     std::fs::remove_dir_all(&data)?;
@@ -55,23 +55,23 @@ pub(super) fn roll_back_data_dir(s: &mut Scenario, node: usize, witness: usize) 
 
     if has_three_nodes {
         s.cluster.spawn_nodes(&[node, third])?;
-        let mark = s.load.progress();
-        // Three times as long as an election takes.
+        let mark = s.load.progress_snapshot();
+        // Let the load run three times as long as a leader election takes.
         run_load_for(s, 3_000, 500);
         ensure!(
-            s.load.acked_since(&mark) == 0,
+            s.load.writes_acked_since(&mark) == 0,
             "I13: rounds were acknowledged by nodes that lack earlier acknowledged rounds"
         );
         ensure!(
-            s.cluster.node(node)?.get("/-/ready")?.0 == 503,
+            s.cluster.running_node(node)?.http_get("/-/ready")?.0 == 503,
             "a node with a stale data directory is ready"
         );
     } else {
-        wait_for_progress(s)?;
+        wait_for_load_progress(s)?;
     }
 
-    s.cluster.restart_stopped()?;
-    wait_for_progress(s)?;
+    s.cluster.restart_stopped_nodes()?;
+    wait_for_load_progress(s)?;
     let detections = s.cluster.count_log_lines(node, STALE_DIR_MESSAGE) - detections_before;
     ensure!(detections > 0, "the node did not detect its stale data directory");
     Ok(detections)

@@ -92,27 +92,28 @@ pub(super) fn compensated_sum(values: impl Iterator<Item = f64>) -> f64 {
     if high.is_finite() { high + low } else { high }
 }
 
-/// Returns the best value according to `better`, or NaN if there is no other value.
+/// Returns the minimum or maximum of `values`, as `better` defines it. NaN is returned only if
+/// there is no other value.
 pub(super) fn extreme_value(values: impl Iterator<Item = f64>, better: impl Fn(f64, f64) -> bool) -> f64 {
     values.fold(f64::NAN, |best, v| if best.is_nan() || better(v, best) { v } else { best })
 }
 
-/// Computes `idelta`, the difference of the last two samples, or with `is_counter` `irate`, which
-/// is per second and corrected for a reset.
+/// Computes `idelta`, the difference of the last two samples. With `is_counter`, computes `irate`
+/// instead, which is per second and corrected for a counter reset.
 fn instant_delta_or_rate(is_counter: bool, window: &[(i64, f64)]) -> Option<f64> {
     let [.., previous, last] = window else { return None };
     let difference = if is_counter && last.1 < previous.1 { last.1 } else { last.1 - previous.1 };
     Some(if is_counter { difference / ((last.0 - previous.0) as f64 / 1000.0) } else { difference })
 }
 
-/// Returns the population variance.
+/// Returns the population variance of `values`.
 pub(super) fn variance(values: &[f64]) -> f64 {
     let count = values.len() as f64;
     let mean = compensated_sum(values.iter().copied()) / count;
     if values.iter().all(|v| *v == values[0] && v.abs() < 1e154) {
         return 0.0;
     }
-    // If a square overflows, so does the sum of squares.
+    // The variance is infinite if the square of any value overflows.
     if values.len() > 1 && values.iter().all(|v| v.is_finite()) && values.iter().any(|v| v.abs() > 1e154) {
         return f64::INFINITY;
     }

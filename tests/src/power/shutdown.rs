@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-/// `FS_IOC_SHUTDOWN`: `_IOR('X', 125, __u32)`.
+/// The ioctl request number that shuts down a file system: `_IOR('X', 125, __u32)`.
 const FS_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587D_u32 as libc::Ioctl;
 /// `FS_SHUTDOWN_FLAGS_NOLOGFLUSH`: data that is not on disk yet is discarded, including the
 /// in-memory journal.

@@ -4,18 +4,18 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::client::Api;
-use super::config::merge;
-use super::placement::{check_replicas, check_zones, find_member};
+use super::config::merge_json;
+use super::placement::{check_all_replicas_serve, check_replica_in_each_zone, find_member};
 use super::size_limit::RETENTION_INTERVAL_MS;
-use super::wait::{now_ms, observe_until, wait_for};
+use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
 use super::workloads::history;
 use super::{NODES, Production, ZONES, backups, expiry, recovery, second_region};
 use crate::cluster::{CLUSTER_TIMEOUT, Cluster};
 
-/// A step of the schedule.
+/// A fault or an operator action that the production scenario runs.
 #[derive(Clone, Copy)]
 pub struct Action {
-    /// Selects the action in `ISOBAR_PRODUCTION_ACTIONS`.
+    /// The name that selects the action in the `ISOBAR_PRODUCTION_ACTIONS` environment variable.
     pub name: &'static str,
     /// Whether each node needs a file system of its own, which requires root.
     pub needs_disks: bool,
@@ -30,11 +30,11 @@ impl Action {
     }
 }
 
-/// The action that starts every run. Only long runs repeat it.
+/// The rolling restart with which every run starts. Only long runs repeat it.
 pub(super) const ROLLING_RESTART: Action =
     Action { soak_only: true, ..Action::new("rolling-restart", restart_each_node) };
 
-/// All actions.
+/// All faults and operator actions of the production scenario.
 pub const ACTIONS: &[Action] = &[
     ROLLING_RESTART,
     Action::new("zone-loss", lose_zone_without_space),
@@ -43,110 +43,116 @@ pub const ACTIONS: &[Action] = &[
     Action::new("replace", replace_node),
     Action::new("recover", recovery::lose_quorum_and_recover),
     Action::new("edit-config", edit_and_revert_config),
-    Action { soak_only: true, ..Action::new("expire", expiry::shorten_and_revert_rule) },
+    Action { soak_only: true, ..Action::new("expire", expiry::shorten_and_revert_retention_rule) },
     Action { needs_disks: true, ..Action::new("full-disk", fill_disk) },
-    Action::new("flip-bit", flip_bit),
-    Action::new("second-region", second_region::degrade_and_restore),
+    Action::new("flip-bit", flip_bit_in_day_file),
+    Action::new("second-region", second_region::degrade_and_restore_region_link),
     Action::new("restore", backups::run_restore_drill),
     Action { soak_only: true, ..Action::new("restore-hold", backups::run_restore_without_senders) },
 ];
 
 fn restart_each_node(production: &mut Production) -> Result<()> {
-    production.checkpoint()?;
+    production.advance_and_check_workloads()?;
 
-    let first = production.random.below(NODES);
+    let first = production.random.next_below(NODES);
     for node in (first..NODES).chain(0..first) {
-        production.cluster.stop(node)?;
-        production.cluster.restart_stopped()?;
+        production.cluster.stop_node(node)?;
+        production.cluster.restart_stopped_nodes()?;
     }
     Ok(())
 }
 
-/// Kills the nodes of a zone and waits until their repair is due.
+/// Kills the nodes of a zone and waits until the cluster considers them lost, so that their
+/// replicas are due for repair.
 fn kill_zone(production: &mut Production) -> Result<()> {
     let count_lost = |cluster: &mut Cluster| -> u64 {
         (0..NODES)
             .map(|node| cluster.count_log_lines(node, "unreachable for too long and is considered lost"))
             .sum()
     };
-    let zone = production.random.below(ZONES);
-    let nodes: Vec<usize> = (0..NODES).filter(|node| production.cluster.zone(*node) == Some(zone)).collect();
+    let zone = production.random.next_below(ZONES);
+    let nodes: Vec<usize> =
+        (0..NODES).filter(|node| production.cluster.node_zone(*node) == Some(zone)).collect();
     let expected = count_lost(&mut production.cluster) + nodes.len() as u64;
 
-    production.cluster.kill_together(&nodes)?;
-    production.checkpoint()?;
-    wait_for("the zone is considered lost", || {
+    production.cluster.kill_nodes_simultaneously(&nodes)?;
+    production.advance_and_check_workloads()?;
+    retry_until_ok("the zone is considered lost", || {
         ensure!(count_lost(&mut production.cluster) >= expected);
         Ok(())
     })
 }
 
 fn lose_zone_without_space(production: &mut Production) -> Result<()> {
-    // A lower limit takes effect only while all nodes can confirm that their data fits.
-    observe_until(production.size_limit.effective_ms());
+    // Wait until the lowered size limit is in force. It takes effect only while all nodes can
+    // confirm that their data fits.
+    sleep_until_ms(production.size_limit.in_force_by_ms());
     kill_zone(production)?;
 
-    let api = production.random_api();
-    let is_rebuilt = wait_for("the repair waits for space or is complete", || {
-        let status = api.status()?;
+    let api = production.random_node_api();
+    let is_rebuilt = retry_until_ok("the repair waits for space or is complete", || {
+        let status = api.cluster_status()?;
         if status["notes"].to_string().contains("waiting for space") {
             return Ok(false);
         }
-        check_replicas(&status).map(|()| true)
+        check_all_replicas_serve(&status).map(|()| true)
     })?;
     if is_rebuilt {
-        // A rebuild is only correct if the replicas fit. Wait one interval to exceed the limit, and
-        // one for the shards to delete.
+        // Rebuilding is only correct if the replicas fit the size limit. Wait one retention
+        // interval for the limit to be exceeded, and another for the shards to delete data.
         production.print_progress("the lost replicas were rebuilt despite the size limit");
-        observe_until(now_ms() + 2 * RETENTION_INTERVAL_MS);
+        sleep_until_ms(now_ms() + 2 * RETENTION_INTERVAL_MS);
     }
 
-    production.checkpoint()?;
-    production.cluster.restart_stopped()
+    production.advance_and_check_workloads()?;
+    production.cluster.restart_stopped_nodes()
 }
 
 fn lose_zone_with_space(production: &mut Production) -> Result<()> {
-    production.size_limit.relax(&production.cluster)?;
+    production.size_limit.raise_limit_to_default(&production.cluster)?;
     kill_zone(production)?;
 
-    let api = production.random_api();
-    wait_for("the replicas are rebuilt in the other zones", || check_replicas(&api.status()?))?;
-    production.checkpoint()?;
-    production.cluster.restart_stopped()
+    let api = production.random_node_api();
+    retry_until_ok("the replicas are rebuilt in the other zones", || {
+        check_all_replicas_serve(&api.cluster_status()?)
+    })?;
+    production.advance_and_check_workloads()?;
+    production.cluster.restart_stopped_nodes()
 }
 
 fn drain_node(production: &mut Production) -> Result<()> {
-    let name = production.cluster.name(production.random.below(NODES));
-    let api = production.random_api();
-    ensure!(find_member(&api.status()?, name)?["replicas"] != 0, "node {name} has nothing to drain");
+    let name = production.cluster.node_name(production.random.next_below(NODES));
+    let api = production.random_node_api();
+    ensure!(find_member(&api.cluster_status()?, name)?["replicas"] != 0, "node {name} has nothing to drain");
 
-    // The other node of the zone has to hold all shards.
-    production.size_limit.relax(&production.cluster)?;
-    api.post(&format!("/api/v1/cluster/drain?node={name}"))?;
+    // Raise the size limit, because the other node of the zone has to hold all shards after the
+    // drain.
+    production.size_limit.raise_limit_to_default(&production.cluster)?;
+    api.post_without_body(&format!("/api/v1/cluster/drain?node={name}"))?;
 
     // Rebalancing corrects a wrong placement later, so every intermediate state is checked.
-    let status = wait_for("the node is drained", || {
-        let status = api.status()?;
-        if check_zones(&status).is_ok() {
+    let status = retry_until_ok("the node is drained", || {
+        let status = api.cluster_status()?;
+        if check_replica_in_each_zone(&status).is_ok() {
             ensure!(find_member(&status, name)?["replicas"] == 0, "{status}");
-            check_replicas(&status)?;
+            check_all_replicas_serve(&status)?;
         }
         Ok(status)
     })?;
-    check_zones(&status)?;
+    check_replica_in_each_zone(&status)?;
 
-    production.checkpoint()?;
-    api.post(&format!("/api/v1/cluster/undrain?node={name}")).map(drop)
+    production.advance_and_check_workloads()?;
+    api.post_without_body(&format!("/api/v1/cluster/undrain?node={name}")).map(drop)
 }
 
 fn replace_node(production: &mut Production) -> Result<()> {
-    let node = production.random.below(NODES);
+    let node = production.random.next_below(NODES);
     let api = Api::for_node(&production.cluster, node);
-    let old_id = api.status()?["node"].take();
+    let old_id = api.cluster_status()?["node"].take();
 
-    production.cluster.kill(node)?;
-    production.cluster.replace(node)?;
-    ensure!(api.status()?["node"] != old_id, "the replacement has the old node's id");
+    production.cluster.kill_node(node)?;
+    production.cluster.replace_stopped_node(node)?;
+    ensure!(api.cluster_status()?["node"] != old_id, "the replacement has the old node's id");
     production.check_workloads(&api, now_ms())
 }
 
@@ -155,7 +161,7 @@ fn edit_and_revert_config(production: &mut Production) -> Result<()> {
     let original = production.config.document.to_string();
     let mistyped = original.replace(history::ARCHIVE_SELECTOR, &history::ARCHIVE_SELECTOR.replace("=~", "="));
     let mut edited: Value = serde_json::from_str(&mistyped)?;
-    merge(
+    merge_json(
         &mut edited,
         json!({
             "global": {"evaluation_interval": "30s"},
@@ -164,67 +170,68 @@ fn edit_and_revert_config(production: &mut Production) -> Result<()> {
     );
 
     roll_out_config(production, &edited.to_string(), true)?;
-    production.checkpoint()?;
+    production.advance_and_check_workloads()?;
     roll_out_config(production, &original, false)
 }
 
 fn roll_out_config(production: &mut Production, config: &str, deletes_history: bool) -> Result<()> {
     for node in 0..NODES {
-        production.cluster.configure(node, config)?;
+        production.cluster.write_and_reload_config(node, config)?;
     }
 
-    let api = production.random_api();
-    wait_for("the status shows whether a deletion is pending", || {
-        let notes = api.status()?["notes"].to_string();
+    let api = production.random_node_api();
+    retry_until_ok("the status shows whether a deletion is pending", || {
+        let notes = api.cluster_status()?["notes"].to_string();
         ensure!(notes.contains("isobar.retention deletes") == deletes_history, "{notes}");
         Ok(())
     })
 }
 
 fn fill_disk(production: &mut Production) -> Result<()> {
-    /// A third of `--storage.min-free`.
+    /// The free space to leave on the disk: a third of `--storage.min-free`.
     const REMAINING_BYTES: u64 = 16 << 20;
 
-    let node = production.random.below(NODES);
-    let name = production.cluster.name(node);
+    let node = production.random.next_below(NODES);
+    let name = production.cluster.node_name(node);
     let api = Api::for_node(&production.cluster, node);
     let disk = production.cluster.disks.get(node).context("the node has no disk of its own")?;
 
-    disk.fill_except(REMAINING_BYTES)?;
-    wait_for("the full node leads no shard", || {
-        let status = api.status()?;
+    disk.fill_leaving_free_bytes(REMAINING_BYTES)?;
+    retry_until_ok("the full node leads no shard", || {
+        let status = api.cluster_status()?;
         let member = find_member(&status, name)?;
         ensure!(member["diskFull"] == true && member["leads"] == 0, "{member}");
         Ok(())
     })?;
-    production.checkpoint()?;
+    production.advance_and_check_workloads()?;
 
-    production.cluster.disks[node].remove_filler()?;
-    wait_for("the node has space again", || {
-        ensure!(api.metric("isobar_replication_disk_full")? == 0.0);
+    production.cluster.disks[node].remove_filler_file()?;
+    retry_until_ok("the node has space again", || {
+        ensure!(api.read_metric("isobar_replication_disk_full")? == 0.0);
         Ok(())
     })
 }
 
-fn flip_bit(production: &mut Production) -> Result<()> {
-    let node = production.random.below(NODES);
-    // A running node would keep serving the intact block from its cache.
-    production.cluster.kill(node)?;
+fn flip_bit_in_day_file(production: &mut Production) -> Result<()> {
+    let node = production.random.next_below(NODES);
+    // Kill the node before corrupting its file: a running node would keep serving the intact block
+    // from its cache.
+    production.cluster.kill_node(node)?;
 
-    let files = history::day_files(&production.cluster.data_dir(node))?;
+    let files = history::history_day_files(&production.cluster.data_dir(node))?;
     ensure!(!files.is_empty(), "the node has no day files");
-    let path = &files[production.random.below(files.len())];
+    let path = &files[production.random.next_below(files.len())];
     let mut corrupt = std::fs::read(path)?;
     let middle = corrupt.len() / 2;
-    corrupt[middle] ^= 1 << production.random.below(8);
+    corrupt[middle] ^= 1 << production.random.next_below(8);
     std::fs::write(path, &corrupt)?;
 
-    production.cluster.restart_stopped()?;
+    production.cluster.restart_stopped_nodes()?;
     production.cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
 
     // Queries detect the corruption. They may fail until it is repaired, but a wrong result ends the wait.
     let api = Api::for_node(&production.cluster, node);
-    wait_for("the corrupt file is replaced", || {
+    retry_until_ok("the corrupt file is replaced", || {
         let checked = production.check_workloads(&api, now_ms());
         let is_corrupt = path.try_exists()? && std::fs::read(path)? == corrupt;
         ensure!(checked.is_err() || !is_corrupt, "I17: {} is still corrupt", path.display());

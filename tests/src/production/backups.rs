@@ -12,9 +12,9 @@ use tempfile::TempDir;
 
 use super::Production;
 use super::client::Api;
-use super::config::{Config, merge};
+use super::config::{Config, merge_json};
 use super::size_limit::{RETENTION_INTERVAL_MS, list_files};
-use super::wait::{now_ms, observe_until, wait_for};
+use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
 use crate::node::{Node, binary_path};
 
 const REPOSITORY: &str = "backup";
@@ -23,22 +23,25 @@ fn file_url(path: &Path) -> String {
     format!("file://{}", path.display())
 }
 
-pub(super) fn configure(config: &mut Config) {
-    let destination = file_url(&config.path(REPOSITORY));
-    config.add(json!({"isobar": {"backup": {"destination": destination, "interval": "8s", "keep": 2}}}));
+pub(super) fn configure_backups(config: &mut Config) {
+    let destination = file_url(&config.file_path(REPOSITORY));
+    config.merge_fragment(
+        json!({"isobar": {"backup": {"destination": destination, "interval": "8s", "keep": 2}}}),
+    );
 }
 
-/// The date and time, to the second, at the start of a timestamp or of a backup's name.
-fn time_digits(text: &str) -> String {
+/// Returns the digits of the date and time, to the second, at the start of a timestamp or of a
+/// backup's name.
+fn date_time_digits(text: &str) -> String {
     text.chars().filter(char::is_ascii_digit).take("YYYYMMDDhhmmss".len()).collect()
 }
 
 fn wait_for_backup_after(config: &Config, time_ms: i64) -> Result<()> {
-    wait_for("a new scheduled backup is complete", || {
+    retry_until_ok("a new scheduled backup is complete", || {
         let (newest, _) =
-            list_files(&config.path(REPOSITORY).join("backups"), "json")?.pop().context("no backup")?;
+            list_files(&config.file_path(REPOSITORY).join("backups"), "json")?.pop().context("no backup")?;
         let name = newest.file_name().context("no file name")?.to_string_lossy();
-        ensure!(time_digits(&name) > time_digits(&format_rfc3339(time_ms)), "the newest is {name}");
+        ensure!(date_time_digits(&name) > date_time_digits(&format_rfc3339(time_ms)), "the newest is {name}");
         Ok(())
     })
 }
@@ -47,14 +50,15 @@ fn restore_newest_backup(config: &Config, data: &Path, flags: &[&str]) -> Result
     let output = Command::new(binary_path())
         .args(["tsdb", "restore", &format!("--storage.tsdb.path={}", data.display())])
         .args(flags)
-        .arg(file_url(&config.path(REPOSITORY)))
+        .arg(file_url(&config.file_path(REPOSITORY)))
         .output()?;
     ensure!(output.status.success(), "I28 restore: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }
 
-/// Requires a backup from the last minute whose objects are all present and intact.
-pub(super) fn check_newest_restores(config: &Config) -> Result<()> {
+/// Checks that a backup from the last minute exists and can be restored, with all its objects
+/// present and intact.
+pub(super) fn check_newest_backup_is_restorable(config: &Config) -> Result<()> {
     wait_for_backup_after(config, now_ms() - 60_000)?;
     restore_newest_backup(config, &tempfile::tempdir()?.path().join("data"), &[])
 }
@@ -65,12 +69,12 @@ pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
     let endpoint = TcpListener::bind("127.0.0.1:0")?;
     endpoint.set_nonblocking(true)?;
     let mut document = production.config.document.clone();
-    merge(
+    merge_json(
         &mut document,
         json!({"remote_write": [{"url": format!("http://{}/api/v1/write", endpoint.local_addr()?)}]}),
     );
 
-    let restored = RestoredNode::start_and_check(production, &["--drill"], document)?;
+    let restored = RestoredNode::restore_start_and_check_data(production, &["--drill"], document)?;
 
     let is_unused = endpoint.accept().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
     ensure!(is_unused, "I28 drill: the restored node forwarded samples");
@@ -81,14 +85,15 @@ pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
     restored.node.kill()
 }
 
-/// Starts a node on the newest backup, as after a disaster. No sample reaches it, so it must hold all notifications.
+/// Starts a node on the newest backup, as after a disaster. It receives no samples, so it must hold
+/// back all notifications.
 pub(super) fn run_restore_without_senders(production: &mut Production) -> Result<()> {
     let mut document = production.config.document.clone();
     document["scrape_configs"] = json!([]);
 
-    let restored = RestoredNode::start_and_check(production, &[], document)?;
+    let restored = RestoredNode::restore_start_and_check_data(production, &[], document)?;
 
-    let is_held = restored.api.metric("isobar_restore_notifications_held{tenant=\"shop\"}")? == 1.0;
+    let is_held = restored.api.read_metric("isobar_restore_notifications_held{tenant=\"shop\"}")? == 1.0;
     ensure!(is_held, "I28 hold: the restored node does not report that it holds notifications");
     restored.node.kill()
 }
@@ -103,13 +108,13 @@ impl RestoredNode {
     /// Restores the newest backup and starts a node on it with the configuration `document`, plus
     /// an alert and a backup destination that only this node has. The workloads check its data, and
     /// would report a notification of that alert as a false page.
-    fn start_and_check(
+    fn restore_start_and_check_data(
         production: &mut Production,
         restore_flags: &[&str],
         mut document: Value,
     ) -> Result<Self> {
         let config = &production.config;
-        let as_of_ms = now_ms().max(production.size_limit.effective_ms());
+        let as_of_ms = now_ms().max(production.size_limit.in_force_by_ms());
         wait_for_backup_after(config, as_of_ms)?;
 
         let directory = tempfile::tempdir()?;
@@ -118,7 +123,7 @@ impl RestoredNode {
 
         let rule = json!({"alert": "RestoredNodeNotifies", "expr": "vector(1)"});
         let rules = json!({"groups": [{"name": "restored", "interval": "1s", "rules": [rule]}]});
-        merge(
+        merge_json(
             &mut document,
             json!({
                 "rule_files": [config.write_file("restored-rules.yml", &rules)?],
@@ -126,18 +131,18 @@ impl RestoredNode {
             }),
         );
 
-        let mut flags = production.security.flags();
+        let mut flags = production.security.node_flags();
         flags.push("--cluster.name=eu".to_owned());
         flags.push(format!("--config.file={}", config.write_file("restored.yml", &document)?.display()));
         let mut node = Node::start(&data, &flags.iter().map(String::as_str).collect::<Vec<_>>())?;
         let api = Api::new(&production.security.start_gateway(&node.address)?);
 
         let started_ms = now_ms();
-        production.checkpoint()?;
-        observe_until(started_ms + RETENTION_INTERVAL_MS + 2_000);
-        production
-            .check_workloads(&api, as_of_ms)
-            .with_context(|| format!("on the restored node, whose log is:\n{}", node.log().join("\n")))?;
+        production.advance_and_check_workloads()?;
+        sleep_until_ms(started_ms + RETENTION_INTERVAL_MS + 2_000);
+        production.check_workloads(&api, as_of_ms).with_context(|| {
+            format!("on the restored node, whose log is:\n{}", node.read_log().join("\n"))
+        })?;
         Ok(Self { node, api, directory })
     }
 }

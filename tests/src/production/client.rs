@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use serde_json::Value;
 
-use super::wait::wait_for;
+use super::wait::retry_until_ok;
 use crate::cluster::Cluster;
 use crate::remote_write::{Series, encode_v1};
 use crate::tls::User;
@@ -37,7 +37,7 @@ impl Request {
 #[derive(Debug, PartialEq)]
 pub(super) struct ResultSeries {
     pub(super) labels: Value,
-    /// Timestamps in milliseconds, and values.
+    /// The samples of the series, as pairs of a timestamp in milliseconds and a value.
     pub(super) samples: Vec<(i64, f64)>,
 }
 
@@ -60,56 +60,63 @@ impl Api {
         Self { user, ..self.clone() }
     }
 
-    /// Makes one attempt and returns the status and the body. Every error is retryable.
+    /// Sends a request once and returns the status and the body. Fails only with a retryable error:
+    /// a broken connection or a 5xx status.
     pub(super) fn try_send(&self, request: &Request) -> Result<(u16, String)> {
         let mut headers = request.headers.clone();
-        headers.push(("Authorization", self.user.authorization()));
+        headers.push(("Authorization", self.user.authorization_header()));
 
-        let (status, body) =
-            Client::new(&self.address).request(request.method, &request.path, &headers, &request.body)?;
+        let (status, body) = Client::new(&self.address).fetch_status_and_body(
+            request.method,
+            &request.path,
+            &headers,
+            &request.body,
+        )?;
         let body = String::from_utf8_lossy(&body).into_owned();
         ensure!(status < 500, "{status} {body}");
         Ok((status, body))
     }
 
-    /// Returns the first final response, which may be a rejection.
-    pub(super) fn exchange(&self, request: &Request) -> Result<(u16, String)> {
-        wait_for(&format!("{} gets a final response", request.path), || self.try_send(request))
+    /// Sends a request, retrying on connection errors and 5xx statuses. Returns the first other
+    /// response, which may be a 4xx rejection.
+    pub(super) fn send_with_retries(&self, request: &Request) -> Result<(u16, String)> {
+        retry_until_ok(&format!("{} gets a final response", request.path), || self.try_send(request))
     }
 
-    /// Sends a valid request and returns the body of the response.
-    pub(super) fn send(&self, request: &Request) -> Result<String> {
-        let (status, body) = self.exchange(request)?;
+    /// Sends a request with retries and returns the body of the response. Fails if the request is
+    /// rejected.
+    pub(super) fn send_expecting_success(&self, request: &Request) -> Result<String> {
+        let (status, body) = self.send_with_retries(request)?;
         ensure!(status < 300, "I4 rejected: {}: {status} {body}", request.path);
         Ok(body)
     }
 
-    pub(super) fn write(&self, series: &[Series]) -> Result<()> {
-        self.send(&Request::remote_write(series)?).map(drop)
+    pub(super) fn write_series(&self, series: &[Series]) -> Result<()> {
+        self.send_expecting_success(&Request::remote_write(series)?).map(drop)
     }
 
     fn send_and_parse_data(&self, request: &Request) -> Result<Value> {
-        let mut response: Value = serde_json::from_str(&self.send(request)?)?;
+        let mut response: Value = serde_json::from_str(&self.send_expecting_success(request)?)?;
         Ok(response["data"].take())
     }
 
-    pub(super) fn post(&self, path: &str) -> Result<Value> {
+    pub(super) fn post_without_body(&self, path: &str) -> Result<Value> {
         self.send_and_parse_data(&Request::post(path, "application/x-www-form-urlencoded", Vec::new()))
     }
 
-    pub(super) fn status(&self) -> Result<Value> {
+    pub(super) fn cluster_status(&self) -> Result<Value> {
         self.send_and_parse_data(&Request::get("/api/v1/cluster/status"))
     }
 
     /// Returns the value of one of the node's own metrics.
-    pub(super) fn metric(&self, name: &str) -> Result<f64> {
-        let text = self.send(&Request::get("/metrics"))?;
+    pub(super) fn read_metric(&self, name: &str) -> Result<f64> {
+        let text = self.send_expecting_success(&Request::get("/metrics"))?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         Ok(value.with_context(|| format!("no metric {name}"))?.parse()?)
     }
 
     /// Evaluates an instant query that returns a vector or a matrix.
-    pub(super) fn query(&self, expression: &str, time_ms: i64) -> Result<Vec<ResultSeries>> {
+    pub(super) fn instant_query(&self, expression: &str, time_ms: i64) -> Result<Vec<ResultSeries>> {
         let path =
             format!("/api/v1/query?query={}&time={}", percent_encode(expression), time_ms as f64 / 1000.0);
         let data = self.send_and_parse_data(&Request::get(&path))?;
@@ -117,7 +124,8 @@ impl Api {
         let mut result = Vec::new();
         for series in data["result"].as_array().context("no result")? {
             let samples = array_items(&series["values"]).iter().chain(series.get("value")).map(parse_sample);
-            // The workloads write to one region, and have the same results while a second one is listed.
+            // Drop the region label, so that the workloads, which write to one region, see the same
+            // results while a second region is configured.
             let mut labels = series["metric"].as_object().context("no labels")?.clone();
             labels.remove("__region__");
             result.push(ResultSeries { labels: labels.into(), samples: samples.collect::<Result<_>>()? });
@@ -128,7 +136,7 @@ impl Api {
 
     /// Returns the samples of a query that has at most one result series.
     pub(super) fn query_samples(&self, expression: &str, time_ms: i64) -> Result<Vec<(i64, f64)>> {
-        let mut result = self.query(expression, time_ms)?;
+        let mut result = self.instant_query(expression, time_ms)?;
         ensure!(result.len() <= 1, "I2 doubled: {expression} returns {} series", result.len());
         Ok(result.pop().map(|series| series.samples).unwrap_or_default())
     }
@@ -143,7 +151,7 @@ fn parse_sample(pair: &Value) -> Result<(i64, f64)> {
     Ok(((seconds * 1000.0).round() as i64, pair[1].as_str().context("no value")?.parse()?))
 }
 
-/// The elements of a JSON array; none for other values.
+/// Returns the elements of a JSON array, or an empty slice for any other value.
 pub(super) fn array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }

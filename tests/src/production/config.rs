@@ -20,28 +20,29 @@ impl Config {
         })
     }
 
-    pub(super) fn add(&mut self, fragment: Value) {
-        merge(&mut self.document, fragment);
+    pub(super) fn merge_fragment(&mut self, fragment: Value) {
+        merge_json(&mut self.document, fragment);
     }
 
-    /// A path in a directory that all nodes share.
-    pub(super) fn path(&self, name: &str) -> PathBuf {
+    /// Returns the path of `name` in the configuration directory that all nodes share.
+    pub(super) fn file_path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
     pub(super) fn write_file(&self, name: &str, content: &Value) -> Result<PathBuf> {
-        let path = self.path(name);
+        let path = self.file_path(name);
         std::fs::write(&path, content.to_string())?;
         Ok(path)
     }
 }
 
-/// Merges mappings, appends to lists and replaces other values.
-pub(super) fn merge(document: &mut Value, fragment: Value) {
+/// Merges the JSON `fragment` into `document`: merges mappings, appends to lists and replaces other
+/// values.
+pub(super) fn merge_json(document: &mut Value, fragment: Value) {
     match (document, fragment) {
         (Value::Object(existing), Value::Object(added)) => {
             for (key, value) in added {
-                merge(existing.entry(key).or_insert(Value::Null), value);
+                merge_json(existing.entry(key).or_insert(Value::Null), value);
             }
         }
         (Value::Array(existing), Value::Array(added)) => existing.extend(added),

@@ -4,38 +4,39 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::client::Api;
-use super::config::merge;
-use super::wait::{now_ms, wait_for};
+use super::config::merge_json;
+use super::wait::{now_ms, retry_until_ok};
 use super::{NODES, Production};
 use crate::cluster::CLUSTER_TIMEOUT;
 use crate::remote_write::Series;
 
 const METRIC: &str = "expiring_bytes";
-/// The number of series, which is enough to reach every shard.
+/// The number of series that expire in this test, which is enough to reach every shard.
 const SERIES: usize = 60;
 const AGE_MS: i64 = 5 * 86_400_000;
 
-pub(super) fn shorten_and_revert_rule(production: &mut Production) -> Result<()> {
+pub(super) fn shorten_and_revert_retention_rule(production: &mut Production) -> Result<()> {
     let time_ms = now_ms() - AGE_MS;
-    write_samples(&production.random_api(), time_ms)?;
-    production.checkpoint()?;
-    production.cluster.kill(production.random.below(NODES))?;
+    write_samples(&production.random_node_api(), time_ms)?;
+    production.advance_and_check_workloads()?;
+    production.cluster.kill_node(production.random.next_below(NODES))?;
 
-    let api = production.random_api();
+    let api = production.random_node_api();
     let mut shorter = production.config.document.clone();
-    merge(&mut shorter, json!({"isobar": {"retention": [{"match": METRIC, "time": "2d"}]}}));
-    api.post("/api/v1/cluster/settings?retention-delay=0s")?;
+    merge_json(&mut shorter, json!({"isobar": {"retention": [{"match": METRIC, "time": "2d"}]}}));
+    api.post_without_body("/api/v1/cluster/settings?retention-delay=0s")?;
     configure_running_nodes(production, &shorter.to_string())?;
-    wait_for("the samples expire", || check_count(&api, None))?;
+    retry_until_ok("the samples expire", || check_sample_count(&api, None))?;
 
     configure_running_nodes(production, &production.config.document.to_string())?;
-    wait_for("old samples are accepted again", || write_samples(&api, time_ms + 1))?;
-    api.post("/api/v1/cluster/settings?retention-delay=1d")?;
+    retry_until_ok("old samples are accepted again", || write_samples(&api, time_ms + 1))?;
+    api.post_without_body("/api/v1/cluster/settings?retention-delay=1d")?;
 
-    production.cluster.restart_stopped()?;
+    production.cluster.restart_stopped_nodes()?;
     production.cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
-    (0..NODES)
-        .try_for_each(|node| check_count(&Api::for_node(&production.cluster, node), Some(SERIES as f64)))
+    (0..NODES).try_for_each(|node| {
+        check_sample_count(&Api::for_node(&production.cluster, node), Some(SERIES as f64))
+    })
 }
 
 fn write_samples(api: &Api, time_ms: i64) -> Result<()> {
@@ -43,18 +44,18 @@ fn write_samples(api: &Api, time_ms: i64) -> Result<()> {
         Series::from_labels(&[("__name__", METRIC), ("instance", &number.to_string()), ("job", "expiry")])
             .with_float(time_ms, 1.0)
     });
-    api.write(&series.collect::<Vec<_>>())
+    api.write_series(&series.collect::<Vec<_>>())
 }
 
 fn configure_running_nodes(production: &Production, config: &str) -> Result<()> {
     production
         .cluster
-        .running_nodes()
+        .running_node_indexes()
         .into_iter()
-        .try_for_each(|node| production.cluster.configure(node, config))
+        .try_for_each(|node| production.cluster.write_and_reload_config(node, config))
 }
 
-fn check_count(api: &Api, expected: Option<f64>) -> Result<()> {
+fn check_sample_count(api: &Api, expected: Option<f64>) -> Result<()> {
     let count = api.query_value(&format!("sum(count_over_time({METRIC}[7d]))"), now_ms())?;
     ensure!(count == expected, "I7 expiry: {METRIC} has {count:?} samples instead of {expected:?}");
     Ok(())

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::client::{Api, array_items};
-use super::wait::wait_for;
+use super::wait::retry_until_ok;
 use super::{NODES, ZONES};
 use crate::cluster::is_healthy_status;
 
@@ -15,8 +15,8 @@ pub(super) fn find_member<'a>(status: &'a Value, name: &str) -> Result<&'a Value
     member.with_context(|| format!("node {name} is not a member"))
 }
 
-/// Requires that each shard keeps a replica in each zone once the current moves are complete.
-pub(super) fn check_zones(status: &Value) -> Result<()> {
+/// Checks that each shard will have a replica in each zone once the current moves are complete.
+pub(super) fn check_replica_in_each_zone(status: &Value) -> Result<()> {
     for shard in status["shards"].as_array().context("no shards")? {
         let zones: BTreeSet<&str> = array_items(&shard["replicas"])
             .iter()
@@ -31,8 +31,8 @@ pub(super) fn check_zones(status: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Requires that all replicas serve and none is moving.
-pub(super) fn check_replicas(status: &Value) -> Result<()> {
+/// Checks that every replica is a leader or a follower, and that none is being moved.
+pub(super) fn check_all_replicas_serve(status: &Value) -> Result<()> {
     let mut replicas =
         array_items(&status["shards"]).iter().flat_map(|shard| array_items(&shard["replicas"]));
     let all_serve = replicas.all(|replica| replica["state"] == "leader" || replica["state"] == "follower");
@@ -40,15 +40,16 @@ pub(super) fn check_replicas(status: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Rebalances as an operator would, because automatic rebalancing starts only after a minute.
+/// Triggers rebalancing and waits until the cluster is healthy and balanced. Automatic rebalancing
+/// would start only after a minute.
 pub(super) fn wait_until_balanced(api: &Api) -> Result<()> {
-    wait_for("the cluster is healthy and balanced", || {
-        let status = api.status()?;
+    retry_until_ok("the cluster is healthy and balanced", || {
+        let status = api.cluster_status()?;
         ensure!(is_healthy_status(&status, NODES), "{status}");
-        check_replicas(&status)?;
+        check_all_replicas_serve(&status)?;
 
-        let started = api.post("/api/v1/cluster/rebalance")?;
+        let started = api.post_without_body("/api/v1/cluster/rebalance")?;
         ensure!(array_items(&started["moves"]).is_empty(), "{started}");
-        check_zones(&status)
+        check_replica_in_each_zone(&status)
     })
 }

@@ -11,38 +11,41 @@ use super::wait::now_ms;
 use super::{NODES, Production, SHARDS};
 
 pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()> {
-    let status = production.random_api().status()?;
-    let shard = &status["shards"][production.random.below(SHARDS as usize)];
+    let status = production.random_node_api().cluster_status()?;
+    let shard = &status["shards"][production.random.next_below(SHARDS as usize)];
     let [first, second, survivor] = replica_nodes(production, &status, shard)?[..] else {
         bail!("expected three replicas: {shard}");
     };
     let api = Api::for_node(&production.cluster, survivor);
 
-    // A repair between the two failures would save the quorum.
+    // Pause replica repair, which would preserve the quorum if it ran between the two node
+    // failures.
     pause_repair_until(&api, now_ms() + 3_600_000)?;
-    production.size_limit.relax(&production.cluster)?;
+    production.size_limit.raise_limit_to_default(&production.cluster)?;
 
-    // Without the first node every write needs the survivor, so the recovery must keep all that are acknowledged.
-    production.cluster.kill(first)?;
-    production.checkpoint()?;
-    production.cluster.kill(second)?;
+    // Without the first node, every write needs the surviving replica, so the recovery must keep
+    // all acknowledged writes.
+    production.cluster.kill_node(first)?;
+    production.advance_and_check_workloads()?;
+    production.cluster.kill_node(second)?;
 
-    let lost = [first, second].map(|node| production.cluster.name(node)).join(",");
-    let report = api.post(&format!("/api/v1/cluster/recover?lost={lost}&accept_data_loss=true"))?;
+    let lost = [first, second].map(|node| production.cluster.node_name(node)).join(",");
+    let report =
+        api.post_without_body(&format!("/api/v1/cluster/recover?lost={lost}&accept_data_loss=true"))?;
     let recovered =
         production.cluster.count_log_lines(survivor, "recovered a group from the replica on this node");
     ensure!(recovered > 0, "no shard had lost its quorum: {report}");
-    production.checkpoint()?;
+    production.advance_and_check_workloads()?;
 
     pause_repair_until(&api, now_ms())?;
-    production.cluster.replace(first)?;
-    production.cluster.replace(second)
+    production.cluster.replace_stopped_node(first)?;
+    production.cluster.replace_stopped_node(second)
 }
 
 fn replica_nodes(production: &Production, status: &Value, shard: &Value) -> Result<Vec<usize>> {
     let node_of = |replica: &Value| {
         let has_replica = |node: &usize| {
-            find_member(status, production.cluster.name(*node))
+            find_member(status, production.cluster.node_name(*node))
                 .is_ok_and(|member| member["node"] == replica["node"])
         };
         (0..NODES).find(has_replica).with_context(|| format!("no node has the replica {replica}"))
@@ -51,7 +54,7 @@ fn replica_nodes(production: &Production, status: &Value, shard: &Value) -> Resu
 }
 
 fn pause_repair_until(api: &Api, time_ms: i64) -> Result<()> {
-    api.post(&format!(
+    api.post_without_body(&format!(
         "/api/v1/cluster/settings?maintenance-until={}",
         percent_encode(&format_rfc3339(time_ms))
     ))

@@ -1,4 +1,5 @@
-//! The link from one region to another: a relay that can hold back queries alone, as an overloaded region does, or fail.
+//! The link from one region to another: a TCP relay that can stall only queries, as an overloaded
+//! region does, or drop all traffic.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -9,7 +10,8 @@ use parking_lot::Mutex;
 
 use super::wait::POLL_INTERVAL;
 
-/// The start of a request that evaluates a part of a query. Probes use GET instead.
+/// The first bytes of a cross-region request that evaluates part of a query. Health probes use GET
+/// instead.
 const QUERY_REQUEST_PREFIX: &[u8] = b"POST /api/v1/region?";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,7 +45,7 @@ impl RegionLink {
 
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                // The client sees an error as a closed connection.
+                // Ignore a relay error, which the client sees as a closed connection.
                 relay_connection(client, &upstream, &shared).ok();
             }
         });
@@ -54,8 +56,8 @@ impl RegionLink {
         *self.shared.lock() = Shared { state, affected: 0 };
     }
 
-    /// Requires that the current fault has affected traffic.
-    pub(super) fn check_affected(&self) -> Result<()> {
+    /// Checks that the link's current fault has affected traffic.
+    pub(super) fn check_traffic_was_affected(&self) -> Result<()> {
         let shared = self.shared.lock();
         ensure!(shared.affected > 0, "no request was affected by the state {:?}", shared.state);
         Ok(())
@@ -68,8 +70,8 @@ fn relay_connection(client: TcpStream, upstream: &str, shared: &Arc<Mutex<Shared
         to.set_nodelay(true)?;
         let shared = Arc::clone(shared);
         std::thread::spawn(move || {
-            // Whatever ends the copy, the shutdown informs the peer, unless it has already
-            // disconnected.
+            // However the copy ends, shut down the socket so that the other side notices, unless it
+            // has already disconnected.
             copy_until_fault(&mut from, &mut to, &shared).ok();
             to.shutdown(Shutdown::Both).ok();
         });

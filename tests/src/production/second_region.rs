@@ -10,9 +10,9 @@ use tempfile::TempDir;
 
 use self::incidents::{ALERT, Incidents};
 use super::client::{Api, Request, array_items};
-use super::config::merge;
+use super::config::merge_json;
 use super::region_link::{LinkState, RegionLink};
-use super::wait::{now_ms, observe_until, wait_for};
+use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
 use super::{NODES, Production};
 use crate::node::Node;
 use crate::receivers::Receivers;
@@ -20,12 +20,12 @@ use crate::receivers::Receivers;
 const EU: usize = 0;
 const US: usize = 1;
 const NAMES: [&str; 2] = ["eu", "us"];
-/// Two evaluations and a flush: the time that a wrong notification gets to appear.
+/// How long to watch for a wrong notification: two rule evaluations and a notification flush.
 const OBSERVATION_MS: i64 = 3_000;
 
 struct TwoRegions {
     us: Node,
-    /// The APIs of `eu` and `us`.
+    /// The API clients of the regions `eu` and `us`.
     apis: [Api; 2],
     /// The links to `eu` and to `us`, each from the other region.
     links: [RegionLink; 2],
@@ -33,9 +33,9 @@ struct TwoRegions {
     _directory: TempDir,
 }
 
-pub(super) fn degrade_and_restore(production: &mut Production) -> Result<()> {
+pub(super) fn degrade_and_restore_region_link(production: &mut Production) -> Result<()> {
     let mut regions = TwoRegions::start(production)?;
-    let outcome = regions.run(production);
+    let outcome = regions.run_link_faults(production);
     let us_log = regions.us.kill_and_take_log()?.join("\n");
     outcome.with_context(|| format!("with a second region, whose log is:\n{us_log}"))?;
 
@@ -43,7 +43,7 @@ pub(super) fn degrade_and_restore(production: &mut Production) -> Result<()> {
 }
 
 fn configure_cluster(production: &Production, document: &Value) -> Result<()> {
-    (0..NODES).try_for_each(|node| production.cluster.configure(node, &document.to_string()))
+    (0..NODES).try_for_each(|node| production.cluster.write_and_reload_config(node, &document.to_string()))
 }
 
 /// Writes the global rule file and a copy of the cluster's `alertmanager.yml` with a route to
@@ -54,9 +54,9 @@ fn global_alerting_config(production: &Production, receivers: &Receivers) -> Res
     let rules = json!({"groups": [{"name": "global", "interval": "1s", "rules": [rule]}]});
     let rule_file = json!({"path": config.write_file("global-rules.yml", &rules)?, "partial_response": true});
 
-    let mut routing: Value = serde_json::from_slice(&std::fs::read(config.path("alertmanager.yml"))?)?;
+    let mut routing: Value = serde_json::from_slice(&std::fs::read(config.file_path("alertmanager.yml"))?)?;
     let url = format!("http://{}{}", receivers.address, incidents::PATH);
-    merge(
+    merge_json(
         &mut routing,
         json!({
             "route": {"routes": [{"matchers": [format!("alertname={ALERT}")], "receiver": "global"}]},
@@ -90,68 +90,73 @@ impl TwoRegions {
             &directory.path().join("data"),
             &[&config_flag, "--cluster.shards=1", "--web.enable-lifecycle"],
         )?;
-        let apis = [production.random_api(), Api::new(&us.address)];
+        let apis = [production.random_node_api(), Api::new(&us.address)];
         let links = [RegionLink::start(&apis[EU].address)?, RegionLink::start(&apis[US].address)?];
 
         let receivers = Receivers::start()?;
         let alerting = global_alerting_config(production, &receivers)?;
         let mut documents = [production.config.document.clone(), json!({})];
         for (region, document) in documents.iter_mut().enumerate() {
-            merge(document, alerting.clone());
-            merge(document, regions_config(region, &apis[region].address, &links));
+            merge_json(document, alerting.clone());
+            merge_json(document, regions_config(region, &apis[region].address, &links));
         }
         configure_cluster(production, &documents[EU])?;
         production.config.write_file("us.yml", &documents[US])?;
-        apis[US].send(&Request::post("/-/reload", "text/plain", Vec::new()))?;
+        apis[US].send_expecting_success(&Request::post("/-/reload", "text/plain", Vec::new()))?;
 
         let incidents = Incidents::new(apis.clone(), receivers);
         Ok(Self { us, apis, links, incidents, _directory: directory })
     }
 
-    fn run(&mut self, production: &mut Production) -> Result<()> {
+    fn run_link_faults(&mut self, production: &mut Production) -> Result<()> {
         for (name, region) in [("eu-lasting", EU), ("us-lasting", US), ("eu-ending", EU), ("us-ending", US)] {
-            self.incidents.begin(name, region);
+            self.incidents.begin_incident(name, region);
         }
         self.wait_until_regions_agree()?;
 
         production.print_progress("us is slow");
-        self.set_links(LinkState::Slow)?;
-        self.incidents.begin("eu-while-slow", EU);
+        self.set_link_states(LinkState::Slow)?;
+        self.incidents.begin_incident("eu-while-slow", EU);
         self.incidents.wait_for_notifications()?;
 
         production.print_progress("the regions are partitioned");
-        self.set_links(LinkState::Partitioned)?;
-        self.incidents.begin("us-while-partitioned", US);
+        self.set_link_states(LinkState::Partitioned)?;
+        self.incidents.begin_incident("us-while-partitioned", US);
         let silence = self.create_silence()?;
-        production.checkpoint()?;
+        production.advance_and_check_workloads()?;
         self.incidents.wait_for_notifications()?;
-        self.check_regions_miss_each_other(production)?;
+        self.check_each_region_reports_the_other_missing(production)?;
 
         // Each region keeps firing for the other's incident, and must not page for it when the link
         // recovers.
         production.print_progress("two incidents end");
-        self.incidents.end("eu-ending")?;
-        self.incidents.end("us-ending")?;
-        self.observe_and_check()?;
+        self.incidents.end_incident("eu-ending")?;
+        self.incidents.end_incident("us-ending")?;
+        self.wait_and_check_notifications()?;
 
         production.print_progress("us returns");
-        self.set_links(LinkState::Healthy)?;
+        self.set_link_states(LinkState::Healthy)?;
         self.wait_until_regions_agree()?;
-        wait_for("us has the silence that it missed", || self.apis[US].send(&Request::get(&silence)))?;
+        retry_until_ok("us has the silence that it missed", || {
+            self.apis[US].send_expecting_success(&Request::get(&silence))
+        })?;
 
         production.print_progress("all incidents end");
-        self.incidents.end_all()?;
+        self.incidents.end_all_incidents()?;
         self.wait_until_regions_agree()?;
-        self.observe_and_check()
+        self.wait_and_check_notifications()
     }
 
-    /// Changes both directions, and waits until a fault has affected them.
-    fn set_links(&self, state: LinkState) -> Result<()> {
+    /// Sets the state of the links in both directions. For a fault, waits until it has affected
+    /// traffic on both.
+    fn set_link_states(&self, state: LinkState) -> Result<()> {
         self.links.iter().for_each(|link| link.set_state(state));
         if state == LinkState::Healthy {
             return Ok(());
         }
-        wait_for("the fault takes effect", || self.links.iter().try_for_each(RegionLink::check_affected))
+        retry_until_ok("the fault takes effect", || {
+            self.links.iter().try_for_each(RegionLink::check_traffic_was_affected)
+        })
     }
 
     /// Waits until both regions fire for the live incidents and no others, and all notifications have arrived.
@@ -159,13 +164,13 @@ impl TwoRegions {
         for (api, region) in self.apis.iter().zip(NAMES) {
             self.incidents.wait_until(&format!("{region} fires for the live incidents"), || {
                 let path = format!("/api/v2/alerts?filter=alertname%3D{ALERT}");
-                let alerts: Value = serde_json::from_str(&api.send(&Request::get(&path))?)?;
+                let alerts: Value = serde_json::from_str(&api.send_expecting_success(&Request::get(&path))?)?;
                 let mut firing: Vec<&str> = array_items(&alerts)
                     .iter()
                     .filter_map(|alert| alert["labels"]["instance"].as_str())
                     .collect();
                 firing.sort_unstable();
-                ensure!(firing == self.incidents.ongoing_names(), "it fires for {firing:?}");
+                ensure!(firing == self.incidents.ongoing_incident_names(), "it fires for {firing:?}");
                 Ok(())
             })?;
         }
@@ -173,9 +178,9 @@ impl TwoRegions {
         self.incidents.wait_for_resolutions()
     }
 
-    fn check_regions_miss_each_other(&self, production: &Production) -> Result<()> {
+    fn check_each_region_reports_the_other_missing(&self, production: &Production) -> Result<()> {
         let has_missed = |api: &Api, region: &str| {
-            api.metric(&format!("isobar_rule_missing_regions_total{{region=\"{region}\"}}"))
+            api.read_metric(&format!("isobar_rule_missing_regions_total{{region=\"{region}\"}}"))
                 .is_ok_and(|count| count > 0.0)
         };
         ensure!(has_missed(&self.apis[US], "eu"), "the rule of us has not missed eu");
@@ -199,13 +204,13 @@ impl TwoRegions {
             "application/json",
             silence.to_string().into_bytes(),
         );
-        let report: Value = serde_json::from_str(&self.apis[EU].send(&request)?)?;
+        let report: Value = serde_json::from_str(&self.apis[EU].send_expecting_success(&request)?)?;
         ensure!(report["missingRegions"] == json!(["us"]), "{report}");
         Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("no ID")?))
     }
 
-    fn observe_and_check(&self) -> Result<()> {
-        observe_until(now_ms() + OBSERVATION_MS);
-        self.incidents.check()
+    fn wait_and_check_notifications(&self) -> Result<()> {
+        sleep_until_ms(now_ms() + OBSERVATION_MS);
+        self.incidents.check_received_notifications()
     }
 }

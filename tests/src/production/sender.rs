@@ -1,4 +1,5 @@
-//! A thread that sends one round of samples per interval through all nodes in turn, and records the acknowledgements.
+//! A thread that sends one batch of samples (a round) per interval through all nodes in turn, and
+//! records the acknowledgements.
 //!
 //! Like a remote write queue, it repeats a failed request and then sends its backlog in order.
 
@@ -9,7 +10,7 @@ use anyhow::{Result, bail, ensure};
 use parking_lot::Mutex;
 
 use super::client::{Api, Request};
-use super::wait::{POLL_INTERVAL, now_ms, wait_for};
+use super::wait::{POLL_INTERVAL, now_ms, retry_until_ok};
 use crate::cluster::Cluster;
 use crate::tls::User;
 
@@ -17,7 +18,7 @@ pub(super) const INTERVAL_MS: i64 = 2_000;
 
 #[derive(Clone, Copy)]
 pub(super) struct Round {
-    /// The zero-based number of the round.
+    /// The zero-based sequence number of this batch of samples.
     pub(super) number: usize,
     pub(super) time_ms: i64,
 }
@@ -25,7 +26,7 @@ pub(super) struct Round {
 #[derive(Default)]
 struct Progress {
     sent: usize,
-    /// The time of each round's acknowledgement.
+    /// The time at which each batch of samples was acknowledged, in Unix milliseconds.
     acknowledged_ms: Vec<i64>,
     is_stopped: bool,
     failure: Option<String>,
@@ -61,33 +62,34 @@ impl Sender {
         sender
     }
 
-    /// Returns the rounds that were sent, and so may be stored.
+    /// Returns the sample batches that were sent, and so may be stored.
     pub(super) fn sent_rounds(&self) -> Vec<Round> {
         rounds_in_range(self.start_ms, 0..self.progress.lock().sent)
     }
 
-    /// Returns the rounds that were acknowledged before `time_ms`, and so must be stored.
-    pub(super) fn acknowledged_before(&self, time_ms: i64) -> Vec<Round> {
+    /// Returns the sample batches that were acknowledged before `time_ms`, and so must be stored.
+    pub(super) fn rounds_acknowledged_before(&self, time_ms: i64) -> Vec<Round> {
         rounds_in_range(
             self.start_ms,
             0..self.progress.lock().acknowledged_ms.partition_point(|time| *time < time_ms),
         )
     }
 
-    /// Waits until a round has been acknowledged since the previous call.
+    /// Waits until another batch of samples has been acknowledged since the previous call.
     pub(super) fn wait_for_progress(&mut self) -> Result<()> {
-        self.rounds_at_checkpoint = self.wait_for_rounds(self.rounds_at_checkpoint + 1)?;
+        self.rounds_at_checkpoint = self.wait_for_acknowledged_rounds(self.rounds_at_checkpoint + 1)?;
         Ok(())
     }
 
-    /// Starts no further round, waits for the acknowledgement of all others, and returns their number.
-    pub(super) fn stop(&self) -> Result<usize> {
+    /// Stops sending new sample batches, waits until all sent ones are acknowledged, and returns
+    /// their number.
+    pub(super) fn stop_and_drain(&self) -> Result<usize> {
         self.progress.lock().is_stopped = true;
-        self.wait_for_rounds(self.sent_rounds().len())
+        self.wait_for_acknowledged_rounds(self.sent_rounds().len())
     }
 
-    fn wait_for_rounds(&self, count: usize) -> Result<usize> {
-        wait_for("writes are acknowledged", || {
+    fn wait_for_acknowledged_rounds(&self, count: usize) -> Result<usize> {
+        retry_until_ok("writes are acknowledged", || {
             let progress = self.progress.lock();
             ensure!(progress.failure.is_some() || progress.acknowledged_ms.len() >= count);
             Ok(())
@@ -100,7 +102,8 @@ impl Sender {
         }
     }
 
-    /// Requires that a series has exactly one sample for each round, with that round's `value`.
+    /// Checks that a series has exactly one sample for each acknowledged batch, with the value that
+    /// `value` returns for the batch's number.
     pub(super) fn check_series(
         &self,
         api: &Api,
@@ -109,7 +112,7 @@ impl Sender {
         value: impl Fn(usize) -> f64,
     ) -> Result<()> {
         let stored = api.query_samples(&format!("{selector}[1d]"), now_ms())?;
-        let required = self.acknowledged_before(as_of_ms).len();
+        let required = self.rounds_acknowledged_before(as_of_ms).len();
         ensure!(stored.len() >= required, "I1 lost: {selector} has {} of {required} samples", stored.len());
 
         let mut sent = self.sent_rounds().into_iter().map(|round| (round.time_ms, value(round.number)));

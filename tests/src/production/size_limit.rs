@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 
 use super::client::Api;
-use super::wait::{now_ms, wait_for};
+use super::wait::{now_ms, retry_until_ok};
 use crate::cluster::Cluster;
 
 /// Slightly more than the interval at which nodes apply the retention settings.
@@ -17,42 +17,47 @@ const HEADROOM_PERCENT: u64 = 30;
 
 #[derive(Default)]
 pub(super) struct SizeLimit {
-    /// When the limit was tightened, or `None` while there is ample space.
+    /// The time at which `retention-size` was lowered to just above the data, or `None` while there
+    /// is ample space.
     tightened_ms: Option<i64>,
     is_measured: bool,
 }
 
 impl SizeLimit {
-    pub(super) fn tighten(&mut self, cluster: &Cluster) -> Result<()> {
+    pub(super) fn lower_limit_to_fit_data(&mut self, cluster: &Cluster) -> Result<()> {
         let mut fullest = 0;
         for node in 0..cluster.len() {
             // A compaction can delete a file between the listing and the reading of its size.
-            fullest = fullest.max(wait_for("the data is measured", || {
+            fullest = fullest.max(retry_until_ok("the data is measured", || {
                 data_bytes(&cluster.data_dir(node), !self.is_measured)
             })?);
         }
 
         let kibibytes = fullest * (100 + HEADROOM_PERCENT) / 100 / 1024;
-        Api::for_node(cluster, 0).post(&format!("/api/v1/cluster/settings?retention-size={kibibytes}KiB"))?;
+        Api::for_node(cluster, 0)
+            .post_without_body(&format!("/api/v1/cluster/settings?retention-size={kibibytes}KiB"))?;
         self.is_measured = true;
         self.tightened_ms.get_or_insert_with(now_ms);
         Ok(())
     }
 
-    /// Sets the limit to the Helm chart's default, which has room for all replicas on one node.
-    pub(super) fn relax(&mut self, cluster: &Cluster) -> Result<()> {
+    /// Raises `retention-size` to the Helm chart's default, which has room for all replicas on one
+    /// node.
+    pub(super) fn raise_limit_to_default(&mut self, cluster: &Cluster) -> Result<()> {
         self.tightened_ms = None;
-        Api::for_node(cluster, 0).post("/api/v1/cluster/settings?retention-size=80%25").map(drop)
+        Api::for_node(cluster, 0).post_without_body("/api/v1/cluster/settings?retention-size=80%25").map(drop)
     }
 
-    /// The time by which the tight limit is expected to be in force.
-    pub(super) fn effective_ms(&self) -> i64 {
+    /// Returns the time by which the lowered `retention-size` is expected to be in force, or 0 if
+    /// it is not lowered.
+    pub(super) fn in_force_by_ms(&self) -> i64 {
         self.tightened_ms.map_or(0, |time| time + RETENTION_INTERVAL_MS)
     }
 }
 
-/// Returns an upper bound of the bytes that count against the limit. At the first measurement, the
-/// history has only just been sealed.
+/// Returns an upper bound of the bytes in a data directory that count against `retention-size`.
+/// With `is_first`, when the history has only just been sealed, also checks that the space of
+/// sealed pages was reclaimed.
 fn data_bytes(data: &Path, is_first: bool) -> Result<u64> {
     let total = |directory: &str, extension: &str| -> Result<u64> {
         Ok(list_files(&data.join(directory), extension)?.iter().map(|(_, bytes)| bytes).sum())
@@ -67,7 +72,7 @@ fn data_bytes(data: &Path, is_first: bool) -> Result<u64> {
     Ok(tables + days)
 }
 
-/// The sorted paths and the sizes of the files with an extension.
+/// Returns the path and size of each file in `directory` with this extension, sorted by path.
 pub(super) fn list_files(directory: &Path, extension: &str) -> Result<Vec<(PathBuf, u64)>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory)? {

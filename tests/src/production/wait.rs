@@ -1,4 +1,4 @@
-//! Waiting for states, with a timeout that only detects a hang.
+//! Helpers that poll until the cluster reaches a state, with a timeout that only detects a hang.
 
 use std::time::Duration;
 
@@ -13,8 +13,9 @@ pub(super) fn now_ms() -> i64 {
     SystemClock::new().now_ms()
 }
 
-/// Repeats `attempt` until it succeeds. Not for invariants, whose first violation must fail the run.
-pub(super) fn wait_for<T>(state: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+/// Repeats `attempt` until it succeeds or times out. Do not use this to check invariants, whose
+/// first violation must fail the run.
+pub(super) fn retry_until_ok<T>(state: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let clock = SystemClock::new();
     loop {
         match attempt() {
@@ -29,7 +30,7 @@ pub(super) fn wait_for<T>(state: &str, mut attempt: impl FnMut() -> Result<T>) -
 
 /// Waits until `time_ms`, to give a forbidden event the time to occur. On a slow machine this can
 /// miss a bug, but cannot fail a run.
-pub(super) fn observe_until(time_ms: i64) {
+pub(super) fn sleep_until_ms(time_ms: i64) {
     while now_ms() < time_ms {
         std::thread::park_timeout(POLL_INTERVAL);
     }

@@ -1,4 +1,5 @@
-//! The features of the scenario. Each computes its expected results from its own input, never from the cluster.
+//! The workloads of the production scenario, one for each feature. Each computes its expected
+//! results from its own input, never from the cluster.
 
 mod aggregation;
 mod alerting;
@@ -19,32 +20,34 @@ use super::config::Config;
 use crate::cluster::Cluster;
 use crate::tls::Security;
 
-/// The configuration, the input and the oracle of one feature.
+/// A workload that tests one feature: it configures the feature, sends its input and checks the
+/// results.
 pub(super) trait Workload {
-    /// Adds to the configuration of all nodes, before they start.
-    fn configure(&self, _config: &mut Config) -> Result<()> {
+    /// Adds the workload's settings to the configuration of all nodes, before they start.
+    fn add_config(&self, _config: &mut Config) -> Result<()> {
         Ok(())
     }
 
-    /// Starts sending.
-    fn start(&mut self, _cluster: &Cluster) -> Result<()> {
+    /// Starts sending the workload's input to the cluster.
+    fn start_sending(&mut self, _cluster: &Cluster) -> Result<()> {
         Ok(())
     }
 
-    /// Waits for progress since the previous call, and may send further input. A zone may be down.
-    fn advance(&mut self, _api: &Api) -> Result<()> {
+    /// Waits until the workload has made progress since the previous call, and may send further
+    /// input. A zone may be down during the call.
+    fn wait_for_progress(&mut self, _api: &Api) -> Result<()> {
         Ok(())
     }
 
     /// Checks that all data acknowledged before `as_of_ms` is stored, and no data that was not
     /// sent. It must not write or wait for results, because `api` may belong to a restored backup.
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()>;
+    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()>;
 
-    /// Waits for the final results on the healthy cluster, and returns a summary.
-    fn finish(&mut self, api: &Api) -> Result<String>;
+    /// Waits for the workload's final results on the healthy cluster, and returns a summary.
+    fn finish_and_summarize(&mut self, api: &Api) -> Result<String>;
 }
 
-pub(super) fn create_all(plan: &Plan, security: &Security) -> Result<Vec<Box<dyn Workload>>> {
+pub(super) fn create_all_workloads(plan: &Plan, security: &Security) -> Result<Vec<Box<dyn Workload>>> {
     let mut workloads: Vec<Box<dyn Workload>> = vec![
         Box::new(history::History::new(plan)),
         Box::new(samples::Samples::new(plan.seed)),

@@ -23,7 +23,7 @@ pub(super) struct JsonHistogram {
     pub(super) buckets: Vec<(u8, f64, f64, f64)>,
 }
 
-/// A float or a histogram.
+/// The value of a sample: a float or a native histogram.
 #[derive(Clone, Debug)]
 pub(super) enum SampleValue {
     Float(f64),
@@ -39,7 +39,7 @@ pub(super) struct MatrixSeries {
     pub(super) histograms: Vec<(i64, ResultHistogram)>,
 }
 
-/// The value of a query.
+/// The value that a query returns, by PromQL result type.
 #[derive(Clone, Debug)]
 pub(super) enum Value {
     Matrix(Vec<MatrixSeries>),
@@ -90,22 +90,27 @@ pub(super) fn parse_response(body: &Json) -> Result<Result<QueryResult, String>,
         return Ok(Err(text.to_owned()));
     }
 
-    let texts = |name: &str| -> Vec<String> {
+    let string_array = |name: &str| -> Vec<String> {
         let list = body[name].as_array().into_iter().flatten();
         list.filter_map(|text| text.as_str().map(str::to_owned)).collect()
     };
 
     let data = &body["data"];
     let result = &data["result"];
-    let list = || result.as_array().map(Vec::as_slice).ok_or_else(|| format!("no list of results: {result}"));
+    let result_array =
+        || result.as_array().map(Vec::as_slice).ok_or_else(|| format!("no list of results: {result}"));
     let value = match data["resultType"].as_str() {
-        Some("matrix") => Value::Matrix(list()?.iter().map(parse_matrix_series).collect::<Result<_, _>>()?),
-        Some("vector") => Value::Vector(list()?.iter().map(parse_vector_sample).collect::<Result<_, _>>()?),
+        Some("matrix") => {
+            Value::Matrix(result_array()?.iter().map(parse_matrix_series).collect::<Result<_, _>>()?)
+        }
+        Some("vector") => {
+            Value::Vector(result_array()?.iter().map(parse_vector_sample).collect::<Result<_, _>>()?)
+        }
         Some("scalar") => Value::Scalar(parse_number(&result[1])?),
         Some("string") => Value::String(result[1].as_str().ok_or("a string without text")?.to_owned()),
         other => return Err(format!("unknown type of result {other:?}")),
     };
-    Ok(Ok(QueryResult { value, warnings: texts("warnings"), infos: texts("infos") }))
+    Ok(Ok(QueryResult { value, warnings: string_array("warnings"), infos: string_array("infos") }))
 }
 
 fn parse_matrix_series(series: &Json) -> Result<MatrixSeries, String> {
@@ -152,8 +157,8 @@ fn parse_number(text: &Json) -> Result<f64, String> {
 fn parse_histogram(json: &Json) -> Result<JsonHistogram, String> {
     let buckets = json["buckets"].as_array().map_or(&[][..], Vec::as_slice);
     let bucket = |b: &Json| -> Result<(u8, f64, f64, f64), String> {
-        let bounds = b[0].as_u64().ok_or_else(|| format!("a bucket without bounds: {b}"))?;
-        Ok((bounds as u8, parse_number(&b[1])?, parse_number(&b[2])?, parse_number(&b[3])?))
+        let boundary_rule = b[0].as_u64().ok_or_else(|| format!("a bucket without bounds: {b}"))?;
+        Ok((boundary_rule as u8, parse_number(&b[1])?, parse_number(&b[2])?, parse_number(&b[3])?))
     };
     Ok(JsonHistogram {
         count: parse_number(&json["count"])?,
@@ -166,7 +171,7 @@ fn parse_histogram(json: &Json) -> Result<JsonHistogram, String> {
 /// buckets.
 pub(super) fn to_json_histogram(h: &Histogram) -> JsonHistogram {
     let mut buckets = Vec::new();
-    let mut add = |rule: u8, lower: f64, upper: f64, count: f64| {
+    let mut push_bucket = |rule: u8, lower: f64, upper: f64, count: f64| {
         if count != 0.0 {
             buckets.push((rule, lower, upper, count));
         }
@@ -191,19 +196,19 @@ pub(super) fn to_json_histogram(h: &Histogram) -> JsonHistogram {
             let lower =
                 if index == 0 { f64::NEG_INFINITY } else { bound(index - 1).unwrap_or(f64::INFINITY) };
             let rule = if index == 0 { 3 } else { 0 };
-            add(rule, lower, bound(index).unwrap_or(f64::INFINITY), count);
+            push_bucket(rule, lower, bound(index).unwrap_or(f64::INFINITY), count);
         }
     } else {
         let bound = |index: i64| f64::exp2(index as f64 * f64::exp2(-f64::from(h.schema)));
         let bound_outside_zero_bucket = |index: i64| bound(index).max(h.zero_threshold);
         for (index, count) in with_indexes(&h.negative_spans, &h.negative_buckets).into_iter().rev() {
-            add(1, -bound(index), -bound_outside_zero_bucket(index - 1), count);
+            push_bucket(1, -bound(index), -bound_outside_zero_bucket(index - 1), count);
         }
         if h.zero_count > 0.0 {
-            add(3, -h.zero_threshold, h.zero_threshold, h.zero_count);
+            push_bucket(3, -h.zero_threshold, h.zero_threshold, h.zero_count);
         }
         for (index, count) in positive {
-            add(0, bound_outside_zero_bucket(index - 1), bound(index), count);
+            push_bucket(0, bound_outside_zero_bucket(index - 1), bound(index), count);
         }
     }
     JsonHistogram { count: h.count, sum: h.sum, buckets }

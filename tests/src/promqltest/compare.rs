@@ -1,10 +1,10 @@
-//! Compares a result with the expectation of an `eval`.
+//! Compares a query result with the expectation of an `eval` command in a PromQL test script.
 
 use model::{Histogram, Labels};
 use promql::series::SeriesValue;
 
 use super::answer::{self, MatrixSeries, ResultHistogram, SampleValue, Value};
-use super::script::{Eval, Expected, MessageMatcher};
+use super::script::{Eval, ExpectedSeries, MessageMatcher};
 
 /// The allowed relative difference between two floats.
 const EPSILON: f64 = 0.000_001;
@@ -18,6 +18,7 @@ pub(super) fn almost_equal(a: f64, b: f64) -> bool {
     if (a.is_nan() && b.is_nan()) || a == b {
         return true;
     }
+
     let sum = a.abs() + b.abs();
     let difference = (a - b).abs();
     if a == 0.0 || b == 0.0 || sum < f64::MIN_POSITIVE {
@@ -26,11 +27,11 @@ pub(super) fn almost_equal(a: f64, b: f64) -> bool {
     difference / sum.min(f64::MAX) < EPSILON
 }
 
-fn histogram_matches(expected: &Histogram, actual: &ResultHistogram, with_hint: bool) -> bool {
+fn histogram_matches(expected: &Histogram, actual: &ResultHistogram, compare_reset_hint: bool) -> bool {
     let actual = match actual {
         ResultHistogram::Complete(actual) => actual,
         ResultHistogram::Json(actual) => {
-            let expected = answer::to_json_histogram(&engine::histograms::compacted(expected));
+            let expected = answer::to_json_histogram(&engine::histograms::compacted_histogram(expected));
             let bucket_matches = |e: &(u8, f64, f64, f64), a: &(u8, f64, f64, f64)| {
                 e.0 == a.0 && almost_equal(e.1, a.1) && almost_equal(e.2, a.2) && almost_equal(e.3, a.3)
             };
@@ -41,22 +42,23 @@ fn histogram_matches(expected: &Histogram, actual: &ResultHistogram, with_hint: 
         }
     };
 
-    let e = engine::histograms::compacted(expected);
-    let a = engine::histograms::compacted(actual);
+    let expected = engine::histograms::compacted_histogram(expected);
+    let actual = engine::histograms::compacted_histogram(actual);
     let all_almost_equal =
         |x: &[f64], y: &[f64]| x.len() == y.len() && x.iter().zip(y).all(|(x, y)| almost_equal(*x, *y));
     let bounds = |h: &Histogram| h.custom_values.as_deref().unwrap_or(&[]).to_vec();
-    e.schema == a.schema
-        && almost_equal(e.count, a.count)
-        && almost_equal(e.sum, a.sum)
-        && (!e.has_custom_buckets() || bounds(&e) == bounds(&a))
-        && e.zero_threshold == a.zero_threshold
-        && almost_equal(e.zero_count, a.zero_count)
-        && e.negative_spans == a.negative_spans
-        && e.positive_spans == a.positive_spans
-        && all_almost_equal(&e.negative_buckets, &a.negative_buckets)
-        && all_almost_equal(&e.positive_buckets, &a.positive_buckets)
-        && (!with_hint || e.reset_hint == a.reset_hint)
+
+    expected.schema == actual.schema
+        && almost_equal(expected.count, actual.count)
+        && almost_equal(expected.sum, actual.sum)
+        && (!expected.has_custom_buckets() || bounds(&expected) == bounds(&actual))
+        && expected.zero_threshold == actual.zero_threshold
+        && almost_equal(expected.zero_count, actual.zero_count)
+        && expected.negative_spans == actual.negative_spans
+        && expected.positive_spans == actual.positive_spans
+        && all_almost_equal(&expected.negative_buckets, &actual.negative_buckets)
+        && all_almost_equal(&expected.positive_buckets, &actual.positive_buckets)
+        && (!compare_reset_hint || expected.reset_hint == actual.reset_hint)
 }
 
 fn format_result_histogram(histogram: &ResultHistogram) -> String {
@@ -84,7 +86,7 @@ fn format_histogram(h: &Histogram) -> String {
     )
 }
 
-fn find_expected_series<'e>(eval: &'e Eval, labels: &Labels) -> Result<&'e Expected, String> {
+fn find_expected_series<'e>(eval: &'e Eval, labels: &Labels) -> Result<&'e ExpectedSeries, String> {
     eval.series
         .iter()
         .rfind(|e| e.labels == *labels)
@@ -211,20 +213,20 @@ fn format_sample_value(value: &SampleValue) -> String {
 
 /// Checks the rendered warning and info annotations against the expectation of `eval`.
 pub(super) fn check_annotations(eval: &Eval, warnings: &[String], infos: &[String]) -> Result<(), String> {
-    if eval.any_warning && warnings.is_empty() {
+    if eval.expects_any_warning && warnings.is_empty() {
         return Err("expected warnings but got none".into());
     }
-    if eval.any_info && infos.is_empty() {
+    if eval.expects_any_info && infos.is_empty() {
         return Err("expected info annotations but got none".into());
     }
 
     check_annotations_of_kind("warn", &eval.warnings, warnings)?;
     check_annotations_of_kind("info", &eval.infos, infos)?;
 
-    if eval.no_warning && !warnings.is_empty() {
+    if eval.expects_no_warning && !warnings.is_empty() {
         return Err(format!("unexpected warnings {warnings:?}"));
     }
-    if eval.no_info && !infos.is_empty() {
+    if eval.expects_no_info && !infos.is_empty() {
         return Err(format!("unexpected infos {infos:?}"));
     }
     Ok(())

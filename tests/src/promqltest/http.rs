@@ -1,6 +1,6 @@
-//! Runs scripts against running nodes, which are used in turn. Samples are written by remote write
-//! 2.0 with their timestamps from the script (counted from 1970), to a new tenant after each
-//! `clear`. Queries are sent to `/api/v1/query` and `query_range`.
+//! Runs PromQL test scripts against running nodes, in round-robin order. Samples are written by
+//! remote write 2.0 with their timestamps from the script (counted from 1970), to a new tenant
+//! after each `clear`. Queries are sent to `/api/v1/query` and `query_range`.
 
 use std::collections::VecDeque;
 
@@ -23,18 +23,18 @@ pub const FLAGS: &[&str] = &[
     "--enable-feature=promql-unquoted-utf8-names,promql-per-step-stats,query-cost,st-storage",
 ];
 
-/// The number of samples at which a write request is sent.
-const MAX_SAMPLES: usize = 5_000;
+/// The number of batched samples that triggers a remote write request.
+const BATCH_SAMPLES: usize = 5_000;
 /// The maximum number of points per series that the API returns for a range query.
 const MAX_POINTS: i64 = 11_000;
 
-/// Nodes that scripts are run against.
+/// Runs PromQL test scripts over HTTP against the nodes of a cluster.
 #[derive(Debug)]
 pub struct RemoteRunner {
-    /// One client per node. The first is used next.
+    /// One HTTP client per node. The client at the front sends the next request.
     clients: VecDeque<Client>,
-    /// The number of tenants used so far, which also names the current one.
-    tenants: usize,
+    /// The number of tenants used so far. The ID of the current tenant is derived from it.
+    tenant_count: usize,
     /// The reason why the current tenant's data differs from the script, if a write was rejected.
     write_error: Option<String>,
 }
@@ -43,7 +43,7 @@ impl RemoteRunner {
     /// Creates a runner for the nodes of one cluster at `addresses` (`host:port`), which were
     /// started with [`FLAGS`].
     pub fn new<'a>(addresses: impl IntoIterator<Item = &'a str>) -> Self {
-        Self { clients: addresses.into_iter().map(Client::new).collect(), tenants: 0, write_error: None }
+        Self { clients: addresses.into_iter().map(Client::new).collect(), tenant_count: 0, write_error: None }
     }
 
     /// Returns the client of the next node, in round-robin order.
@@ -54,19 +54,20 @@ impl RemoteRunner {
 
     /// Runs the script `text`. An error means that the script cannot be parsed, or that a node does
     /// not respond.
-    pub fn run(&mut self, text: &str) -> Result<Outcome, String> {
+    pub fn run_script(&mut self, text: &str) -> Result<Outcome, String> {
         run_on_store(self, text)
     }
 
     fn current_tenant(&self) -> String {
-        format!("script-{}", self.tenants)
+        format!("script-{}", self.tenant_count)
     }
 
     fn write_series(&mut self, series: &[Series]) -> Result<(), String> {
         let tenant = self.current_tenant();
         let body = remote_write::encode_v2(series);
-        let response = remote_write::send(self.next_client(), Version::V2, Some(&tenant), &body)
-            .map_err(|e| format!("{e:#}"))?;
+        let response =
+            remote_write::send_write_request(self.next_client(), Version::V2, Some(&tenant), &body)
+                .map_err(|e| format!("{e:#}"))?;
         match response.status {
             204 => Ok(()),
             400 => {
@@ -80,17 +81,17 @@ impl RemoteRunner {
 
 impl Store for RemoteRunner {
     fn clear(&mut self) {
-        self.tenants += 1;
+        self.tenant_count += 1;
         self.write_error = None;
     }
 
-    fn load(&mut self, load: &Load) -> Result<(), String> {
+    fn load_series(&mut self, load: &Load) -> Result<(), String> {
         let mut batch: Vec<Series> = Vec::new();
-        let mut count = 0;
-        for (labels, samples) in load.all_series()? {
-            for part in samples.chunks(MAX_SAMPLES) {
+        let mut batched_samples = 0;
+        for (labels, samples) in load.series_to_load()? {
+            for chunk in samples.chunks(BATCH_SAMPLES) {
                 let mut series = Series { labels: labels.clone(), ..Series::default() };
-                for (time, value, start) in part {
+                for (time, value, start) in chunk {
                     match value {
                         SeriesValue::Omitted => {}
                         SeriesValue::Float(value) => series.samples.push((*time, *value, *start)),
@@ -104,12 +105,12 @@ impl Store for RemoteRunner {
                     continue;
                 }
 
-                count += series.samples.len() + series.histograms.len();
+                batched_samples += series.samples.len() + series.histograms.len();
                 batch.push(series);
-                if count >= MAX_SAMPLES {
+                if batched_samples >= BATCH_SAMPLES {
                     self.write_series(&batch)?;
                     batch.clear();
-                    count = 0;
+                    batched_samples = 0;
                 }
             }
         }
@@ -117,7 +118,7 @@ impl Store for RemoteRunner {
         if batch.is_empty() { Ok(()) } else { self.write_series(&batch) }
     }
 
-    fn query(
+    fn evaluate_query(
         &mut self,
         text: &str,
         start: i64,
@@ -139,8 +140,9 @@ impl Store for RemoteRunner {
             [("Content-Type", "application/x-www-form-urlencoded"), ("X-Scope-OrgID", tenant.as_str())];
         let (status, body) = self
             .next_client()
-            .request("POST", path, &headers, form.as_bytes())
+            .fetch_status_and_body("POST", path, &headers, form.as_bytes())
             .map_err(|e| format!("{e:#}"))?;
+
         let body = serde_json::from_slice(&body)
             .map_err(|e| format!("{status} {}: {e}", String::from_utf8_lossy(&body)))?;
         answer::parse_response(&body)

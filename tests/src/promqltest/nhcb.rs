@@ -92,5 +92,5 @@ fn to_native_histogram(mut classic: ClassicHistogram) -> Result<Histogram, Strin
 
     let bounds: Vec<f64> = classic.buckets.iter().map(|b| b.0).filter(|b| b.is_finite()).collect();
     h.custom_values = Some(bounds.into());
-    Ok(engine::histograms::compacted(&h))
+    Ok(engine::histograms::compacted_histogram(&h))
 }

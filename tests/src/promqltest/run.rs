@@ -1,8 +1,9 @@
-//! Executes a script: every `eval`, and the re-runs that must return the same result.
+//! Executes a PromQL test script: every `eval` command, and the variants of its query that must
+//! return the same result.
 
 use std::sync::Arc;
 
-use engine::histograms::is_reset;
+use engine::histograms::is_reset_ignoring_hint;
 use engine::{EvalContext, Features};
 use model::histogram::ResetHint;
 use model::seam::QueryBudget;
@@ -21,22 +22,22 @@ use crate::simulated_cluster::{SimulatedCluster, check_same_outcome, evaluate_lo
 /// An `eval` that did not return the expected result.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// Line of the script.
+    /// The line number of the `eval` command in the test script.
     pub line: usize,
-    /// The query, as it was run.
+    /// The text of the failed query, as it was run.
     pub query: String,
-    /// A description of the mismatch.
+    /// A description of how the actual result differs from the expected one.
     pub message: String,
 }
 
 /// The results of all evals of a script.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// The number of evals that returned the expected result in every re-run.
+    /// The number of evals that returned the expected result for every variant of their query.
     pub passed: usize,
-    /// The evals that failed.
+    /// The `eval` commands that did not return the expected result.
     pub failures: Vec<Failure>,
-    /// The line and the reason of each eval that the store cannot run.
+    /// The line number and skip reason of each `eval` command that the store cannot run.
     pub skipped: Vec<(usize, String)>,
 }
 
@@ -44,11 +45,12 @@ pub struct Outcome {
 pub(super) trait Store {
     /// Removes all series.
     fn clear(&mut self);
-    /// Adds samples. The error is a failure of the store, not of the script.
-    fn load(&mut self, load: &Load) -> Result<(), String>;
+    /// Stores the samples of a `load` command. An error is a failure of the store, not of the
+    /// script.
+    fn load_series(&mut self, load: &Load) -> Result<(), String>;
     /// Evaluates an instant query at `start`, or a range query if `step` is set. The inner error is
     /// the query's own; the outer error means that no valid response arrived.
-    fn query(
+    fn evaluate_query(
         &mut self,
         text: &str,
         start: i64,
@@ -59,15 +61,15 @@ pub(super) trait Store {
     fn skip_reason(&self, eval: &Eval) -> Option<String>;
 }
 
-/// How the queries of a script over series in memory are evaluated.
+/// Whether the queries of a script over in-memory series are also evaluated on a simulated cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Evaluates over all series at once.
+    /// Evaluates each query locally, over all series at once.
     Local,
-    /// Evaluates over all series at once, and also by parts over simulated shards and nodes. Both
-    /// results must be bit-identical.
-    Spread {
-        /// The number of shards.
+    /// Evaluates each query locally, and also as a distributed query over simulated shards and
+    /// nodes. Both results must be bit-identical.
+    Distributed {
+        /// The number of simulated shards that the series are distributed over.
         shards: usize,
         /// The number of simulated nodes that hold the shards.
         nodes: usize,
@@ -76,17 +78,17 @@ pub enum Mode {
 
 /// Runs the script `text` over series in memory. An error means that the script itself cannot be
 /// parsed.
-pub fn run(text: &str, mode: Mode) -> Result<Outcome, String> {
-    run_on_store(&mut MemoryStore { source: MemorySource::new(), mode, spread: None }, text)
+pub fn run_script_in_memory(text: &str, mode: Mode) -> Result<Outcome, String> {
+    run_on_store(&mut MemoryStore { source: MemorySource::new(), mode, cluster: None }, text)
 }
 
 pub(super) fn run_on_store(store: &mut impl Store, text: &str) -> Result<Outcome, String> {
     store.clear();
     let mut outcome = Outcome::default();
-    for command in script::parse(text)? {
+    for command in script::parse_script(text)? {
         match command {
             Command::Clear => store.clear(),
-            Command::Load(load) => store.load(&load)?,
+            Command::Load(load) => store.load_series(&load)?,
             Command::Eval(eval) => {
                 if let Some(reason) = store.skip_reason(&eval) {
                     outcome.skipped.push((eval.line, reason));
@@ -104,23 +106,24 @@ pub(super) fn run_on_store(store: &mut impl Store, text: &str) -> Result<Outcome
     Ok(outcome)
 }
 
-/// Series in memory, evaluated in this process.
+/// A store that keeps its series in memory and evaluates queries in this process.
 struct MemoryStore {
     source: MemorySource,
     mode: Mode,
-    /// The same series distributed over shards, built on first use after a change.
-    spread: Option<SimulatedCluster>,
+    /// A simulated cluster with the series of `source` distributed over its shards. It is built on
+    /// first use after the series change.
+    cluster: Option<SimulatedCluster>,
 }
 
 impl Store for MemoryStore {
     fn clear(&mut self) {
         self.source = MemorySource::new();
-        self.spread = None;
+        self.cluster = None;
     }
 
-    fn load(&mut self, load: &Load) -> Result<(), String> {
-        self.spread = None;
-        for (labels, samples) in load.all_series()? {
+    fn load_series(&mut self, load: &Load) -> Result<(), String> {
+        self.cluster = None;
+        for (labels, samples) in load.series_to_load()? {
             let mut hints = ResetHintTracker::default();
             for (time, value, start) in samples {
                 match value {
@@ -139,7 +142,7 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn query(
+    fn evaluate_query(
         &mut self,
         text: &str,
         start: i64,
@@ -158,21 +161,21 @@ impl Store for MemoryStore {
                     use_start_timestamps: true,
                     type_and_unit_labels: false,
                 },
-                ..EvalContext::instant(TenantId::anonymous(), start, QueryBudget::unlimited())
+                ..EvalContext::for_instant_query(TenantId::anonymous(), start, QueryBudget::unlimited())
             };
 
             let result = evaluate_locally(&expr, grid, &self.source, &ctx);
-            if let Mode::Spread { shards, nodes } = self.mode {
-                let spread = self
-                    .spread
+            if let Mode::Distributed { shards, nodes } = self.mode {
+                let cluster = self
+                    .cluster
                     .get_or_insert_with(|| SimulatedCluster::from_source(&self.source, shards, nodes));
-                check_same_outcome(&result, &spread.evaluate(&expr, grid, &ctx), text)
+                check_same_outcome(&result, &cluster.evaluate(&expr, grid, &ctx), text)
                     .map_err(|e| format!("by parts: {e}"))?;
             }
 
             let result = result?;
-            let warnings = result.annotations.warnings().map(|a| a.render(text)).collect();
-            let infos = result.annotations.infos().map(|a| a.render(text)).collect();
+            let warnings = result.annotations.warnings().map(|a| a.format_with_position(text)).collect();
+            let infos = result.annotations.infos().map(|a| a.format_with_position(text)).collect();
             Ok(QueryResult { value: result.value.into(), warnings, infos })
         };
         Ok(evaluate())
@@ -204,8 +207,8 @@ impl ResetHintTracker {
             (ResetHint::Gauge, _) => ResetHint::Gauge,
             (ResetHint::Reset, _) => ResetHint::Unknown,
             (_, Some(previous)) if previous.reset_hint != ResetHint::Gauge => {
-                let reset = layout(&h) != layout(previous) || is_reset(&h, previous);
-                if reset { ResetHint::Unknown } else { ResetHint::NotReset }
+                let is_discontinuous = layout(&h) != layout(previous) || is_reset_ignoring_hint(&h, previous);
+                if is_discontinuous { ResetHint::Unknown } else { ResetHint::NotReset }
             }
             _ => ResetHint::Unknown,
         };
@@ -218,7 +221,7 @@ impl ResetHintTracker {
 /// Checks the outcome of a query against the expectation of `eval`. Returns the value for further
 /// checks, or `None` if the query failed as expected.
 fn check_outcome(eval: &Eval, outcome: Result<QueryResult, String>) -> Result<Option<Value>, String> {
-    match (outcome, &eval.fail) {
+    match (outcome, &eval.expected_errors) {
         (Err(error), Some(expected)) => compare::check_error(expected, &error).map(|()| None),
         (Err(error), None) => Err(format!("failed: {error}")),
         (Ok(_), Some(_)) => Err("expected an error but got none".into()),
@@ -232,7 +235,7 @@ fn check_outcome(eval: &Eval, outcome: Result<QueryResult, String>) -> Result<Op
 
 fn run_eval(eval: &Eval, store: &mut impl Store) -> Result<(), (String, String)> {
     if eval.is_range {
-        let outcome = store.query(&eval.expr, eval.start, eval.end, Some(eval.step));
+        let outcome = store.evaluate_query(&eval.expr, eval.start, eval.end, Some(eval.step));
         let checked = outcome.and_then(|outcome| check_outcome(eval, outcome));
         return checked.map(|_| ()).map_err(|e| (eval.expr.clone(), e));
     }
@@ -247,14 +250,16 @@ fn run_eval(eval: &Eval, store: &mut impl Store) -> Result<(), (String, String)>
 
 /// Checks an instant query, then checks it again as the middle step of a range query.
 fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i64) -> Result<(), String> {
-    let Some(value) = check_outcome(eval, store.query(text, time, time, None)?)? else { return Ok(()) };
+    let Some(value) = check_outcome(eval, store.evaluate_query(text, time, time, None)?)? else {
+        return Ok(());
+    };
     let range_dependent_call = Regex::new(r"(start|end|range|step)\(\)").map_err(|e| e.to_string())?;
     if eval.only_instant || range_dependent_call.is_match(text) {
         return Ok(());
     }
 
     let range = store
-        .query(text, time - 60_000, time + 60_000, Some(60_000))?
+        .evaluate_query(text, time - 60_000, time + 60_000, Some(60_000))?
         .map_err(|e| format!("as a range query: failed: {e}"))?
         .value;
     if eval.ordered {
@@ -263,16 +268,16 @@ fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i6
 
     let Value::Matrix(series) = range else { return Err("as a range query: not a matrix".into()) };
     let mut samples = Vec::new();
-    for row in series {
-        let float = row
+    for result_series in series {
+        let float = result_series
             .floats
             .iter()
             .find(|(timestamp, _)| *timestamp == time)
             .map(|(_, value)| SampleValue::Float(*value));
-        let histogram = row.histograms.into_iter().find(|(timestamp, _)| *timestamp == time);
+        let histogram = result_series.histograms.into_iter().find(|(timestamp, _)| *timestamp == time);
         let histogram = histogram.map(|(_, found)| SampleValue::Histogram(found));
         if let Some(sample) = float.or(histogram) {
-            samples.push((row.labels, sample));
+            samples.push((result_series.labels, sample));
         }
     }
 
@@ -284,7 +289,7 @@ fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i6
 }
 
 /// Returns the query with `@ time` on all selectors, paired with several evaluation times. Returns
-/// nothing if the result depends on the evaluation time.
+/// an empty list if the result still depends on the evaluation time.
 fn pinned_query_variants(text: &str, time: i64) -> Result<Vec<(String, i64)>, String> {
     let mut expr = parse(text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
     if pin_selectors(&mut expr, time) {
@@ -298,18 +303,18 @@ fn pinned_query_variants(text: &str, time: i64) -> Result<Vec<(String, i64)>, St
 /// Pins all selectors to `time`. Returns true if the result of a function still depends on the
 /// evaluation time.
 fn pin_selectors(expr: &mut Expr, time: i64) -> bool {
-    let set = |at: &mut Option<At>| {
+    let pin = |at: &mut Option<At>| {
         if !matches!(at, Some(At::Time(_))) {
             *at = Some(At::Time(time));
         }
     };
 
     match &mut expr.kind {
-        ExprKind::Selector(s) => set(&mut s.modifiers.at),
-        ExprKind::Matrix(m) => set(&mut m.selector.modifiers.at),
+        ExprKind::Selector(s) => pin(&mut s.modifiers.at),
+        ExprKind::Matrix(m) => pin(&mut m.selector.modifiers.at),
         ExprKind::Subquery(s) => {
             // The inner expression is evaluated relative to the pinned subquery.
-            set(&mut s.modifiers.at);
+            pin(&mut s.modifiers.at);
             return false;
         }
         _ => {}

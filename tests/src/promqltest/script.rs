@@ -28,7 +28,7 @@ pub(super) struct Load {
 impl Load {
     /// Returns the series to load. For `load_with_nhcb`, they include the native versions of
     /// classic histograms.
-    pub(super) fn all_series(&self) -> Result<Vec<LoadedSeries>, String> {
+    pub(super) fn series_to_load(&self) -> Result<Vec<LoadedSeries>, String> {
         let mut series = self.series.clone();
         if self.with_nhcb {
             for (labels, time, histogram) in nhcb::convert_classic_histograms(&self.series)? {
@@ -66,7 +66,7 @@ impl MessageMatcher {
 }
 
 /// An expected series, with its values by step.
-pub(super) struct Expected {
+pub(super) struct ExpectedSeries {
     pub(super) labels: Labels,
     pub(super) values: Vec<SeriesValue>,
 }
@@ -78,21 +78,21 @@ pub(super) struct Eval {
     pub(super) is_range: bool,
     /// Evaluation time of an instant query.
     pub(super) eval_time: i64,
-    /// Grid of a range query, or of the expected range vector.
+    /// The start, end and step in milliseconds of a range query, or of the expected range vector.
     pub(super) start: i64,
     pub(super) end: i64,
     pub(super) step: i64,
     pub(super) ordered: bool,
-    pub(super) fail: Option<Vec<MessageMatcher>>,
-    pub(super) any_warning: bool,
-    pub(super) any_info: bool,
+    pub(super) expected_errors: Option<Vec<MessageMatcher>>,
+    pub(super) expects_any_warning: bool,
+    pub(super) expects_any_info: bool,
     pub(super) warnings: Vec<MessageMatcher>,
     pub(super) infos: Vec<MessageMatcher>,
-    pub(super) no_warning: bool,
-    pub(super) no_info: bool,
+    pub(super) expects_no_warning: bool,
+    pub(super) expects_no_info: bool,
     pub(super) scalar: Option<f64>,
     pub(super) string: Option<String>,
-    pub(super) series: Vec<Expected>,
+    pub(super) series: Vec<ExpectedSeries>,
     /// Whether the result is a range vector or a string, so that the query is not re-run as a range
     /// query.
     pub(super) only_instant: bool,
@@ -105,12 +105,12 @@ fn combine_histograms(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Hi
 
 fn parse_series_line(line: &str) -> Result<(Labels, Vec<SeriesValue>), String> {
     let series = parse_series(line, &ParseOptions::ALL).map_err(|e| e.to_string())?;
-    let values = series.expand(&mut combine_histograms)?;
+    let values = series.expand_values(&mut combine_histograms)?;
     Ok((series.labels, values))
 }
 
 /// Parses the commands of a script. An error includes the line number.
-pub(super) fn parse(text: &str) -> Result<Vec<Command>, String> {
+pub(super) fn parse_script(text: &str) -> Result<Vec<Command>, String> {
     let lines: Vec<&str> =
         text.lines().map(str::trim).map(|l| if l.starts_with('#') { "" } else { l }).collect();
     let mut commands = Vec::new();
@@ -118,20 +118,20 @@ pub(super) fn parse(text: &str) -> Result<Vec<Command>, String> {
 
     while index < lines.len() {
         let line = lines[index];
-        let word = line.split_whitespace().next().unwrap_or("").to_lowercase();
+        let keyword = line.split_whitespace().next().unwrap_or("").to_lowercase();
         let body_end = (index + 1..lines.len()).find(|i| lines[*i].is_empty()).unwrap_or(lines.len());
         let body = &lines[index + 1..body_end];
         let with_line_number = |e: String| format!("line {}: {e}", index + 1);
 
-        if word.is_empty() {
+        if keyword.is_empty() {
             index += 1;
-        } else if word == "clear" {
+        } else if keyword == "clear" {
             commands.push(Command::Clear);
             index += 1;
-        } else if word.starts_with("load") {
+        } else if keyword.starts_with("load") {
             commands.push(Command::Load(parse_load(line, body).map_err(with_line_number)?));
             index = body_end;
-        } else if word.starts_with("eval") {
+        } else if keyword.starts_with("eval") {
             let (eval, lines_used) = parse_eval(line, body, index + 1).map_err(with_line_number)?;
             commands.push(Command::Eval(Box::new(eval)));
             index += 1 + lines_used;
@@ -143,20 +143,20 @@ pub(super) fn parse(text: &str) -> Result<Vec<Command>, String> {
 }
 
 fn parse_load(line: &str, body: &[&str]) -> Result<Load, String> {
-    let (word, step) = line.split_once(char::is_whitespace).ok_or("invalid load command")?;
+    let (keyword, step) = line.split_once(char::is_whitespace).ok_or("invalid load command")?;
     let step = parse_duration(step.trim()).map_err(|e| e.to_string())?;
 
     let mut series: Vec<LoadedSeries> = Vec::new();
-    let mut pending: Option<(Labels, Vec<Option<i64>>)> = None;
+    let mut pending_start_offsets: Option<(Labels, Vec<Option<i64>>)> = None;
     for line in body {
         if let Some(starts) = parse_start_timestamps(line, &ParseOptions::ALL) {
             let starts = starts?;
-            pending = Some((starts.labels, starts.offsets));
+            pending_start_offsets = Some((starts.labels, starts.offsets));
             continue;
         }
 
         let (labels, values) = parse_series_line(line)?;
-        let offsets = match pending.take() {
+        let offsets = match pending_start_offsets.take() {
             None => Vec::new(),
             Some((start_labels, offsets)) if start_labels == labels && offsets.len() == values.len() => {
                 offsets
@@ -170,11 +170,11 @@ fn parse_load(line: &str, body: &[&str]) -> Result<Load, String> {
             (time, value, start)
         });
 
-        // A series written twice has the values of its last line.
+        // If a `load` command lists a series twice, the last line wins.
         series.retain(|(other, _)| *other != labels);
         series.push((labels, samples.collect()));
     }
-    Ok(Load { series, with_nhcb: word == "load_with_nhcb" })
+    Ok(Load { series, with_nhcb: keyword == "load_with_nhcb" })
 }
 
 /// Parses an `eval` command. Also returns how many lines of `body` belong to it.
@@ -184,7 +184,7 @@ fn parse_eval(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, us
     let range =
         Regex::new(r"^eval(?:_(fail|warn|info))?\s+range\s+from\s+(.+)\s+to\s+(.+)\s+step\s+(.+?)\s+(.+)$")
             .map_err(|e| e.to_string())?;
-    let time = |text: &str| parse_duration(text).map_err(|e| e.to_string());
+    let parse_time = |text: &str| parse_duration(text).map_err(|e| e.to_string());
 
     let mut eval = Eval {
         line: line_number,
@@ -195,13 +195,13 @@ fn parse_eval(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, us
         end: 0,
         step: 0,
         ordered: false,
-        fail: None,
-        any_warning: false,
-        any_info: false,
+        expected_errors: None,
+        expects_any_warning: false,
+        expects_any_info: false,
         warnings: Vec::new(),
         infos: Vec::new(),
-        no_warning: false,
-        no_info: false,
+        expects_no_warning: false,
+        expects_no_info: false,
         scalar: None,
         string: None,
         series: Vec::new(),
@@ -211,13 +211,14 @@ fn parse_eval(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, us
     let suffix;
     if let Some(parts) = instant.captures(line) {
         suffix = parts.get(1).map(|m| m.as_str().to_owned());
-        eval.eval_time = time(parts.get(2).map_or("", |m| m.as_str()))?;
+        eval.eval_time = parse_time(parts.get(2).map_or("", |m| m.as_str()))?;
         eval.expr = parts[3].to_owned();
         (eval.start, eval.end) = (eval.eval_time, eval.eval_time);
     } else if let Some(parts) = range.captures(line) {
         suffix = parts.get(1).map(|m| m.as_str().to_owned());
         eval.is_range = true;
-        (eval.start, eval.end, eval.step) = (time(&parts[2])?, time(&parts[3])?, time(&parts[4])?);
+        (eval.start, eval.end, eval.step) =
+            (parse_time(&parts[2])?, parse_time(&parts[3])?, parse_time(&parts[4])?);
         eval.expr = parts[5].to_owned();
     } else {
         return Err(format!("invalid evaluation command {line:?}"));
@@ -225,9 +226,9 @@ fn parse_eval(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, us
 
     match suffix.as_deref() {
         Some("ordered") => eval.ordered = true,
-        Some("fail") => eval.fail = Some(Vec::new()),
-        Some("warn") => eval.any_warning = true,
-        Some("info") => eval.any_info = true,
+        Some("fail") => eval.expected_errors = Some(Vec::new()),
+        Some("warn") => eval.expects_any_warning = true,
+        Some("info") => eval.expects_any_info = true,
         _ => {}
     }
 
@@ -239,11 +240,12 @@ fn parse_eval(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, us
             eval.scalar = Some(value);
             return Ok((eval, index + 1));
         }
+
         let (labels, values) = parse_series_line(line)?;
         if values.len() > 1 && !eval.is_range && !eval.only_instant {
             return Err(format!("more than one value in an instant evaluation: {line}"));
         }
-        eval.series.push(Expected { labels, values });
+        eval.series.push(ExpectedSeries { labels, values });
     }
     Ok((eval, body.len()))
 }
@@ -258,13 +260,13 @@ fn parse_scalar_line(line: &str) -> Option<f64> {
 /// Applies an `expect…` line to `eval`. Returns false if the line is not an expectation.
 fn parse_expectation(eval: &mut Eval, line: &str) -> Result<bool, String> {
     if let Some(message) = line.strip_prefix("expected_fail_message") {
-        eval.fail.get_or_insert_default().push(MessageMatcher::Exact(message.trim().to_owned()));
+        eval.expected_errors.get_or_insert_default().push(MessageMatcher::Exact(message.trim().to_owned()));
         return Ok(true);
     }
 
     if let Some(pattern) = line.strip_prefix("expected_fail_regexp") {
         let pattern = Regex::new(pattern.trim()).map_err(|e| e.to_string())?;
-        eval.fail.get_or_insert_default().push(MessageMatcher::Pattern(pattern));
+        eval.expected_errors.get_or_insert_default().push(MessageMatcher::Pattern(pattern));
         return Ok(true);
     }
 
@@ -273,8 +275,8 @@ fn parse_expectation(eval: &mut Eval, line: &str) -> Result<bool, String> {
         let ["from", from, "to", to, "step", step] = words[..] else {
             return Err(format!("invalid range vector definition {line:?}"));
         };
-        let time = |text: &str| parse_duration(text).map_err(|e| e.to_string());
-        (eval.start, eval.end, eval.step) = (time(from)?, time(to)?, time(step)?);
+        let parse_time = |text: &str| parse_duration(text).map_err(|e| e.to_string());
+        (eval.start, eval.end, eval.step) = (parse_time(from)?, parse_time(to)?, parse_time(step)?);
         eval.eval_time = eval.end;
         eval.only_instant = true;
         return Ok(true);
@@ -305,11 +307,11 @@ fn parse_expectation(eval: &mut Eval, line: &str) -> Result<bool, String> {
 
     match kind {
         "ordered" => eval.ordered = true,
-        "fail" => eval.fail.get_or_insert_default().push(matcher),
+        "fail" => eval.expected_errors.get_or_insert_default().push(matcher),
         "warn" => eval.warnings.push(matcher),
         "info" => eval.infos.push(matcher),
-        "no_warn" => eval.no_warning = true,
-        "no_info" => eval.no_info = true,
+        "no_warn" => eval.expects_no_warning = true,
+        "no_info" => eval.expects_no_info = true,
         _ => return Err(format!("invalid expect statement {line:?}")),
     }
     Ok(true)

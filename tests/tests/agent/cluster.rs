@@ -1,30 +1,30 @@
-//! Remote write from a cluster while its endpoint or its storage is unavailable.
+//! Tests remote write from a cluster while the endpoint or the cluster's storage is unavailable.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use tests::cluster::{run_cluster_command, spawn};
+use tests::cluster::{run_cluster_command, spawn_cluster_node};
 use tests::node::Node;
 use tests::peer::{debian_prometheus, start_prometheus};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
-use tests::remote_write::{Series, Version, encode_v1, send};
+use tests::remote_write::{Series, Version, encode_v1, send_write_request};
 use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
-use tests::{three_nodes, tier};
+use tests::{can_run_tier, three_nodes};
 
-use super::{TIMEOUT, forwarded_scrapes, query_prometheus_value, write_config};
+use super::{TIMEOUT, forwarded_scrapes, query_prometheus_value, write_scrape_and_forward_config};
 
 fn write_sample(node: &Node, time: i64) -> Result<()> {
     let body = encode_v1(&[Series::from_labels(&[("__name__", "sent")]).with_float(time, 1.0)]);
-    let response = send(&mut node.client(), Version::V1, None, &body)?;
+    let response = send_write_request(&mut node.client(), Version::V1, None, &body)?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
 }
 
 /// Returns the sum of all series of the metric `name` on the `/metrics` page of `node`.
 fn sum_metric(node: &Node, name: &str) -> Result<f64> {
-    let (_, exposition) = node.get("/metrics")?;
+    let (_, exposition) = node.http_get("/metrics")?;
     Ok(exposition
         .lines()
         .filter(|line| line.starts_with(name))
@@ -38,15 +38,15 @@ fn start_extra_node(dir: &Path, join: &str, flags: &[&str]) -> Result<Node> {
         ["--cluster.name=eu".to_owned(), "--node.name=d".to_owned(), format!("--cluster.join={join}")];
     let args: Vec<String> =
         node_flags.into_iter().chain(flags.iter().map(|flag| (*flag).to_owned())).collect();
-    let (mut node, _) = spawn(&dir.join("d"), &args)?;
+    let (mut node, _) = spawn_cluster_node(&dir.join("d"), &args)?;
     node.wait_until_ready()?;
     Ok(node)
 }
 
 #[test]
-fn prometheus_receives_a_series_written_through_three_nodes_despite_an_outage_and_a_crash() -> Result<()> {
+fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() -> Result<()> {
     let binary = debian_prometheus();
-    if !tier("peers", binary.as_ref().err().cloned()) {
+    if !can_run_tier("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
 
@@ -55,26 +55,26 @@ fn prometheus_receives_a_series_written_through_three_nodes_despite_an_outage_an
         start_prometheus(&binary, &dir.path().join("peer"), "--log.level=info")?;
     let proxy = Proxy::new(1)?;
     proxy.set_upstream(0, &prometheus_address, &prometheus_address)?;
-    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(0), &LinkCondition::blocked());
+    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(0), &LinkCondition::fully_blocked());
 
     let url = format!("http://{}/api/v1/write", proxy.listen_for_clients(0)?);
-    let config = write_config(dir.path(), &Stubs::start()?, &[], &url)?;
+    let config = write_scrape_and_forward_config(dir.path(), &Stubs::start()?, &[], &url)?;
     let flags = [config.as_str(), "--cluster.shards=2"];
-    let (mut nodes, join) = three_nodes::start(dir.path(), &flags)?;
+    let (mut nodes, join) = three_nodes::start_cluster(dir.path(), &flags)?;
 
     let start = SystemClock::new().now_ms() - 120_000;
     for i in 0..60 {
         write_sample(&nodes[i % 3], start + 1_000 * i as i64)?;
     }
-    nodes[0].eventually(TIMEOUT, "a request has failed", |node| {
+    nodes[0].poll_until_some(TIMEOUT, "a request has failed", |node| {
         Ok((sum_metric(node, "prometheus_remote_storage_samples_retried_total")? > 0.0).then_some(()))
     })?;
 
     nodes.pop().context("three nodes")?.kill()?;
-    proxy.heal();
+    proxy.heal_links();
     nodes[1].wait_for_log("remote write waits for older samples of another node")?;
-    nodes.push(three_nodes::spawn(dir.path(), "c", Some(&join), &flags)?.0);
-    nodes[0].eventually(TIMEOUT, "Prometheus has all samples", |_| {
+    nodes.push(three_nodes::spawn_node(dir.path(), "c", Some(&join), &flags)?.0);
+    nodes[0].poll_until_some(TIMEOUT, "Prometheus has all samples", |_| {
         Ok(query_prometheus_value(&prometheus_address, "count_over_time(sent[1h])")?
             .filter(|count| *count == 60.0)
             .map(drop))
@@ -82,65 +82,79 @@ fn prometheus_receives_a_series_written_through_three_nodes_despite_an_outage_an
 }
 
 #[test]
-fn drain_and_remove_wait_for_the_queue_of_a_node() -> Result<()> {
+fn drain_and_remove_wait_for_the_remote_write_queue() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let sink = Sink::start()?;
-    sink.respond_with(503);
-    let config = write_config(dir.path(), &Stubs::start()?, &[], &format!("http://{}/write", sink.address))?;
+    sink.set_response_status(503);
+    let config = write_scrape_and_forward_config(
+        dir.path(),
+        &Stubs::start()?,
+        &[],
+        &format!("http://{}/write", sink.address),
+    )?;
     let flags = [config.as_str(), "--web.enable-admin-api", "--cluster.shards=2"];
-    let (nodes, join) = three_nodes::start(dir.path(), &flags)?;
+    let (nodes, join) = three_nodes::start_cluster(dir.path(), &flags)?;
     let leaving = start_extra_node(dir.path(), &join, &flags)?;
     let now = SystemClock::new().now_ms();
     (0..5).try_for_each(|at| write_sample(&leaving, now + at))?;
 
     for step in ["drain", "remove"] {
-        let (status, response) =
-            nodes[0].client().request("POST", &format!("/api/v1/cluster/{step}?node=d"), &[], &[])?;
+        let (status, response) = nodes[0].client().fetch_status_and_body(
+            "POST",
+            &format!("/api/v1/cluster/{step}?node=d"),
+            &[],
+            &[],
+        )?;
         let response = String::from_utf8(response)?;
         ensure!(status == 503 && response.contains("still has 5 samples"), "{step}: {status} {response}");
     }
 
-    sink.respond_with(204);
+    sink.set_response_status(204);
     run_cluster_command(&nodes[0], &["drain", "d"])?;
-    ensure!(sink.samples("sent", &[]).len() == 5);
+    ensure!(sink.accepted_samples("sent", &[]).len() == 5);
     ensure!(run_cluster_command(&nodes[0], &["remove", "d"])? == "d is permanently removed\n");
     Ok(())
 }
 
 #[test]
-fn scrapes_during_an_outage_of_storage_are_forwarded_at_once_and_stored_later() -> Result<()> {
+fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let stubs = Stubs::start()?;
     let sink = Sink::start()?;
     let flags =
         ["--cluster.name=eu", "--cluster.bootstrap-expect=1", "--node.name=a", "--config.file=/dev/null"];
-    let (mut store, join) = spawn(&dir.path().join("a"), &flags.map(str::to_owned))?;
+    let (mut store, join) = spawn_cluster_node(&dir.path().join("a"), &flags.map(str::to_owned))?;
     store.wait_until_ready()?;
 
-    let config = write_config(dir.path(), &stubs, &["a"], &format!("http://{}/write", sink.address))?;
+    let config = write_scrape_and_forward_config(
+        dir.path(),
+        &stubs,
+        &["a"],
+        &format!("http://{}/write", sink.address),
+    )?;
     let mut scraper = start_extra_node(dir.path(), &join, &[&config, "--role=scrape"])?;
-    scraper.eventually(TIMEOUT, "scrapes arrive", |_| {
+    scraper.poll_until_some(TIMEOUT, "scrapes arrive", |_| {
         Ok((forwarded_scrapes(&sink, "a").len() > 3).then_some(()))
     })?;
 
-    store.signal("STOP")?;
+    store.send_signal("STOP")?;
     let before = forwarded_scrapes(&sink, "a").len();
-    let outage = scraper.eventually(TIMEOUT, "writes fail, and scrapes arrive", |scraper| {
+    let outage = scraper.poll_until_some(TIMEOUT, "writes fail, and scrapes arrive", |scraper| {
         let has_failed = sum_metric(scraper, "isobar_scrape_write_failures_total")? > 0.0;
         Ok((has_failed && forwarded_scrapes(&sink, "a").len() > before + 20).then_some(()))
     });
-    store.signal("CONT")?;
+    store.send_signal("CONT")?;
     outage?;
 
-    let forwarded: Vec<(i64, f64)> = sink.samples(METRIC, &[]);
+    let forwarded: Vec<(i64, f64)> = sink.accepted_samples(METRIC, &[]);
     ensure!(forwarded.is_sorted_by(|a, b| a.0 < b.0 && a.1 + 1.0 == b.1), "{forwarded:?}");
     let last = forwarded.last().context("samples")?.0 as f64 / 1_000.0;
-    store.eventually(TIMEOUT, "all forwarded samples are stored", |store| {
+    store.poll_until_some(TIMEOUT, "all forwarded samples are stored", |store| {
         let stored = store.query_value(&format!("count_over_time({METRIC}[1h])"), Some(last))?;
         Ok((stored == Some(forwarded.len() as f64)).then_some(()))
     })?;
 
-    let warnings = scraper.log().iter().filter(|line| line.contains("scrapes are held")).count();
+    let warnings = scraper.read_log().iter().filter(|line| line.contains("scrapes are held")).count();
     ensure!(
         (1..=2).contains(&warnings) && sum_metric(&scraper, "isobar_scrapes_dropped_total")? == 0.0,
         "{warnings}"

@@ -22,7 +22,7 @@ fn files_contain_secret(path: &Path) -> Result<bool> {
 }
 
 #[test]
-fn secrets_of_urls_are_not_shown_even_when_an_error_page_repeats_them() -> Result<()> {
+fn url_secrets_are_redacted_even_when_an_error_page_echoes_them() -> Result<()> {
     let dir = tempfile::tempdir()?;
     // A scrape error quotes the response body only if the body cannot be parsed.
     let address = start_mock_server(|head, _| {
@@ -48,7 +48,7 @@ scrape_configs:
     std::fs::write(&file, config)?;
     let mut node = Node::start(&data, &[&format!("--config.file={}", file.display()), "--log.level=debug"])?;
     for failure in ["Cannot POST /w?t=xxxxx", "scrape failed", "/sd?x=xxxxx", "Cannot GET /eureka"] {
-        if !node.log().iter().any(|line| line.contains(failure)) {
+        if !node.read_log().iter().any(|line| line.contains(failure)) {
             node.wait_for_log(failure)?;
         }
     }
@@ -62,12 +62,13 @@ scrape_configs:
         ("/api/v1/query?query=up", "Cannot POST"),
         ("/metrics", "/w?t=xxxxx"),
     ] {
-        let (_, response) = node.get(path)?;
+        let (_, response) = node.http_get(path)?;
         ensure!(response.contains(expected) && !response.contains(SECRET_PREFIX), "{path}: {response}");
     }
 
     let (_, log) = node.stop()?;
-    // The last good configuration needs the secrets to run, so only the file's owner may read it.
+    // The saved copy of the last valid configuration must contain the secrets, so only the file's
+    // owner may read it.
     let saved = data.join("last-good-config.json");
     ensure!(saved.metadata()?.permissions().mode() & 0o077 == 0);
     std::fs::remove_file(saved)?;

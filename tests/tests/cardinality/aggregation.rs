@@ -1,4 +1,4 @@
-//! Stream aggregation in a cluster.
+//! Tests stream aggregation on running nodes and clusters.
 
 use anyhow::{Result, ensure};
 use model::Histogram;
@@ -6,7 +6,7 @@ use model::histogram::Span;
 use tests::remote_write::Series;
 
 use crate::support::{
-    ApiClient, TIMEOUT, eventually, find_node_with_metric, generate_series, now_ms, reload_config,
+    ApiClient, TIMEOUT, find_node_with_metric, generate_series, now_ms, reload_config, retry_until_ok,
     start_cluster, start_node,
 };
 
@@ -36,7 +36,7 @@ fn pod_samples(pod: u32, step: i64, start: i64) -> Vec<Series> {
 }
 
 #[test]
-fn a_total_is_exact_with_delays_retries_and_killed_nodes() -> Result<()> {
+fn aggregated_total_is_exact_despite_delays_retries_and_killed_nodes() -> Result<()> {
     let entry = "{match: '{__name__=~\"h.*\"}', tenant: a, interval: 1s, delay: 1s, without: [pod, instance], outputs: [total]}";
     let mut cluster = start_cluster(&format!("isobar: {{stream_aggregation: [{entry}]}}"))?;
     let outputs = ["h_count:SUFFIX", "h_bucket:SUFFIX{le='1'}", "h:SUFFIX"]
@@ -44,17 +44,17 @@ fn a_total_is_exact_with_delays_retries_and_killed_nodes() -> Result<()> {
 
     for round in 1..=3 {
         let owner = find_node_with_metric(&cluster, "isobar_aggregation_late_samples_total{")?;
-        let api = ApiClient::for_tenant(cluster.node((owner + 1) % 3)?, "a");
+        let api = ApiClient::for_tenant(cluster.running_node((owner + 1) % 3)?, "a");
         let start = now_ms() - 600_000;
         for step in [2, 4, 1, 4, 5, 3, 2] {
             let pods = (round * 10..round * 10 + 10).flat_map(|pod| pod_samples(pod, step, start));
-            assert_eq!(api.write(&Vec::from_iter(pods))?, "");
+            assert_eq!(api.write_with_retry(&Vec::from_iter(pods))?, "");
             if step == 1 && round > 1 {
-                cluster.kill(owner)?;
+                cluster.kill_node(owner)?;
             }
         }
 
-        eventually(|| {
+        retry_until_ok(|| {
             for query in [&outputs[0], &outputs[1], &format!("histogram_count({})", outputs[2])] {
                 let total = api.query_value(query)?;
                 ensure!(total == f64::from(round * 150), "{query} is {total} in round {round}");
@@ -62,13 +62,14 @@ fn a_total_is_exact_with_delays_retries_and_killed_nodes() -> Result<()> {
             Ok(())
         })?;
 
-        cluster.restart_stopped()?;
+        cluster.restart_stopped_nodes()?;
         cluster.wait_until_healthy(TIMEOUT)?;
     }
 
     for output in outputs {
         assert_eq!(
-            ApiClient::for_tenant(cluster.node(0)?, "a").query_value(&format!("1 + resets({output}[1h])"))?,
+            ApiClient::for_tenant(cluster.running_node(0)?, "a")
+                .query_value(&format!("1 + resets({output}[1h])"))?,
             1.0,
             "{output}"
         );
@@ -77,7 +78,7 @@ fn a_total_is_exact_with_delays_retries_and_killed_nodes() -> Result<()> {
 }
 
 #[test]
-fn a_total_outlives_its_inputs_and_a_restart() -> Result<()> {
+fn aggregated_total_survives_input_deletion_and_a_restart() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config =
         "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
@@ -86,9 +87,13 @@ fn a_total_outlives_its_inputs_and_a_restart() -> Result<()> {
         let api = ApiClient::for_tenant(&node, "");
 
         api.expect_status(204, "POST", "/api/v1/admin/tsdb/delete_series?match[]=m", "")?;
-        // Ahead of the clock, because the deletion makes the outputs up to now final.
-        assert_eq!(api.write(&generate_series("m", round * 10..round * 10 + 10, 10, now_ms() + 3000))?, "");
-        eventually(|| {
+        // Write samples with future timestamps, because the deletion finalizes the aggregated
+        // outputs up to the current time.
+        assert_eq!(
+            api.write_with_retry(&generate_series("m", round * 10..round * 10 + 10, 10, now_ms() + 3000))?,
+            ""
+        );
+        retry_until_ok(|| {
             let total = api.query_value("min_over_time(m:1s_by_job_total[3s])")?;
             ensure!(total == f64::from(round * 10), "{total} in round {round}");
             Ok(())
@@ -109,14 +114,14 @@ fn queries_see_no_gap_while_a_lagging_sender_is_aggregated() -> Result<()> {
     let mut previous_total = 0.0;
 
     let revisions = || -> Result<u64> {
-        let (_, metrics) = node.get("/metrics")?;
+        let (_, metrics) = node.http_get("/metrics")?;
         let line = metrics.lines().find(|line| line.starts_with("isobar_aggregation_revised_series_total"));
         Ok(line.and_then(|line| line.rsplit(' ').next()).map_or(Ok(0), str::parse)?)
     };
 
     while revisions()? < 6 {
         sent += 1;
-        assert_eq!(api.write(&generate_series("m", sent..sent + 1, 1, now_ms() - 600_000))?, "");
+        assert_eq!(api.write_with_retry(&generate_series("m", sent..sent + 1, 1, now_ms() - 600_000))?, "");
         for _ in 0..10 {
             let total = api.query_value("m:1s_by_job_total")?;
             assert!(total >= previous_total, "{total} after {previous_total}");
@@ -125,14 +130,14 @@ fn queries_see_no_gap_while_a_lagging_sender_is_aggregated() -> Result<()> {
         assert!(sent < 20_000, "the outputs are not revised");
     }
 
-    eventually(|| {
+    retry_until_ok(|| {
         ensure!(api.query_value("m:1s_by_job_total offset 5m")? == f64::from(sent));
         Ok(())
     })
 }
 
 #[test]
-fn inputs_expire_after_their_history_is_aggregated_and_other_series_stay() -> Result<()> {
+fn only_aggregation_inputs_expire_after_their_history_is_aggregated() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let rules = "groups: [{name: g, rules: [{record: recorded, expr: 'vector(1) > 1'}]}]";
     std::fs::write(dir.path().join("rules.yml"), rules)?;
@@ -152,27 +157,27 @@ isobar:
         let series = (0..100).fold(series, |series, hour| {
             series.with_float(time - (99 - hour) * 3_600_000, (hour + 1) as f64)
         });
-        assert_eq!(api.write(&[series])?, "");
+        assert_eq!(api.write_with_retry(&[series])?, "");
     }
 
     api.expect_status(200, "POST", "/api/v1/cluster/settings?retention-delay=1s", "")?;
     let entry = "{match: '{job=\"shop\"}', interval: 2s, delay: 1s, without: [pod], outputs: [increase], keep_input_for: 1d}";
     reload_config(&node, dir.path(), &format!("{config}  stream_aggregation: [{entry}]\n"))?;
 
-    let stored = |name: &str| api.query_value(&format!("count_over_time({name}[10d])"));
-    eventually(|| {
-        ensure!(stored("m")? < 55.0, "the inputs have not expired");
+    let count_stored_samples = |name: &str| api.query_value(&format!("count_over_time({name}[10d])"));
+    retry_until_ok(|| {
+        ensure!(count_stored_samples("m")? < 55.0, "the inputs have not expired");
         Ok(())
     })?;
     assert_eq!(api.query_value("sum_over_time(m:2s_without_pod_increase[10d])")?, 100.0);
     for name in &names[1..] {
-        assert_eq!(stored(name)?, 100.0, "{name}");
+        assert_eq!(count_stored_samples(name)?, 100.0, "{name}");
     }
     Ok(())
 }
 
 #[test]
-fn a_counter_rejected_by_a_limit_adds_only_its_later_increase() -> Result<()> {
+fn aggregation_counts_only_the_increase_after_a_rejected_counter_is_admitted() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = |limit: u32| {
         let entry = "{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}";
@@ -181,7 +186,7 @@ fn a_counter_rejected_by_a_limit_adds_only_its_later_increase() -> Result<()> {
     let node = start_node(dir.path(), &config(1), &[])?;
     let api = ApiClient::for_tenant(&node, "");
     let write = |pod: &str, value: f64| {
-        api.write(&[Series::from_labels(&[("__name__", "m"), ("job", "shop"), ("pod", pod)])
+        api.write_with_retry(&[Series::from_labels(&[("__name__", "m"), ("job", "shop"), ("pod", pod)])
             .with_float(now_ms(), value)])
     };
 
@@ -189,15 +194,15 @@ fn a_counter_rejected_by_a_limit_adds_only_its_later_increase() -> Result<()> {
     assert!(write("kept-out", 900.0)?.contains("max_series"));
 
     reload_config(&node, dir.path(), &config(10))?;
-    eventually(|| {
+    retry_until_ok(|| {
         ensure!(write("kept-out", 901.0)?.is_empty());
         Ok(())
     })?;
 
     let later = Series::from_labels(&[("__name__", "m"), ("job", "shop"), ("pod", "kept-out")])
         .with_float(now_ms() + 1000, 903.0);
-    assert_eq!(api.write(&[later])?, "");
-    eventually(|| {
+    assert_eq!(api.write_with_retry(&[later])?, "");
+    retry_until_ok(|| {
         let total = api.query_value("m:1s_by_job_total")?;
         ensure!(total == 7.0, "{total}");
         Ok(())

@@ -1,4 +1,4 @@
-//! Cardinality statistics and metric reads.
+//! Tests the cardinality statistics and the counts of how often each metric is queried.
 
 use std::process::Command;
 
@@ -12,9 +12,9 @@ use crate::support::{ApiClient, TIMEOUT, generate_series, now_ms, start_cluster,
 const DAY_MS: i64 = 86_400_000;
 
 #[test]
-fn counts_are_exact_on_every_node_and_read_stats_survive_a_restart() -> Result<()> {
+fn cardinality_is_exact_on_every_node_and_read_stats_survive_a_restart() -> Result<()> {
     let mut cluster = start_cluster("")?;
-    let api = ApiClient::for_tenant(cluster.node(0)?, "a");
+    let api = ApiClient::for_tenant(cluster.running_node(0)?, "a");
     let histogram =
         Series::from_labels(&[("__name__", "native")]).with_histogram(now_ms(), model::Histogram::default());
     let batches = [
@@ -23,14 +23,19 @@ fn counts_are_exact_on_every_node_and_read_stats_survive_a_restart() -> Result<(
         generate_series("unread", 0..1, 1, now_ms()),
         vec![histogram],
     ];
-    assert_eq!(api.write(&batches.concat())?, "");
+    assert_eq!(api.write_with_retry(&batches.concat())?, "");
     assert_eq!(
-        ApiClient::for_tenant(cluster.node(0)?, "b").write(&generate_series("big", 0..500, 1, now_ms()))?,
+        ApiClient::for_tenant(cluster.running_node(0)?, "b").write_with_retry(&generate_series(
+            "big",
+            0..500,
+            1,
+            now_ms()
+        ))?,
         ""
     );
 
     for i in 0..3 {
-        let api = ApiClient::for_tenant(cluster.node(i)?, "a");
+        let api = ApiClient::for_tenant(cluster.running_node(i)?, "a");
         assert_eq!(
             api.get_json("/api/v1/cardinality/label_names?limit=1")?,
             json!({"label_names_count": 4, "label_values_count_total": 335, "cardinality": [{"label_name": "request_id", "label_values_count": 300}]})
@@ -39,7 +44,7 @@ fn counts_are_exact_on_every_node_and_read_stats_survive_a_restart() -> Result<(
         let largest = json!([{"label_value": "0", "series_count": 2}]);
         let label = json!({"label_name": "instance", "label_values_count": 30, "series_count": 40, "cardinality": largest});
         assert_eq!(values, json!({"series_count_total": 342, "labels": [label]}));
-        api.query("big")?;
+        api.instant_query("big")?;
     }
 
     assert_eq!(
@@ -51,13 +56,14 @@ fn counts_are_exact_on_every_node_and_read_stats_survive_a_restart() -> Result<(
         1
     );
 
-    api.query("{request_id='39'}")?;
-    ApiClient::for_tenant(cluster.node(0)?, "b").query("unread")?;
-    cluster.stop(0)?;
-    cluster.restart_stopped()?;
+    api.instant_query("{request_id='39'}")?;
+    ApiClient::for_tenant(cluster.running_node(0)?, "b").instant_query("unread")?;
+    cluster.stop_node(0)?;
+    cluster.restart_stopped_nodes()?;
     cluster.wait_until_healthy(TIMEOUT)?;
 
-    let stats = ApiClient::for_tenant(cluster.node(1)?, "a").get_json("/api/v1/status/metric_names_stats")?;
+    let stats =
+        ApiClient::for_tenant(cluster.running_node(1)?, "a").get_json("/api/v1/status/metric_names_stats")?;
     let reads: Vec<_> =
         (0..4).map(|i| ["metricName", "queryRequestsCount"].map(|key| &stats["records"][i][key])).collect();
     assert_eq!(json!(reads), json!([["native", 0], ["unread", 0], ["small", 1], ["big", 4]]));
@@ -65,14 +71,14 @@ fn counts_are_exact_on_every_node_and_read_stats_survive_a_restart() -> Result<(
 }
 
 #[test]
-fn the_metric_that_grew_comes_first_and_its_suggested_rules_are_valid() -> Result<()> {
+fn growing_metric_is_ranked_first_and_its_suggested_rules_are_valid() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let time = now_ms();
     let node = start_node(dir.path(), "", &[])?;
     let api = ApiClient::for_tenant(&node, "");
     for (time, grown) in [(time - DAY_MS, 10), (time, 200)] {
         assert_eq!(
-            api.write(
+            api.write_with_retry(
                 &[
                     generate_series("large", 0..500, 10, time),
                     generate_series("grown_total", 0..grown, 10, time)
@@ -84,10 +90,10 @@ fn the_metric_that_grew_comes_first_and_its_suggested_rules_are_valid() -> Resul
     }
 
     let date = &model::time::format_rfc3339(time)[..10];
-    let first =
+    let top_metric =
         api.get_json(&format!("/api/v1/status/cardinality?date={date}"))?["data"]["metrics"][0].take();
     assert_eq!(
-        json!([first["selector"], first["series"], first["previous"], first["reads"]]),
+        json!([top_metric["selector"], top_metric["series"], top_metric["previous"], top_metric["reads"]]),
         json!(["grown_total", 200, 10, 0])
     );
 

@@ -1,4 +1,4 @@
-//! Tenants and roles in rules and alerting.
+//! Tests tenant isolation and user roles in rules and alerting.
 
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tests::receivers::Receivers;
 
 use crate::support::{
-    ApiClient, eventually, find_node_with_metric, generate_series, now_ms, start_cluster, start_node,
+    ApiClient, find_node_with_metric, generate_series, now_ms, retry_until_ok, start_cluster, start_node,
 };
 
 fn alerts_json(labels: &[Value]) -> String {
@@ -51,25 +51,28 @@ fn tenant_config_json(integrations: &str) -> String {
 fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
-    let hook = |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
+    let webhook_config =
+        |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
     let file = dir.path().join("alertmanager.yml");
-    std::fs::write(&file, alertmanager_config(&hook("operator")))?;
+    std::fs::write(&file, alertmanager_config(&webhook_config("operator")))?;
     let limits = "limits: {max_alerts: 2, max_silences: 1}, overrides: {a: {allowed_receiver_networks: [127.0.0.0/8]}}";
     let mut cluster =
         start_cluster(&format!("isobar: {{alertmanager_file: {file:?}, tenancy: {{{limits}}}}}"))?;
     let holder = find_node_with_metric(&cluster, "isobar_alerting_here 1")?;
     let [operator, a, b, default] = ["", "a", "b", "anonymous"]
-        .map(|tenant| ApiClient::for_tenant(cluster.node((holder + 1) % 3).unwrap(), tenant));
+        .map(|tenant| ApiClient::for_tenant(cluster.running_node((holder + 1) % 3).unwrap(), tenant));
 
     let tenant_config = tenant_config_json(&format!(
         "slack_configs: [{{api_url: 'http://{}/a', title: '{{{{ template \"own\" . }}}}'}}], {}",
         receivers.address,
-        hook("own")
+        webhook_config("own")
     ));
     a.expect_status(201, "POST", "/api/v1/alerts", &tenant_config)?;
     for i in 0..3 {
-        let api = ApiClient::for_tenant(cluster.node(i)?, "a");
-        eventually(|| api.get_json("/api/v2/receivers")?.get(0).map(drop).context("the tenant's receiver"))?;
+        let api = ApiClient::for_tenant(cluster.running_node(i)?, "a");
+        retry_until_ok(|| {
+            api.get_json("/api/v2/receivers")?.get(0).map(drop).context("the tenant's receiver")
+        })?;
         assert_eq!(
             api.with_header("Accept", "application/yaml").expect_status(200, "GET", "/api/v1/alerts", "")?,
             tenant_config
@@ -78,23 +81,23 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     b.with_header("Accept", "application/yaml").expect_status(404, "GET", "/api/v1/alerts", "")?;
     assert_eq!(b.get_json("/api/v2/receivers")?, json!([]));
 
-    let post = |api: &ApiClient, labels: Value| {
+    let post_alert = |api: &ApiClient, labels: Value| {
         api.expect_status(200, "POST", "/api/v2/alerts", &alerts_json(&[labels]))
     };
-    post(&a, json!({"alertname": "Slow", "tenant": "b"}))?;
-    post(&b, json!({"alertname": "Slow"}))?;
-    post(&default, json!({"alertname": "Down"}))?;
-    eventually(|| {
+    post_alert(&a, json!({"alertname": "Slow", "tenant": "b"}))?;
+    post_alert(&b, json!({"alertname": "Slow"}))?;
+    post_alert(&default, json!({"alertname": "Down"}))?;
+    retry_until_ok(|| {
         receivers
             .find_body("/a", |body| body.to_string().contains("from the template"))
             .context("the tenant's notification")
     })?;
-    eventually(|| {
+    retry_until_ok(|| {
         b.get_json("/api/v1/notification_log")?["data"].get(0).map(drop).context("an entry of the tenant")
     })?;
     assert!(!b.get_json("/api/v1/notification_log")?.to_string().contains("slack"));
 
-    let id = eventually(|| {
+    let id = retry_until_ok(|| {
         Ok(serde_json::from_str::<Value>(&default.expect_status(
             200,
             "POST",
@@ -113,10 +116,10 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     assert_eq!(b.get_json("/api/v2/silences")?, json!([]));
     a.expect_status(200, "POST", "/api/v2/silences", &silence_json("", "Slow"))?;
 
-    cluster.kill(find_node_with_metric(&cluster, "isobar_alerting_here 1")?)?;
+    cluster.kill_node(find_node_with_metric(&cluster, "isobar_alerting_here 1")?)?;
     let holder = find_node_with_metric(&cluster, "isobar_alerting_here 1")?;
     let [operator, a, b, default] =
-        [operator, a, b, default].map(|api| api.with_node(cluster.node(holder).unwrap()));
+        [operator, a, b, default].map(|api| api.with_node(cluster.running_node(holder).unwrap()));
     assert_eq!(visible_alerts(&operator)?, ["a Slow suppressed", "b Slow active", "null Down active"]);
     assert_eq!(
         (visible_alerts(&b)?, visible_alerts(&default)?),
@@ -129,24 +132,26 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
             .contains("1 new alerts were dropped: the tenant has reached max_alerts")
     );
     let has_second = |body: &Value| body.to_string().contains("Second");
-    eventually(|| {
+    retry_until_ok(|| {
         receivers.find_body("/own", has_second).context("a notification from the new lease holder")
     })?;
     assert_eq!(receivers.find_body("/operator", |body| body.to_string().contains(r#""tenant":"a""#)), None);
 
     a.expect_status(200, "DELETE", "/api/v1/alerts", "")?;
-    eventually(|| receivers.find_body("/operator", has_second).map(drop).context("the operator's route"))
+    retry_until_ok(|| receivers.find_body("/operator", has_second).map(drop).context("the operator's route"))
 }
 
 #[test]
-fn operator_alerts_and_tenant_notification_failures_stay_with_their_owners() -> Result<()> {
+fn operator_alerts_and_notification_failures_do_not_cross_tenants() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
-    let hook = |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
+    let webhook_config =
+        |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
     let group = json!({"name": "g", "interval": "1s", "rules": [{"alert": "Rule", "expr": "m"}]});
-    std::fs::write(dir.path().join("alertmanager.yml"), alertmanager_config(&hook("operator")))?;
+    std::fs::write(dir.path().join("alertmanager.yml"), alertmanager_config(&webhook_config("operator")))?;
     std::fs::write(dir.path().join("rules.yml"), json!({"groups": [group]}).to_string())?;
-    // Not even the operator's relabelling moves an alert to another tenant.
+    // Relabelling the `tenant` label must not move an alert to another tenant, even in the
+    // operator's configuration.
     let config = "rule_files: [rules.yml]
 alerting: {alert_relabel_configs: [{target_label: tenant, replacement: a}]}
 isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {allowed_receiver_networks: [127.0.0.0/8]}}}";
@@ -154,9 +159,11 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
     let [operator, a, b] = ["", "a", "b"].map(|tenant| ApiClient::for_tenant(&node, tenant));
 
     receivers.set_status("/a", 400);
-    eventually(|| a.expect_status(201, "POST", "/api/v1/alerts", &tenant_config_json(&hook("a"))))?;
+    retry_until_ok(|| {
+        a.expect_status(201, "POST", "/api/v1/alerts", &tenant_config_json(&webhook_config("a")))
+    })?;
     for name in ["Rule", "Posted"] {
-        eventually(|| a.expect_status(200, "POST", "/api/v2/silences", &silence_json("", name)))?;
+        retry_until_ok(|| a.expect_status(200, "POST", "/api/v2/silences", &silence_json("", name)))?;
     }
 
     operator.expect_status(
@@ -167,16 +174,18 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
     )?;
     b.expect_status(202, "POST", "/config/v1/rules/n", &group.to_string())?;
     for api in [&operator, &b] {
-        api.write(&generate_series("m", 0..1, 1, now_ms()))?;
+        api.write_with_retry(&generate_series("m", 0..1, 1, now_ms()))?;
     }
     let has_all = |body: &Value| body["alerts"].as_array().is_some_and(|all| all.len() == 3);
-    eventually(|| receivers.find_body("/operator", has_all).context("three alerts, two with equal labels"))?;
+    retry_until_ok(|| {
+        receivers.find_body("/operator", has_all).context("three alerts, two with equal labels")
+    })?;
     assert_eq!((visible_alerts(&a)?, visible_alerts(&b)?), (vec![], vec!["a Rule active".to_owned()]));
-    assert!(receivers.received("/a").is_empty());
+    assert!(receivers.notifications_at("/a").is_empty());
 
     a.expect_status(200, "POST", "/api/v2/alerts", &alerts_json(&[json!({"alertname": "Own"})]))?;
     assert!(node.wait_for_log("failed to deliver a notification")?.contains("tenant=a"));
-    let (_, metrics) = node.get("/metrics")?;
+    let (_, metrics) = node.http_get("/metrics")?;
     assert!(
         metrics.contains(
             r#"isobar_alerting_tenant_notifications_failed_total{tenant="a",integration="webhook"}"#
@@ -212,7 +221,7 @@ fn receivers_of_a_tenant_do_not_reach_loopback() -> Result<()> {
     api.expect_status(201, "POST", "/api/v1/alerts", &tenant_config_json(&integrations))?;
     api.expect_status(200, "POST", "/api/v2/alerts", &alerts_json(&[json!({"alertname": "A"})]))?;
 
-    eventually(|| {
+    retry_until_ok(|| {
         let log = api.get_json("/api/v1/notification_log?search=allowed_receiver_networks")?.to_string();
         ensure!(log.contains("email[0]") && (0..5).all(|i| log.contains(&format!("webhook[{i}]"))), "{log}");
         Ok(())
@@ -254,10 +263,10 @@ fn stored_rules_are_limited_and_slow_ones_do_not_block_other_tenants() -> Result
             .map(|query| query["id"].clone())
             .context("no evaluation")
     };
-    let slow_query_id = eventually(running_query_id)?;
+    let slow_query_id = retry_until_ok(running_query_id)?;
     store_group(&a, 202, "slow", "1s", 49, slow)?;
     store_group(&b, 202, "beat", "1s", 1, "1")?;
-    eventually(|| {
+    retry_until_ok(|| {
         (b.query_value("count_over_time(beat0[1h])")? >= 3.0).then_some(()).context("three evaluations")
     })?;
     assert_eq!(
@@ -286,15 +295,18 @@ fn each_role_permits_only_the_matching_requests() -> Result<()> {
 
     unknown.expect_status(401, "GET", "/-/ready", "")?;
     ApiClient::for_tenant(&node, "a").expect_status(401, "GET", "/-/ready", "")?;
-    assert_eq!(sender.write(&generate_series("m", 0..1, 1, now_ms()))?, "");
+    assert_eq!(sender.write_with_retry(&generate_series("m", 0..1, 1, now_ms()))?, "");
     assert_eq!(
-        ApiClient::for_tenant(&node, "b").with_header("Authorization", "Bearer w").write_once(&[])?.0,
+        ApiClient::for_tenant(&node, "b")
+            .with_header("Authorization", "Bearer w")
+            .write_without_retry(&[])?
+            .0,
         403
     );
-    assert_eq!((reader.query_value("m")?, reader.write_once(&[])?.0), (1.0, 403));
+    assert_eq!((reader.query_value("m")?, reader.write_without_retry(&[])?.0), (1.0, 403));
     reader.with_header("Accept", "application/yaml").expect_status(403, "GET", "/api/v1/alerts", "")?;
     reader.expect_status(403, "POST", "/api/v2/silences", &silence_json("", "A"))?;
-    eventually(|| owner.expect_status(200, "POST", "/api/v2/silences", &silence_json("", "A")))?;
+    retry_until_ok(|| owner.expect_status(200, "POST", "/api/v2/silences", &silence_json("", "A")))?;
 
     let write_paths = ["/write", "/push", "/receive", "/v1/metrics", "/import/samples", "/v2/alerts"];
     for endpoint in
@@ -303,7 +315,7 @@ fn each_role_permits_only_the_matching_requests() -> Result<()> {
         let path = endpoint.path.replace(['{', '}', '*'], "");
         for method in endpoint.methods {
             let is_write = *method == "POST" && write_paths.iter().any(|suffix| path.ends_with(suffix));
-            assert_eq!(sender.request(method, &path, &[])?.0 != 403, is_write, "{method} {path}");
+            assert_eq!(sender.send_request(method, &path, &[])?.0 != 403, is_write, "{method} {path}");
             if is_write || matches!(*method, "DELETE" | "PUT") || path.contains("/admin/") {
                 reader.expect_status(403, method, &path, "")?;
             }

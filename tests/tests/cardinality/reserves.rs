@@ -1,18 +1,19 @@
-//! Tests which series count against a limit and which use a separate reserve.
+//! Tests which series count against the tenant's series limit and which use a separate reserved
+//! quota.
 
 use anyhow::{Result, anyhow, ensure};
 use serde_json::json;
 use tests::remote_write::Series;
 
-use crate::support::{ApiClient, eventually, generate_series, now_ms, start_cluster, start_node};
+use crate::support::{ApiClient, generate_series, now_ms, retry_until_ok, start_cluster, start_node};
 
 fn config_with_overrides(limits: &str) -> String {
     format!("isobar: {{tenancy: {{enabled: true, overrides: {{a: {{{limits}}}}}}}}}")
 }
 
 /// Waits until the tenant's reported usage of `limit` in `scope` equals `used`.
-fn wait_for_usage(api: &ApiClient, limit: &str, scope: &str, used: u64) -> Result<()> {
-    eventually(|| {
+fn wait_for_limit_usage(api: &ApiClient, limit: &str, scope: &str, used: u64) -> Result<()> {
+    retry_until_ok(|| {
         let usage = api.get_json("/api/v1/status/limits")?["data"]["usage"].take();
         let mut rows = usage.as_array().into_iter().flatten();
         let row = rows.find(|row| row["limit"] == limit && row["scope"] == scope && row["used"] == used);
@@ -20,8 +21,8 @@ fn wait_for_usage(api: &ApiClient, limit: &str, scope: &str, used: u64) -> Resul
     })
 }
 
-fn wait_for_value(api: &ApiClient, query: &str, expected: f64) -> Result<()> {
-    eventually(|| {
+fn wait_for_query_value(api: &ApiClient, query: &str, expected: f64) -> Result<()> {
+    retry_until_ok(|| {
         let value = api.query_value(query)?;
         ensure!(value == expected, "{query} is {value}");
         Ok(())
@@ -42,23 +43,24 @@ fn stale_markers(name: &str, instance: &str, ids: std::ops::Range<u32>, time: i6
 }
 
 #[test]
-fn rules_have_a_bounded_reserve_on_every_leader() -> Result<()> {
+fn rule_output_has_a_bounded_series_reserve_on_every_shard_leader() -> Result<()> {
     let cluster =
         start_cluster(&config_with_overrides("max_series: 30, max_label_names: 4, reserved_series: 40"))?;
-    let api = ApiClient::for_tenant(cluster.node(0)?, "a");
-    assert!(api.write(&generate_series("m", 0..31, 31, now_ms()))?.contains("(1 series_limit)"));
+    let api = ApiClient::for_tenant(cluster.running_node(0)?, "a");
+    assert!(api.write_with_retry(&generate_series("m", 0..31, 31, now_ms()))?.contains("(1 series_limit)"));
     let rules = "{name: g, interval: 1s, rules: [
         {record: runaway, expr: m, labels: {extra: label}},
         {record: total, expr: count(m)},
         {alert: Many, expr: 'topk(3, m) and on () total', labels: {severity: page}}]}";
     api.expect_status(202, "POST", "/config/v1/rules/n", rules)?;
 
-    wait_for_value(&api, "count(ALERTS_FOR_STATE) >= bool 3", 1.0)?;
-    wait_for_value(&api, "count(runaway)", 20.0)?;
-    wait_for_usage(&api, "reserved_series", "rules/runaway", 20)?;
-    wait_for_usage(&api, "max_series", "", 30)?;
-    let other_tenant =
-        ApiClient::for_tenant(cluster.node(1)?, "b").get_json("/api/v1/status/limits")?["data"].take();
+    wait_for_query_value(&api, "count(ALERTS_FOR_STATE) >= bool 3", 1.0)?;
+    wait_for_query_value(&api, "count(runaway)", 20.0)?;
+    wait_for_limit_usage(&api, "reserved_series", "rules/runaway", 20)?;
+    wait_for_limit_usage(&api, "max_series", "", 30)?;
+    let other_tenant = ApiClient::for_tenant(cluster.running_node(1)?, "b")
+        .get_json("/api/v1/status/limits")?["data"]
+        .take();
     assert_eq!((&other_tenant["limits"]["max_series"], &other_tenant["usage"]), (&json!(0), &json!([])));
     Ok(())
 }
@@ -68,37 +70,43 @@ fn a_new_leader_does_not_count_rule_output_against_the_limit() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = config_with_overrides("max_series: 20");
     let flags = ["--cluster.shards=1"];
-    let first = start_node(dir.path(), &config, &flags)?;
-    let api = ApiClient::for_tenant(&first, "a");
-    assert_eq!(api.write(&generate_series("m", 0..10, 1, now_ms()))?, "");
+    let node = start_node(dir.path(), &config, &flags)?;
+    let api = ApiClient::for_tenant(&node, "a");
+    assert_eq!(api.write_with_retry(&generate_series("m", 0..10, 1, now_ms()))?, "");
     api.expect_status(
         202,
         "POST",
         "/config/v1/rules/n",
         "{name: g, interval: 1s, rules: [{record: r, expr: m}]}",
     )?;
-    wait_for_usage(&api, "reserved_series", "rules/r", 10)?;
+    wait_for_limit_usage(&api, "reserved_series", "rules/r", 10)?;
 
-    // Series origins are saved after a recount. The next recount frees the quota of a stale series,
-    // so wait for that.
-    assert_eq!(api.write(&generate_series("brief", 0..1, 1, now_ms() - 1))?, "");
-    assert_eq!(api.write(&stale_markers("brief", "0", 0..1, now_ms()))?, "");
-    wait_for_usage(&api, "max_series", "", 10)?;
+    // The origin of each series (rule output or ingested) is saved after the active series are
+    // recounted. A recount also frees the quota of a stale series, so create one and wait until its
+    // quota is freed.
+    assert_eq!(api.write_with_retry(&generate_series("brief", 0..1, 1, now_ms() - 1))?, "");
+    assert_eq!(api.write_with_retry(&stale_markers("brief", "0", 0..1, now_ms()))?, "");
+    wait_for_limit_usage(&api, "max_series", "", 10)?;
 
-    // Deleting the group would mark its series stale. With a long interval they stay active, and no
-    // write reveals their origin.
+    // Deleting the rule group would mark its series stale. With a long interval they stay active
+    // instead, and no new write shows that they are rule output.
     let idle = "{name: g, interval: 1h, rules: [{record: r, expr: m}]}";
     api.expect_status(202, "POST", "/config/v1/rules/n", idle)?;
-    first.stop()?;
+    node.stop()?;
 
-    let second = start_node(dir.path(), &config, &flags)?;
-    let text = ApiClient::for_tenant(&second, "a").write(&generate_series("other", 0..15, 1, now_ms()))?;
+    let restarted = start_node(dir.path(), &config, &flags)?;
+    let text = ApiClient::for_tenant(&restarted, "a").write_with_retry(&generate_series(
+        "other",
+        0..15,
+        1,
+        now_ms(),
+    ))?;
     assert!(text.contains("(5 series_limit), 10 were"), "{text}");
-    wait_for_usage(&ApiClient::for_tenant(&second, "a"), "reserved_series", "rules/r", 10)
+    wait_for_limit_usage(&ApiClient::for_tenant(&restarted, "a"), "reserved_series", "rules/r", 10)
 }
 
 #[test]
-fn a_down_target_keeps_its_quota_and_other_series_return_only_below_the_limit() -> Result<()> {
+fn down_target_keeps_its_series_quota_but_a_removed_target_does_not() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = start_node(dir.path(), &config_with_overrides("max_series: 20"), &[])?;
     let api = ApiClient::for_tenant(&node, "a");
@@ -117,7 +125,10 @@ fn a_down_target_keeps_its_quota_and_other_series_return_only_below_the_limit() 
         (0..10).map(new_series).collect::<Vec<_>>()
     };
 
-    assert_eq!(api.write(&[target_series("down", start), target_series("gone", start)].concat())?, "");
+    assert_eq!(
+        api.write_with_retry(&[target_series("down", start), target_series("gone", start)].concat())?,
+        ""
+    );
     let up = Series::from_labels(&[("__name__", "up"), ("instance", "down"), ("job", "shop")])
         .with_float(start + 1, 0.0);
     let ended = [
@@ -125,12 +136,12 @@ fn a_down_target_keeps_its_quota_and_other_series_return_only_below_the_limit() 
         stale_markers("m", "down", 0..10, start + 1),
         stale_markers("m", "gone", 0..10, start + 1),
     ];
-    assert_eq!(api.write(&ended.concat())?, "");
-    wait_for_usage(&api, "max_series", "", 10)?;
+    assert_eq!(api.write_with_retry(&ended.concat())?, "");
+    wait_for_limit_usage(&api, "max_series", "", 10)?;
 
-    assert_eq!(api.write(&generate_series("other", 0..6, 1, start))?, "");
-    assert!(api.write(&target_series("gone", start + 2))?.contains("(6 series_limit), 4 were"));
-    assert_eq!(api.write(&target_series("down", start + 2))?, "");
+    assert_eq!(api.write_with_retry(&generate_series("other", 0..6, 1, start))?, "");
+    assert!(api.write_with_retry(&target_series("gone", start + 2))?.contains("(6 series_limit), 4 were"));
+    assert_eq!(api.write_with_retry(&target_series("down", start + 2))?, "");
     assert_eq!(api.query_value("count({__name__=~'m|other'})")?, 20.0);
     Ok(())
 }
@@ -145,9 +156,10 @@ fn series_that_are_not_stored_use_no_quota_and_leave_no_metadata() -> Result<()>
     let day = now_ms() / 86_400_000;
     assert_eq!(api.get_json("/api/v1/import/limits")?["data"]["retention"], "1w");
     assert!(
-        api.write(&generate_series("old", 0..10, 1, now_ms() - 400 * 86_400_000))?.contains("(10 too_old)")
+        api.write_with_retry(&generate_series("old", 0..10, 1, now_ms() - 400 * 86_400_000))?
+            .contains("(10 too_old)")
     );
-    assert_eq!(api.write(&stale_markers("ended", "0", 0..10, now_ms()))?, "");
+    assert_eq!(api.write_with_retry(&stale_markers("ended", "0", 0..10, now_ms()))?, "");
     assert_eq!(api.get_json("/api/v1/status/tsdb")?["data"]["headStats"]["numSeries"], 0);
 
     let families_after_export = |api: &ApiClient| -> Result<usize> {
@@ -158,8 +170,8 @@ fn series_that_are_not_stored_use_no_quota_and_leave_no_metadata() -> Result<()>
         let body = json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": Vec::from_iter(metrics)}]}]})
             .to_string();
         let sender = api.with_header("Content-Type", "application/json");
-        eventually(|| {
-            let (status, text) = sender.request("POST", "/v1/metrics", body.as_bytes())?;
+        retry_until_ok(|| {
+            let (status, text) = sender.send_request("POST", "/v1/metrics", body.as_bytes())?;
             ensure!(status < 500, "{status} {text}");
             Ok(())
         })?;
@@ -172,15 +184,15 @@ fn series_that_are_not_stored_use_no_quota_and_leave_no_metadata() -> Result<()>
 }
 
 #[test]
-fn a_lagging_sender_loses_nothing_to_a_flood_after_a_restart() -> Result<()> {
+fn lagging_sender_keeps_its_series_quota_during_a_flood_after_a_restart() -> Result<()> {
     let dir = tempfile::tempdir()?;
     for _ in 0..2 {
         let node = start_node(dir.path(), "isobar: {tenancy: {limits: {max_series: 10}}}", &[])?;
         let api = ApiClient::for_tenant(&node, "");
         if api.query_value("count(count_over_time(m[1h]))")? > 0.0 {
-            api.write(&generate_series("flood", 0..10, 1, now_ms()))?;
+            api.write_with_retry(&generate_series("flood", 0..10, 1, now_ms()))?;
         }
-        assert_eq!(api.write(&generate_series("m", 0..10, 1, now_ms() - 1_800_000))?, "");
+        assert_eq!(api.write_with_retry(&generate_series("m", 0..10, 1, now_ms() - 1_800_000))?, "");
         node.stop()?;
     }
     Ok(())

@@ -19,9 +19,9 @@ pub(crate) fn now_ms() -> i64 {
     SystemClock::new().now_ms()
 }
 
-/// Polls until `attempt` succeeds.
+/// Calls `attempt` until it succeeds. Returns its last error after [`TIMEOUT`].
 #[allow(clippy::disallowed_methods, reason = "it polls real processes")]
-pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) fn retry_until_ok<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let started = std::time::Instant::now();
     loop {
         match attempt() {
@@ -45,7 +45,7 @@ pub(crate) fn reload_config(node: &Node, dir: &Path, config: &str) -> Result<()>
 /// Starts three nodes with multi-tenancy and `config`.
 pub(crate) fn start_cluster(config: &str) -> Result<Cluster> {
     let cluster = Cluster::start(Options { flags: vec!["--tenancy.enabled".into()], ..Options::new(1) })?;
-    (0..3).try_for_each(|i| cluster.configure(i, config))?;
+    (0..3).try_for_each(|i| cluster.write_and_reload_config(i, config))?;
     Ok(cluster)
 }
 
@@ -53,12 +53,12 @@ pub(crate) fn start_cluster(config: &str) -> Result<Cluster> {
 pub(crate) fn find_node_with_metric(cluster: &Cluster, text: &str) -> Result<usize> {
     let has_text = |i: &usize| {
         cluster
-            .node(*i)
-            .and_then(|node| node.get("/metrics"))
+            .running_node(*i)
+            .and_then(|node| node.http_get("/metrics"))
             .is_ok_and(|(_, metrics)| metrics.contains(text))
     };
-    eventually(|| {
-        cluster.running_nodes().into_iter().find(has_text).ok_or_else(|| anyhow!("no node has {text}"))
+    retry_until_ok(|| {
+        cluster.running_node_indexes().into_iter().find(has_text).ok_or_else(|| anyhow!("no node has {text}"))
     })
 }
 
@@ -101,8 +101,8 @@ impl ApiClient {
         Self { address: self.address.clone(), headers: [&self.headers[..], &[(name, value)]].concat() }
     }
 
-    pub(crate) fn request(&self, method: &str, path: &str, body: &[u8]) -> Result<(u16, String)> {
-        let (status, body) = Client::new(&self.address).with_read_timeout(TIMEOUT).request(
+    pub(crate) fn send_request(&self, method: &str, path: &str, body: &[u8]) -> Result<(u16, String)> {
+        let (status, body) = Client::new(&self.address).with_read_timeout(TIMEOUT).fetch_status_and_body(
             method,
             path,
             &self.headers,
@@ -118,7 +118,7 @@ impl ApiClient {
         path: &str,
         body: &str,
     ) -> Result<String> {
-        let (status, text) = self.request(method, path, body.as_bytes())?;
+        let (status, text) = self.send_request(method, path, body.as_bytes())?;
         ensure!(status == expected, "{method} {path}: {status} {text}");
         Ok(text)
     }
@@ -127,24 +127,28 @@ impl ApiClient {
         Ok(serde_json::from_str(&self.expect_status(200, "GET", path, "")?)?)
     }
 
-    pub(crate) fn query(&self, query: &str) -> Result<Value> {
+    pub(crate) fn instant_query(&self, query: &str) -> Result<Value> {
         Ok(self.get_json(&format!("/api/v1/query?query={}", percent_encode(query)))?["data"]["result"].take())
     }
 
     /// Returns the value of the query's first series, or 0 if the result is empty.
     pub(crate) fn query_value(&self, query: &str) -> Result<f64> {
-        Ok(self.query(query)?[0]["value"][1].as_str().unwrap_or("0").parse()?)
+        Ok(self.instant_query(query)?[0]["value"][1].as_str().unwrap_or("0").parse()?)
     }
 
-    pub(crate) fn write_once(&self, series: &[Series]) -> Result<(u16, String)> {
-        self.request("POST", "/api/v1/write", &snap::raw::Encoder::new().compress_vec(&encode_v1(series))?)
+    pub(crate) fn write_without_retry(&self, series: &[Series]) -> Result<(u16, String)> {
+        self.send_request(
+            "POST",
+            "/api/v1/write",
+            &snap::raw::Encoder::new().compress_vec(&encode_v1(series))?,
+        )
     }
 
     /// Writes `series` and retries server errors, as Prometheus does. Returns the rejection
     /// message, which is empty on success.
-    pub(crate) fn write(&self, series: &[Series]) -> Result<String> {
-        eventually(|| {
-            let (status, text) = self.write_once(series)?;
+    pub(crate) fn write_with_retry(&self, series: &[Series]) -> Result<String> {
+        retry_until_ok(|| {
+            let (status, text) = self.write_without_retry(series)?;
             ensure!(status < 500, "{status} {text}");
             Ok(text)
         })

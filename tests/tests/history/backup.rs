@@ -1,4 +1,4 @@
-//! Backups by command and by schedule, to a directory and to an S3 server, and their restore.
+//! Tests manual and scheduled backups, to a directory and to an S3 server, and their restore.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -20,7 +20,8 @@ fn tsdb_command() -> Command {
     command
 }
 
-/// Runs `isobar tsdb` and returns its standard output. On failure, the error is its message.
+/// Runs `isobar tsdb` and returns its standard output. If the command fails, the error contains its
+/// standard error.
 pub(crate) fn run_tsdb(args: &[&str]) -> Result<String> {
     let output = tsdb_command().args(args).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -44,15 +45,15 @@ pub(crate) fn run_restore(data: &Path, source: &[&str]) -> Result<String> {
 #[test]
 fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> {
     let weed = tests::peer::seaweedfs_binary();
-    if !tests::tier("peers", weed.clone().err()) {
+    if !tests::can_run_tier("peers", weed.clone().err()) {
         return Ok(());
     }
 
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
-    let s3 = S3Server::spawn(&weed.unwrap_or_default(), &dir.path().join("s3"))?;
+    let s3 = S3Server::spawn_with_relay(&weed.unwrap_or_default(), &dir.path().join("s3"))?;
     let mut node = history.start_sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    node.eventually(CLUSTER_TIMEOUT, "the S3 server is ready", |_| s3.create_bucket().map(Some))?;
+    node.poll_until_some(CLUSTER_TIMEOUT, "the S3 server is ready", |_| s3.create_bucket().map(Some))?;
 
     let config = dir.path().join("bucket.yml");
     let server = server_flag(&node);
@@ -77,16 +78,16 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
 
         ensure!(run_tsdb(&backup)?.contains("6 day files transferred"));
         let first = newest_backup()?;
-        let before = history.query_results(&node)?;
+        let before = history.run_range_queries(&node)?;
         history.delete_interval(&node, requests + 1)?;
         post_json(&node, "/api/v1/admin/tsdb/clean_tombstones", "")?;
-        let after = history.query_results(&node)?;
+        let after = history.run_range_queries(&node)?;
         ensure!(before != after);
 
         s3.requests_left.store(requests, Ordering::SeqCst);
         let mut child = tsdb_command().args(backup).stdout(Stdio::null()).spawn()?;
         let is_held = || s3.requests_left.load(Ordering::SeqCst) < 0;
-        let stopped = node.eventually(CLUSTER_TIMEOUT, "the backup stops", |_| {
+        let stopped = node.poll_until_some(CLUSTER_TIMEOUT, "the backup stops", |_| {
             Ok((is_held() || child.try_wait()?.is_some()).then_some(()))
         });
         child.kill()?;
@@ -97,7 +98,7 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         let restored = tempfile::tempdir()?;
         let is_new = newest_backup()? != first;
         run_restore(restored.path(), &[&objstore, &location])?;
-        history.check_results(
+        history.check_query_results(
             &Node::start(restored.path(), &[NO_CONFIG])?,
             if is_new { &after } else { &before },
         )?;
@@ -121,7 +122,7 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
 }
 
 #[test]
-fn a_scheduled_backup_has_the_shards_of_all_nodes_with_silences_and_stored_rules() -> Result<()> {
+fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let location = format!("file://{}/backups", dir.path().display());
@@ -137,13 +138,13 @@ fn a_scheduled_backup_has_the_shards_of_all_nodes_with_silences_and_stored_rules
     let config = format!("--config.file={}/config.yml", dir.path().display());
     let flags =
         [&config, "--cluster.shards=3", "--cluster.replication-factor=1", "--web.enable-lifecycle", ADMIN];
-    let (mut nodes, _) = three_nodes::start(dir.path(), &flags)?;
-    history.write(&nodes[0])?;
-    let before = history.query_results(&nodes[0])?;
+    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
+    history.write_samples(&nodes[0])?;
+    let before = history.run_range_queries(&nodes[0])?;
 
     let silence = r#"{"matchers": [{"name": "job", "value": "history", "isRegex": false}], "createdBy": "test",
         "comment": "planned work", "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z"}"#;
-    nodes[1].eventually(CLUSTER_TIMEOUT, "a silence is created", |node| {
+    nodes[1].poll_until_some(CLUSTER_TIMEOUT, "a silence is created", |node| {
         post_json(node, "/api/v2/silences", silence).map(Some)
     })?;
     post_json(
@@ -155,15 +156,15 @@ fn a_scheduled_backup_has_the_shards_of_all_nodes_with_silences_and_stored_rules
     configure(&format!("backup: {{destination: '{location}', interval: 1s, keep: 1}}"))?;
     nodes.iter().try_for_each(|node| post_json(node, "/-/reload", "").map(drop))?;
     let list = || run_tsdb(&["restore", "--list", &location]);
-    let first = nodes[0].eventually(CLUSTER_TIMEOUT, "a backup is complete", |_| {
+    let first = nodes[0].poll_until_some(CLUSTER_TIMEOUT, "a backup is complete", |_| {
         Ok(list()?.lines().next().map(str::to_owned))
     })?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "a newer backup replaces the first", |_| {
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "a newer backup replaces the first", |_| {
         Ok((!list()?.contains(&first)).then_some(()))
     })?;
     for node in &mut nodes {
         let success = "isobar_backup_last_success_timestamp_seconds{trigger=\"schedule\"}";
-        node.eventually(CLUSTER_TIMEOUT, "the success is reported", |node| {
+        node.poll_until_some(CLUSTER_TIMEOUT, "the success is reported", |node| {
             Ok((metric_value(node, success)? > 0.0).then_some(()))
         })?;
     }
@@ -173,16 +174,16 @@ fn a_scheduled_backup_has_the_shards_of_all_nodes_with_silences_and_stored_rules
     let data = dir.path().join("restored");
     run_restore(&data, &[&location])?;
     let mut node = Node::start(&data, &[&config, ADMIN])?;
-    history.check_results(&node, &before)?;
-    ensure!(node.get("/config/v1/rules")?.1.contains("answer"));
-    node.eventually(CLUSTER_TIMEOUT, "the silence is back", |node| {
-        Ok(node.get("/api/v2/silences")?.1.contains("planned work").then_some(()))
+    history.check_query_results(&node, &before)?;
+    ensure!(node.http_get("/config/v1/rules")?.1.contains("answer"));
+    node.poll_until_some(CLUSTER_TIMEOUT, "the silence is back", |node| {
+        Ok(node.http_get("/api/v2/silences")?.1.contains("planned work").then_some(()))
     })?;
     ensure_fails_with(run_tsdb(&["backup", &server_flag(&node), &location]), "backups of another cluster")
 }
 
 #[test]
-fn a_restore_rejects_corrupt_objects_and_used_directories_and_can_be_repeated() -> Result<()> {
+fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let data = dir.path().join("data");
@@ -215,15 +216,15 @@ fn a_restore_rejects_corrupt_objects_and_used_directories_and_can_be_repeated() 
         "the day files of the first shard are not transferred again"
     );
     let restored_node = Node::start(&restored, &[NO_CONFIG])?;
-    history.check_results(&restored_node, &history.query_results(&node)?)?;
+    history.check_query_results(&restored_node, &history.run_range_queries(&node)?)?;
     ensure_fails_with(
         run_tsdb(&["backup", &server_flag(&restored_node), &location]),
         "--web.enable-admin-api",
     )
 }
 
-/// Returns the first shard's backup objects of one kind, largest first.
-fn first_shard_objects(backups: &Path, kind: &str) -> Result<Vec<PathBuf>> {
+/// Returns the first shard's backup objects of one `kind` (`days` or `records`), largest first.
+fn first_shard_backup_objects(backups: &Path, kind: &str) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(backups.join("groups/2").join(kind))? {
         let entry = entry?;
@@ -242,7 +243,7 @@ fn flip_bit(path: &Path) -> Result<()> {
 
 /// Returns the dates in a three-day history on which the two nodes have different numbers of
 /// samples.
-fn differing_days(history: &History, nodes: [&Node; 2]) -> Result<Vec<String>> {
+fn days_with_different_sample_counts(history: &History, nodes: [&Node; 2]) -> Result<Vec<String>> {
     let mut dates = Vec::new();
     for day in 1..=3 {
         let end = format_rfc3339(history.start + day * 86_400_000 - 1);
@@ -255,7 +256,7 @@ fn differing_days(history: &History, nodes: [&Node; 2]) -> Result<Vec<String>> {
 }
 
 #[test]
-fn a_corrupt_day_is_skipped_on_request_and_repaired_by_a_verification() -> Result<()> {
+fn corrupt_day_file_can_be_skipped_on_restore_and_is_repaired_by_backup_verify() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let node = history.start_sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
@@ -263,12 +264,12 @@ fn a_corrupt_day_is_skipped_on_request_and_repaired_by_a_verification() -> Resul
     let location = format!("file://{}", backups.display());
     run_tsdb(&["backup", &server_flag(&node), "--header=X-Test=1", &location])?;
     let first = format!("--backup={}", run_tsdb(&["restore", "--list", &location])?.trim());
-    flip_bit(&first_shard_objects(&backups, "days")?[0])?;
+    flip_bit(&first_shard_backup_objects(&backups, "days")?[0])?;
 
     let partial = dir.path().join("partial");
     ensure_fails_with(run_restore(&partial, &[&location]), "--skip-corrupt")?;
     let output = run_restore(&partial, &["--skip-corrupt", &location])?;
-    let lost = differing_days(&history, [&node, &Node::start(&partial, &[NO_CONFIG])?])?;
+    let lost = days_with_different_sample_counts(&history, [&node, &Node::start(&partial, &[NO_CONFIG])?])?;
     ensure!(
         lost.len() == 1 && output.contains(&format!("shard 1: the day file of {}", lost[0])),
         "{lost:?} {output}"
@@ -281,7 +282,7 @@ fn a_corrupt_day_is_skipped_on_request_and_repaired_by_a_verification() -> Resul
     );
     let repaired = dir.path().join("repaired");
     run_restore(&repaired, &[&first, &location])?;
-    history.check_results(&Node::start(&repaired, &[NO_CONFIG])?, &history.query_results(&node)?)
+    history.check_query_results(&Node::start(&repaired, &[NO_CONFIG])?, &history.run_range_queries(&node)?)
 }
 
 #[test]
@@ -289,19 +290,22 @@ fn a_corrupt_records_object_loses_at_most_its_day_or_fails_the_restore() -> Resu
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let node = Node::start(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT])?;
-    history.write(&node)?;
+    history.write_samples(&node)?;
     let backups = dir.path().join("backups");
     let location = format!("file://{}", backups.display());
     run_tsdb(&["backup", &server_flag(&node), &location])?;
 
     let mut lost_days = 0;
     let mut failures = 0;
-    for object in first_shard_objects(&backups, "records")? {
+    for object in first_shard_backup_objects(&backups, "records")? {
         let restored = tempfile::tempdir()?;
         flip_bit(&object)?;
         match run_restore(restored.path(), &["--skip-corrupt", &location]) {
             Ok(output) => {
-                let lost = differing_days(&history, [&node, &Node::start(restored.path(), &[NO_CONFIG])?])?;
+                let lost = days_with_different_sample_counts(
+                    &history,
+                    [&node, &Node::start(restored.path(), &[NO_CONFIG])?],
+                )?;
                 ensure!(lost.len() <= 1 && output.contains("not in a day file yet"), "{lost:?} {output}");
                 lost_days += lost.len();
             }
@@ -317,7 +321,7 @@ fn a_corrupt_records_object_loses_at_most_its_day_or_fails_the_restore() -> Resu
 }
 
 #[test]
-fn a_new_destination_gets_a_backup_at_once_unless_it_is_in_the_data_directory() -> Result<()> {
+fn new_backup_destination_is_used_immediately_unless_inside_the_data_directory() -> Result<()> {
     const LAST_SUCCESS_METRIC: &str = "isobar_backup_last_success_timestamp_seconds{trigger=\"schedule\"}";
     let dir = tempfile::tempdir()?;
     let config = dir.path().join("config.yml");
@@ -329,7 +333,7 @@ fn a_new_destination_gets_a_backup_at_once_unless_it_is_in_the_data_directory() 
         let location = format!("file://{}/{name}", dir.path().display());
         std::fs::write(&config, format!("isobar: {{backup: {{destination: '{location}'}}}}"))?;
         post_json(&node, "/-/reload", "")?;
-        node.eventually(CLUSTER_TIMEOUT, "the metrics describe the destination", |node| {
+        node.poll_until_some(CLUSTER_TIMEOUT, "the metrics describe the destination", |node| {
             let is_reported = if is_valid {
                 metric_value(node, LAST_SUCCESS_METRIC)? > 0.0
                     && !run_tsdb(&["restore", "--list", &location])?.is_empty()
@@ -349,7 +353,7 @@ fn a_snapshot_fails_if_a_day_file_is_missing() -> Result<()> {
     let node = History::new(3).start_sealed_node(dir.path(), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?;
 
-    let name = day_files(dir.path()).remove(0);
+    let name = day_file_names(dir.path()).remove(0);
     std::fs::remove_file(dir.path().join("db/days").join(&name))?;
     ensure_fails_with(post_json(&node, "/api/v1/admin/tsdb/snapshot", ""), &name)
 }
@@ -369,7 +373,8 @@ fn a_clock_jump_does_not_delete_a_backup_that_is_being_restored() -> Result<()> 
         let file = std::fs::File::options().write(true).open(path)?;
         Ok(file.set_modified(file.metadata()?.modified()? - Duration::from_secs(seconds))?)
     };
-    // Create a restore marker as it would look after the clock has jumped a day ahead.
+    // Create the marker file of a running restore as it would look after the clock has jumped a day
+    // ahead.
     let marker = backups.join(format!("0123456789abcdef.restore.{name}.running"));
     std::fs::write(&marker, "\n")?;
     age_by(&marker, 86_400)?;
@@ -378,7 +383,8 @@ fn a_clock_jump_does_not_delete_a_backup_that_is_being_restored() -> Result<()> 
         ensure!(list()?.contains(&name), "the backup was pruned before its restore could renew the marker");
     }
 
-    // Ten minutes pass without a renewal, so the restore has died.
+    // Simulate ten minutes without a renewal of the restore marker, after which the restore counts
+    // as dead.
     for entry in std::fs::read_dir(&backups)? {
         let path = entry?.path();
         if path != marker {

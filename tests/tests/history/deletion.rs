@@ -1,4 +1,5 @@
-//! Deletion as the last resort: the size limit, full disks and reverted retention rules.
+//! Tests the deletion of samples as a last resort: the retention size limit, full disks and
+//! reverted retention rules.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,7 +24,10 @@ fn count_samples(node: &Node, metric: &str) -> Result<f64> {
 }
 
 fn day_file_bytes(data: &Path) -> Result<u64> {
-    day_files(data).iter().map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len())).sum()
+    day_file_names(data)
+        .iter()
+        .map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len()))
+        .sum()
 }
 
 #[test]
@@ -39,31 +43,32 @@ fn the_size_limit_deletes_series_with_the_shortest_retention_and_reports_it() ->
 
     let limit = day_file_bytes(&data)? * 3 / 4;
     cluster::run_cluster_command(&node, &["settings", &format!("retention-size={limit}B")])?;
-    wait_for_banner(&mut node, "A deletion is pending")?;
+    wait_for_ui_banner(&mut node, "A deletion is pending")?;
     ensure!(metric_value(&node, "isobar_retention_pending_deletion{cause=\"size\"}")? == 1.0);
     ensure!(count_samples(&node, "temperature")? == short_retention_samples);
 
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
-    wait_for_banner(&mut node, "of series with a retention of up to 15d")?;
-    node.eventually(CLUSTER_TIMEOUT, "the data is within the limit", |node| {
+    wait_for_ui_banner(&mut node, "of series with a retention of up to 15d")?;
+    node.poll_until_some(CLUSTER_TIMEOUT, "the data is within the limit", |node| {
         Ok((metric_value(node, "isobar_retention_size_used_bytes")? <= limit as f64).then_some(()))
     })?;
     ensure!(metric_value(&node, "isobar_retention_size_deletions_total")? >= 1.0);
     ensure!(count_samples(&node, "latency")? == long_retention_samples);
-    let left = count_samples(&node, "temperature")?;
+    let remaining = count_samples(&node, "temperature")?;
     ensure!(
-        short_retention_samples / 3.0 < left && left < short_retention_samples,
-        "{left} of {short_retention_samples}"
+        short_retention_samples / 3.0 < remaining && remaining < short_retention_samples,
+        "{remaining} of {short_retention_samples}"
     );
     Ok(())
 }
 
 #[test]
 fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
-    if !tests::tier("root", power::missing_prerequisite()) {
+    if !tests::can_run_tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
-    // Whole days expire with the shorter rule; with the longer one their files are rewritten.
+    // If `latency` has the short retention too, whole day files expire. If it has the long one, the
+    // day files must be rewritten.
     for (initial, time) in [("15d", "3d"), ("2y", "2y")] {
         let dir = tempfile::tempdir()?;
         let mut disk = Disk::new(256)?;
@@ -72,21 +77,21 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
         let mut node = History::new(8).start_sealed_node(&data, &[&config, ADMIN, TWO_SHARDS])?;
         let before = day_file_bytes(&data)?;
 
-        disk.fill()?;
-        node.eventually(CLUSTER_TIMEOUT, "the disk is full", |node| {
+        disk.fill_completely()?;
+        node.poll_until_some(CLUSTER_TIMEOUT, "the disk is full", |node| {
             Ok((metric_value(node, "isobar_replication_disk_free_bytes")? < 1e6).then_some(()))
         })?;
         write_retention_rule(dir.path(), "latency", time)?;
-        node.signal("HUP")?;
+        node.send_signal("HUP")?;
         cluster::run_cluster_command(&node, &["settings", "retention=3d", "retention-delay=0s"])?;
-        node.eventually(CLUSTER_TIMEOUT, "space is freed", |_| {
+        node.poll_until_some(CLUSTER_TIMEOUT, "space is freed", |_| {
             Ok((day_file_bytes(&data)? < before / 2).then_some(()))
         })?;
 
         disk.cut_power(node.pid())?;
         drop(node);
         disk.remount()?;
-        disk.remove_filler()?;
+        disk.remove_filler_file()?;
         let node = Node::start(&data, &[&config, TWO_SHARDS])?;
         ensure!(
             count_samples(&node, "temperature")? > 6.0 * 1440.0 && count_samples(&node, "latency")? > 0.0
@@ -97,8 +102,8 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
 }
 
 #[test]
-fn a_smaller_disk_lowers_a_limit_in_percent_only_after_the_delay() -> Result<()> {
-    if !tests::tier("root", power::missing_prerequisite()) {
+fn moving_to_a_smaller_disk_lowers_a_percentage_size_limit_only_after_the_delay() -> Result<()> {
+    if !tests::can_run_tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
     let large = Disk::new(1024)?;
@@ -112,55 +117,55 @@ fn a_smaller_disk_lowers_a_limit_in_percent_only_after_the_delay() -> Result<()>
     // small one.
     let percent = 200.0 * day_file_bytes(&data)? as f64 / f64::from(1 << 30);
     cluster::run_cluster_command(&node, &["settings", &format!("retention-size={percent:.5}%")])?;
-    node.eventually(CLUSTER_TIMEOUT, "the limit applies", |node| {
+    node.poll_until_some(CLUSTER_TIMEOUT, "the limit applies", |node| {
         Ok((metric_value(node, "isobar_retention_size_limit_bytes")? > 0.0).then_some(()))
     })?;
     node.stop()?;
     ensure!(Command::new("cp").arg("--archive").arg(&data).arg(small.mount_point()).status()?.success());
 
     let mut node = Node::start(&small.mount_point().join("data"), &flags)?;
-    wait_for_banner(&mut node, "this node's disk has")?;
+    wait_for_ui_banner(&mut node, "this node's disk has")?;
     ensure!(metric_value(&node, "isobar_retention_pending_deletion{cause=\"disk\"}")? == 1.0);
     ensure!(count_samples(&node, "temperature")? == samples);
 
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
-    wait_for_banner(&mut node, "has deleted")
+    wait_for_ui_banner(&mut node, "has deleted")
 }
 
 #[test]
-fn a_replica_that_missed_a_shorter_rule_and_its_reversal_has_the_same_samples() -> Result<()> {
+fn replica_that_missed_a_reverted_retention_change_has_the_same_samples() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(6);
     let flags = [&write_retention_rule(dir.path(), "temperature", "2y")?, ADMIN, TWO_SHARDS];
-    let (mut nodes, address) = three_nodes::start(dir.path(), &flags)?;
-    history.write(&nodes[0])?;
+    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &flags)?;
+    history.write_samples(&nodes[0])?;
     cluster::run_cluster_command(&nodes[0], &["settings", "retention-delay=0s"])?;
     nodes.remove(2).stop()?;
 
-    let first_day = |node: &Node| {
+    let count_first_day_samples = |node: &Node| {
         node.query_value("sum(count_over_time(temperature[1d]))", Some(history.start as f64 / 1e3 + 86_000.0))
     };
     write_retention_rule(dir.path(), "temperature", "3d")?;
-    nodes.iter().try_for_each(|node| node.signal("HUP"))?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "old samples expire", |node| {
-        Ok(first_day(node)?.is_none().then_some(()))
+    nodes.iter().try_for_each(|node| node.send_signal("HUP"))?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "old samples expire", |node| {
+        Ok(count_first_day_samples(node)?.is_none().then_some(()))
     })?;
 
     write_retention_rule(dir.path(), "temperature", "2y")?;
-    nodes.iter().try_for_each(|node| node.signal("HUP"))?;
+    nodes.iter().try_for_each(|node| node.send_signal("HUP"))?;
     let old_samples = Vec::from_iter((0..6).map(|target| {
         let labels =
             [("__name__", "temperature"), ("job", "history"), ("instance", &format!("host-{target}"))];
         tests::remote_write::Series::from_labels(&labels).with_float(history.start + 30_000, 1.0)
     }));
-    nodes[0].eventually(CLUSTER_TIMEOUT, "old samples are accepted again", |node| {
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "old samples are accepted again", |node| {
         write_series(node, &old_samples).map(Some)
     })?;
 
-    nodes.push(three_nodes::spawn(dir.path(), "c", Some(&address), &flags)?.0);
+    nodes.push(three_nodes::spawn_node(dir.path(), "c", Some(&address), &flags)?.0);
     nodes[2].wait_until_ready()?;
     for node in &mut nodes {
-        let found = node.eventually(CLUSTER_TIMEOUT, "the query succeeds", first_day)?;
+        let found = node.poll_until_some(CLUSTER_TIMEOUT, "the query succeeds", count_first_day_samples)?;
         ensure!(found == 6.0, "{found} samples");
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! A cluster restored from a backup: in parts, above the size limit, before its senders resume, and
-//! as a drill.
+//! Tests clusters restored from a backup: with the shards split over several nodes (`--part`),
+//! above the retention size limit, before the senders resume, and as a restore drill.
 
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
@@ -14,15 +14,15 @@ use crate::backup::{ensure_fails_with, run_restore, run_tsdb, server_flag};
 use crate::support::*;
 
 #[test]
-fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
+fn nodes_restored_in_parts_form_one_cluster_and_replicate_again() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let location = format!("file://{}/backups", dir.path().display());
     let flags = [ADMIN, "--cluster.shards=4"];
     std::fs::create_dir(dir.path().join("original"))?;
-    let (original, _) = three_nodes::start(&dir.path().join("original"), &flags)?;
-    history.write(&original[0])?;
-    let expected = history.query_results(&original[0])?;
+    let (original, _) = three_nodes::start_cluster(&dir.path().join("original"), &flags)?;
+    history.write_samples(&original[0])?;
+    let expected = history.run_range_queries(&original[0])?;
     run_tsdb(&["backup", &server_flag(&original[0]), &location])?;
     drop(original);
 
@@ -37,26 +37,31 @@ fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
     ensure!(restore_into("c", &["--pod=isobar-2", "--pods=3"])?.contains("nothing to restore"));
     ensure!(restore_into("d", &["--pod=isobar-3", "--pods=3"])?.contains("nothing to restore"));
 
-    // Two parts are a quorum, but the third may have moved on with an earlier restore of them.
-    let (first, address) = three_nodes::spawn(dir.path(), "a", None, &flags)?;
-    let (mut second, _) = three_nodes::spawn(dir.path(), "b", Some(&address), &flags)?;
+    // Two restored nodes are a quorum, but they must wait for the third: it may be the only node
+    // with a record that their parts were already restored earlier.
+    let (first, address) = three_nodes::spawn_node(dir.path(), "a", None, &flags)?;
+    let (mut second, _) = three_nodes::spawn_node(dir.path(), "b", Some(&address), &flags)?;
     second.wait_for_http()?;
-    second.eventually(CLUSTER_TIMEOUT, "only the third part is missing", |node| {
-        Ok(node.get("/-/ready")?.1.contains("waiting for the other parts, restored-part-3").then_some(()))
+    second.poll_until_some(CLUSTER_TIMEOUT, "only the third part is missing", |node| {
+        Ok(node
+            .http_get("/-/ready")?
+            .1
+            .contains("waiting for the other parts, restored-part-3")
+            .then_some(()))
     })?;
 
-    let mut nodes = vec![first, second, three_nodes::spawn(dir.path(), "c", Some(&address), &flags)?.0];
+    let mut nodes = vec![first, second, three_nodes::spawn_node(dir.path(), "c", Some(&address), &flags)?.0];
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     ensure!(cluster::fetch_status(&nodes[0])?["settings"]["replication-factor"] == "3");
-    nodes[1].eventually(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
+    nodes[1].poll_until_some(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
     nodes.remove(0).stop()?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the history is complete", |node| {
-        history.check_results(node, &expected).map(Some)
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the history is complete", |node| {
+        history.check_query_results(node, &expected).map(Some)
     })
 }
 
 #[test]
-fn two_restores_in_parts_of_one_backup_do_not_share_a_destination() -> Result<()> {
+fn two_clusters_restored_from_one_backup_cannot_share_a_backup_destination() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let location = format!("file://{}/backups", dir.path().display());
     let original = Node::start(&dir.path().join("original"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
@@ -68,8 +73,8 @@ fn two_restores_in_parts_of_one_backup_do_not_share_a_destination() -> Result<()
         for (name, part) in [("a", "--part=1/3"), ("b", "--part=2/3"), ("c", "--part=3/3")] {
             run_restore(&root.join(name), &[part, &backup, &location])?;
         }
-        let (mut nodes, _) = three_nodes::start(&root, &[ADMIN, TWO_SHARDS])?;
-        nodes[0].eventually(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
+        let (mut nodes, _) = three_nodes::start_cluster(&root, &[ADMIN, TWO_SHARDS])?;
+        nodes[0].poll_until_some(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
         run_tsdb(&["backup", &server_flag(&nodes[0]), "--keep=1", &format!("{location}-new")])
     };
     restore_and_back_up("production")?;
@@ -77,7 +82,7 @@ fn two_restores_in_parts_of_one_backup_do_not_share_a_destination() -> Result<()
 }
 
 #[test]
-fn the_size_limit_waits_until_the_restored_data_fits() -> Result<()> {
+fn size_limit_is_suspended_after_a_restore_until_the_data_fits() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let location = format!("file://{}/backups", dir.path().display());
@@ -88,19 +93,19 @@ fn the_size_limit_waits_until_the_restored_data_fits() -> Result<()> {
     run_restore(&dir.path().join("copy"), &[&location])?;
     let mut restored =
         Node::start(&dir.path().join("copy"), &[NO_CONFIG, ADMIN, "--storage.tsdb.retention.size=10KB"])?;
-    wait_for_banner(&mut restored, "is suspended after a restore")?;
+    wait_for_ui_banner(&mut restored, "is suspended after a restore")?;
     cluster::run_cluster_command(&restored, &["settings", "retention-size=1GB"])?;
-    restored.eventually(CLUSTER_TIMEOUT, "the limit applies again", |node| {
+    restored.poll_until_some(CLUSTER_TIMEOUT, "the limit applies again", |node| {
         Ok((metric_value(node, "isobar_retention_size_limit_bytes")? > 1e9).then_some(()))
     })?;
-    history.check_results(&restored, &history.query_results(&original)?)
+    history.check_query_results(&restored, &history.run_range_queries(&original)?)
 }
 
 const RULES: &str = "groups: [{name: g, interval: 1s, rules: [\
     {alert: Outage, expr: 'last_over_time(errors[20s]) > 0'}, {alert: NoSamples, expr: 'absent_over_time(errors[20s])'}]}]";
 
 #[test]
-fn a_restored_cluster_notifies_once_samples_arrive_and_a_drill_never_does() -> Result<()> {
+fn restored_cluster_holds_notifications_until_samples_arrive_and_a_drill_sends_none() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
     let sink = Sink::start()?;
@@ -138,13 +143,14 @@ fn a_restored_cluster_notifies_once_samples_arrive_and_a_drill_never_does() -> R
             .find_body(path, |body| body["groupLabels"]["alertname"] == "Outage" && body["status"] == status)
     };
     let is_quiet = |path: &str| {
-        receivers.received(path).is_empty() && receivers.received(&format!("{path}/api/v2/alerts")).is_empty()
+        receivers.notifications_at(path).is_empty()
+            && receivers.notifications_at(&format!("{path}/api/v2/alerts")).is_empty()
     };
 
     let mut original = start_node("original")?;
-    original.eventually(CLUSTER_TIMEOUT, "the outage has paged, and that is recorded", |node| {
+    original.poll_until_some(CLUSTER_TIMEOUT, "the outage has paged, and that is recorded", |node| {
         write_errors(node, 1.0)?;
-        let is_recorded = node.get("/api/v1/notification_log")?.1.contains("Outage");
+        let is_recorded = node.http_get("/api/v1/notification_log")?.1.contains("Outage");
         Ok(outage_notification("/original", "firing").filter(|_| is_recorded))
     })?;
     run_tsdb(&["backup", &server_flag(&original), &location])?;
@@ -154,29 +160,29 @@ fn a_restored_cluster_notifies_once_samples_arrive_and_a_drill_never_does() -> R
     run_restore(&dir.path().join("drill"), &["--drill", &location])?;
     let mut restored = start_node("copy")?;
     let mut drill = start_node("drill")?;
-    wait_for_banner(&mut restored, "notifications are held")?;
-    wait_for_banner(&mut drill, "restore drill")?;
-    restored.eventually(CLUSTER_TIMEOUT, "the restored node has missed its samples for several evaluations", |node| {
+    wait_for_ui_banner(&mut restored, "notifications are held")?;
+    wait_for_ui_banner(&mut drill, "restore drill")?;
+    restored.poll_until_some(CLUSTER_TIMEOUT, "the restored node has missed its samples for several evaluations", |node| {
         node.query_value("count_over_time(ALERTS{alertname='NoSamples'}[15s]) >= 4 unless on () ALERTS{alertname='Outage'}", None)
     })?;
     ensure!(is_quiet("/copy"));
     ensure!(metric_value(&restored, "isobar_restore_notifications_held{tenant=\"anonymous\"}")? == 1.0);
     ensure!(metric_value(&restored, "isobar_restore_withheld_alerts_total")? >= 1.0);
 
-    restored.eventually(
+    restored.poll_until_some(
         CLUSTER_TIMEOUT,
         "the restored node resolves the outage and forwards samples",
         |node| {
             write_errors(node, 0.0)?;
             write_errors(&drill, 0.0)?;
             Ok(outage_notification("/copy", "resolved")
-                .filter(|_| !sink.samples("errors", &[("from", "copy")]).is_empty()))
+                .filter(|_| !sink.accepted_samples("errors", &[("from", "copy")]).is_empty()))
         },
     )?;
     restored.wait_for_log("notifications are no longer held")?;
     ensure!(receivers.find_body("/copy", |body| body["status"] == "firing").is_none());
 
-    ensure!(is_quiet("/drill") && sink.samples("errors", &[("from", "drill")]).is_empty());
+    ensure!(is_quiet("/drill") && sink.accepted_samples("errors", &[("from", "drill")]).is_empty());
     ensure!(dir.path().join("copy-backups").try_exists()? && !dir.path().join("drill-backups").try_exists()?);
     ensure_fails_with(
         cluster::run_cluster_command(&drill, &["settings", "restore-mode=off"]),

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
 use serde_json::json;
-use tests::node::free_address;
+use tests::node::free_loopback_address;
 
 pub(crate) struct S3Server {
     process: Child,
@@ -23,8 +23,9 @@ pub(crate) struct S3Server {
 }
 
 impl S3Server {
-    /// Starts the server and its relay, without waiting until the server is ready.
-    pub(crate) fn spawn(weed: &str, dir: &Path) -> Result<Self> {
+    /// Starts the SeaweedFS server and the relay in front of it, without waiting until the server
+    /// is ready.
+    pub(crate) fn spawn_with_relay(weed: &str, dir: &Path) -> Result<Self> {
         std::fs::create_dir(dir)?;
         let user = json!({"name": "test", "credentials": [{"accessKey": "key", "secretKey": "secret"}], "actions": ["Admin"]});
         std::fs::write(dir.join("users.json"), json!({"identities": [user]}).to_string())?;
@@ -47,7 +48,7 @@ impl S3Server {
         ]);
 
         let mut listen = |component: &str| -> Result<String> {
-            let addresses = [free_address()?, free_address()?];
+            let addresses = [free_loopback_address()?, free_loopback_address()?];
             for (flag, address) in ["port", "port.grpc"].iter().zip(&addresses) {
                 command.arg(format!("-{component}.{flag}={}", address.rsplit_once(':').context("a port")?.1));
             }
@@ -75,11 +76,15 @@ impl S3Server {
 
     /// Creates the bucket `backups`; fails until the server can store objects.
     pub(crate) fn create_bucket(&self) -> Result<()> {
-        let (status, body) =
-            Client::new(&self.filer).request("PUT", "/buckets/backups/probe", &[], &[0; 1 << 16])?;
+        let (status, body) = Client::new(&self.filer).fetch_status_and_body(
+            "PUT",
+            "/buckets/backups/probe",
+            &[],
+            &[0; 1 << 16],
+        )?;
         ensure!(status < 300, "{status} {}", String::from_utf8_lossy(&body));
         ensure!(
-            Client::new(&self.address).request("GET", "/backups", &[], &[])?.0 == 403,
+            Client::new(&self.address).fetch_status_and_body("GET", "/backups", &[], &[])?.0 == 403,
             "the server checks signatures"
         );
         Ok(())

@@ -9,7 +9,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::cluster::CLUSTER_TIMEOUT;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 
 pub(crate) const NO_CONFIG: &str = "--config.file=/dev/null";
 pub(crate) const ADMIN: &str = "--web.enable-admin-api";
@@ -33,7 +33,7 @@ const QUERIES: [(&str, i64); 12] = [
     ("histogram_count(increase(latency[1d]))", 90_000),
 ];
 
-/// A test history that covers whole days and ended at least a day ago.
+/// Several whole days of test samples that ended at least a day ago.
 pub(crate) struct History {
     pub(crate) start: i64,
     days: i64,
@@ -46,7 +46,7 @@ impl History {
 
     /// Writes one sample per minute for six targets, with resets, gaps, staleness markers,
     /// histograms and out-of-order samples. It ends with some recent samples.
-    pub(crate) fn write(&self, node: &Node) -> Result<()> {
+    pub(crate) fn write_samples(&self, node: &Node) -> Result<()> {
         for target in 0..6 {
             let new_series = |name| {
                 Series::from_labels(&[
@@ -95,15 +95,16 @@ impl History {
     /// select two shards.
     pub(crate) fn start_sealed_node(&self, data: &Path, flags: &[&str]) -> Result<Node> {
         let node = Node::start(data, flags)?;
-        self.write(&node)?;
-        // A restart ends the wait for further delayed samples.
+        self.write_samples(&node)?;
+        // Restart the node, so that it seals the days at once instead of waiting for further
+        // delayed samples.
         node.stop()?;
         let mut node = Node::start(data, flags)?;
         wait_until_sealed(&mut node, data, 2 * self.days as usize)?;
         Ok(node)
     }
 
-    /// Deletes the `nth` ten-minute interval of one target's first day.
+    /// Deletes the samples of one target in the `nth` ten-minute interval of the first day.
     pub(crate) fn delete_interval(&self, node: &Node, nth: i64) -> Result<()> {
         let start = self.start / 1000 + nth * 600;
         let selector = percent_encode("{instance='host-1'}");
@@ -115,7 +116,7 @@ impl History {
         .map(drop)
     }
 
-    pub(crate) fn query_results(&self, node: &Node) -> Result<Vec<Value>> {
+    pub(crate) fn run_range_queries(&self, node: &Node) -> Result<Vec<Value>> {
         let range =
             format!("start={}&end={}", self.start / 1000 + 17, (self.start + self.days * DAY_MS) / 1000);
         let result = |(query, step): &(&str, i64)| {
@@ -130,8 +131,9 @@ impl History {
         QUERIES.iter().map(result).collect()
     }
 
-    pub(crate) fn check_results(&self, node: &Node, expected: &[Value]) -> Result<()> {
-        for ((found, expected), (query, _)) in self.query_results(node)?.iter().zip(expected).zip(QUERIES) {
+    pub(crate) fn check_query_results(&self, node: &Node, expected: &[Value]) -> Result<()> {
+        for ((found, expected), (query, _)) in self.run_range_queries(node)?.iter().zip(expected).zip(QUERIES)
+        {
             ensure!(found == expected, "{query}: {expected} became {found}");
         }
         Ok(())
@@ -139,21 +141,25 @@ impl History {
 }
 
 pub(crate) fn write_series(node: &Node, series: &[Series]) -> Result<()> {
-    let response = send(&mut node.client(), Version::V2, None, &encode_v2(series))?;
+    let response = send_write_request(&mut node.client(), Version::V2, None, &encode_v2(series))?;
     ensure!(response.status == 204, "{} {}", response.status, response.text);
     Ok(())
 }
 
 pub(crate) fn post_json(node: &Node, path: &str, body: &str) -> Result<String> {
-    let (status, response) =
-        node.client().request("POST", path, &[("Content-Type", "application/json")], body.as_bytes())?;
+    let (status, response) = node.client().fetch_status_and_body(
+        "POST",
+        path,
+        &[("Content-Type", "application/json")],
+        body.as_bytes(),
+    )?;
     let response = String::from_utf8(response)?;
     ensure!(status < 300, "{path}: {status} {response}");
     Ok(response)
 }
 
 pub(crate) fn metric_value(node: &Node, series: &str) -> Result<f64> {
-    let (_, text) = node.get("/metrics")?;
+    let (_, text) = node.http_get("/metrics")?;
     Ok(text
         .lines()
         .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))
@@ -162,7 +168,7 @@ pub(crate) fn metric_value(node: &Node, series: &str) -> Result<f64> {
 }
 
 /// Returns the sorted names of the day files in the data directory.
-pub(crate) fn day_files(data: &Path) -> Vec<String> {
+pub(crate) fn day_file_names(data: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(data.join("db/days")).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.retain(|name| name.ends_with(".day"));
@@ -170,14 +176,14 @@ pub(crate) fn day_files(data: &Path) -> Vec<String> {
     names
 }
 
-pub(crate) fn has_new_format(data: &Path) -> Result<bool> {
+pub(crate) fn has_data_format_3(data: &Path) -> Result<bool> {
     Ok(std::fs::read_to_string(data.join("NODE"))?.starts_with("isobar-data 3"))
 }
 
 /// Waits until the node has exactly `files` day files and uses all of them.
 pub(crate) fn wait_until_sealed(node: &mut Node, data: &Path, files: usize) -> Result<()> {
-    node.eventually(CLUSTER_TIMEOUT, "the days are sealed", |node| {
-        let names = day_files(data);
+    node.poll_until_some(CLUSTER_TIMEOUT, "the days are sealed", |node| {
+        let names = day_file_names(data);
         let sizes =
             names.iter().map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len() as f64));
         ensure!(names.len() == files, "{names:?}");
@@ -186,8 +192,8 @@ pub(crate) fn wait_until_sealed(node: &mut Node, data: &Path, files: usize) -> R
     })
 }
 
-pub(crate) fn wait_for_banner(node: &mut Node, text: &str) -> Result<()> {
-    node.eventually(CLUSTER_TIMEOUT, text, |node| {
-        Ok(node.get("/api/v1/notifications")?.1.contains(text).then_some(()))
+pub(crate) fn wait_for_ui_banner(node: &mut Node, text: &str) -> Result<()> {
+    node.poll_until_some(CLUSTER_TIMEOUT, text, |node| {
+        Ok(node.http_get("/api/v1/notifications")?.1.contains(text).then_some(()))
     })
 }

@@ -31,9 +31,9 @@ fn put_with_checksum(out: &mut Vec<u8>, bytes: &[u8]) {
 fn put_chunks(entry: &mut Vec<u8>, segment: &mut Vec<u8>, parts: &[Vec<(i64, f64)>]) {
     let mut chunks = Vec::new();
     for samples in parts {
-        let (stamps, values) = samples.iter().copied().unzip();
+        let (timestamps, values) = samples.iter().copied().unzip();
         chunks.extend(formats::remote_read::encode_chunks(&SeriesData {
-            timestamps: stamps,
+            timestamps,
             values,
             ..SeriesData::default()
         }));

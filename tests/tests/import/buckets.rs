@@ -1,5 +1,5 @@
-//! Imports of buckets written by Thanos. Each is imported correctly, or rejected before anything is
-//! written.
+//! Tests imports of buckets written by Thanos. Each bucket is imported correctly, or rejected
+//! before anything is written.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,9 @@ use tempfile::TempDir;
 use tests::node::Node;
 
 use crate::block_writer::{BlockSeries, write_block};
-use crate::support::{Bits, HOUR, MINUTE, read_contents, recent_midnight_ms, run_import, start_node};
+use crate::support::{
+    HOUR, MINUTE, SampleBits, read_all_samples, recent_midnight_ms, run_import, start_node,
+};
 
 struct Migration {
     node: Node,
@@ -25,7 +27,7 @@ impl Migration {
         Ok(Self { node, dir, start_ms: recent_midnight_ms() })
     }
 
-    fn regular_samples(&self, offset: i64, interval: i64, count: i64) -> Vec<(i64, f64)> {
+    fn evenly_spaced_samples(&self, offset: i64, interval: i64, count: i64) -> Vec<(i64, f64)> {
         (0..count).map(|step| (self.start_ms + offset + step * interval, 1.0)).collect()
     }
 
@@ -33,7 +35,7 @@ impl Migration {
         write_block(&self.dir.path().join("bucket"), external_labels, series)
     }
 
-    /// Writes one block for each period of `length` that has samples.
+    /// Writes one block for each period of `length` milliseconds that has samples.
     fn split_into_blocks(
         &self,
         external_labels: &Value,
@@ -52,7 +54,7 @@ impl Migration {
 
     /// Imports the bucket into `tenant`, which must then have exactly the `expected` series and
     /// sample counts.
-    fn check_import(
+    fn import_and_check_series(
         &self,
         tenant: &str,
         flags: &[&str],
@@ -70,12 +72,12 @@ impl Migration {
         )?;
         ensure!(output.contains("Verified") == (exit_code == 0), "{output}");
 
-        let stored = read_contents(&self.node.address, Some(tenant))?;
+        let stored = read_all_samples(&self.node.address, Some(tenant))?;
         ensure!(stored.len() == expected.len(), "{:?}", stored.keys());
         for (series, count) in expected {
             let labels = promql::parse_metric(series, &promql::ParseOptions::default()).unwrap_or_default();
             let samples = stored.get(&labels).into_iter().flatten();
-            ensure!(samples.clone().all(|(_, bits)| *bits == Bits::Float(1f64.to_bits())), "{series}");
+            ensure!(samples.clone().all(|(_, bits)| *bits == SampleBits::Float(1f64.to_bits())), "{series}");
             let found = samples.count();
             ensure!(found == *count, "{series} has {found} samples; {:?}", stored.keys());
         }
@@ -86,7 +88,7 @@ impl Migration {
 #[test]
 fn replica_labels_inside_series_are_merged_unless_they_are_ambiguous() -> Result<()> {
     let migration = Migration::new("isobar: {ha: {enabled: true, replica_label: sender}}")?;
-    let [a, b] = [0, 11_000].map(|offset| vec![migration.regular_samples(offset, MINUTE, 300)]);
+    let [a, b] = [0, 11_000].map(|offset| vec![migration.evenly_spaced_samples(offset, MINUTE, 300)]);
     for receiver in ["0", "1"] {
         let series = [
             ("usual{prometheus_replica='a'}", a.clone()),
@@ -99,8 +101,8 @@ fn replica_labels_inside_series_are_merged_unless_they_are_ambiguous() -> Result
         migration.add_block(&json!({"receive_replica": receiver}), &series)?;
     }
 
-    migration.check_import("a", &[], 1, "may name a replica", &[])?;
-    migration.check_import(
+    migration.import_and_check_series("a", &[], 1, "may name a replica", &[])?;
+    migration.import_and_check_series(
         "a",
         &["--match=usual", "--match=custom"],
         0,
@@ -109,10 +111,16 @@ fn replica_labels_inside_series_are_merged_unless_they_are_ambiguous() -> Result
     )?;
 
     let flags = ["--match=lag", "--replica-label=receive_replica", "--replica-label=replica"];
-    migration.check_import("b", &flags, 0, "900 samples were left out", &[("lag", 300)])?;
+    migration.import_and_check_series("b", &flags, 0, "900 samples were left out", &[("lag", 300)])?;
     let removing = [flags[0], flags[1], "--remove-label=replica=a", "--remove-label=replica=b"];
-    migration.check_import("c", &removing, 1, "would both become lag{}", &[])?;
-    migration.check_import("c", &flags[..2], 0, "", &[("lag{replica='a'}", 300), ("lag{replica='b'}", 300)])
+    migration.import_and_check_series("c", &removing, 1, "would both become lag{}", &[])?;
+    migration.import_and_check_series(
+        "c",
+        &flags[..2],
+        0,
+        "",
+        &[("lag{replica='a'}", 300), ("lag{replica='b'}", 300)],
+    )
 }
 
 #[test]
@@ -121,20 +129,20 @@ fn thanos_receive_tenants_are_imported_one_at_a_time() -> Result<()> {
     for tenant in ["shop", "payroll"] {
         migration.add_block(
             &json!({"tenant_id": tenant}),
-            &[(tenant, vec![migration.regular_samples(0, MINUTE, 10)])],
+            &[(tenant, vec![migration.evenly_spaced_samples(0, MINUTE, 10)])],
         )?;
     }
 
-    migration.check_import("shop", &[], 1, "several tenants", &[])?;
-    migration.check_import("shop", &["--source.tenant=typo"], 1, "no samples", &[])?;
-    migration.check_import("shop", &["--source.tenant=shop"], 0, "", &[("shop", 10)])
+    migration.import_and_check_series("shop", &[], 1, "several tenants", &[])?;
+    migration.import_and_check_series("shop", &["--source.tenant=typo"], 1, "no samples", &[])?;
+    migration.import_and_check_series("shop", &["--source.tenant=shop"], 0, "", &[("shop", 10)])
 }
 
 #[test]
-fn series_collide_only_at_the_same_time() -> Result<()> {
+fn series_with_equal_labels_collide_only_if_their_time_ranges_overlap() -> Result<()> {
     let migration = Migration::new("")?;
     let [early, shifted, late] =
-        [0, 7000, HOUR].map(|offset| vec![migration.regular_samples(offset, MINUTE, 10)]);
+        [0, 7000, HOUR].map(|offset| vec![migration.evenly_spaced_samples(offset, MINUTE, 10)]);
     let eu_series = [
         ("both{cluster='db'}", early.clone()),
         ("one", early.clone()),
@@ -147,19 +155,31 @@ fn series_collide_only_at_the_same_time() -> Result<()> {
         &[("both{cluster='db'}", shifted.clone()), ("one{cluster='eu'}", shifted)],
     )?;
 
-    migration.check_import("a", &["--match=both"], 1, "would both become both{cluster=\"db\"}", &[])?;
-    migration.check_import("a", &["--match=one"], 1, "would both become one{cluster=\"eu\"}", &[])?;
-    migration.check_import("a", &["--match=renamed"], 0, "", &[("renamed{cluster='eu'}", 20)])?;
+    migration.import_and_check_series(
+        "a",
+        &["--match=both"],
+        1,
+        "would both become both{cluster=\"db\"}",
+        &[],
+    )?;
+    migration.import_and_check_series(
+        "a",
+        &["--match=one"],
+        1,
+        "would both become one{cluster=\"eu\"}",
+        &[],
+    )?;
+    migration.import_and_check_series("a", &["--match=renamed"], 0, "", &[("renamed{cluster='eu'}", 20)])?;
     let separate = [("both{cluster='eu'}", 10), ("both{cluster='us'}", 10)];
-    migration.check_import("b", &["--match=both", "--prefer-external-labels"], 0, "", &separate)
+    migration.import_and_check_series("b", &["--match=both", "--prefer-external-labels"], 0, "", &separate)
 }
 
 #[test]
-fn slow_series_are_not_doubled_and_failed_scrapes_leave_no_gap() -> Result<()> {
+fn merging_replicas_duplicates_no_sparse_samples_and_fills_failed_scrapes() -> Result<()> {
     let migration = Migration::new("")?;
     for replica in [0, 1] {
         let samples_every = |interval: i64| {
-            migration.regular_samples(replica * interval * 2 / 5, interval, 24 * HOUR / interval)
+            migration.evenly_spaced_samples(replica * interval * 2 / 5, interval, 24 * HOUR / interval)
         };
         let mut flaky = samples_every(MINUTE);
         for sample in flaky.iter_mut().skip(3 + 3 * replica as usize).step_by(7) {
@@ -178,18 +198,24 @@ fn slow_series_are_not_doubled_and_failed_scrapes_leave_no_gap() -> Result<()> {
         )?;
     }
 
-    migration.check_import("a", &[], 0, "", &[("flaky", 1440), ("slow", 144), ("slower", 16), ("slowest", 4)])
+    migration.import_and_check_series(
+        "a",
+        &[],
+        0,
+        "",
+        &[("flaky", 1440), ("slow", 144), ("slower", 16), ("slowest", 4)],
+    )
 }
 
 #[test]
 fn overlapping_chunks_are_merged_and_conflicts_are_reported() -> Result<()> {
     let migration = Migration::new("")?;
-    let chunks = [10, 10, 0, 15].map(|minute| migration.regular_samples(minute * MINUTE, MINUTE, 10));
+    let chunks = [10, 10, 0, 15].map(|minute| migration.evenly_spaced_samples(minute * MINUTE, MINUTE, 10));
     let conflicting = [1.0, 2.0].map(|value| vec![(migration.start_ms, value)]);
     migration.add_block(&json!({}), &[("repeated", chunks.into()), ("conflicting", conflicting.into())])?;
 
-    migration.check_import("a", &["--match=repeated"], 0, "", &[("repeated", 25)])?;
-    migration.check_import(
+    migration.import_and_check_series("a", &["--match=repeated"], 0, "", &[("repeated", 25)])?;
+    migration.import_and_check_series(
         "a",
         &[],
         4,
@@ -199,23 +225,31 @@ fn overlapping_chunks_are_merged_and_conflicts_are_reported() -> Result<()> {
 }
 
 #[test]
-fn samples_beyond_their_retention_rule_are_never_verified() -> Result<()> {
+fn import_with_samples_past_retention_is_never_reported_as_verified() -> Result<()> {
     let migration = Migration::new("isobar: {retention: [{tenant: a, match: slo, time: 2y}]}")?;
-    let chunks =
-        vec![migration.regular_samples(-2400 * HOUR, MINUTE, 10), migration.regular_samples(0, MINUTE, 10)];
+    let chunks = vec![
+        migration.evenly_spaced_samples(-2400 * HOUR, MINUTE, 10),
+        migration.evenly_spaced_samples(0, MINUTE, 10),
+    ];
     migration.add_block(&json!({}), &[("slo", chunks.clone()), ("other", chunks)])?;
 
-    migration.check_import("a", &[], 1, "samples of other{} before", &[])?;
-    migration.check_import("b", &["--match=slo"], 1, "Nothing was written", &[])?;
-    migration.check_import("a", &["--match=slo"], 0, "", &[("slo", 20)])?;
+    migration.import_and_check_series("a", &[], 1, "samples of other{} before", &[])?;
+    migration.import_and_check_series("b", &["--match=slo"], 1, "Nothing was written", &[])?;
+    migration.import_and_check_series("a", &["--match=slo"], 0, "", &[("slo", 20)])?;
     for flag in ["--skip-expired", "--verify-only"] {
-        migration.check_import("a", &[flag], 4, "10 samples are older", &[("slo", 20), ("other", 10)])?;
+        migration.import_and_check_series(
+            "a",
+            &[flag],
+            4,
+            "10 samples are older",
+            &[("slo", 20), ("other", 10)],
+        )?;
     }
     Ok(())
 }
 
 #[test]
-fn slow_series_are_not_doubled_in_blocks_of_any_length() -> Result<()> {
+fn merging_replicas_duplicates_no_sparse_samples_for_any_block_length() -> Result<()> {
     const DAYS: i64 = 8;
     for block_length in [2 * HOUR, 24 * HOUR, DAYS * 24 * HOUR] {
         let mut migration = Migration::new("")?;
@@ -223,7 +257,11 @@ fn slow_series_are_not_doubled_in_blocks_of_any_length() -> Result<()> {
 
         for replica in [0, 1] {
             let samples_every = |interval: i64| {
-                migration.regular_samples(replica * interval * 2 / 5, interval, DAYS * 24 * HOUR / interval)
+                migration.evenly_spaced_samples(
+                    replica * interval * 2 / 5,
+                    interval,
+                    DAYS * 24 * HOUR / interval,
+                )
             };
             let mut interrupted = samples_every(6 * HOUR);
             let mut flaky = samples_every(6 * HOUR);
@@ -255,7 +293,7 @@ fn slow_series_are_not_doubled_in_blocks_of_any_length() -> Result<()> {
             ("sporadic", 4),
         ];
         migration
-            .check_import("a", &[], 0, "", &expected)
+            .import_and_check_series("a", &[], 0, "", &expected)
             .with_context(|| format!("blocks of {block_length} ms"))?;
     }
     Ok(())
@@ -264,7 +302,7 @@ fn slow_series_are_not_doubled_in_blocks_of_any_length() -> Result<()> {
 #[test]
 fn a_corrupt_chunk_in_the_last_block_is_found_before_anything_is_written() -> Result<()> {
     let migration = Migration::new("")?;
-    let series = ["intact", "broken"].map(|name| (name, migration.regular_samples(0, MINUTE, 360)));
+    let series = ["intact", "broken"].map(|name| (name, migration.evenly_spaced_samples(0, MINUTE, 360)));
     migration.split_into_blocks(&json!({}), &series, 2 * HOUR)?;
 
     let segment = migration.dir.path().join(format!("bucket/{:026}/chunks/000001", 2));
@@ -272,20 +310,21 @@ fn a_corrupt_chunk_in_the_last_block_is_found_before_anything_is_written() -> Re
     *bytes.last_mut().context("an empty segment")? ^= 1;
     std::fs::write(&segment, bytes)?;
 
-    migration.check_import("a", &[], 1, "in the series broken{} from", &[])?;
-    migration.check_import("a", &["--match=intact"], 0, "selected by --match", &[("intact", 360)])
+    migration.import_and_check_series("a", &[], 1, "in the series broken{} from", &[])?;
+    migration.import_and_check_series("a", &["--match=intact"], 0, "selected by --match", &[("intact", 360)])
 }
 
 #[test]
-fn filling_a_gap_creates_no_counter_reset() -> Result<()> {
+fn filling_a_gap_from_the_other_replica_creates_no_counter_reset() -> Result<()> {
     let migration = Migration::new("")?;
     let counter = |offset: i64, lag: i64| -> Vec<(i64, f64)> {
         let timestamps =
-            migration.regular_samples(offset, MINUTE, 480).into_iter().map(|(timestamp, _)| timestamp);
+            migration.evenly_spaced_samples(offset, MINUTE, 480).into_iter().map(|(timestamp, _)| timestamp);
         timestamps.map(|timestamp| (timestamp, (timestamp - lag) as f64)).collect()
     };
 
-    // One scrape fails within a window, one at the end of a window, and one at the start of another.
+    // One scrape fails within a time window of the import, one at the end of a window, and one at
+    // the start of another.
     let mut preferred = counter(1000, 0);
     for step in [50, 119, 240] {
         preferred[step].1 = model::stale_nan();
@@ -307,11 +346,11 @@ fn filling_a_gap_creates_no_counter_reset() -> Result<()> {
         run_import(migration.dir.path(), &migration.node.address, &args, code, &[text])
     };
     run_importer("--match={__name__=~'(exact|behind|ahead|own)_total'}", 0, "Verified.")?;
-    for (labels, samples) in read_contents(&migration.node.address, Some("a"))? {
+    for (labels, samples) in read_all_samples(&migration.node.address, Some("a"))? {
         // The bit patterns of positive floats sort in the same order as their values.
         let values: Vec<u64> = samples
             .values()
-            .filter_map(|bits| if let Bits::Float(bits) = bits { Some(*bits) } else { None })
+            .filter_map(|bits| if let SampleBits::Float(bits) = bits { Some(*bits) } else { None })
             .collect();
         let expected = if labels.metric_name() == "exact_total" { 480..=480 } else { 477..=480 };
         ensure!(
@@ -327,14 +366,20 @@ fn filling_a_gap_creates_no_counter_reset() -> Result<()> {
 #[test]
 fn a_replica_label_of_a_target_is_not_merged() -> Result<()> {
     let migration = Migration::new("isobar: {ha: {enabled: true, replica_label: replica}}")?;
-    let current = migration.regular_samples(0, MINUTE, 10);
+    let current = migration.evenly_spaced_samples(0, MINUTE, 10);
     let lagging = current.iter().map(|(timestamp, _)| (*timestamp, 900.0)).collect();
     migration
         .add_block(&json!({}), &[("lag{replica='1'}", vec![current]), ("lag{replica='2'}", vec![lagging])])?;
 
-    migration.check_import("a", &[], 1, "not replicas of an HA pair", &[])?;
-    migration.check_import("a", &["--replica-label=replica"], 1, "not replicas of an HA pair", &[])?;
-    migration.check_import(
+    migration.import_and_check_series("a", &[], 1, "not replicas of an HA pair", &[])?;
+    migration.import_and_check_series(
+        "a",
+        &["--replica-label=replica"],
+        1,
+        "not replicas of an HA pair",
+        &[],
+    )?;
+    migration.import_and_check_series(
         "a",
         &["--replica-label=other", "--match={replica='1'}"],
         0,
@@ -343,7 +388,7 @@ fn a_replica_label_of_a_target_is_not_merged() -> Result<()> {
     )
 }
 
-fn edit_meta(block: &Path, edit: impl FnOnce(&mut Value)) -> Result<()> {
+fn edit_block_meta(block: &Path, edit: impl FnOnce(&mut Value)) -> Result<()> {
     let path = block.join("meta.json");
     let mut meta: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
     edit(&mut meta);
@@ -353,8 +398,9 @@ fn edit_meta(block: &Path, edit: impl FnOnce(&mut Value)) -> Result<()> {
 #[test]
 fn skipped_blocks_are_never_reported_as_verified() -> Result<()> {
     let migration = Migration::new("")?;
-    let series = [("up", vec![migration.regular_samples(0, MINUTE, 10)])];
-    let check = |code: i32, text: &str| migration.check_import("a", &[], code, text, &[("up", 10)]);
+    let series = [("up", vec![migration.evenly_spaced_samples(0, MINUTE, 10)])];
+    let check =
+        |code: i32, text: &str| migration.import_and_check_series("a", &[], code, text, &[("up", 10)]);
     let imported = migration.add_block(&json!({"replica": "a"}), &series)?;
 
     let nested = migration.dir.path().join("bucket/us");
@@ -363,15 +409,15 @@ fn skipped_blocks_are_never_reported_as_verified() -> Result<()> {
     std::fs::remove_dir_all(nested)?;
 
     let other = migration.add_block(&json!({"replica": "b"}), &series)?;
-    edit_meta(&other, |meta| meta["thanos"]["downsample"] = json!({"resolution": 300_000}))?;
+    edit_block_meta(&other, |meta| meta["thanos"]["downsample"] = json!({"resolution": 300_000}))?;
     check(4, "raw blocks do NOT cover")?;
 
-    edit_meta(&other, |meta| meta["thanos"] = json!({"labels": {"replica": "a"}}))?;
+    edit_block_meta(&other, |meta| meta["thanos"] = json!({"labels": {"replica": "a"}}))?;
     std::fs::write(other.join("deletion-mark.json"), r#"{"details": "source of compacted block"}"#)?;
     check(4, "NO other block replaces it")?;
 
     let source = other.file_name().context("a block's id")?.to_string_lossy();
-    edit_meta(&imported, |meta| meta["compaction"] = json!({"sources": [source]}))?;
+    edit_block_meta(&imported, |meta| meta["compaction"] = json!({"sources": [source]}))?;
     check(0, "marked for deletion")
 }
 
@@ -387,17 +433,19 @@ fn tenants_stay_separate_on_a_server_without_tenancy() -> Result<()> {
     for flag in ["--source.tenant=shop", "--source.tenant=payroll"] {
         run_import(dir.path(), &node.address, &[flag, "bucket"], 0, &["tenant_id is kept"])?;
     }
-    ensure!(read_contents(&node.address, None)?.len() == 2);
+    ensure!(read_all_samples(&node.address, None)?.len() == 2);
     Ok(())
 }
 
 #[test]
-fn every_write_is_kept_when_receivers_hold_parts_of_a_series() -> Result<()> {
+fn all_samples_are_kept_when_thanos_receivers_hold_parts_of_a_series() -> Result<()> {
     let migration = Migration::new("")?;
-    // The first sample after the series moves to another receiver is slightly early, and the series
-    // `spread` has irregular intervals.
-    let moved =
-        [migration.regular_samples(0, MINUTE, 30), migration.regular_samples(30 * MINUTE - 5, MINUTE, 30)];
+    // The first sample after the series `moved` moves to another Thanos receiver is slightly early,
+    // and the series `spread` has irregular intervals.
+    let moved = [
+        migration.evenly_spaced_samples(0, MINUTE, 30),
+        migration.evenly_spaced_samples(30 * MINUTE - 5, MINUTE, 30),
+    ];
     let spread = [[0, 100, 130], [20, 105, 300]]
         .map(|seconds| seconds.map(|second| (migration.start_ms + second * 1000, 1.0)).to_vec());
     for (receiver, (moved, spread)) in moved.into_iter().zip(spread).enumerate() {
@@ -405,5 +453,5 @@ fn every_write_is_kept_when_receivers_hold_parts_of_a_series() -> Result<()> {
         migration.add_block(&external, &[("moved", vec![moved]), ("spread", vec![spread])])?;
     }
 
-    migration.check_import("a", &[], 0, "", &[("moved", 60), ("spread", 6)])
+    migration.import_and_check_series("a", &[], 0, "", &[("moved", 60), ("spread", 6)])
 }

@@ -11,7 +11,9 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, stale_nan};
 use tests::remote_write::Series;
 
-use crate::support::{self, Bits, Contents, HOUR, MINUTE, Prometheus, list_subdirectories, remote_write};
+use crate::support::{
+    self, HOUR, MINUTE, Prometheus, SampleBits, SamplesBySeries, list_subdirectories, remote_write,
+};
 
 const INTERVAL: i64 = 15_000;
 const STEPS: i64 = 10 * HOUR / INTERVAL;
@@ -34,18 +36,18 @@ fn scrape_timestamp(start: i64, target: u64, step: i64) -> Option<i64> {
 }
 
 fn histogram_at_step(kind: &str, step: i64) -> Histogram {
-    // Counters are reset every 333 steps.
-    let level = (step % 333) as f64;
+    // The histogram's counts are reset every 333 scrapes.
+    let steps_since_reset = (step % 333) as f64;
     let mut out = Histogram {
         integer: true,
         schema: 3,
         zero_threshold: 2f64.powi(-128),
-        zero_count: level,
-        sum: level * 0.37,
+        zero_count: steps_since_reset,
+        sum: steps_since_reset * 0.37,
         positive_spans: vec![Span { offset: -2, length: 2 }, Span { offset: 300, length: 1 }],
-        positive_buckets: vec![level * 5.0, level * level * 1e6, 1.0],
+        positive_buckets: vec![steps_since_reset * 5.0, steps_since_reset * steps_since_reset * 1e6, 1.0],
         negative_spans: vec![Span { offset: 4, length: 2 }],
-        negative_buckets: vec![level * level, 3.0],
+        negative_buckets: vec![steps_since_reset * steps_since_reset, 3.0],
         ..Histogram::default()
     };
 
@@ -57,7 +59,9 @@ fn histogram_at_step(kind: &str, step: i64) -> Histogram {
         "gauge" => {
             (out.reset_hint, out.zero_count) = (ResetHint::Gauge, (pseudo_random(1, step) >> 14) as f64)
         }
-        "float" => (out.integer, out.zero_threshold, out.zero_count) = (false, 0.001, level / 7.0),
+        "float" => {
+            (out.integer, out.zero_threshold, out.zero_count) = (false, 0.001, steps_since_reset / 7.0)
+        }
         "float_gauge" => (out.integer, out.reset_hint, out.schema) = (false, ResetHint::Gauge, -4),
         "custom" => {
             out = Histogram {
@@ -68,7 +72,7 @@ fn histogram_at_step(kind: &str, step: i64) -> Histogram {
             };
             out.custom_values = Some(Arc::from([-1.5, 0.005, 1.0 / 3.0, 1e9]));
             (out.positive_spans, out.positive_buckets) =
-                (vec![Span { offset: 1, length: 4 }], vec![level; 4]);
+                (vec![Span { offset: 1, length: 4 }], vec![steps_since_reset; 4]);
         }
         _ => {}
     }
@@ -77,8 +81,8 @@ fn histogram_at_step(kind: &str, step: i64) -> Histogram {
     out
 }
 
-/// Generates the samples of `steps`. Series of the job `starts` have start timestamps and keep one
-/// bucket layout.
+/// Generates the samples of the scrapes numbered `steps`. Series of the job `starts` have start
+/// timestamps and keep one bucket layout.
 fn generate_series(start: i64, job: &str, steps: Range<i64>) -> Vec<Series> {
     let mut all_series = Vec::new();
     for target in 0..TARGETS {
@@ -88,8 +92,8 @@ fn generate_series(start: i64, job: &str, steps: Range<i64>) -> Vec<Series> {
         let scrapes: Vec<(i64, i64, i64)> = (steps.clone())
             .filter_map(|step| {
                 let scraped_at = scrape_timestamp(start, target, step)?;
-                // The start timestamp is constant, changes with each reset, changes with each
-                // sample, or is initially unknown.
+                // Depending on the target, the start timestamp is constant, changes with each
+                // reset, changes with each sample, or is initially unknown.
                 let start_timestamps = [
                     start - 5,
                     start + step / 333 * 333 * INTERVAL - 1,
@@ -163,17 +167,19 @@ pub(crate) fn send_history(address: &str, start: i64, job: &str, steps: Range<i6
 
 /// Reads all samples stored in Prometheus. Restores -0 in the series `special`: the response turns
 /// it into 0, a value that this series never has.
-pub(crate) fn read_prometheus_contents(prometheus: &Prometheus) -> Result<Contents> {
-    let mut contents = support::read_contents(&prometheus.address, None)?;
+pub(crate) fn read_prometheus_contents(prometheus: &Prometheus) -> Result<SamplesBySeries> {
+    let mut contents = support::read_all_samples(&prometheus.address, None)?;
     let special = contents.iter_mut().filter(|(labels, _)| labels.metric_name() == "special");
-    for bits in special.flat_map(|(_, samples)| samples.values_mut()).filter(|bits| **bits == Bits::Float(0))
+    for bits in
+        special.flat_map(|(_, samples)| samples.values_mut()).filter(|bits| **bits == SampleBits::Float(0))
     {
-        *bits = Bits::Float((-0f64).to_bits());
+        *bits = SampleBits::Float((-0f64).to_bits());
     }
     Ok(contents)
 }
 
-/// The steps of the job `starts`.
+/// The range of scrape numbers in which the job `starts`, whose series have start timestamps, has
+/// samples.
 pub(crate) const STARTS_STEPS: Range<i64> = 720..1440;
 
 /// Returns a Prometheus with three overlapping blocks in all six encodings and with tombstones, and a snapshot of it.
@@ -218,7 +224,7 @@ pub(crate) fn prometheus_with_blocks(binary: &str, dir: &Path, start: i64) -> Re
     let mut encodings = BTreeSet::new();
     let mut tombstones = 0;
     for block in list_subdirectories(&snapshot)? {
-        // A file without tombstones has 9 bytes.
+        // A `tombstones` file without any entries has 9 bytes.
         tombstones += usize::from(block.join("tombstones").metadata()?.len() > 9);
         let Ok(segment) = std::fs::read(block.join("chunks/000001")) else { continue };
         let mut rest = &segment[8..];

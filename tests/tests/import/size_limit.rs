@@ -1,16 +1,16 @@
-//! An import stops before `retention-size` would delete history.
+//! Tests that an import stops before the `retention-size` limit would delete old samples.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
 use tests::cluster::{self, CLUSTER_TIMEOUT};
 
 use crate::block_writer::write_block;
-use crate::support::{HOUR, count_samples, read_contents, recent_midnight_ms, run_import, start_node};
+use crate::support::{HOUR, count_samples, read_all_samples, recent_midnight_ms, run_import, start_node};
 
 const SAMPLES: i64 = 50_000;
 
 #[test]
-fn an_import_that_does_not_fit_stops_and_resumes_after_the_limit_is_raised() -> Result<()> {
+fn import_stops_near_the_size_limit_and_resumes_after_it_is_raised() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let flags = ["--web.enable-admin-api", "--storage.tsdb.retention.size=100KB"];
     let node = start_node(&dir.path().join("node"), "", &flags)?;
@@ -20,18 +20,18 @@ fn an_import_that_does_not_fit_stops_and_resumes_after_the_limit_is_raised() -> 
     write_block(&dir.path().join("bucket"), &json!({}), &[("noise", vec![samples])])?;
 
     run_import(dir.path(), &node.address, &["bucket"], 1, &["90% of retention-size"])?;
-    let metrics = node.get("/metrics")?.1;
+    let metrics = node.http_get("/metrics")?.1;
     ensure!(metrics.contains("isobar_retention_size_rejected_imports_total 1"));
     ensure!(metrics.contains("isobar_retention_size_deletions_total 0"));
 
     cluster::run_cluster_command(&node, &["settings", "retention-size=1GB"])?;
     run_import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
-    ensure!(count_samples(&read_contents(&node.address, None)?) == SAMPLES as usize);
+    ensure!(count_samples(&read_all_samples(&node.address, None)?) == SAMPLES as usize);
     Ok(())
 }
 
 #[test]
-fn an_import_that_grows_when_it_is_sealed_suspends_the_limit() -> Result<()> {
+fn size_limit_is_suspended_if_sealing_grows_imported_data_beyond_it() -> Result<()> {
     const SERIES: u64 = 300;
     const DAYS: i64 = 10;
 
@@ -51,12 +51,13 @@ fn an_import_that_grows_when_it_is_sealed_suspends_the_limit() -> Result<()> {
     write_block(&dir.path().join("bucket"), &json!({}), &series)?;
     run_import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
 
-    // A restart ends the wait for more delayed samples.
+    // Restart the node, so that it seals the imported days at once instead of waiting for more
+    // delayed samples.
     node.stop()?;
     let mut node = start_node(&dir.path().join("node"), "", &flags)?;
     node.wait_for_log("after an import; suspending the limit")?;
-    node.eventually(CLUSTER_TIMEOUT, "the suspension is reported", |node| {
-        Ok(node.get("/metrics")?.1.contains("isobar_retention_size_suspended 1").then_some(()))
+    node.poll_until_some(CLUSTER_TIMEOUT, "the suspension is reported", |node| {
+        Ok(node.http_get("/metrics")?.1.contains("isobar_retention_size_suspended 1").then_some(()))
     })?;
     ensure!(node.query_value("sum(count_over_time(cost[30d]))", None)? == Some(SERIES as f64 * DAYS as f64));
     Ok(())

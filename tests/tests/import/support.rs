@@ -11,9 +11,9 @@ use model::histogram::ResetHint;
 use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, Labels, LabelsBuilder, MatchOp, Matcher, STALE_NAN_BITS, TimeRange};
 use serde_json::Value;
-use tests::node::{Node, binary_path, free_address};
+use tests::node::{Node, binary_path, free_loopback_address};
 use tests::peer::{ChildGuard, prometheus3_binary};
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 
 pub(crate) const MINUTE: i64 = 60_000;
 pub(crate) const HOUR: i64 = 60 * MINUTE;
@@ -24,9 +24,9 @@ pub(crate) fn recent_midnight_ms() -> i64 {
 }
 
 /// Returns the path of `prometheus` or `promtool`, or `None` if the test must be skipped.
-pub(crate) fn peer_binary(name: &str) -> Option<String> {
+pub(crate) fn prometheus3_binary_or_skip(name: &str) -> Option<String> {
     let found = prometheus3_binary(name);
-    tests::tier("peers", found.clone().err()).then(|| found.ok()).flatten()
+    tests::can_run_tier("peers", found.clone().err()).then(|| found.ok()).flatten()
 }
 
 /// Polls until `is_reached` returns true. The iteration limit only detects a hang.
@@ -81,7 +81,7 @@ pub(crate) struct Prometheus {
 impl Prometheus {
     /// Starts Prometheus on `dir/data` and waits until it is ready.
     pub(crate) fn start(binary: &str, dir: &Path, config: &str, flags: &[&str]) -> Result<Self> {
-        let address = free_address()?;
+        let address = free_loopback_address()?;
         let data = dir.join("data");
         std::fs::create_dir_all(dir)?;
         std::fs::write(dir.join("prometheus.yml"), config)?;
@@ -104,8 +104,12 @@ impl Prometheus {
     }
 
     pub(crate) fn post_admin_request(&self, path: &str) -> Result<Value> {
-        let (status, body) =
-            Client::new(&self.address).request("POST", &format!("/api/v1/admin/tsdb/{path}"), &[], &[])?;
+        let (status, body) = Client::new(&self.address).fetch_status_and_body(
+            "POST",
+            &format!("/api/v1/admin/tsdb/{path}"),
+            &[],
+            &[],
+        )?;
         ensure!(status < 300, "{path}: {status} {}", String::from_utf8_lossy(&body));
         Ok(if body.is_empty() { Value::Null } else { serde_json::from_slice(&body)? })
     }
@@ -119,7 +123,7 @@ impl Prometheus {
 }
 
 pub(crate) fn remote_write(address: &str, tenant: Option<&str>, series: &[Series]) -> Result<()> {
-    let response = send(&mut Client::new(address), Version::V2, tenant, &encode_v2(series))?;
+    let response = send_write_request(&mut Client::new(address), Version::V2, tenant, &encode_v2(series))?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
 }
@@ -173,31 +177,34 @@ pub(crate) fn create_block_with_promtool(
 
 /// The bits of a float, or a whole histogram in remote write's encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Bits {
+pub(crate) enum SampleBits {
     Float(u64),
     Histogram(Vec<u8>),
 }
 
-pub(crate) type Contents = BTreeMap<Labels, BTreeMap<i64, Bits>>;
+pub(crate) type SamplesBySeries = BTreeMap<Labels, BTreeMap<i64, SampleBits>>;
 
 /// Returns the response body of a remote read of all series. It requests samples, so none of the
 /// importer's chunk decoders is involved.
-pub(crate) fn read_response(address: &str, tenant: Option<&str>) -> Result<Vec<u8>> {
+pub(crate) fn fetch_remote_read_response(address: &str, tenant: Option<&str>) -> Result<Vec<u8>> {
     let match_all = [Matcher::new("__name__", MatchOp::Regex, ".+")?];
     let request = formats::remote_read::encode_request(TimeRange::closed(0, 1 << 50), &match_all)?;
     let headers: Vec<_> = tenant.map(|tenant| ("X-Scope-OrgID", tenant)).into_iter().collect();
-    let (status, body) = Client::new(address).request("POST", "/api/v1/read", &headers, &request)?;
+    let (status, body) =
+        Client::new(address).fetch_status_and_body("POST", "/api/v1/read", &headers, &request)?;
     ensure!(status == 200, "{status} {}", String::from_utf8_lossy(&body));
     Ok(body)
 }
 
-pub(crate) fn read_contents(address: &str, tenant: Option<&str>) -> Result<Contents> {
-    let batch = formats::remote_read::decode_response(&read_response(address, tenant)?, 0)?.batch;
-    let mut contents = Contents::new();
+pub(crate) fn read_all_samples(address: &str, tenant: Option<&str>) -> Result<SamplesBySeries> {
+    let batch =
+        formats::remote_read::decode_response(&fetch_remote_read_response(address, tenant)?, 0)?.batch;
+    let mut contents = SamplesBySeries::new();
     for series in &batch.series {
         let floats = &batch.samples[series.samples.start as usize..series.samples.end as usize];
         let histograms = &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
-        let floats = floats.iter().map(|sample| (sample.timestamp, Bits::Float(sample.value.to_bits())));
+        let floats =
+            floats.iter().map(|sample| (sample.timestamp, SampleBits::Float(sample.value.to_bits())));
         let samples: BTreeMap<_, _> = floats
             .chain(histograms.iter().map(|(timestamp, histogram)| (*timestamp, histogram_bits(histogram))))
             .collect();
@@ -210,24 +217,24 @@ pub(crate) fn read_contents(address: &str, tenant: Option<&str>) -> Result<Conte
 
 /// Encodes a histogram for comparison. Only the gauge reset hint is kept, because each store
 /// derives the other hints from its own chunk boundaries.
-fn histogram_bits(histogram: &Histogram) -> Bits {
+fn histogram_bits(histogram: &Histogram) -> SampleBits {
     if histogram.is_stale() {
-        return Bits::Float(STALE_NAN_BITS);
+        return SampleBits::Float(STALE_NAN_BITS);
     }
     let reset_hint =
         if histogram.reset_hint == ResetHint::Gauge { ResetHint::Gauge } else { ResetHint::Unknown };
-    Bits::Histogram(formats::remote_write::encode::encode_histogram(
+    SampleBits::Histogram(formats::remote_write::encode::encode_histogram(
         0,
         &Histogram { reset_hint, ..histogram.clone() },
     ))
 }
 
-pub(crate) fn count_samples(contents: &Contents) -> usize {
+pub(crate) fn count_samples(contents: &SamplesBySeries) -> usize {
     contents.values().map(BTreeMap::len).sum()
 }
 
 /// Fails with the first difference between `expected` and `found`.
-pub(crate) fn ensure_equal(expected: &Contents, found: &Contents) -> Result<()> {
+pub(crate) fn ensure_same_samples(expected: &SamplesBySeries, found: &SamplesBySeries) -> Result<()> {
     ensure!(expected.keys().eq(found.keys()), "series {:?} instead of {:?}", found.keys(), expected.keys());
     for ((labels, expected), found) in expected.iter().zip(found.values()) {
         let differs = |timestamp: &&i64| expected.get(timestamp) != found.get(timestamp);

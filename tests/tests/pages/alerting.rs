@@ -1,5 +1,5 @@
-//! The pages of rules, alerts, silences and notifications, over a node that evaluates rules and notifies the
-//! mock receivers of the demo.
+//! Tests the web UI pages for rules, alerts, silences and notifications, on a node that evaluates
+//! rules and notifies the mock receivers of the demo.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -13,7 +13,7 @@ use tests::node::{Node, binary_path};
 use tests::peer::{ChildGuard, script_path};
 
 use super::browser::{self, Browser};
-use super::{element_with_text, expect_page, first_element, write_config};
+use super::{element_with_text, first_element, open_and_check_page, write_config};
 
 const RULES: &str = r#"
 groups:
@@ -44,11 +44,11 @@ fn start_mock_receivers() -> Result<(ChildGuard, [String; 2], Receiver<String>)>
     let mut lines = BufReader::new(child.stdout.take().context("standard output is piped")?).lines();
     let child = ChildGuard(child);
 
-    let mut address = || -> Result<String> {
+    let mut next_address = || -> Result<String> {
         let line = lines.next().context("an address")??;
         Ok(line.split_once(' ').context("a name and an address")?.1.to_owned())
     };
-    let addresses = [address()?, address()?];
+    let addresses = [next_address()?, next_address()?];
 
     let (sender, output_lines) = channel();
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
@@ -82,7 +82,7 @@ receivers:
 
 /// Returns the silences in `state`, as listed by the Alertmanager API.
 fn silences_in_state(node: &Node, state: &str) -> Result<Vec<Value>> {
-    let silences: Vec<Value> = serde_json::from_str(&node.get("/api/v2/silences")?.1)?;
+    let silences: Vec<Value> = serde_json::from_str(&node.http_get("/api/v2/silences")?.1)?;
     Ok(silences.into_iter().filter(|silence| silence["status"]["state"] == state).collect())
 }
 
@@ -101,7 +101,7 @@ fn create_silence_via_api(browser: &mut Browser, value: &str, time_intervals: &V
 
 /// Silences alerts with two clicks, checks the preview of the muted alerts, and undoes the silence.
 fn check_silencing_from_alerts_page(browser: &mut Browser, node: &Node) -> Result<()> {
-    browser.open(&format!("http://{}/alerts", node.address))?;
+    browser.open_url(&format!("http://{}/alerts", node.address))?;
     for text in [
         "2 firing",
         "0 muted",
@@ -113,11 +113,11 @@ fn check_silencing_from_alerts_page(browser: &mut Browser, node: &Node) -> Resul
     ] {
         browser.wait_for_text(text)?;
     }
-    browser.wait_until("document.title.startsWith('(2) Alerts')")?;
+    browser.wait_for_js("document.title.startsWith('(2) Alerts')")?;
 
-    browser.click(&element_with_text("button", "Silence all 2"), 0)?;
+    browser.click_element(&element_with_text("button", "Silence all 2"), 0)?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
-    browser.click(&element_with_text("dialog button", "Silence 2 alerts"), 0)?;
+    browser.click_element(&element_with_text("dialog button", "Silence 2 alerts"), 0)?;
     browser.wait_for_text("Silenced until")?;
     browser.wait_for_text("0 firing")?;
     browser.wait_for_text("2 muted")?;
@@ -125,17 +125,17 @@ fn check_silencing_from_alerts_page(browser: &mut Browser, node: &Node) -> Resul
     let matcher = json!([{"name": "alertname", "value": "Down", "isRegex": false, "isEqual": true}]);
     ensure!(created.len() == 1 && created[0]["matchers"] == matcher, "{created:?}");
 
-    browser.click(&element_with_text("button", "Undo"), 0)?;
+    browser.click_element(&element_with_text("button", "Undo"), 0)?;
     browser.wait_for_text("2 firing")?;
     ensure!(silences_in_state(node, "active")?.is_empty());
 
     // Silence a single alert, widen the silence with a click, and cancel it with Escape.
-    browser.click(&element_with_text("td button", "Silence"), 0)?;
+    browser.click_element(&element_with_text("td button", "Silence"), 0)?;
     browser.wait_for_text("Mutes 1 alert that fires now:")?;
-    browser.click(&element_with_text(".chip", "n="), 0)?;
+    browser.click_element(&element_with_text(".chip", "n="), 0)?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
     browser.press_key("Escape", 0)?;
-    browser.wait_until("!document.querySelector('dialog')")?;
+    browser.wait_for_js("!document.querySelector('dialog')")?;
     ensure!(silences_in_state(node, "active")?.is_empty());
 
     let created = create_silence_via_api(browser, "a", &Value::Null)?;
@@ -149,9 +149,9 @@ fn check_silencing_from_alerts_page(browser: &mut Browser, node: &Node) -> Resul
 
 /// Creates, edits and expires silences on the silences page.
 fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
-    browser.open(&format!("http://{}/silences", node.address))?;
+    browser.open_url(&format!("http://{}/silences", node.address))?;
     browser.wait_for_text("Nothing is silenced.")?;
-    browser.click(&element_with_text("button", "New silence"), 0)?;
+    browser.click_element(&element_with_text("button", "New silence"), 0)?;
     browser.type_text("n=~a|b, severity")?;
     browser.press_key("Enter", 0)?;
     browser.wait_for_text("A matcher looks like this")?;
@@ -159,22 +159,22 @@ fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.press_key("Enter", 0)?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
 
-    browser.click(&first_element("input[aria-label=Comment]"), 0)?;
+    browser.click_element(&first_element("input[aria-label=Comment]"), 0)?;
     browser.type_text("moving")?;
-    browser.click(&element_with_text("dialog button", "Silence 2 alerts"), 0)?;
+    browser.click_element(&element_with_text("dialog button", "Silence 2 alerts"), 0)?;
     for text in ["n=~\"a|b\"", "severity!=\"info\"", "moving", "2 alerts", "1h 59m left"] {
         browser.wait_for_text(text)?;
     }
 
     let id = silences_in_state(node, "active")?.first().context("a silence")?["id"].clone();
-    browser.click(&element_with_text("button", "Edit"), 0)?;
-    browser.click(&element_with_text("dialog button", "8h"), 0)?;
-    browser.click(&element_with_text("dialog button", "Update silence"), 0)?;
+    browser.click_element(&element_with_text("button", "Edit"), 0)?;
+    browser.click_element(&element_with_text("dialog button", "8h"), 0)?;
+    browser.click_element(&element_with_text("dialog button", "Update silence"), 0)?;
     browser.wait_for_text("7h 59m left")?;
     let changed = silences_in_state(node, "active")?;
     ensure!(changed.len() == 1 && changed[0]["id"] == id, "{changed:?}");
 
-    browser.click(&element_with_text("button", "Expire"), 0)?;
+    browser.click_element(&element_with_text("button", "Expire"), 0)?;
     browser.wait_for_text("Nothing is silenced.")?;
     browser.wait_for_text("Expired (")?;
     ensure!(silences_in_state(node, "active")?.is_empty());
@@ -183,10 +183,10 @@ fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
     let time_intervals = json!([{"weekdays": ["sunday"], "times": [{"start_time": "02:00", "end_time": "04:00"}], "location": "Europe/Berlin"}]);
     create_silence_via_api(browser, "c", &time_intervals)?;
     browser.wait_for_text("only sunday 02:00–04:00 Europe/Berlin")?;
-    browser.click(&element_with_text("button", "Expire"), 0)?;
-    browser.click(&element_with_text("button", "Silence again"), 0)?;
+    browser.click_element(&element_with_text("button", "Expire"), 0)?;
+    browser.click_element(&element_with_text("button", "Silence again"), 0)?;
     browser.wait_for_text("No firing alert matches")?;
-    browser.click(&element_with_text("dialog button", "Silence"), 0)?;
+    browser.click_element(&element_with_text("dialog button", "Silence"), 0)?;
     browser.wait_for_text("Silenced until")?;
     let recreated: Vec<Value> =
         [silences_in_state(node, "active")?, silences_in_state(node, "pending")?].concat();
@@ -197,25 +197,26 @@ fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
 /// Checks the links that Alertmanager's default templates and custom templates put into
 /// notifications.
 fn check_notification_links(browser: &mut Browser, node: &Node) -> Result<()> {
-    browser.open(&format!("http://{}/#/alerts?receiver=gone", node.address))?;
+    browser.open_url(&format!("http://{}/#/alerts?receiver=gone", node.address))?;
     browser.wait_for_text("Only alerts of receiver gone.")?;
     browser.wait_for_text("failed to notify gone")?;
-    browser.open(&format!("http://{}/#/silences/new?filter=%7Balertname%3D%22Down%22%7D", node.address))?;
+    browser
+        .open_url(&format!("http://{}/#/silences/new?filter=%7Balertname%3D%22Down%22%7D", node.address))?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
     browser.ensure_no_errors()
 }
 
 #[test]
 fn alerting_pages_work() -> Result<()> {
-    if !tests::tier("browser", browser::unavailable_reason()) {
+    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
 
     let dir = tempfile::tempdir()?;
     let (_receivers, addresses, output_lines) = start_mock_receivers()?;
     let mut node = start_alerting_node(dir.path(), &addresses)?;
-    node.eventually(Duration::from_secs(30), "both alerts fire", |node| {
-        let alerts: Vec<Value> = serde_json::from_str(&node.get("/api/v2/alerts")?.1)?;
+    node.poll_until_some(Duration::from_secs(30), "both alerts fire", |node| {
+        let alerts: Vec<Value> = serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?;
         Ok((alerts.len() == 2).then_some(()))
     })?;
 
@@ -230,9 +231,9 @@ fn alerting_pages_work() -> Result<()> {
 
     let mut browser = Browser::start()?;
     let rules = ["1 failing", "2 series: 1 … 3", "2 alerts: 1 … 3", "many-to-many", "for 1h", "pending"];
-    expect_page(&mut browser, &node, "rules", &rules)?;
-    expect_page(&mut browser, &node, "rules?problems=1&search=broken", &["demo:broken"])?;
-    expect_page(
+    open_and_check_page(&mut browser, &node, "rules", &rules)?;
+    open_and_check_page(&mut browser, &node, "rules?problems=1&search=broken", &["demo:broken"])?;
+    open_and_check_page(
         &mut browser,
         &node,
         "notifications",

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 /// The maximum wait for a response from the browser.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum wait for a condition in a page, in milliseconds.
+/// The maximum wait for a JavaScript condition to become true in a web page, in milliseconds.
 const CONDITION_TIMEOUT_MS: u64 = 20_000;
 
 /// The Ctrl modifier for key presses and clicks.
@@ -26,14 +26,15 @@ pub(crate) struct Browser {
     last_request_id: u64,
     session: Option<String>,
     page_errors: Vec<String>,
-    /// The requests that failed, included in error messages to help with diagnosis.
+    /// The network requests of the web page that failed. Error messages include them to help with
+    /// diagnosis.
     failed_requests: Vec<String>,
     _profile: TempDir,
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // The browser may have exited already.
+        // Ignore errors, because the browser may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -48,8 +49,8 @@ impl Browser {
     /// Starts a headless Chromium with one blank page.
     pub(crate) fn start() -> Result<Self> {
         let profile = tempfile::tempdir()?;
-        // The protocol uses file descriptors 3 and 4, so the shell redirects them to the stdin and
-        // stdout pipes that Rust can create.
+        // The DevTools protocol uses file descriptors 3 and 4, so the shell redirects them to the
+        // stdin and stdout pipes that Rust can create.
         let mut child = Command::new("sh")
             .args(["-c", "exec chromium \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", "chromium"])
             .args([
@@ -92,26 +93,26 @@ impl Browser {
             _profile: profile,
         };
 
-        let target = browser.call_method("Target.createTarget", json!({"url": "about:blank"}))?;
+        let target = browser.call_devtools_method("Target.createTarget", json!({"url": "about:blank"}))?;
         let target = json!({"targetId": target["targetId"], "flatten": true});
-        let session = browser.call_method("Target.attachToTarget", target)?;
+        let session = browser.call_devtools_method("Target.attachToTarget", target)?;
         browser.session = session["sessionId"].as_str().map(str::to_owned);
         for domain in ["Page.enable", "Runtime.enable", "Log.enable"] {
-            browser.call_method(domain, json!({}))?;
+            browser.call_devtools_method(domain, json!({}))?;
         }
         browser.set_viewport(1280, 900)?;
         Ok(browser)
     }
 
-    /// Receives the next protocol message, and records page errors and failed requests.
+    /// Receives the next DevTools protocol message, and records page errors and failed requests.
     fn receive_message(&mut self) -> Result<Value> {
         let message = self.messages.recv_timeout(RESPONSE_TIMEOUT).context("the browser does not respond")?;
         let params = &message["params"];
         match message["method"].as_str() {
             Some("Runtime.exceptionThrown") => self.page_errors.push(params["exceptionDetails"].to_string()),
             Some("Runtime.consoleAPICalled") => self.page_errors.push(params["args"].to_string()),
-            // Error responses also produce log entries. They are not page errors, because pages
-            // display them.
+            // HTTP error responses also produce browser log entries. They do not count as page
+            // errors, because the web UI displays them.
             Some("Log.entryAdded") if params["entry"]["source"] == "network" => {
                 self.failed_requests.push(format!("{} {}", params["entry"]["text"], params["entry"]["url"]));
             }
@@ -121,7 +122,7 @@ impl Browser {
         Ok(message)
     }
 
-    fn call_method(&mut self, method: &str, params: Value) -> Result<Value> {
+    fn call_devtools_method(&mut self, method: &str, params: Value) -> Result<Value> {
         self.last_request_id += 1;
         let mut request = json!({"id": self.last_request_id, "method": method});
         request["params"] = params;
@@ -142,19 +143,20 @@ impl Browser {
     /// Sets the size of the viewport in pixels.
     pub(crate) fn set_viewport(&mut self, width: u64, height: u64) -> Result<()> {
         let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
-        self.call_method("Emulation.setDeviceMetricsOverride", size).map(drop)
+        self.call_devtools_method("Emulation.setDeviceMetricsOverride", size).map(drop)
     }
 
     /// Makes requests for URLs that match `pattern` fail, as they do when the network changes.
     /// `None` unblocks all URLs.
     pub(crate) fn block_urls(&mut self, pattern: Option<&str>) -> Result<()> {
-        self.call_method("Network.enable", json!({}))?;
-        self.call_method("Network.setBlockedURLs", json!({"urls": Vec::from_iter(pattern)})).map(drop)
+        self.call_devtools_method("Network.enable", json!({}))?;
+        self.call_devtools_method("Network.setBlockedURLs", json!({"urls": Vec::from_iter(pattern)}))
+            .map(drop)
     }
 
     /// Opens a URL and waits for the page's load event.
-    pub(crate) fn open(&mut self, url: &str) -> Result<()> {
-        self.call_method("Page.navigate", json!({"url": url}))?;
+    pub(crate) fn open_url(&mut self, url: &str) -> Result<()> {
+        self.call_devtools_method("Page.navigate", json!({"url": url}))?;
         while self.receive_message()?["method"] != "Page.loadEventFired" {}
         Ok(())
     }
@@ -162,7 +164,7 @@ impl Browser {
     /// Evaluates a JavaScript expression in the page and returns its value. Promises are awaited.
     pub(crate) fn eval_js(&mut self, expression: &str) -> Result<Value> {
         let params = json!({"expression": expression, "awaitPromise": true, "returnByValue": true});
-        let mut response = self.call_method("Runtime.evaluate", params)?;
+        let mut response = self.call_devtools_method("Runtime.evaluate", params)?;
         if !response["exceptionDetails"].is_null() {
             bail!("{expression}: {}", response["exceptionDetails"]["exception"]["description"]);
         }
@@ -170,7 +172,7 @@ impl Browser {
     }
 
     /// Waits until a JavaScript expression is truthy, and returns its value.
-    pub(crate) fn wait_until(&mut self, expression: &str) -> Result<Value> {
+    pub(crate) fn wait_for_js(&mut self, expression: &str) -> Result<Value> {
         let script = format!(
             "new Promise((done, fail) => {{ const begun = Date.now(); const look = () => {{
                let found; try {{ found = {expression}; }} catch {{ found = null; }}
@@ -191,22 +193,22 @@ impl Browser {
 
     /// Waits until the page shows `text`.
     pub(crate) fn wait_for_text(&mut self, text: &str) -> Result<()> {
-        self.wait_until(&format!("document.body.innerText.includes({})", json!(text))).map(drop)
+        self.wait_for_js(&format!("document.body.innerText.includes({})", json!(text))).map(drop)
     }
 
     /// Types `text` into the focused element.
     pub(crate) fn type_text(&mut self, text: &str) -> Result<()> {
         for letter in text.chars().map(|letter| letter.to_string()) {
-            self.call_method(
+            self.call_devtools_method(
                 "Input.dispatchKeyEvent",
                 json!({"type": "keyDown", "text": letter, "key": letter}),
             )?;
-            self.call_method("Input.dispatchKeyEvent", json!({"type": "keyUp", "key": letter}))?;
+            self.call_devtools_method("Input.dispatchKeyEvent", json!({"type": "keyUp", "key": letter}))?;
         }
         Ok(())
     }
 
-    /// Presses the named key. `modifiers` is 0 for none.
+    /// Presses and releases the named key. `modifiers` is [`CTRL`], or 0 for no modifier keys.
     pub(crate) fn press_key(&mut self, key: &str, modifiers: u64) -> Result<()> {
         let (code, text) = match key {
             "Enter" => (13, "\r"),
@@ -224,22 +226,22 @@ impl Browser {
             event["type"] = json!("keyDown");
             event["text"] = json!(text);
         }
-        self.call_method("Input.dispatchKeyEvent", event)?;
+        self.call_devtools_method("Input.dispatchKeyEvent", event)?;
 
         let up = json!({"type": "keyUp", "key": key, "windowsVirtualKeyCode": code, "modifiers": modifiers});
-        self.call_method("Input.dispatchKeyEvent", up).map(drop)
+        self.call_devtools_method("Input.dispatchKeyEvent", up).map(drop)
     }
 
     fn send_mouse_event(&mut self, kind: &str, position: (f64, f64), modifiers: u64) -> Result<()> {
         let button = if kind == "mouseMoved" { "none" } else { "left" };
         let event = json!({"type": kind, "x": position.0, "y": position.1, "button": button, "clickCount": 1, "modifiers": modifiers});
-        self.call_method("Input.dispatchMouseEvent", event).map(drop)
+        self.call_devtools_method("Input.dispatchMouseEvent", event).map(drop)
     }
 
     /// Returns the window coordinates of a point in an element. `element` is a JavaScript
     /// expression, and `fraction` is relative to the element's width and height.
     fn point_in_element(&mut self, element: &str, fraction: (f64, f64)) -> Result<(f64, f64)> {
-        self.wait_until(element)?;
+        self.wait_for_js(element)?;
         // Content that is still loading can move the element, so wait until its position is stable.
         let script = format!(
             "new Promise((done) => {{ let last = ''; const look = () => {{ const e = {element}; e.scrollIntoView({{block: 'center'}});
@@ -247,18 +249,19 @@ impl Browser {
              if (last === String(now)) done(now); else {{ last = String(now); setTimeout(look, 50); }} }}; look(); }})"
         );
         let rect = self.eval_js(&script)?;
-        let number = |index: usize| rect[index].as_f64().context("a coordinate");
-        Ok((number(0)? + number(2)? * fraction.0, number(1)? + number(3)? * fraction.1))
+        let rect_value = |index: usize| rect[index].as_f64().context("a coordinate");
+        Ok((rect_value(0)? + rect_value(2)? * fraction.0, rect_value(1)? + rect_value(3)? * fraction.1))
     }
 
     /// Moves the mouse over an element.
-    pub(crate) fn hover(&mut self, element: &str, fraction: (f64, f64)) -> Result<()> {
+    pub(crate) fn hover_over_element(&mut self, element: &str, fraction: (f64, f64)) -> Result<()> {
         let position = self.point_in_element(element, fraction)?;
         self.send_mouse_event("mouseMoved", position, 0)
     }
 
-    /// Clicks the element that a JavaScript expression evaluates to. `modifiers` is 0 for none.
-    pub(crate) fn click(&mut self, element: &str, modifiers: u64) -> Result<()> {
+    /// Clicks the element that a JavaScript expression evaluates to. `modifiers` is [`CTRL`], or 0
+    /// for no modifier keys.
+    pub(crate) fn click_element(&mut self, element: &str, modifiers: u64) -> Result<()> {
         let position = self.point_in_element(element, (0.5, 0.5))?;
         ["mouseMoved", "mousePressed", "mouseReleased"]
             .iter()
@@ -276,7 +279,7 @@ impl Browser {
     /// Fails if a page reported an error since the last call, such as a script exception or a
     /// content security policy violation.
     pub(crate) fn ensure_no_errors(&mut self) -> Result<()> {
-        // A round trip ensures that all earlier messages have been received.
+        // A round trip to the browser ensures that all its earlier messages have been received.
         self.eval_js("1")?;
         let errors = std::mem::take(&mut self.page_errors);
         ensure!(errors.is_empty(), "the browser reported errors: {errors:#?}");

@@ -1,4 +1,5 @@
-//! Dashboards, and the pages that are generated as dashboards: services, metrics and SLOs.
+//! Tests dashboards, and the web UI pages that are generated as dashboards: services, metrics and
+//! SLOs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,10 +8,10 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 
 use super::browser::{self, Browser};
-use super::{HOSTILE, HOSTILE_ESCAPED, element_with_text, expect_page, first_element, write_config};
+use super::{HOSTILE, HOSTILE_ESCAPED, element_with_text, first_element, open_and_check_page, write_config};
 
 const CONFIG: &str = "global: {scrape_interval: 15s, evaluation_interval: 2s}
 isobar:
@@ -28,7 +29,8 @@ fn dashboard_series(end: i64) -> Vec<Series> {
     let series = |name, job, label, start: f64, per_second: f64| {
         let mut labels = [("__name__", name), ("job", job), label];
         labels.sort_unstable();
-        // OpenTelemetry exports less often than the scrape interval.
+        // The job `otel` gets only every fourth sample, because OpenTelemetry exports less often
+        // than the scrape interval.
         (0..=120).step_by(if job == "otel" { 4 } else { 1 }).fold(
             Series::from_labels(&labels),
             |series, step| {
@@ -72,7 +74,7 @@ fn panel_element(title: &str) -> String {
 
 fn expect_panel_text(browser: &mut Browser, title: &str, text: &str) -> Result<()> {
     browser
-        .wait_until(&format!(
+        .wait_for_js(&format!(
             "{}.innerText.replace(/\\s+/g, ' ').includes({})",
             panel_element(title),
             json!(text)
@@ -81,18 +83,18 @@ fn expect_panel_text(browser: &mut Browser, title: &str, text: &str) -> Result<(
 }
 
 fn expect_tooltip_text(browser: &mut Browser, title: &str, text: &str) -> Result<()> {
-    browser.hover(&format!("{}.querySelector('.chart')", panel_element(title)), (0.6, 0.5))?;
+    browser.hover_over_element(&format!("{}.querySelector('.chart')", panel_element(title)), (0.6, 0.5))?;
     expect_panel_text(browser, title, text)
 }
 
-fn check_panels(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
-    expect_page(
+fn check_dashboard_panels(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
+    open_and_check_page(
         browser,
         node,
         "dashboards",
         &["All kinds", "built-in", "broken.json: expected value at line 1"],
     )?;
-    expect_page(browser, node, &format!("dashboards?uid=test&{range}"), &["Bold"])?;
+    open_and_check_page(browser, node, &format!("dashboards?uid=test&{range}"), &["Bold"])?;
     for (title, text) in [
         ("Lines", "Mean a.1 1 KiB b(2) 2.05 kB"),
         ("Old graph", "Max: 20 req/s"),
@@ -119,32 +121,32 @@ fn check_panels(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
         "a[href^='dashboards?uid=other&var-a=a.1&from=']",
         "a[href^='graph?g0.expr=demo_disk']",
     ] {
-        browser.wait_until(&first_element(selector))?;
+        browser.wait_for_js(&first_element(selector))?;
     }
     ensure!(browser.eval_js(&first_element("main :is(img, script, [href^=javascript])"))?.is_null());
     expect_tooltip_text(browser, "Heat", "10 in total")?;
-    browser.wait_until("document.querySelectorAll('.cursor:not([hidden])').length === 3")?;
+    browser.wait_for_js("document.querySelectorAll('.cursor:not([hidden])').length === 3")?;
 
     let queries = node.get_api_data("/api/v1/status/top_queries")?.to_string();
     ensure!(
         queries.contains("vector(0.925)") && !queries.contains("vector(4711)"),
         "only visible panels query"
     );
-    browser.click(&element_with_text("summary", "Folded"), 0)?;
+    browser.click_element(&element_with_text("summary", "Folded"), 0)?;
     expect_panel_text(browser, "Later", "4711")
 }
 
-fn check_state_in_url(browser: &mut Browser, range: &str) -> Result<()> {
-    browser.click(&element_with_text("summary", "factor"), 0)?;
-    browser.click(&element_with_text(".options button", "triple"), 0)?;
+fn check_dashboard_state_in_url(browser: &mut Browser, range: &str) -> Result<()> {
+    browser.click_element(&element_with_text("summary", "factor"), 0)?;
+    browser.click_element(&element_with_text(".options button", "triple"), 0)?;
     expect_panel_text(browser, "Old graph", "Max: 30 req/s")?;
 
-    browser.wait_until("!document.querySelector('[aria-busy]')")?;
+    browser.wait_for_js("!document.querySelector('[aria-busy]')")?;
     browser.drag_across(&first_element(".chart"), 0.4, 0.7)?;
-    let url = browser.wait_until(&format!("!location.search.includes('{range}') && location.href"))?;
+    let url = browser.wait_for_js(&format!("!location.search.includes('{range}') && location.href"))?;
 
     browser.set_viewport(400, 800)?;
-    browser.open(&url.as_str().context("an address")?.replace("%24__all", "a.1"))?;
+    browser.open_url(&url.as_str().context("an address")?.replace("%24__all", "a.1"))?;
     expect_panel_text(browser, "Old graph", "Max: 30 req/s")?;
     ensure!(
         browser.eval_js(&format!(
@@ -156,22 +158,27 @@ fn check_state_in_url(browser: &mut Browser, range: &str) -> Result<()> {
 }
 
 fn check_query_export(browser: &mut Browser, node: &Node, dir: &Path, range: &str) -> Result<()> {
-    expect_page(
+    open_and_check_page(
         browser,
         node,
         "graph?g0.expr=sum(demo_disk_bytes)&g0.tab=0&g1.expr=vector(7)",
         &["Export as dashboard"],
     )?;
     browser.eval_js("URL.createObjectURL = (blob) => (window.exported = blob, ''); HTMLAnchorElement.prototype.click = () => {}")?;
-    browser.click(&element_with_text("button", "Export"), 0)?;
+    browser.click_element(&element_with_text("button", "Export"), 0)?;
     std::fs::write(dir.join("new.json"), browser.eval_js("exported.text()")?.as_str().context("a file")?)?;
-    expect_page(browser, node, &format!("dashboards?uid=new.json&{range}"), &["Exported queries", "Value"])?;
+    open_and_check_page(
+        browser,
+        node,
+        &format!("dashboards?uid=new.json&{range}"),
+        &["Exported queries", "Value"],
+    )?;
     expect_tooltip_text(browser, "sum(demo", "3072")
 }
 
 fn check_golden_signals(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
     for job in ["otel", "rpc", "mapped", "micrometer", "api"] {
-        expect_page(
+        open_and_check_page(
             browser,
             node,
             &format!("services?var-job={job}&refresh=off&{range}"),
@@ -186,10 +193,10 @@ fn check_golden_signals(browser: &mut Browser, node: &Node, range: &str) -> Resu
 
     expect_tooltip_text(browser, "Latency", "p95 400 ms")?;
     expect_tooltip_text(browser, "Saturation: CPU cores", "0.25")?;
-    browser.wait_until(&first_element(".exemplar[href='https://traces.example/a%2Fb']"))?;
-    expect_page(browser, node, "services?var-job=words", &["No known status label"])?;
+    browser.wait_for_js(&first_element(".exemplar[href='https://traces.example/a%2Fb']"))?;
+    open_and_check_page(browser, node, "services?var-job=words", &["No known status label"])?;
 
-    expect_page(
+    open_and_check_page(
         browser,
         node,
         &format!("metrics-browser?var-job=api&{range}"),
@@ -201,7 +208,7 @@ fn check_golden_signals(browser: &mut Browser, node: &Node, range: &str) -> Resu
 
 #[test]
 fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
-    if !tests::tier("browser", browser::unavailable_reason()) {
+    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
 
@@ -210,43 +217,46 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
     std::fs::write(dir.path().join("broken.json"), "<html>")?;
     let mut node = Node::start(&dir.path().join("data"), &[&write_config(dir.path(), CONFIG)?])?;
     let end = SystemClock::new().now_ms();
-    ensure!(send(&mut node.client(), Version::V2, None, &encode_v2(&dashboard_series(end)))?.status == 204);
+    ensure!(
+        send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&dashboard_series(end)))?.status
+            == 204
+    );
     let range = format!("from={}&to={end}", end - 600_000);
 
     let mut browser = Browser::start()?;
     browser.set_viewport(1280, 1600)?;
-    check_panels(&mut browser, &node, &range)?;
-    check_state_in_url(&mut browser, &range)?;
+    check_dashboard_panels(&mut browser, &node, &range)?;
+    check_dashboard_state_in_url(&mut browser, &range)?;
     check_query_export(&mut browser, &node, dir.path(), &range)?;
     check_golden_signals(&mut browser, &node, &range)?;
 
     browser.set_viewport(1280, 3000)?;
     for uid in ["isobar-overview", "isobar-queries", "isobar-writes"] {
-        expect_page(&mut browser, &node, &format!("dashboards?uid={uid}"), &["Refresh"])?;
-        browser.wait_until("document.querySelector('[data-state]') && !document.querySelector('.dashboard-panel:not([data-state=drawn], [data-state=empty]), .remarks div')")?;
+        open_and_check_page(&mut browser, &node, &format!("dashboards?uid={uid}"), &["Refresh"])?;
+        browser.wait_for_js("document.querySelector('[data-state]') && !document.querySelector('.dashboard-panel:not([data-state=drawn], [data-state=empty]), .remarks div')")?;
     }
 
     std::fs::write(dir.path().join("slo.yml"), SLO)?;
-    node.signal("HUP")?;
+    node.send_signal("HUP")?;
     let recorded = "slo:period_error_budget_remaining:ratio > 0.4999 < 0.5001 and on () slo:objective:ratio and on () sloth_slo_info offset 10m";
-    node.eventually(Duration::from_secs(120), "the SLO is backfilled", |node| {
+    node.poll_until_some(Duration::from_secs(120), "the SLO is backfilled", |node| {
         node.query_value(recorded, None)
     })?;
 
-    expect_page(
+    open_and_check_page(
         &mut browser,
         &node,
         "slos",
         &["api / errors", "within budget", "90.0%", "50.0%", "of 30 days"],
     )?;
     browser.wait_for_text("total_query: no series matches gone_total")?;
-    expect_page(
+    open_and_check_page(
         &mut browser,
         &node,
         "slos?slo=sloth_id%3Dapi-gone",
         &["no data", "page firing", "Paging", "over 7 days"],
     )?;
-    expect_page(
+    open_and_check_page(
         &mut browser,
         &node,
         &format!("slos?slo=sloth_id%3Dapi-errors&refresh=off&{range}"),

@@ -1,16 +1,16 @@
-//! The diagnostic pages: slow queries, usage, routing, external Alertmanagers, a failed reload, and
-//! the manual.
+//! Tests the diagnostic pages of the web UI: slow queries, usage, routing, external Alertmanagers,
+//! a failed reload, and the manual.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tests::node::Node;
-use tests::remote_write::{Version, encode_v2, send};
+use tests::remote_write::{Version, encode_v2, send_write_request};
 use tests::three_nodes;
 
 use super::browser::{self, Browser, CTRL};
-use super::{demo_series, element_with_text, expect_page, first_element, write_config};
+use super::{demo_series, element_with_text, first_element, open_and_check_page, write_config};
 
 const RULES: &str = "groups: [{name: a, interval: 1s, rules: [
   {alert: Urgent, expr: vector(1), labels: {severity: critical}, annotations: {impact: No payments, runbook_url: 'docs/operate/runbooks.md#isobarnodedown'}},
@@ -19,12 +19,15 @@ const ROUTES: &str = "receivers: [{name: team}, {name: pager}, {name: db}]
 route: {receiver: team, routes: [{matchers: [severity=critical], receiver: pager, continue: true}, {matchers: ['team=~d.*'], receiver: db}]}";
 
 #[test]
-fn query_costs_and_usage_cover_all_nodes_and_one_tenant() -> Result<()> {
+fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (nodes, _) =
-        three_nodes::start(dir.path(), &["--tenancy.enabled", "--cluster.replication-factor=1"])?;
+        three_nodes::start_cluster(dir.path(), &["--tenancy.enabled", "--cluster.replication-factor=1"])?;
     let now = SystemClock::new().now_ms();
-    ensure!(send(&mut nodes[0].client(), Version::V2, None, &encode_v2(&demo_series(now)))?.status == 204);
+    ensure!(
+        send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_v2(&demo_series(now)))?.status
+            == 204
+    );
 
     let path = format!(
         "/api/v1/query_explain?analyze=true&time={}&query=max(sum+by(method)(rate(demo_requests_total[5m])))",
@@ -43,9 +46,12 @@ fn query_costs_and_usage_cover_all_nodes_and_one_tenant() -> Result<()> {
         "{analysis}"
     );
 
-    nodes.iter().try_for_each(|node| node.query("vector(1)", None).map(drop))?;
+    nodes.iter().try_for_each(|node| node.instant_query("vector(1)", None).map(drop))?;
     ensure!(
-        nodes[2].client().request("GET", "/api/v1/query?query=secret", &[("X-Scope-OrgID", "shop")], b"")?.0
+        nodes[2]
+            .client()
+            .fetch_status_and_body("GET", "/api/v1/query?query=secret", &[("X-Scope-OrgID", "shop")], b"")?
+            .0
             == 200
     );
     let top = nodes[0].get_api_data("/api/v1/status/top_queries")?;
@@ -76,35 +82,35 @@ fn check_alert_filters(browser: &mut Browser, node: &Node) -> Result<()> {
         "alerts?search=payments+severity!~i.*",
         "#/alerts?filter={alertname=\"Urgent\",severity=~\"c.*\"}",
     ] {
-        browser.open(&format!("http://{}/{path}", node.address))?;
+        browser.open_url(&format!("http://{}/{path}", node.address))?;
         browser.wait_for_text("impact: No payments")?;
         ensure!(browser.eval_js("document.body.innerText.includes('Minor')")? == false, "{path}");
     }
-    browser.wait_until(&element_with_text("a", "Graph"))?;
-    browser.wait_until(&first_element("a[href='manual?page=operate/runbooks.md#isobarnodedown']")).map(drop)
+    browser.wait_for_js(&element_with_text("a", "Graph"))?;
+    browser.wait_for_js(&first_element("a[href='manual?page=operate/runbooks.md#isobarnodedown']")).map(drop)
 }
 
 fn check_completion_and_explain(browser: &mut Browser, node: &Node) -> Result<()> {
-    expect_page(browser, node, "graph", &["Execute"])?;
+    open_and_check_page(browser, node, "graph", &["Execute"])?;
     browser.press_key(" ", CTRL)?;
-    browser.wait_until("document.querySelector('[role=option]').textContent.startsWith('up')")?;
+    browser.wait_for_js("document.querySelector('[role=option]').textContent.startsWith('up')")?;
     browser.type_text("topk(3, ")?;
-    browser.wait_until("document.querySelector('.signature b').textContent === 'vector'")?;
+    browser.wait_for_js("document.querySelector('.signature b').textContent === 'vector'")?;
     browser.type_text("rate(up[")?;
-    browser.wait_until(&element_with_text("[role=option]", "15m"))?;
+    browser.wait_for_js(&element_with_text("[role=option]", "15m"))?;
 
-    expect_page(
+    open_and_check_page(
         browser,
         node,
         "graph?g0.expr=sum(ALERTS)&g0.tab=explain",
         &["Peak memory", "The query on each shard alone"],
     )?;
-    expect_page(browser, node, "top-queries", &["Most frequent", "count(ALERTS)", "127.0.0.1"])
+    open_and_check_page(browser, node, "top-queries", &["Most frequent", "count(ALERTS)", "127.0.0.1"])
 }
 
 /// Checks that the help link of each page points to a section of the manual.
 fn check_manual_links(browser: &mut Browser, node: &Node) -> Result<()> {
-    let (_, script) = node.get("/ui/app.js")?;
+    let (_, script) = node.http_get("/ui/app.js")?;
     let links: Vec<&str> = script.split('"').filter(|text| text.contains(".md")).collect();
     ensure!(links.len() > 20);
 
@@ -121,13 +127,13 @@ fn check_manual_links(browser: &mut Browser, node: &Node) -> Result<()> {
         );
     }
 
-    expect_page(browser, node, "manual", &["Isobar documentation"])?;
-    browser.wait_until(&first_element("td a[href='manual?page=operate/slos.md']")).map(drop)
+    open_and_check_page(browser, node, "manual", &["Isobar documentation"])?;
+    browser.wait_for_js(&first_element("td a[href='manual?page=operate/slos.md']")).map(drop)
 }
 
 #[test]
 fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
-    if !tests::tier("browser", browser::unavailable_reason()) {
+    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
 
@@ -145,37 +151,37 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
     let mut node = Node::start(&dir.path().join("data"), &[&flag, "--rules.alert.resend-delay=1s"])?;
 
     let wait_for_body = |node: &mut Node, path: &str, text: &str| {
-        node.eventually(Duration::from_secs(60), text, |node| {
-            Ok(node.get(path)?.1.contains(text).then_some(()))
+        node.poll_until_some(Duration::from_secs(60), text, |node| {
+            Ok(node.http_get(path)?.1.contains(text).then_some(()))
         })
     };
     wait_for_body(&mut node, "/api/v1/query?query=count(ALERTS)*count(up)", "\"2\"")?;
     wait_for_body(&mut node, "/api/v1/alertmanagers", "127.0.0.1:1")?;
 
     let mut browser = Browser::start()?;
-    expect_page(&mut browser, &node, "alerts", &["sent to an external Alertmanager", "Minor"])?;
+    open_and_check_page(&mut browser, &node, "alerts", &["sent to an external Alertmanager", "Minor"])?;
     ensure!(browser.eval_js("document.body.innerText.includes('No notifications')")? == false);
-    expect_page(&mut browser, &node, "silences?new=1", &["have no effect"])?;
-    browser.wait_until(&format!(
+    open_and_check_page(&mut browser, &node, "silences?new=1", &["have no effect"])?;
+    browser.wait_for_js(&format!(
         "{}.disabled && !document.querySelector('dialog')",
         element_with_text("button", "New silence")
     ))?;
 
-    expect_page(
+    open_and_check_page(
         &mut browser,
         &node,
         "targets",
         &["1 job, 1 target", "\": failed to connect: Connection refused (nothing listens on that port)"],
     )?;
-    expect_page(&mut browser, &node, "tsdb-status", &["Samples per second", " free of "])?;
+    open_and_check_page(&mut browser, &node, "tsdb-status", &["Samples per second", " free of "])?;
     check_completion_and_explain(&mut browser, &node)?;
     check_manual_links(&mut browser, &node)?;
     check_alert_filters(&mut browser, &node)?;
 
     write_config(dir.path(), &format!("{common}isobar: {{alertmanager_file: am.yml}}"))?;
-    node.signal("HUP")?;
+    node.send_signal("HUP")?;
     wait_for_body(&mut node, "/api/v2/alerts/groups", "pager")?;
-    expect_page(
+    open_and_check_page(
         &mut browser,
         &node,
         "routing?labels=severity%3Dcritical,team%3Ddb",
@@ -184,6 +190,6 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
     check_alert_filters(&mut browser, &node)?;
 
     write_config(dir.path(), "rule_file: []")?;
-    node.signal("HUP")?;
-    expect_page(&mut browser, &node, "flags", &["prometheus.yml:1:1", "did you mean rule_files"])
+    node.send_signal("HUP")?;
+    open_and_check_page(&mut browser, &node, "flags", &["prometheus.yml:1:1", "did you mean rule_files"])
 }

@@ -1,4 +1,4 @@
-//! The pages of a standalone frontend over two regions.
+//! Tests the web UI of a standalone query frontend that federates two regions.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use anyhow::{Result, ensure};
 use tests::node::Node;
 
 use super::browser::{self, Browser};
-use super::{element_with_text, expect_page, write_config};
+use super::{element_with_text, open_and_check_page, write_config};
 
 #[test]
 fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
-    if !tests::tier("browser", browser::unavailable_reason()) {
+    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
 
@@ -28,31 +28,31 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
     let flag =
         write_config(dir.path(), &format!("isobar: {{federation: {{regions: [{}]}}}}", regions.join(", ")))?;
     let mut frontend = Node::start(&dir.path().join("unused"), &[&flag, "--role=query"])?;
-    frontend.eventually(Duration::from_secs(60), "both alerts fire", |node| {
-        Ok((node.get("/api/v2/alerts")?.1.matches("Down").count() == 2).then_some(()))
+    frontend.poll_until_some(Duration::from_secs(60), "both alerts fire", |node| {
+        Ok((node.http_get("/api/v2/alerts")?.1.matches("Down").count() == 2).then_some(()))
     })?;
 
     let browser = &mut Browser::start()?;
-    expect_page(browser, &frontend, "rules", &["2 groups", "reads only its own cluster"])?;
-    expect_page(browser, &frontend, "targets", &["All regions"])?;
-    expect_page(browser, &frontend, "alerts", &["2 firing"])?;
-    expect_page(browser, &frontend, "alerts?region=us", &["1 firing"])?;
+    open_and_check_page(browser, &frontend, "rules", &["2 groups", "reads only its own cluster"])?;
+    open_and_check_page(browser, &frontend, "targets", &["All regions"])?;
+    open_and_check_page(browser, &frontend, "alerts", &["2 firing"])?;
+    open_and_check_page(browser, &frontend, "alerts?region=us", &["1 firing"])?;
 
-    browser.click(&element_with_text("main button", "Silence"), 0)?;
+    browser.click_element(&element_with_text("main button", "Silence"), 0)?;
     browser.wait_for_text("Silence 1 alert")?;
-    browser.click(&element_with_text("dialog button", "Silence 1 alert"), 0)?;
+    browser.click_element(&element_with_text("dialog button", "Silence 1 alert"), 0)?;
     browser.wait_for_text("1 muted")?;
-    ensure!(eu.get("/api/v2/silences")?.1 == "[]");
-    expect_page(browser, &frontend, "silences", &["Active (1)", "__region__"])?;
+    ensure!(eu.http_get("/api/v2/silences")?.1 == "[]");
+    open_and_check_page(browser, &frontend, "silences", &["Active (1)", "__region__"])?;
 
     eu.kill()?;
-    expect_page(
+    open_and_check_page(
         browser,
         &frontend,
         "alerts",
         &["Region eu is not available", "in the regions that responded"],
     )?;
-    expect_page(browser, &frontend, "silences?new=1&filter=alertname%3DDown", &["Silence 1 alert"])?;
-    browser.click(&element_with_text("dialog button", "Silence 1 alert"), 0)?;
+    open_and_check_page(browser, &frontend, "silences?new=1&filter=alertname%3DDown", &["Silence 1 alert"])?;
+    browser.click_element(&element_with_text("dialog button", "Silence 1 alert"), 0)?;
     browser.wait_for_text("No effect in region eu")
 }

@@ -94,15 +94,15 @@ fn transformation_cases() -> Vec<(Value, &'static str, Value, Value)> {
 
 #[test]
 fn transformations_return_the_expected_fields() -> Result<()> {
-    if !tests::tier("browser", browser::unavailable_reason()) {
+    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
 
     let directory = tempfile::tempdir()?;
     let node = Node::start(&directory.path().join("data"), &["--config.file=/dev/null"])?;
     let mut browser = Browser::start()?;
-    super::expect_page(&mut browser, &node, "dashboards?uid=isobar-overview", &["Refresh"])?;
-    let module = browser.wait_until(
+    super::open_and_check_page(&mut browser, &node, "dashboards?uid=isobar-overview", &["Refresh"])?;
+    let module = browser.wait_for_js(
         "performance.getEntriesByType('resource').find(({ name }) => name.includes('/transform.js'))?.name",
     )?;
 

@@ -1,4 +1,5 @@
-//! Regions that are not Isobar, where their behaviour differs from Isobar's.
+//! Tests of regions that run another store than Isobar, for the behaviour in which those stores
+//! differ from it.
 
 use std::sync::Arc;
 
@@ -7,25 +8,25 @@ use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tests::can_run_tier;
 use tests::peer::{debian_prometheus, start_prometheus};
 use tests::sink::start_mock_server;
-use tests::tier;
 use tests::wire::WriteRequest;
 
-use super::{query_path, region_entry, start_frontend, write_to_address};
+use super::{instant_query_path, region_config_entry, start_frontend, write_to_address};
 
 #[test]
 fn external_labels_of_a_prometheus_behave_like_other_labels() -> Result<()> {
     let binary = debian_prometheus();
-    if !tier("peers", binary.as_ref().err().cloned()) {
+    if !can_run_tier("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
 
     let (Ok(binary), dir) = (binary, tempfile::tempdir()?) else { return Ok(()) };
-    let home = dir.path().join("p");
-    let (_prometheus, address) = start_prometheus(&binary, &home, "--web.enable-lifecycle")?;
-    std::fs::write(home.join("prometheus.yml"), "global: {external_labels: {cluster: eu}}")?;
-    ensure!(Client::new(&address).request("POST", "/-/reload", &[], &[])?.0 == 200);
+    let prometheus_dir = dir.path().join("p");
+    let (_prometheus, address) = start_prometheus(&binary, &prometheus_dir, "--web.enable-lifecycle")?;
+    std::fs::write(prometheus_dir.join("prometheus.yml"), "global: {external_labels: {cluster: eu}}")?;
+    ensure!(Client::new(&address).fetch_status_and_body("POST", "/-/reload", &[], &[])?.0 == 200);
 
     let now = SystemClock::new().now_ms() - 1_000;
     let request =
@@ -34,10 +35,11 @@ fn external_labels_of_a_prometheus_behave_like_other_labels() -> Result<()> {
         &address,
         &request
             .with_series(&[("__name__", "m"), ("cluster", "us"), ("job", "b")], &[(now, 1.0)], None)
-            .body(),
+            .compressed_body(),
     )?;
 
-    let node = start_frontend(dir.path(), "frontend", &[region_entry("old", &address, "kind: prometheus")])?;
+    let node =
+        start_frontend(dir.path(), "frontend", &[region_config_entry("old", &address, "kind: prometheus")])?;
     for (selector, clusters) in [
         ("m", &["eu", "us"][..]),
         ("{cluster='eu'}", &["eu"]),
@@ -72,15 +74,18 @@ fn stale_markers_warnings_and_tenant_headers_of_other_stores_are_handled() -> Re
     })?;
 
     let keys = "kind: victoriametrics, http_headers: {X-Scope-OrgID: {values: [prod]}}";
-    let inner = start_frontend(dir.path(), "inner", &[region_entry("vm", &store, keys)])?;
+    let inner = start_frontend(dir.path(), "inner", &[region_config_entry("vm", &store, keys)])?;
     ensure!(inner.query_value("sum(m)", None)? == Some(2.0));
-    let outer =
-        start_frontend(dir.path(), "outer", &[region_entry("west", &inner.address, "kind: federation")])?;
+    let outer = start_frontend(
+        dir.path(),
+        "outer",
+        &[region_config_entry("west", &inner.address, "kind: federation")],
+    )?;
     for (node, warning) in
         [(&inner, "region vm: a store is slow"), (&outer, "region west: region vm: a store is slow")]
     {
-        for path in [&query_path("m"), "/api/v1/labels"] {
-            let response: Value = serde_json::from_str(&node.get(path)?.1)?;
+        for path in [&instant_query_path("m"), "/api/v1/labels"] {
+            let response: Value = serde_json::from_str(&node.http_get(path)?.1)?;
             ensure!(
                 response["warnings"] == json!([warning]) && response["missingRegions"].is_null(),
                 "{response}"

@@ -1,4 +1,5 @@
-//! Global rules in the regions eu and us, which are partitioned and lost (F19).
+//! Tests of global rules that the regions `eu` and `us` both evaluate, while the two are
+//! partitioned or one is lost (fault F19 of `docs/internals/faults.md`).
 
 use std::process::Command;
 
@@ -11,19 +12,21 @@ use tests::receivers::Receivers;
 use tests::wire::WriteRequest;
 
 use super::{
-    REGIONS, TIMEOUT, metric_value, query_path, region_entry, request_json, silence_matching,
+    REGIONS, TIMEOUT, instant_query_path, metric_value, region_config_entry, request_json, silence_matching,
     start_standalone_frontend, write_to_node,
 };
 
-const STRICT: &str = "groups: [{name: strict, rules: [
+const STRICT_RULES: &str = "groups: [{name: strict, rules: [
   {record: 'global:errors', expr: 'sum(errors{job=\"a\"})'},
   {record: 'region:errors', expr: 'sum by (__region__) (errors{job=\"a\"})'},
   {alert: Strict, expr: 'global:errors > 5', labels: {job: strict}}]}]";
-/// Each region contributes 2 errors, so the alert needs at least two regions.
-const PARTIAL: &str =
+/// Rules that accept partial responses. Each region contributes 2 errors, so the alert fires only
+/// with data from at least two regions.
+const PARTIAL_RESPONSE_RULES: &str =
     "groups: [{name: partial, rules: [{alert: Errors, expr: 'sum by (job) (errors) > 3'}]}]";
-/// Region `from` reaches region `to` by link `3 * from + to`.
-const BETWEEN_EU_AND_US: [usize; 2] = [5, 7];
+/// The proxy links between the regions `eu` and `us`. The region with index `from` reaches the
+/// region with index `to` over link `3 * from + to`.
+const LINKS_BETWEEN_EU_AND_US: [usize; 2] = [5, 7];
 
 struct TestFederation {
     dir: tempfile::TempDir,
@@ -39,7 +42,7 @@ impl TestFederation {
         let regions = |from: usize| -> Result<Vec<String>> {
             (0..3)
                 .map(|to| {
-                    Ok(region_entry(
+                    Ok(region_config_entry(
                         REGIONS[to].0,
                         &federation.proxy.listen_for_clients(3 * from + to)?,
                         "timeout: 10s",
@@ -48,7 +51,7 @@ impl TestFederation {
                 .collect()
         };
 
-        [("strict.yml", STRICT), ("partial.yml", PARTIAL), ("ap.yml", "")]
+        [("strict.yml", STRICT_RULES), ("partial.yml", PARTIAL_RESPONSE_RULES), ("ap.yml", "")]
             .iter()
             .try_for_each(|(name, text)| write_file(name, text))?;
         for (index, name) in [(1, "eu"), (2, "us")] {
@@ -83,11 +86,12 @@ isobar:
         Ok(node)
     }
 
-    /// Returns how many notifications with `status` about `job` eu and us have sent.
+    /// Returns the number of notifications about `job` with `status` that the regions `eu` and `us`
+    /// have each sent.
     fn notification_counts(&self, job: &str, status: &str) -> [usize; 2] {
         ["/eu", "/us"].map(|path| {
             self.receivers
-                .received(path)
+                .notifications_at(path)
                 .iter()
                 .filter(|notification| {
                     notification.body["groupLabels"]["job"] == job && notification.body["status"] == status
@@ -107,7 +111,7 @@ isobar:
         })
     }
 
-    fn run_command(&self, args: &[&str]) -> Result<String> {
+    fn run_isobar_command(&self, args: &[&str]) -> Result<String> {
         let output = Command::new(binary_path()).args(args).current_dir(self.dir.path()).output()?;
         ensure!(output.status.success(), "{output:?}");
         Ok(String::from_utf8(output.stdout)?)
@@ -115,33 +119,37 @@ isobar:
 }
 
 fn wait_until(node: &mut Node, description: &str, predicate: impl Fn(&Node) -> Result<bool>) -> Result<()> {
-    node.eventually(TIMEOUT, description, |node| Ok(predicate(node)?.then_some(())))
+    node.poll_until_some(TIMEOUT, description, |node| Ok(predicate(node)?.then_some(())))
 }
 
-fn set_errors(nodes: &[&Node], job: &str, value: f64, ago_ms: i64) -> Result<()> {
+fn write_errors_sample(nodes: &[&Node], job: &str, value: f64, ago_ms: i64) -> Result<()> {
     let sample = [(SystemClock::new().now_ms() - ago_ms, value)];
-    let body =
-        WriteRequest::default().with_series(&[("__name__", "errors"), ("job", job)], &sample, None).body();
+    let body = WriteRequest::default()
+        .with_series(&[("__name__", "errors"), ("job", job)], &sample, None)
+        .compressed_body();
     nodes.iter().try_for_each(|node| write_to_node(node, &body))
 }
 
-fn strict_alert_rule(node: &Node) -> Result<Value> {
+fn fetch_strict_alert_rule(node: &Node) -> Result<Value> {
     Ok(node.get_api_data("/api/v1/rules?own=true&rule_name[]=Strict")?["groups"][0]["rules"][0].take())
 }
 
 #[test]
-fn series_that_two_regions_record_count_once() -> Result<()> {
+fn series_recorded_by_two_regions_are_counted_once() -> Result<()> {
     let (federation, [ap, mut eu, mut us], frontend) = TestFederation::new()?;
-    [3_600_000, 0].into_iter().try_for_each(|ago| set_errors(&[&ap, &eu, &us], "a", 2.0, ago))?;
+    [3_600_000, 0].into_iter().try_for_each(|ago| write_errors_sample(&[&ap, &eu, &us], "a", 2.0, ago))?;
     for node in [&mut eu, &mut us] {
         wait_until(node, "the alert on the recorded series fires", |node| {
-            Ok(strict_alert_rule(node)?["state"] == "firing")
+            Ok(fetch_strict_alert_rule(node)?["state"] == "firing")
         })?;
     }
-    // A firing alert does not prove that both regions record: it also fires on the series of the
-    // other region.
+    // A firing alert does not prove that both regions have recorded the series: it also fires on
+    // the series that the other region recorded.
     wait_until(&mut eu, "both regions have recorded the series", |_| {
-        Ok(frontend.get_api_data(&query_path("sum(global:errors)"))?["stats"]["isobar"]["movedSeries"] == 2)
+        Ok(
+            frontend.get_api_data(&instant_query_path("sum(global:errors)"))?["stats"]["isobar"]["movedSeries"]
+                == 2,
+        )
     })?;
     wait_until(&mut eu, "all outputs are complete", |_| {
         Ok(frontend.query_value("sum(region:errors) + sum(global:errors)", None)? == Some(12.0))
@@ -164,18 +172,19 @@ fn series_that_two_regions_record_count_once() -> Result<()> {
         ("none{__region__=~'.*'}", false),
     ] {
         ensure!(
-            frontend.get(&query_path(query))?.1.contains("series of global rules") == has_info,
+            frontend.http_get(&instant_query_path(query))?.1.contains("series of global rules") == has_info,
             "{query}"
         );
     }
 
-    let cost = frontend.get_api_data(&query_path("global:errors / sum(errors)"))?["stats"]["isobar"].take();
-    ensure!(cost["movedSeries"] == 2, "both record it, and the sum is still pushed down: {cost}");
-    ensure!(frontend.get("/federate?match[]=global:errors")?.1.matches("\nglobal:errors").count() == 1);
+    let stats =
+        frontend.get_api_data(&instant_query_path("global:errors / sum(errors)"))?["stats"]["isobar"].take();
+    ensure!(stats["movedSeries"] == 2, "both record it, and the sum is still pushed down: {stats}");
+    ensure!(frontend.http_get("/federate?match[]=global:errors")?.1.matches("\nglobal:errors").count() == 1);
     ensure!(frontend.get_api_data("/api/v1/alerts")?.to_string().matches("Strict").count() == 1);
 
     for node in [&ap, &eu, &us] {
-        ensure!(node.get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
+        ensure!(node.http_get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
     }
     let (_, report) = request_json(
         &eu,
@@ -193,7 +202,15 @@ fn series_that_two_regions_record_count_once() -> Result<()> {
             format!("--start={start_seconds}"),
             format!("--end={}", start_seconds + 120),
         ];
-        federation.run_command(&["backfill", "rules", "--global", &server, &start, &end, "strict.yml"])?;
+        federation.run_isobar_command(&[
+            "backfill",
+            "rules",
+            "--global",
+            &server,
+            &start,
+            &end,
+            "strict.yml",
+        ])?;
     }
     ensure!(
         frontend.query_value("sum(sum_over_time(global:errors[2m]))", Some(start_seconds as f64 + 120.0))?
@@ -206,27 +223,29 @@ tests:
   alert_rule_test: [{eval_time: 0s, alertname: Strict, exp_alerts: [{exp_labels: {job: strict}}]}]
   promql_expr_test: [{expr: 'region:errors + 0', exp_samples: [{labels: '{source_region=\"eu\"}', value: 7}]}]";
     std::fs::write(federation.dir.path().join("test.yml"), unit_test)?;
-    federation.run_command(&["test", "rules", "test.yml"])?;
+    federation.run_isobar_command(&["test", "rules", "test.yml"])?;
 
     std::fs::write(federation.dir.path().join("local.yml"), "rule_files: [strict.yml]")?;
     for (file, warns) in [("local.yml", true), ("eu.yml", false)] {
         ensure!(
-            federation.run_command(&["check", "config", file])?.contains("names __region__") == warns,
+            federation.run_isobar_command(&["check", "config", file])?.contains("names __region__") == warns,
             "{file}"
         );
     }
     Ok(())
 }
 
-/// Timed, because a region that is slower than the standby delay causes a duplicate, and each
-/// takeover must finish within a minute.
+/// This test is timing-sensitive: a region that is slower than the standby delay causes a duplicate
+/// notification, and each takeover must finish within a minute.
 #[test]
 fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Result<()> {
     let (federation, [ap, eu, mut us], frontend) = TestFederation::new()?;
     let is_standby = |node: &Node| Ok(metric_value(node, "isobar_alerting_region_standby")? > 0.0);
-    // A region is also on standby until it has evaluated its rules.
-    let roles_are_settled =
-        |us: &Node| Ok(is_standby(us)? && !is_standby(&eu)? && strict_alert_rule(&eu)?["health"] == "ok");
+    // A region also reports standby until it has evaluated its rules, so wait for `eu` to become
+    // active too.
+    let roles_are_settled = |us: &Node| {
+        Ok(is_standby(us)? && !is_standby(&eu)? && fetch_strict_alert_rule(&eu)?["health"] == "ok")
+    };
     wait_until(&mut us, "us is the standby", roles_are_settled)?;
 
     ensure!(
@@ -238,7 +257,7 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
             .0
             == 200
     );
-    set_errors(&[&ap, &eu, &us], "a", 2.0, 0)?;
+    write_errors_sample(&[&ap, &eu, &us], "a", 2.0, 0)?;
     federation.wait_for_notifications(&mut us, ("strict", "firing"), [1, 0])?;
     let standby_deadline = SystemClock::new().now_ms() + 17_000;
     wait_until(&mut us, "the standby delay has passed", |_| {
@@ -246,25 +265,29 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
     })?;
     ensure!(federation.notification_counts("a", "firing") == [1, 0]);
 
-    for link in BETWEEN_EU_AND_US {
-        federation.proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(link), &LinkCondition::blocked());
+    for link in LINKS_BETWEEN_EU_AND_US {
+        federation.proxy.set_both_directions(
+            LinkEnd::Client,
+            LinkEnd::Node(link),
+            &LinkCondition::fully_blocked(),
+        );
     }
-    set_errors(&[&ap, &eu, &us], "b", 2.0, 0)?;
+    write_errors_sample(&[&ap, &eu, &us], "b", 2.0, 0)?;
     federation.wait_for_notifications(&mut us, ("b", "firing"), [1, 1])?;
     wait_until(&mut us, "the strict rule names the region", |node| {
-        Ok(strict_alert_rule(node)?["lastError"].to_string().contains("region eu"))
+        Ok(fetch_strict_alert_rule(node)?["lastError"].to_string().contains("region eu"))
     })?;
     ensure!(metric_value(&us, "isobar_rule_missing_regions_total{region=\"eu\"}")? > 0.0);
-    federation.proxy.heal();
+    federation.proxy.heal_links();
     wait_until(&mut us, "us is the standby again", is_standby)?;
 
     eu.kill()?;
     for (job, value) in [("muted", 2.0), ("c", 2.0), ("b", 0.0)] {
-        set_errors(&[&ap, &us], job, value, 0)?;
+        write_errors_sample(&[&ap, &us], job, value, 0)?;
     }
     federation.wait_for_notifications(&mut us, ("c", "firing"), [0, 1])?;
     ensure!(federation.notification_counts("b", "resolved") == [0, 0], "the alert depends on eu");
-    ensure!(strict_alert_rule(&us)?["state"] == "firing");
+    ensure!(fetch_strict_alert_rule(&us)?["state"] == "firing");
 
     let (_, report) =
         request_json(&frontend, "", "POST", "/api/v2/silences", &silence_matching(&[("job", "c")]))?;
@@ -275,11 +298,11 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
 
     let mut eu = federation.start_region(1)?;
     wait_until(&mut eu, "the silence reaches eu", |node| {
-        Ok(node.get("/api/v2/alerts?filter=job%3Dc")?.1.contains("suppressed"))
+        Ok(node.http_get("/api/v2/alerts?filter=job%3Dc")?.1.contains("suppressed"))
     })?;
     wait_until(&mut us, "b is resolved once all regions have new samples", |us| {
         for (job, value) in [("a", 2.0), ("muted", 2.0), ("c", 2.0), ("b", 0.0)] {
-            set_errors(&[&ap, &eu, us], job, value, 0)?;
+            write_errors_sample(&[&ap, &eu, us], job, value, 0)?;
         }
         Ok(federation.notification_counts("b", "resolved") != [0, 0])
     })?;
@@ -295,8 +318,8 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
 fn an_alert_that_depends_on_a_lost_region_resolves_when_that_region_is_removed() -> Result<()> {
     let (federation, [ap, mut eu, us], _frontend) = TestFederation::new()?;
     us.kill()?;
-    set_errors(&[&ap], "b", 9.0, 0)?;
-    set_errors(&[&eu], "b", 0.0, 0)?;
+    write_errors_sample(&[&ap], "b", 9.0, 0)?;
+    write_errors_sample(&[&eu], "b", 0.0, 0)?;
     federation.wait_for_notifications(&mut eu, ("b", "firing"), [1, 0])?;
 
     ap.kill()?;
@@ -313,14 +336,15 @@ fn an_alert_that_depends_on_a_lost_region_resolves_when_that_region_is_removed()
     let file = federation.dir.path().join("eu.yml");
     let mut config = std::fs::read_to_string(&file)?;
     let entry = |name: &str| config.find(&format!("{{name: {name},")).context("a listed region");
-    let retired = entry("ap")?..entry("eu")?;
-    config.replace_range(retired, "");
+    let removed_entry = entry("ap")?..entry("eu")?;
+    config.replace_range(removed_entry, "");
     std::fs::write(&file, config)?;
 
-    eu.signal("HUP")?;
+    eu.send_signal("HUP")?;
     wait_until(&mut eu, "the alert is resolved", |eu| {
-        // A region without new samples may still be catching up after a pause.
-        set_errors(&[eu], "b", 0.0, 0)?;
+        // Keep writing: a region without new samples is treated as possibly still catching up after
+        // a pause.
+        write_errors_sample(&[eu], "b", 0.0, 0)?;
         Ok(federation.notification_counts("b", "resolved") == [1, 0])
     })
 }

@@ -12,12 +12,12 @@ use tests::random_query::{QueryGenerator, Random, random_series};
 use tests::remote_write::{encode_v1, series_from_source};
 
 use super::{
-    REGIONS, TIMEOUT, query_path, region_entry, region_write_body, start_frontend, start_single_node,
-    write_to_node,
+    REGIONS, TIMEOUT, instant_query_path, region_config_entry, region_write_body, start_frontend,
+    start_single_node, write_to_node,
 };
 
 /// Routes proxy link `link` to `node` and returns the address that clients use.
-fn proxied_address(proxy: &Proxy, link: usize, node: &Node) -> Result<String> {
+fn put_node_behind_proxy(proxy: &Proxy, link: usize, node: &Node) -> Result<String> {
     proxy.set_upstream(link, &node.address, &node.address)?;
     proxy.listen_for_clients(link)
 }
@@ -31,8 +31,8 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
     let proxy = Proxy::new(1)?;
     let ms = Duration::from_millis;
     let links = [
-        LinkCondition::delayed(ms(75), ms(50)),
-        LinkCondition::delayed(ms(300), ms(0)),
+        LinkCondition::with_delay(ms(75), ms(50)),
+        LinkCondition::with_delay(ms(300), ms(0)),
         LinkCondition::rate_limited(125_000),
     ];
 
@@ -43,13 +43,13 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
         let mut region_series = series_from_source(&random_series(&mut Random::new(index as u64 + 1)))?;
         region_series.retain(|series| series.histograms.is_empty());
         write_to_node(&node, &tests::wire::compress_snappy(&encode_v1(&region_series)))?;
-        // Unlike `__region__`, `__region` may be stored, and it sorts to the same position among
-        // the other labels.
+        // The reference store uses the label `__region`: unlike `__region__` it may be stored, and
+        // it sorts to the same position among the other labels.
         region_series
             .iter_mut()
             .for_each(|series| series.labels = series.labels.with_label("__region", name));
         write_to_node(&reference, &tests::wire::compress_snappy(&encode_v1(&region_series)))?;
-        regions.push(region_entry(name, &proxied_address(&proxy, index, &node)?, ""));
+        regions.push(region_config_entry(name, &put_node_behind_proxy(&proxy, index, &node)?, ""));
         proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(index), &links[index]);
         nodes.push(node);
     }
@@ -64,7 +64,8 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
             let path =
                 format!("/api/v1/query_range?start=300&end=1200&step=61&query={}", percent_encode(&text));
             let query_at = |address| -> Result<String> {
-                let (_, body) = benches::http::Client::new(address).request("GET", &path, &[], &[])?;
+                let (_, body) =
+                    benches::http::Client::new(address).fetch_status_and_body("GET", &path, &[], &[])?;
                 Ok(String::from_utf8(body)?.replace("__region__", "__region"))
             };
             let found = query_at(frontend_address)?;
@@ -80,12 +81,16 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
         threads.into_iter().map(|thread| thread.join().expect("a client panicked")).sum()
     });
     ensure!(non_empty? > 60, "most queries return no series");
-    ensure!(proxy.counters().delayed > 0 && proxy.counters().limited > 0, "{:?}", proxy.counters());
+    ensure!(
+        proxy.total_counters().delayed_bytes > 0 && proxy.total_counters().rate_limited_bytes > 0,
+        "{:?}",
+        proxy.total_counters()
+    );
     Ok(())
 }
 
 #[test]
-fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_is_awaited_only_at_first() -> Result<()> {
+fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after_one_timeout() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = start_single_node(dir.path(), "store")?;
     let proxy = Proxy::new(2)?;
@@ -94,15 +99,18 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_is_awaited_only_
         write_to_node(store, &region_write_body(REGIONS[0], false, SystemClock::new().now_ms(), 1.0))?;
     }
 
-    let first = proxied_address(&proxy, 0, &node)?;
-    let second = proxied_address(&proxy, 1, &node)?;
-    let far = proxied_address(&proxy, 2, &other)?;
+    let first = put_node_behind_proxy(&proxy, 0, &node)?;
+    let second = put_node_behind_proxy(&proxy, 1, &node)?;
+    let us_address = put_node_behind_proxy(&proxy, 2, &other)?;
     let two_endpoints =
         format!("{{name: eu, endpoints: ['http://{first}', 'http://{second}'], timeout: 1h}}");
-    let mut frontend =
-        start_frontend(dir.path(), "frontend", &[two_endpoints, region_entry("us", &far, "timeout: 3s")])?;
+    let mut frontend = start_frontend(
+        dir.path(),
+        "frontend",
+        &[two_endpoints, region_config_entry("us", &us_address, "timeout: 3s")],
+    )?;
     let counter_value = |node: &Node, name: &str| -> Result<u64> {
-        let (_, exposition) = node.get("/metrics")?;
+        let (_, exposition) = node.http_get("/metrics")?;
         Ok(exposition
             .lines()
             .find_map(|line| line.strip_prefix(name))
@@ -111,14 +119,14 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_is_awaited_only_
             .parse()?)
     };
 
-    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(0), &LinkCondition::blocked());
+    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(0), &LinkCondition::fully_blocked());
     ensure!(frontend.query_value("count(mem{__region__='eu'})", None)? == Some(20.0));
     ensure!(counter_value(&frontend, "isobar_region_hedges_total{region=\"eu\"}")? > 0);
-    proxy.heal();
+    proxy.heal_links();
 
-    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(2), &LinkCondition::blocked());
+    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(2), &LinkCondition::fully_blocked());
     // A join takes two round trips, but waits for the unreachable region only once.
-    let join = query_path("count(mem * on () group_left () count(mem))") + "&partial_response=true";
+    let join = instant_query_path("count(mem * on () group_left () count(mem))") + "&partial_response=true";
     let response = frontend.client().send_request("GET", &join, &[], &[])?;
     let result: Value = serde_json::from_slice(&response.body)?;
     ensure!(
@@ -130,18 +138,18 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_is_awaited_only_
     ensure!(counter_value(&frontend, "isobar_region_requests_total{region=\"us\"}")? == 1);
 
     frontend.wait_for_log("a region is unreachable")?;
-    let sent = || counter_value(&frontend, "isobar_region_sent_bytes_total{region=\"us\"}");
-    let before = sent()?;
-    let (status, response) = frontend.get(&query_path("count(mem)"))?;
+    let sent_bytes = || counter_value(&frontend, "isobar_region_sent_bytes_total{region=\"us\"}");
+    let before = sent_bytes()?;
+    let (status, response) = frontend.http_get(&instant_query_path("count(mem)"))?;
     ensure!(
         status == 503 && response.contains("region us is not available: no response within 3s"),
         "{response}"
     );
     for path in ["labels", "search/label_names", "alerts"] {
-        let (status, response) = frontend.get(&format!("/api/v1/{path}?partial_response=true"))?;
+        let (status, response) = frontend.http_get(&format!("/api/v1/{path}?partial_response=true"))?;
         ensure!(status == 200 && response.contains("region us is not available"), "{path}: {response}");
     }
-    ensure!(sent()? == before, "a request was sent to a region known to be unreachable");
+    ensure!(sent_bytes()? == before, "a request was sent to a region known to be unreachable");
 
     let command = ["federation", "status", "--server", &frontend.address];
     let output = String::from_utf8(
@@ -154,8 +162,8 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_is_awaited_only_
         "{output}"
     );
 
-    proxy.heal();
-    frontend.eventually(TIMEOUT, "the region is back", |node| {
+    proxy.heal_links();
+    frontend.poll_until_some(TIMEOUT, "the region is back", |node| {
         Ok(node.query_value("count(mem)", None)?.filter(|n| *n == 40.0))
     })?;
     Ok(())

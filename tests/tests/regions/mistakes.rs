@@ -1,4 +1,5 @@
-//! Operations that act only on the local cluster, and region lists that do not match the stores behind them.
+//! Tests of operations that must act only on the local cluster, and of region configurations that
+//! do not match the stores behind them.
 
 use std::path::Path;
 
@@ -10,24 +11,24 @@ use tests::node::Node;
 use tests::wire::WriteRequest;
 
 use super::{
-    TIMEOUT, query_path, region_entry, start_frontend, start_single_node, write_frontend_config,
-    write_to_node,
+    TIMEOUT, instant_query_path, region_config_entry, start_frontend, start_single_node,
+    write_frontend_config, write_to_node,
 };
 
-fn write_at(node: &Node, name: &str, value: f64, time: i64) -> Result<()> {
+fn write_sample_at(node: &Node, name: &str, value: f64, time: i64) -> Result<()> {
     write_to_node(
         node,
-        &WriteRequest::default().with_series(&[("__name__", name)], &[(time, value)], None).body(),
+        &WriteRequest::default().with_series(&[("__name__", name)], &[(time, value)], None).compressed_body(),
     )
 }
 
-fn write_now(node: &Node, name: &str, value: f64) -> Result<()> {
-    write_at(node, name, value, SystemClock::new().now_ms() - 1_000)
+fn write_recent_sample(node: &Node, name: &str, value: f64) -> Result<()> {
+    write_sample_at(node, name, value, SystemClock::new().now_ms() - 1_000)
 }
 
 fn request_as_tenant(node: &Node, method: &str, path: &str, tenant: Option<&str>) -> Result<(u16, String)> {
     let headers: Vec<_> = tenant.map(|tenant| ("X-Scope-OrgID", tenant)).into_iter().collect();
-    let (status, body) = node.client().request(method, path, &headers, &[])?;
+    let (status, body) = node.client().fetch_status_and_body(method, path, &headers, &[])?;
     Ok((status, String::from_utf8(body)?))
 }
 
@@ -52,16 +53,18 @@ fn deletions_rules_and_backfills_stay_in_the_local_region() -> Result<()> {
         "groups: [{name: g, interval: 1s, rules: [{record: here, expr: \"orders{__region__='eu'}\"}, \
          {alert: There, expr: \"orders{__region__='us'}\"}]}]",
     )?;
-    // Without `--region`, the endpoints determine which region this cluster is.
+    // Without `--region`, the node determines its own region from the configured endpoints.
     let mut eu = start_self_referencing_node(dir.path(), |own_address| {
-        let regions = [region_entry("eu", own_address, ""), region_entry("us", &us.address, "")].join(", ");
+        let regions =
+            [region_config_entry("eu", own_address, ""), region_config_entry("us", &us.address, "")]
+                .join(", ");
         format!("rule_files: [rules.yml]\nisobar: {{federation: {{regions: [{regions}]}}}}")
     })?;
 
     let now = SystemClock::new().now_ms();
     for (node, value) in [(&eu, 1.0), (&us, 100.0)] {
-        write_at(node, "orders", value, now - 120_000)?;
-        write_now(node, "junk", value)?;
+        write_sample_at(node, "orders", value, now - 120_000)?;
+        write_recent_sample(node, "junk", value)?;
     }
 
     let delete = |selector: &str| {
@@ -89,7 +92,7 @@ fn deletions_rules_and_backfills_stay_in_the_local_region() -> Result<()> {
     ensure!(backfill("sum(orders{__region__='us'})")?.0 == 400);
     ensure!(backfill("sum(orders)")?.0 == 200 && eu.query_value("past", None)? == Some(1.0));
 
-    eu.eventually(TIMEOUT, "one rule records, the other fails", |eu| {
+    eu.poll_until_some(TIMEOUT, "one rule records, the other fails", |eu| {
         let rule = eu.get_api_data("/api/v1/rules?own=true")?["groups"][0]["rules"][1].take();
         let fails = rule["health"] == "err" && rule["lastError"].to_string().contains("which is region");
         Ok((fails && eu.query_value("here", None)? == Some(1.0)).then_some(()))
@@ -111,16 +114,21 @@ fn a_tenancy_mismatch_between_frontend_and_region_neither_leaks_nor_hides_data()
 
     let plain = start_single_node(dir, "plain")?;
     let shared = start_with_tenancy("shared", "")?;
-    write_now(&plain, "orders", 1.0)?;
-    write_now(&shared, "orders", 100.0)?;
+    write_recent_sample(&plain, "orders", 1.0)?;
+    write_recent_sample(&shared, "orders", 100.0)?;
 
-    let regions = [region_entry("plain", &plain.address, ""), region_entry("shared", &shared.address, "")];
+    let regions = [
+        region_config_entry("plain", &plain.address, ""),
+        region_config_entry("shared", &shared.address, ""),
+    ];
     ensure!(start_frontend(dir, "without", &regions)?.query_value("sum(orders)", None)? == Some(101.0));
     let multi_tenant_frontend =
         start_with_tenancy("with", &format!("federation: {{regions: [{}]}}", regions.join(", ")))?;
     ensure!(multi_tenant_frontend.query_value("sum(orders)", None)? == Some(101.0));
     for tenant in ["team-a", "anonymous"] {
-        for path in [&query_path("orders"), "/api/v1/labels", "/federate?match[]=orders", "/api/v1/rules"] {
+        for path in
+            [&instant_query_path("orders"), "/api/v1/labels", "/federate?match[]=orders", "/api/v1/rules"]
+        {
             let (_, body) = request_as_tenant(&multi_tenant_frontend, "GET", path, Some(tenant))?;
             ensure!(body.contains("has no tenants"), "{tenant} {path}: {body}");
         }
@@ -129,28 +137,33 @@ fn a_tenancy_mismatch_between_frontend_and_region_neither_leaks_nor_hides_data()
 }
 
 #[test]
-fn two_clusters_under_one_name_and_one_under_two_are_errors() -> Result<()> {
+fn a_region_with_two_clusters_and_a_cluster_in_two_regions_are_errors() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let eu = start_single_node(dir.path(), "eu")?;
     let us = start_single_node(dir.path(), "us")?;
-    let twice = start_frontend(
+    let duplicate_frontend = start_frontend(
         dir.path(),
         "twice",
-        &[region_entry("a", &us.address, ""), region_entry("b", &us.address, "")],
+        &[region_config_entry("a", &us.address, ""), region_config_entry("b", &us.address, "")],
     )?;
-    let (status, body) = twice.get(&query_path("orders"))?;
+    let (status, body) = duplicate_frontend.http_get(&instant_query_path("orders"))?;
     ensure!(status == 503 && body.contains("the same cluster as region"), "{status} {body}");
 
-    let both = format!(
+    let two_cluster_region = format!(
         "{{name: eu, hedge_after: 10s, endpoints: ['http://{}', 'http://{}']}}",
         eu.address, us.address
     );
-    let mixed = Node::start(&dir.path().join("mixed"), &[&write_frontend_config(dir.path(), &[both])?])?;
+    let mixed_frontend = Node::start(
+        &dir.path().join("mixed"),
+        &[&write_frontend_config(dir.path(), &[two_cluster_region])?],
+    )?;
 
     let expect_failure = || {
-        let (status, body) = mixed.get(&query_path("orders"))?;
+        let (status, body) = mixed_frontend.http_get(&instant_query_path("orders"))?;
         ensure!(status == 503 && body.contains("belong to different clusters"), "{status} {body}");
-        ensure!(mixed.get_api_data("/api/v1/federation/status")?["regions"][0]["available"] == false);
+        ensure!(
+            mixed_frontend.get_api_data("/api/v1/federation/status")?["regions"][0]["available"] == false
+        );
         Ok(())
     };
     expect_failure()?;
@@ -159,21 +172,25 @@ fn two_clusters_under_one_name_and_one_under_two_are_errors() -> Result<()> {
 }
 
 #[test]
-fn a_foreign_store_that_is_a_frontend_is_an_error() -> Result<()> {
+fn an_isobar_frontend_configured_as_a_prometheus_region_is_an_error() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let itself = start_self_referencing_node(dir.path(), |own_address| {
+    let self_referencing = start_self_referencing_node(dir.path(), |own_address| {
         format!(
             "isobar: {{federation: {{regions: [{}]}}}}",
-            region_entry("old", own_address, "kind: prometheus")
+            region_config_entry("old", own_address, "kind: prometheus")
         )
     })?;
-    let other =
-        start_frontend(dir.path(), "other", &[region_entry("old", &itself.address, "kind: prometheus")])?;
-    for (node, expected_text) in [(&itself, "the frontend's own cluster"), (&other, "is an Isobar frontend")]
+    let other = start_frontend(
+        dir.path(),
+        "other",
+        &[region_config_entry("old", &self_referencing.address, "kind: prometheus")],
+    )?;
+    for (node, expected_text) in
+        [(&self_referencing, "the frontend's own cluster"), (&other, "is an Isobar frontend")]
     {
-        let (status, body) = node.get(&query_path("orders"))?;
+        let (status, body) = node.http_get(&instant_query_path("orders"))?;
         ensure!(status == 503 && body.contains(expected_text), "{status} {body}");
-        let alerts: Value = serde_json::from_str(&node.get("/api/v1/alerts")?.1)?;
+        let alerts: Value = serde_json::from_str(&node.http_get("/api/v1/alerts")?.1)?;
         ensure!(alerts["missingRegions"] == json!(["old"]), "{alerts}");
     }
     Ok(())

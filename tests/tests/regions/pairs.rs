@@ -1,4 +1,4 @@
-//! A Prometheus pair as one region, and other servers that hold the same series.
+//! Tests of a Prometheus HA pair as one region, and of other servers that hold the same series.
 
 use std::ops::Range;
 use std::path::Path;
@@ -7,12 +7,15 @@ use anyhow::{Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
+use tests::can_run_tier;
 use tests::node::Node;
 use tests::peer::{ChildGuard, prometheus3_binary, start_prometheus};
-use tests::tier;
 use tests::wire::WriteRequest;
 
-use super::{TIMEOUT, metric_value, query_path, region_entry, start_standalone_frontend, write_to_address};
+use super::{
+    TIMEOUT, instant_query_path, metric_value, region_config_entry, start_standalone_frontend,
+    write_to_address,
+};
 
 const INTERVAL_MS: i64 = 15_000;
 const SCRAPES: i64 = 200;
@@ -24,13 +27,13 @@ struct Prometheus {
 
 fn prometheus_binary() -> Option<String> {
     let binary = prometheus3_binary("prometheus");
-    tier("peers", binary.as_ref().err().cloned()).then(|| binary.ok()).flatten()
+    can_run_tier("peers", binary.as_ref().err().cloned()).then(|| binary.ok()).flatten()
 }
 
 fn start_configured_prometheus(binary: &str, dir: &Path, config: &str) -> Result<Prometheus> {
     let (process, address) = start_prometheus(binary, dir, "--web.enable-lifecycle")?;
     std::fs::write(dir.join("prometheus.yml"), config)?;
-    ensure!(Client::new(&address).request("POST", "/-/reload", &[], &[])?.0 == 200);
+    ensure!(Client::new(&address).fetch_status_and_body("POST", "/-/reload", &[], &[])?.0 == 200);
     Ok(Prometheus { _process: process, address })
 }
 
@@ -46,10 +49,10 @@ fn write_counters(server: &Prometheus, start_ms: i64, skew_ms: i64, gaps: [Range
         let labels = [("__name__", "orders_total"), ("instance", instance), ("service.name", "shop")];
         request = request.with_series(&labels, &samples, None);
     }
-    write_to_address(&server.address, &request.body())
+    write_to_address(&server.address, &request.compressed_body())
 }
 
-fn ha_pair_entry(a: &Prometheus, b: &Prometheus) -> String {
+fn ha_pair_region_entry(a: &Prometheus, b: &Prometheus) -> String {
     format!(
         "{{name: eu, kind: prometheus, hedge_after: 20s, timeout: 1m, endpoints: ['http://{}', 'http://{}']}}",
         a.address, b.address
@@ -57,7 +60,7 @@ fn ha_pair_entry(a: &Prometheus, b: &Prometheus) -> String {
 }
 
 fn get_json(frontend: &Node, path: &str) -> Result<Value> {
-    Ok(serde_json::from_str(&frontend.get(path)?.1)?)
+    Ok(serde_json::from_str(&frontend.http_get(path)?.1)?)
 }
 
 #[test]
@@ -71,14 +74,14 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
     let a = replica("a")?;
     let b = replica("b")?;
 
-    // From scrape 60 to 80, the two replicas miss different targets.
+    // Between scrapes 60 and 80, replica `a` misses one target and replica `b` misses the other.
     let start_s = SystemClock::new().now_ms() / 1_000 - SCRAPES * 15;
     write_counters(&a, start_s * 1_000, 0, [40..80, 120..160])?;
     write_counters(&b, start_s * 1_000, 2_000, [0..0, 60..100])?;
 
     let replica_regions = [
-        region_entry("a", &a.address, "kind: prometheus"),
-        region_entry("b", &b.address, "kind: prometheus, copies_of: [a]"),
+        region_config_entry("a", &a.address, "kind: prometheus"),
+        region_config_entry("b", &b.address, "kind: prometheus, copies_of: [a]"),
     ];
     let file = dir.path().join("copies.yml");
     let regions = replica_regions.join(", ");
@@ -90,7 +93,7 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
         &dir.path().join("unused"),
         &["--role=query", &format!("--config.file={}", file.display())],
     )?;
-    let pair_frontend = start_standalone_frontend(dir.path(), &[ha_pair_entry(&a, &b)], &[])?;
+    let pair_frontend = start_standalone_frontend(dir.path(), &[ha_pair_region_entry(&a, &b)], &[])?;
 
     let times = format!("start={}&end={}&step=20", start_s + 300, start_s + 2_900);
     for frontend in [&pair_frontend, &replicas_frontend] {
@@ -112,7 +115,7 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
     }
     ensure!(pair_frontend.get_api_data("/api/v1/label/U__service_2e_name/values")? == json!(["shop"]));
 
-    let query = query_path("orders_total{instance='one'}");
+    let query = instant_query_path("orders_total{instance='one'}");
     let before = get_json(&pair_frontend, &query)?;
     drop(a);
     let after = get_json(&pair_frontend, &query)?;
@@ -125,7 +128,7 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
 }
 
 #[test]
-fn aggregations_see_the_scrapes_of_both_replicas_and_a_targets_own_replica_label() -> Result<()> {
+fn aggregations_merge_both_ha_replicas_and_keep_a_targets_own_replica_label() -> Result<()> {
     let Some(binary) = prometheus_binary() else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let end_ms = SystemClock::new().now_ms() / 1_000 * 1_000;
@@ -149,12 +152,13 @@ fn aggregations_see_the_scrapes_of_both_replicas_and_a_targets_own_replica_label
         }
         write_to_address(
             &server.address,
-            &request.with_series(&[("__name__", "lag")], &[(end_ms, 1.0)], None).body(),
+            &request.with_series(&[("__name__", "lag")], &[(end_ms, 1.0)], None).compressed_body(),
         )?;
         Ok(server)
     };
     let servers = [replica(0, 20..28)?, replica(1, 8..16)?];
-    let frontend = start_standalone_frontend(dir.path(), &[ha_pair_entry(&servers[0], &servers[1])], &[])?;
+    let frontend =
+        start_standalone_frontend(dir.path(), &[ha_pair_region_entry(&servers[0], &servers[1])], &[])?;
 
     for (query, expected) in [
         ("min(min_over_time(probe_success[10m]))", 0.0),
@@ -165,7 +169,8 @@ fn aggregations_see_the_scrapes_of_both_replicas_and_a_targets_own_replica_label
         ("sum(lag{replica!='0'})", 11.0),
         ("sum(lag{replica=''})", 1.0),
     ] {
-        let data = frontend.get_api_data(&format!("{}&time={}", query_path(query), end_ms / 1_000))?;
+        let data =
+            frontend.get_api_data(&format!("{}&time={}", instant_query_path(query), end_ms / 1_000))?;
         let value: f64 = data["result"][0]["value"][1].as_str().unwrap_or("NaN").parse()?;
         ensure!((value - expected).abs() < 1e-9, "{query}: {data}");
     }
@@ -185,7 +190,7 @@ fn a_targets_own_replica_label_is_kept_on_servers_with_a_remote_store() -> Resul
             request =
                 request.with_series(&labels[..2 - usize::from(replica.is_empty())], &[(now_ms, 10.0)], None);
         }
-        write_to_address(&server.address, &request.body())
+        write_to_address(&server.address, &request.compressed_body())
     };
 
     let archive = start_configured_prometheus(&binary, &dir.path().join("archive"), "")?;
@@ -203,7 +208,8 @@ remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true, filter_external
         Ok(server)
     };
     let servers = [replica("0", true)?, replica("1", true)?];
-    let frontend = start_standalone_frontend(dir.path(), &[ha_pair_entry(&servers[0], &servers[1])], &[])?;
+    let frontend =
+        start_standalone_frontend(dir.path(), &[ha_pair_region_entry(&servers[0], &servers[1])], &[])?;
 
     for (query, expected) in [
         ("sum(lag)", "30"),
@@ -214,20 +220,21 @@ remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true, filter_external
         ("sum(archived{replica!='2'})", "10"),
         ("sum(both{replica='2'})", "10"),
     ] {
-        let response = get_json(&frontend, &query_path(query))?;
+        let response = get_json(&frontend, &instant_query_path(query))?;
         let value = &response["data"]["result"][0]["value"][1];
         ensure!(value == expected && response["warnings"].is_null(), "{query}: {response}");
     }
 
-    // Each server reads one of the `both` series back from the archive and removes its `replica`
-    // label.
-    let (status, body) = frontend.get(&query_path("sum(both)"))?;
+    // Each Prometheus reads one series of the metric `both` back from the archive by remote read,
+    // and removes its `replica` label.
+    let (status, body) = frontend.http_get(&instant_query_path("sum(both)"))?;
     ensure!(status != 200 && body.contains("a name or value that no target uses"), "{status} {body}");
 
-    // These servers do not filter external labels, so they return the archived series with their
+    // With `filter_external_labels: false`, the servers return the archived series with their
     // labels intact.
     let servers = [replica("0", false)?, replica("1", false)?];
-    let frontend = start_standalone_frontend(dir.path(), &[ha_pair_entry(&servers[0], &servers[1])], &[])?;
+    let frontend =
+        start_standalone_frontend(dir.path(), &[ha_pair_region_entry(&servers[0], &servers[1])], &[])?;
     for (query, expected) in [("sum(archived)", 20.0), ("sum(both)", 30.0), ("sum(plain)", 10.0)] {
         ensure!(frontend.query_value(query, None)? == Some(expected), "{query}");
     }
@@ -247,11 +254,11 @@ fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> 
     let server = start_configured_prometheus(&binary, &dir.path().join("eu"), "rule_files: [../rules.yml]")?;
     let mut frontend = start_standalone_frontend(
         dir.path(),
-        &[region_entry("eu", &server.address, "kind: prometheus")],
+        &[region_config_entry("eu", &server.address, "kind: prometheus")],
         &[],
     )?;
 
-    let alerts = frontend.eventually(TIMEOUT, "the alert fires", |frontend| {
+    let alerts = frontend.poll_until_some(TIMEOUT, "the alert fires", |frontend| {
         Ok(Some(get_json(frontend, "/api/v2/alerts")?).filter(|alerts| alerts[0].is_object()))
     })?;
     ensure!(alerts[0]["labels"] == json!({"alertname": "Down", "__region__": "eu"}), "{alerts}");
@@ -263,7 +270,7 @@ fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> 
     }
 
     drop(server);
-    ensure!(frontend.get("/api/v2/alerts")?.0 == 503);
+    ensure!(frontend.http_get("/api/v2/alerts")?.0 == 503);
     Ok(())
 }
 
@@ -280,24 +287,25 @@ fn misconfigured_regions_are_errors_and_warnings_are_forwarded() -> Result<()> {
         format!("remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true}}]", archive.address);
     let eu = start_configured_prometheus(&binary, &dir.path().join("eu"), &config)?;
 
-    let duplicates = ["a", "b"].map(|name| region_entry(name, &eu.address, "kind: prometheus"));
+    let duplicate_regions = ["a", "b"].map(|name| region_config_entry(name, &eu.address, "kind: prometheus"));
     for (regions, error) in [
-        (&[ha_pair_entry(&eu, &archive)][..], "are not replicas"),
-        (&duplicates, "the same cluster as region"),
+        (&[ha_pair_region_entry(&eu, &archive)][..], "are not replicas"),
+        (&duplicate_regions, "the same cluster as region"),
     ] {
         let (status, body) =
-            start_standalone_frontend(dir.path(), regions, &[])?.get(&query_path("sum(up)"))?;
+            start_standalone_frontend(dir.path(), regions, &[])?.http_get(&instant_query_path("sum(up)"))?;
         ensure!(status == 503 && body.contains(error), "{status} {body}");
     }
 
-    let frontend = start_standalone_frontend(dir.path(), &duplicates[..1], &["--query.lookback-delta=1m"])?;
+    let frontend =
+        start_standalone_frontend(dir.path(), &duplicate_regions[..1], &["--query.lookback-delta=1m"])?;
     let status = frontend.get_api_data("/api/v1/federation/status")?;
     ensure!(status["regions"][0]["warnings"][0].to_string().contains("lookback delta is 5m"), "{status}");
 
-    ensure!(get_json(&frontend, &query_path("up"))?["warnings"].is_null());
+    ensure!(get_json(&frontend, &instant_query_path("up"))?["warnings"].is_null());
     drop(archive);
     for query in ["sum(up)", "up"] {
-        let response = get_json(&frontend, &query_path(query))?;
+        let response = get_json(&frontend, &instant_query_path(query))?;
         ensure!(response["warnings"][0].to_string().contains("region a: "), "{query}: {response}");
     }
     Ok(())

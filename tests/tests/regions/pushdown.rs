@@ -1,4 +1,5 @@
-//! Pushdown of queries to other stores and other versions, and the fallback to fetching raw series.
+//! Tests of query pushdown to regions that run other stores or other Isobar versions, and of the
+//! fallback to fetching raw series.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -7,12 +8,12 @@ use anyhow::{Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
+use tests::can_run_tier;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::sink::start_mock_server;
-use tests::tier;
 
 use super::{
-    REGIONS, ensure_same_results, metric_value, region_entry, region_write_body, start_single_node,
+    REGIONS, ensure_same_results, metric_value, region_config_entry, region_write_body, start_single_node,
     start_standalone_frontend, write_to_address, write_to_node,
 };
 
@@ -28,14 +29,14 @@ const PUSHDOWN_QUERIES: [&str; 9] = [
     "max_over_time(sum(mem)[1m:20s])",
 ];
 
-fn is_close(a: &Value, b: &Value) -> bool {
+fn is_approximately_equal(a: &Value, b: &Value) -> bool {
     let number = |value: &Value| value.as_str()?.parse::<f64>().ok();
     match (a, b) {
         (Value::Array(a), Value::Array(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_close(a, b))
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_approximately_equal(a, b))
         }
         (Value::Object(a), Value::Object(b)) => {
-            a.keys().eq(b.keys()) && a.iter().all(|(key, a)| is_close(a, &b[key]))
+            a.keys().eq(b.keys()) && a.iter().all(|(key, a)| is_approximately_equal(a, &b[key]))
         }
         _ => {
             a == b
@@ -49,7 +50,7 @@ fn is_close(a: &Value, b: &Value) -> bool {
 #[test]
 fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
     let binary = prometheus3_binary("prometheus");
-    let (true, Ok(binary)) = (tier("peers", binary.as_ref().err().cloned()), binary) else {
+    let (true, Ok(binary)) = (can_run_tier("peers", binary.as_ref().err().cloned()), binary) else {
         return Ok(());
     };
 
@@ -57,11 +58,15 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
     let now = SystemClock::new().now_ms() / 1_000;
     let mut servers = Vec::new();
     for region in &REGIONS[..2] {
-        let home = dir.path().join(region.0);
-        let (process, address) = start_prometheus(&binary, &home, "--web.enable-lifecycle")?;
-        std::fs::write(home.join("prometheus.yml"), "global: {external_labels: {region: external}}")?;
-        ensure!(Client::new(&address).request("POST", "/-/reload", &[], &[])?.0 == 200);
-        // Half of the series have their own value of the external label.
+        let prometheus_dir = dir.path().join(region.0);
+        let (process, address) = start_prometheus(&binary, &prometheus_dir, "--web.enable-lifecycle")?;
+        std::fs::write(
+            prometheus_dir.join("prometheus.yml"),
+            "global: {external_labels: {region: external}}",
+        )?;
+        ensure!(Client::new(&address).fetch_status_and_body("POST", "/-/reload", &[], &[])?.0 == 200);
+        // Half of the series have their own `region` label, which is also an external label of the
+        // server.
         [false, true].into_iter().try_for_each(|with_region_label| {
             write_to_address(&address, &region_write_body(*region, with_region_label, now * 1_000, 0.1))
         })?;
@@ -71,12 +76,14 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
     let start = |keys| {
         start_standalone_frontend(
             dir.path(),
-            &Vec::from_iter(servers.iter().map(|(name, address, _)| region_entry(name, address, keys))),
+            &Vec::from_iter(
+                servers.iter().map(|(name, address, _)| region_config_entry(name, address, keys)),
+            ),
             &[],
         )
     };
-    let pushed = start("kind: prometheus")?;
-    let raw = start("kind: prometheus, pushdown: never")?;
+    let pushdown_frontend = start("kind: prometheus")?;
+    let raw_frontend = start("kind: prometheus, pushdown: never")?;
 
     for query in PUSHDOWN_QUERIES {
         for times in [
@@ -84,17 +91,18 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
             format!("query_range?start={}&end={}&step=12.5&lookback_delta=30s", now - 320, now + 80),
         ] {
             let path = format!("/api/v1/{times}&stats=true&query={}", percent_encode(query));
-            let found = pushed.get_api_data(&path)?;
-            let expected = raw.get_api_data(&path)?;
+            let found = pushdown_frontend.get_api_data(&path)?;
+            let expected = raw_frontend.get_api_data(&path)?;
             ensure!(
-                is_close(&found["result"], &expected["result"]) && found["result"][0].is_object(),
+                is_approximately_equal(&found["result"], &expected["result"])
+                    && found["result"][0].is_object(),
                 "{query}:\n{found}\n{expected}"
             );
             let samples = |data: &Value| data["stats"]["samples"]["totalQueryableSamples"].as_u64();
             ensure!(samples(&found) < samples(&expected), "{query} is not pushed down: {found}");
         }
     }
-    ensure!(metric_value(&pushed, "isobar_region_pushdown_fallbacks_total{region=\"eu\"}")? < 1.0);
+    ensure!(metric_value(&pushdown_frontend, "isobar_region_pushdown_fallbacks_total{region=\"eu\"}")? < 1.0);
     Ok(())
 }
 
@@ -112,7 +120,8 @@ fn start_unsupported_version_relay(upstream: String) -> Result<String> {
 
         let mut sent = Vec::new();
         for byte in std::io::BufReader::new(client).bytes() {
-            // The body of a fragment begins with the version of its encoding.
+            // The body of a query fragment begins with its encoding version, followed by the
+            // language version that is replaced here.
             sent.push(if sent.ends_with(b"\r\n\r\n\x02") { 99 } else { byte? });
             server.write_all(&sent[sent.len() - 1..])?;
         }
@@ -141,8 +150,8 @@ fn a_region_with_another_language_version_returns_raw_series() -> Result<()> {
     }
 
     let regions = [
-        region_entry("eu", &start_unsupported_version_relay(eu.address.clone())?, ""),
-        region_entry("us", &us.address, ""),
+        region_config_entry("eu", &start_unsupported_version_relay(eu.address.clone())?, ""),
+        region_config_entry("us", &us.address, ""),
     ];
     let frontend = start_standalone_frontend(dir.path(), &regions, &[])?;
     ensure_same_results(&reference, &frontend, now)?;
@@ -154,7 +163,7 @@ fn a_region_with_another_language_version_returns_raw_series() -> Result<()> {
 }
 
 #[test]
-fn thanos_aggregates_over_its_own_deduplication_only_if_configured() -> Result<()> {
+fn aggregations_are_pushed_down_to_thanos_only_if_configured() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let now = SystemClock::new().now_ms() / 1_000;
     let thanos = start_mock_server(move |head, body| {
@@ -165,7 +174,7 @@ fn thanos_aggregates_over_its_own_deduplication_only_if_configured() -> Result<(
         } else if form.contains("dedup=false") {
             json!({"result": [replica("a"), replica("b")]})
         } else {
-            // This response also satisfies the frontend's check of the PromQL version.
+            // The frontend's check of the PromQL version gets this response too, and accepts it.
             let time = form.split('&').find_map(|field| field.strip_prefix("time=")?.parse::<f64>().ok());
             json!({"result": [{"metric": {}, "value": [time, "2"]}]})
         };
@@ -173,7 +182,8 @@ fn thanos_aggregates_over_its_own_deduplication_only_if_configured() -> Result<(
     })?;
 
     for (keys, expected) in [("kind: thanos", "1"), ("kind: thanos, pushdown: always", "2")] {
-        let frontend = start_standalone_frontend(dir.path(), &[region_entry("eu", &thanos, keys)], &[])?;
+        let frontend =
+            start_standalone_frontend(dir.path(), &[region_config_entry("eu", &thanos, keys)], &[])?;
         let data =
             frontend.get_api_data(&format!("/api/v1/query?time={now}&query={}", percent_encode("sum(x)")))?;
         ensure!(data["result"][0]["value"][1] == expected, "{keys}: {data}");

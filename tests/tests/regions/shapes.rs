@@ -1,5 +1,5 @@
-//! Regions that are replicas or federations, or that a query can skip, and the rules, alerts and
-//! targets of regions.
+//! Tests of replica regions, nested federations, regions that a query can skip, and the merging of
+//! rules, alerts and targets across regions.
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
@@ -8,12 +8,15 @@ use tests::node::Node;
 use tests::wire::WriteRequest;
 
 use super::{
-    REGIONS, TIMEOUT, ensure_same_results, query_path, region_entry, region_write_body, start_frontend,
-    start_single_node, write_to_node,
+    REGIONS, TIMEOUT, ensure_same_results, instant_query_path, region_config_entry, region_write_body,
+    start_frontend, start_single_node, write_to_node,
 };
 
 fn write_single_series(node: &Node, name: &str, samples: &[(i64, f64)]) -> Result<()> {
-    write_to_node(node, &WriteRequest::default().with_series(&[("__name__", name)], samples, None).body())
+    write_to_node(
+        node,
+        &WriteRequest::default().with_series(&[("__name__", name)], samples, None).compressed_body(),
+    )
 }
 
 #[test]
@@ -37,31 +40,32 @@ fn replica_regions_are_merged_by_sample_and_a_region_may_be_a_federation() -> Re
     let west = start_frontend(
         dir,
         "west",
-        &[region_entry("eu", &eu.address, ""), region_entry("us", &us.address, "")],
+        &[region_config_entry("eu", &eu.address, ""), region_config_entry("us", &us.address, "")],
     )?;
     let regions = [
-        region_entry("ap", &ap.address, "required: false"),
-        region_entry("copy", &replica.address, "copies_of: [ap]"),
-        region_entry("west", &west.address, "kind: federation"),
+        region_config_entry("ap", &ap.address, "required: false"),
+        region_config_entry("copy", &replica.address, "copies_of: [ap]"),
+        region_config_entry("west", &west.address, "kind: federation"),
     ];
     let global = start_frontend(dir, "all", &regions)?;
 
     ensure_same_results(&reference, &global, now)?;
     ensure!(global.query_value("sum(sum_over_time(gaps{__region__='ap'}[1h]))", None)? == Some(321.0));
-    let cost = global.get_api_data(&query_path("sum(mem)"))?["stats"]["isobar"].take();
-    ensure!(cost["movedSeries"] == 40, "only replica regions send raw series: {cost}");
+    let stats = global.get_api_data(&instant_query_path("sum(mem)"))?["stats"]["isobar"].take();
+    ensure!(stats["movedSeries"] == 40, "only replica regions send raw series: {stats}");
     ensure!(global.get_api_data("/api/v1/label/__region__/values")? == json!(["ap", "eu", "us"]));
-    let (_, exposed) = global.get("/federate?match[]=mem")?;
+    let (_, exposed) = global.http_get("/federate?match[]=mem")?;
     ensure!(exposed.lines().filter(|line| line.starts_with("mem{")).count() == 60, "{exposed}");
 
-    let too_deep = start_frontend(dir, "deep", &[region_entry("all", &global.address, "kind: federation")])?;
-    let (status, body) = too_deep.get(&query_path("mem"))?;
+    let too_deep =
+        start_frontend(dir, "deep", &[region_config_entry("all", &global.address, "kind: federation")])?;
+    let (status, body) = too_deep.http_get(&instant_query_path("mem"))?;
     ensure!(status == 503 && body.contains("cannot contain replica regions or other federations"), "{body}");
 
     // Without a region label, equal series in different regions are merged. Ten instances have the
     // same names in both regions.
     let file = dir.join("flat.yml");
-    let both = [region_entry("eu", &eu.address, ""), region_entry("us", &us.address, "")];
+    let both = [region_config_entry("eu", &eu.address, ""), region_config_entry("us", &us.address, "")];
     std::fs::write(
         &file,
         format!("isobar: {{federation: {{region_label: '', regions: [{}]}}}}", both.join(", ")),
@@ -82,12 +86,12 @@ fn a_region_is_not_queried_until_it_may_have_matching_series() -> Result<()> {
     write_to_node(&eu, &region_write_body(REGIONS[1], false, now, 1.0))?;
     write_to_node(&us, &region_write_body(REGIONS[2], false, now, 1.0))?;
     let regions = [("eu", &eu), ("us", &us)]
-        .map(|(name, node)| region_entry(name, &node.address, "digest_max_age: 3s"));
+        .map(|(name, node)| region_config_entry(name, &node.address, "digest_max_age: 3s"));
     let mut frontend = start_frontend(dir.path(), "frontend", &regions)?;
 
     let mut expect_queried_regions = |expression: &str, regions: &[&str], series: usize| {
-        frontend.eventually(TIMEOUT, expression, |node| {
-            let data = node.get_api_data(&query_path(expression))?;
+        frontend.poll_until_some(TIMEOUT, expression, |node| {
+            let data = node.get_api_data(&instant_query_path(expression))?;
             let queried = data["stats"]["isobar"]["regions"].as_array().into_iter().flatten();
             let found = data["result"].as_array().map(Vec::len);
             Ok((queried.filter_map(|region| region["name"].as_str()).eq(regions.iter().copied())
@@ -120,9 +124,9 @@ fn rules_alerts_and_targets_are_merged_across_regions() -> Result<()> {
     let eu = start("eu")?;
     let us = start("us")?;
     let regions = [
-        region_entry("eu", &eu.address, ""),
-        region_entry("us", &us.address, ""),
-        region_entry("mistaken", &us.address, ""),
+        region_config_entry("eu", &eu.address, ""),
+        region_config_entry("us", &us.address, ""),
+        region_config_entry("mistaken", &us.address, ""),
     ];
     let mut frontend = start_frontend(dir, "frontend", &regions)?;
 
@@ -135,7 +139,7 @@ fn rules_alerts_and_targets_are_merged_across_regions() -> Result<()> {
         ("targets", "activeTargets", "/labels"),
         ("rules", "groups", "/rules/0/alerts/0/labels"),
     ] {
-        frontend.eventually(TIMEOUT, path, |node| {
+        frontend.poll_until_some(TIMEOUT, path, |node| {
             Ok((regions_at(&node.get_api_data(&format!("/api/v1/{path}"))?[key], labels)
                 == json!(["eu", "us"]))
             .then_some(()))
@@ -157,8 +161,8 @@ fn rules_alerts_and_targets_are_merged_across_regions() -> Result<()> {
     }
     ensure!(frontend.get_api_data("/api/v1/scrape_pools")?["scrapePools"] == json!(["j"]));
 
-    // A cluster that is listed twice would be counted twice.
-    let (status, body) = frontend.get(&query_path("count(up)"))?;
+    // The query fails, because a cluster that is listed as two regions would be counted twice.
+    let (status, body) = frontend.http_get(&instant_query_path("count(up)"))?;
     ensure!(status == 503 && body.contains("mistaken") && body.contains("this is region us"), "{body}");
     Ok(())
 }

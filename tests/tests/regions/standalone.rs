@@ -1,4 +1,4 @@
-//! A frontend without a cluster, and the Alertmanager API over its regions.
+//! Tests of a frontend that belongs to no cluster, and of its Alertmanager API across regions.
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use tests::node::Node;
 
 use super::{
-    REGIONS, TIMEOUT, region_entry, region_write_body, request_json, silence_matching, start_single_node,
-    start_standalone_frontend, write_frontend_config, write_to_node,
+    REGIONS, TIMEOUT, region_config_entry, region_write_body, request_json, silence_matching,
+    start_single_node, start_standalone_frontend, write_frontend_config, write_to_node,
 };
 
 #[test]
@@ -18,12 +18,13 @@ fn a_standalone_frontend_stores_nothing_and_reloads_its_regions() -> Result<()> 
     write_to_node(&region, &samples)?;
     let frontend = start_standalone_frontend(
         dir.path(),
-        &[region_entry("eu", "127.0.0.1:1", "")],
+        &[region_config_entry("eu", "127.0.0.1:1", "")],
         &["--web.enable-lifecycle"],
     )?;
-    ensure!(frontend.get("/api/v1/query?query=mem")?.0 == 503);
+    ensure!(frontend.http_get("/api/v1/query?query=mem")?.0 == 503);
 
-    for (regions, status) in [(vec![region_entry("eu", &region.address, "")], 200), (Vec::new(), 500)] {
+    for (regions, status) in [(vec![region_config_entry("eu", &region.address, "")], 200), (Vec::new(), 500)]
+    {
         write_frontend_config(dir.path(), &regions)?;
         ensure!(request_json(&frontend, "", "POST", "/-/reload", &Value::Null)?.0 == status);
         ensure!(frontend.query_value("count(mem)", None)? == Some(20.0));
@@ -42,7 +43,7 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
         let mut node =
             Node::start(&dir.path().join(name), &["--config.file=/dev/null", "--tenancy.enabled"])?;
         let alerts = json!([{"labels": {"alertname": "Down"}}]);
-        node.eventually(TIMEOUT, "the node accepts alerts", |node| {
+        node.poll_until_some(TIMEOUT, "the node accepts alerts", |node| {
             Ok((request_json(node, "a", "POST", "/api/v2/alerts", &alerts)?.0 == 200).then_some(()))
         })?;
         Ok(node)
@@ -50,12 +51,12 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
 
     let eu = start("eu")?;
     let us = start("us")?;
-    let regions = [region_entry("eu", &eu.address, ""), region_entry("us", &us.address, "")];
+    let regions = [region_config_entry("eu", &eu.address, ""), region_config_entry("us", &us.address, "")];
     let plain = start_standalone_frontend(dir.path(), &regions, &[])?;
     let inner = start_standalone_frontend(dir.path(), &regions, &["--tenancy.enabled"])?;
     let outer = start_standalone_frontend(
         dir.path(),
-        &[region_entry("west", &inner.address, "kind: federation")],
+        &[region_config_entry("west", &inner.address, "kind: federation")],
         &["--tenancy.enabled"],
     )?;
 
@@ -77,7 +78,7 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
 
     for node in [&inner, &outer] {
         let post = |silence: &Value| request_json(node, "a", "POST", "/api/v2/silences", silence);
-        let unmuted = || -> Result<Value> {
+        let unsilenced_regions = || -> Result<Value> {
             Ok(list(node, "a", "alerts?silenced=false")?
                 .iter()
                 .map(|alert| alert["labels"]["__region__"].clone())
@@ -86,15 +87,15 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
 
         ensure!(post(&silence_matching(&[("alertname", "Down"), ("__region__", "nowhere")]))?.0 == 404);
         post(&silence_matching(&[("alertname", "Down"), ("__region__", "eu")]))?;
-        ensure!(unmuted()? == json!(["us"]));
+        ensure!(unsilenced_regions()? == json!(["us"]));
 
         let mut silence = list(node, "a", "silences?expired=false")?.remove(0);
         silence["comment"] = "edited".into();
-        ensure!(post(&silence)?.1["silenceID"] == silence["id"] && unmuted()? == json!(["us"]));
+        ensure!(post(&silence)?.1["silenceID"] == silence["id"] && unsilenced_regions()? == json!(["us"]));
         silence["matchers"].as_array_mut().context("matchers")?.pop();
         let (_, widened) = post(&silence)?;
         ensure!(
-            unmuted()? == json!([]) && list(node, "a", "silences?expired=false")?.len() == 1,
+            unsilenced_regions()? == json!([]) && list(node, "a", "silences?expired=false")?.len() == 1,
             "{widened}"
         );
 
@@ -102,7 +103,7 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
         ensure!(request_json(node, "b", "DELETE", &path, &Value::Null)?.0 == 404);
         ensure!(
             request_json(node, "a", "DELETE", &path, &Value::Null)?.0 == 200
-                && unmuted()? == json!(["eu", "us"])
+                && unsilenced_regions()? == json!(["eu", "us"])
         );
     }
 
@@ -119,13 +120,13 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     let eu = start_single_node(dir.path(), "eu")?;
     let mut us = start_single_node(dir.path(), "us")?;
     for node in [&eu, &us] {
-        ensure!(node.get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
+        ensure!(node.http_get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
     }
 
     let frontend = |us_address: &str| {
         start_standalone_frontend(
             dir.path(),
-            &[region_entry("eu", &eu.address, ""), region_entry("us", us_address, "")],
+            &[region_config_entry("eu", &eu.address, ""), region_config_entry("us", us_address, "")],
             &[],
         )
     };
@@ -138,43 +139,43 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
         Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("an ID")?))
     };
 
-    let connected = frontend(&us.address)?;
-    let extended = create(&connected)?;
-    let expired = create(&connected)?;
-    connected.kill()?;
+    let connected_frontend = frontend(&us.address)?;
+    let extended_path = create(&connected_frontend)?;
+    let expired_path = create(&connected_frontend)?;
+    connected_frontend.kill()?;
 
-    let cut_off = frontend(&tests::node::free_address()?)?;
-    let created = create(&cut_off)?;
-    let mut silence = get(&cut_off, &extended)?;
+    let partitioned_frontend = frontend(&tests::node::free_loopback_address()?)?;
+    let created_path = create(&partitioned_frontend)?;
+    let mut silence = get(&partitioned_frontend, &extended_path)?;
     silence["endsAt"] = "2101-01-01T00:00:00.000Z".into();
-    let (_, report) = request_json(&cut_off, "", "POST", "/api/v2/silences", &silence)?;
+    let (_, report) = request_json(&partitioned_frontend, "", "POST", "/api/v2/silences", &silence)?;
     ensure!(report["silenceID"] == silence["id"] && report["missingRegions"] == json!(["us"]), "{report}");
-    ensure!(request_json(&cut_off, "", "DELETE", &expired, &Value::Null)?.0 == 200);
-    cut_off.kill()?;
+    ensure!(request_json(&partitioned_frontend, "", "DELETE", &expired_path, &Value::Null)?.0 == 200);
+    partitioned_frontend.kill()?;
 
-    // The administrators of eu could have written these silences, so the frontend uses its
-    // credentials for us only if eu is trusted.
+    // The administrators of region `eu` could have written these silences, so the frontend uses its
+    // credentials to copy them to region `us` only if `eu` has `trust_silences`.
     let with_credentials = |us: &Node, trust: &str| {
         let regions = [
-            region_entry("eu", &eu.address, trust),
-            region_entry("us", &us.address, "authorization: {credentials: x}"),
+            region_config_entry("eu", &eu.address, trust),
+            region_config_entry("us", &us.address, "authorization: {credentials: x}"),
         ];
         start_standalone_frontend(dir.path(), &regions, &[])
     };
-    let mut distrusting = with_credentials(&us, "")?;
-    distrusting.wait_for_log("it lacks 2 silences")?;
-    ensure!(get(&us, &expired)?["status"]["state"] == "expired");
-    ensure!(us.get(&created)?.0 == 404 && get(&us, &extended)?["endsAt"] != silence["endsAt"]);
-    distrusting.kill()?;
+    let mut untrusting_frontend = with_credentials(&us, "")?;
+    untrusting_frontend.wait_for_log("it lacks 2 silences")?;
+    ensure!(get(&us, &expired_path)?["status"]["state"] == "expired");
+    ensure!(us.http_get(&created_path)?.0 == 404 && get(&us, &extended_path)?["endsAt"] != silence["endsAt"]);
+    untrusting_frontend.kill()?;
 
-    let connected = with_credentials(&us, "trust_silences: true")?;
-    us.eventually(TIMEOUT, "us has all three changes", |us| {
-        let has_all = get(us, &created)?["status"]["state"] == "active"
-            && get(us, &extended)?["endsAt"] == silence["endsAt"]
-            && get(us, &expired)?["status"]["state"] == "expired";
+    let trusting_frontend = with_credentials(&us, "trust_silences: true")?;
+    us.poll_until_some(TIMEOUT, "us has all three changes", |us| {
+        let has_all = get(us, &created_path)?["status"]["state"] == "active"
+            && get(us, &extended_path)?["endsAt"] == silence["endsAt"]
+            && get(us, &expired_path)?["status"]["state"] == "expired";
         Ok(has_all.then_some(()))
     })?;
-    let listed = get(&connected, &extended)?;
+    let listed = get(&trusting_frontend, &extended_path)?;
     ensure!(
         listed["regions"] == json!(["eu", "us"]) && listed["matchers"] == silence["matchers"],
         "{listed}"
@@ -186,8 +187,9 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
 fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let za = start_single_node(dir.path(), "za")?;
-    let address = tests::node::free_address()?;
-    let regions = [region_entry("eu", &address, ""), region_entry("za", &za.address, "")].join(", ");
+    let address = tests::node::free_loopback_address()?;
+    let regions =
+        [region_config_entry("eu", &address, ""), region_config_entry("za", &za.address, "")].join(", ");
     std::fs::write(
         dir.path().join("global.yml"),
         "groups: [{name: g, rules: [{alert: E, expr: absent_metric}]}]",
@@ -196,12 +198,12 @@ fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() ->
     std::fs::write(dir.path().join("eu.yml"), config)?;
 
     let mut eu = Node::start(&dir.path().join("eu"), &["--config.file=eu.yml", "--region=eu"])?;
-    let regions = [region_entry("eu", &eu.address, ""), region_entry("za", &za.address, "")];
+    let regions = [region_config_entry("eu", &eu.address, ""), region_config_entry("za", &za.address, "")];
     let frontend = start_standalone_frontend(dir.path(), &regions, &[])?;
 
-    ensure!(za.get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
-    eu.eventually(TIMEOUT, "eu lists its global alerts", |eu| {
-        Ok(eu.get("/api/v1/region/silences")?.1.contains(r#"["E"]"#).then_some(()))
+    ensure!(za.http_get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
+    eu.poll_until_some(TIMEOUT, "eu lists its global alerts", |eu| {
+        Ok(eu.http_get("/api/v1/region/silences")?.1.contains(r#"["E"]"#).then_some(()))
     })?;
     let create = |node: &Node, silence: &Value| -> Result<Value> {
         let (_, report) = request_json(node, "", "POST", "/api/v2/silences", silence)?;
@@ -209,7 +211,7 @@ fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() ->
         Ok(request_json(&frontend, "", "GET", &format!("/api/v2/silence/{id}"), &Value::Null)?.1)
     };
 
-    for (node, matcher, added) in [
+    for (node, matcher, added_matchers) in [
         (&eu, ("alertname", "E"), &["__local_region__=eu"][..]),
         (&eu, ("job", "db"), &["__region__=eu|"]),
         (&eu, ("alertname", "Local"), &["__region__=eu"]),
@@ -220,7 +222,7 @@ fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() ->
         let format_matcher = |entry: &Value| format!("{}={}", entry["name"], entry["value"]).replace('"', "");
         let shown: Vec<_> =
             silence["matchers"].as_array().context("matchers")?[1..].iter().map(format_matcher).collect();
-        ensure!(shown == added, "{silence}");
+        ensure!(shown == added_matchers, "{silence}");
 
         silence["comment"] = "edited".into();
         let edited = create(&frontend, &silence)?;

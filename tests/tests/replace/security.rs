@@ -7,50 +7,51 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 use tests::cluster::{
-    CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders, spawn,
+    CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders, spawn_cluster_node,
 };
 use tests::node::Node;
 use tests::oracle::Writer;
 use tests::remote_write::{self, Series, Version, encode_v1};
 
-use super::{Site, create_sites, wait_for_blocking_reason, write_rounds};
+use super::{NodeSite, create_node_sites, wait_for_blocking_reason, write_sample_rounds};
 
 #[test]
-fn the_secret_is_rotated_without_downtime() -> Result<()> {
+fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_sites(dir.path(), &["a", "b", "c"])?;
-    let old = "the old secret of the cluster\n";
-    let new = "the new secret of the cluster, a longer one\n";
-    let secret_file = |site: &Site| dir.path().join(format!("secret-{}", site.name));
+    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
+    let old_secret = "the old secret of the cluster\n";
+    let new_secret = "the new secret of the cluster, a longer one\n";
+    let secret_file = |site: &NodeSite| dir.path().join(format!("secret-{}", site.name));
 
     let mut nodes = Vec::new();
     for site in &sites {
-        std::fs::write(secret_file(site), old)?;
-        nodes.push(site.spawn(&[&format!("--cluster.secret-file={}", secret_file(site).display())])?);
+        std::fs::write(secret_file(site), old_secret)?;
+        nodes.push(site.spawn_node(&[&format!("--cluster.secret-file={}", secret_file(site).display())])?);
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     let mut writer = Writer::new(1, 60);
-    write_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
 
-    for text in [format!("{old}\n{new}"), new.to_owned()] {
+    for text in [format!("{old_secret}\n{new_secret}"), new_secret.to_owned()] {
         for (site, node) in sites.iter().zip(&mut nodes) {
             std::fs::write(secret_file(site), &text)?;
             node.wait_for_log("reloaded the cluster secret file")?;
-            write_rounds(&mut writer, &node.address, 5)?;
+            write_sample_rounds(&mut writer, &node.address, 5)?;
         }
     }
 
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
     for node in &nodes {
         writer.check_stored_samples(node)?;
     }
 
     // A node that has only the old secret can no longer connect.
     nodes.remove(2).kill()?;
-    std::fs::write(secret_file(&sites[2]), old)?;
-    let mut c = sites[2].spawn(&[&format!("--cluster.secret-file={}", secret_file(&sites[2]).display())])?;
+    std::fs::write(secret_file(&sites[2]), old_secret)?;
+    let mut c =
+        sites[2].spawn_node(&[&format!("--cluster.secret-file={}", secret_file(&sites[2]).display())])?;
     wait_for_blocking_reason(&mut c, "waiting for a response from a, b")?;
-    std::fs::write(secret_file(&sites[2]), new)?;
+    std::fs::write(secret_file(&sites[2]), new_secret)?;
     c.wait_until_ready()
 }
 
@@ -70,7 +71,7 @@ impl CertificateAuthority {
 
     /// Writes a certificate for the node `name` that expires in `days` and a half days. Returns the
     /// flags that make a node use it.
-    fn certify(&self, dir: &Path, name: &str, days: i64) -> Result<Vec<String>> {
+    fn write_node_certificate(&self, dir: &Path, name: &str, days: i64) -> Result<Vec<String>> {
         let now = SystemClock::new().now_ms() / 1000;
         let mut params = CertificateParams::new(vec!["eu".to_owned()])?;
         let not_after = (now + days * DAY + DAY / 2).unsigned_abs();
@@ -94,22 +95,22 @@ impl CertificateAuthority {
 #[test]
 fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_sites(dir.path(), &["a", "b", "c"])?;
+    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
     let authority = CertificateAuthority::new()?;
     let mut nodes = Vec::new();
     for (site, days) in sites.iter().zip([1000, 12, 1000]) {
-        let flags = authority.certify(dir.path(), site.name, days)?;
-        nodes.push(site.spawn(&flags.iter().map(String::as_str).collect::<Vec<_>>())?);
+        let flags = authority.write_node_certificate(dir.path(), site.name, days)?;
+        nodes.push(site.spawn_node(&flags.iter().map(String::as_str).collect::<Vec<_>>())?);
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
 
     let warning = "the peer certificate of this node expires on";
-    if !nodes[1].log().iter().any(|line| line.contains(warning)) {
+    if !nodes[1].read_log().iter().any(|line| line.contains(warning)) {
         nodes[1].wait_for_log(warning)?;
     }
 
     let metric = "isobar_peer_certificate_not_after_timestamp_seconds ";
-    let (_, metrics) = nodes[1].get("/metrics")?;
+    let (_, metrics) = nodes[1].http_get("/metrics")?;
     let not_after =
         metrics.lines().find_map(|line| line.strip_prefix(metric)).context("the expiry metric")?;
     let seconds_left = not_after.parse::<f64>()? - SystemClock::new().now_ms() as f64 / 1e3;
@@ -118,20 +119,20 @@ fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
         "{seconds_left} s are left according to the metric"
     );
 
-    // The status of any other node reports the expiry too.
+    // The cluster status on another node also reports the expiring certificate.
     let status_warning = "the peer certificate of node b expires on";
     let status_contains =
         |node: &Node, text: &str| Ok(run_cluster_command(node, &["status"])?.contains(text).then_some(()));
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the status names the expiring certificate", |node| {
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the status names the expiring certificate", |node| {
         status_contains(node, status_warning)
     })?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the status shows the days left", |node| {
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the status shows the days left", |node| {
         status_contains(node, "in 12 days: replace the certificate files")
     })?;
 
-    authority.certify(dir.path(), "b", 1000)?;
+    authority.write_node_certificate(dir.path(), "b", 1000)?;
     nodes[1].wait_for_log("reloaded the peer certificate files")?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the status shows the renewed certificate", |node| {
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the status shows the renewed certificate", |node| {
         status_contains(node, "it is the first to expire")
     })?;
     ensure!(
@@ -141,81 +142,82 @@ fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
     Ok(())
 }
 
-/// Existing connections stay open, and new ones are rejected.
+/// After a peer certificate expires, existing connections stay open and new ones are rejected.
 #[test]
-fn an_expired_certificate_stops_no_shard() -> Result<()> {
+fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_sites(dir.path(), &["a", "b", "c"])?;
+    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
     let authority = CertificateAuthority::new()?;
     let mut nodes = Vec::new();
     for site in &sites {
-        let flags = authority.certify(dir.path(), site.name, 1000)?;
-        nodes.push(site.spawn(&flags.iter().map(String::as_str).collect::<Vec<_>>())?);
+        let flags = authority.write_node_certificate(dir.path(), site.name, 1000)?;
+        nodes.push(site.spawn_node(&flags.iter().map(String::as_str).collect::<Vec<_>>())?);
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
 
-    let b = fetch_status(&nodes[1])?["node"].as_str().context("a node id")?.to_owned();
+    let b_id = fetch_status(&nodes[1])?["node"].as_str().context("a node id")?.to_owned();
     let b_leads_a_shard = |node: &Node| {
-        Ok(shard_leaders(node)?.is_some_and(|leader_ids| leader_ids.contains(&b)).then_some(()))
+        Ok(shard_leaders(node)?.is_some_and(|leader_ids| leader_ids.contains(&b_id)).then_some(()))
     };
-    nodes[0].eventually(CLUSTER_TIMEOUT, "b leads a shard", b_leads_a_shard)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "b leads a shard", b_leads_a_shard)?;
 
-    authority.certify(dir.path(), "b", -1)?;
+    authority.write_node_certificate(dir.path(), "b", -1)?;
     nodes[1].wait_for_log("reloaded the peer certificate files")?;
-    // Connections for requests may have been open since startup. Those for large entries are not,
-    // so this write needs a new connection.
+    // Peer connections for requests may have been open since startup. Those for large log entries
+    // are not open yet, so this large write needs a new connection.
     let now = SystemClock::new().now_ms();
     let series = |n| {
         Series::from_labels(&[("__name__", "large"), ("instance", &format!("{n:0>100}"))])
             .with_float(now, 1.0)
     };
     let body = encode_v1(&(0..6000).map(series).collect::<Vec<_>>());
-    let response = remote_write::send(
+    let response = remote_write::send_write_request(
         &mut nodes[0].client().with_read_timeout(CLUSTER_TIMEOUT),
         Version::V1,
         None,
         &body,
     )?;
     ensure!(matches!(response.status, 204 | 503), "{} {}", response.status, response.text);
-    nodes[0].eventually(CLUSTER_TIMEOUT, "other nodes lead all shards", |node| {
-        Ok(shard_leaders(node)?.is_some_and(|leader_ids| !leader_ids.contains(&b)).then_some(()))
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "other nodes lead all shards", |node| {
+        Ok(shard_leaders(node)?.is_some_and(|leader_ids| !leader_ids.contains(&b_id)).then_some(()))
     })?;
 
     let mut writer = Writer::new(1, 60);
     for node in [&nodes[0], &nodes[2]] {
-        write_rounds(&mut writer, &node.address, 5)?;
+        write_sample_rounds(&mut writer, &node.address, 5)?;
         writer.check_stored_samples(node)?;
     }
-    nodes[0].eventually(CLUSTER_TIMEOUT, "the status reports the broken connections", |node| {
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the status reports the broken connections", |node| {
         Ok(run_cluster_command(node, &["status"])?.contains(" cannot reach each other").then_some(()))
     })?;
 
-    authority.certify(dir.path(), "b", 1000)?;
-    nodes[0].eventually(CLUSTER_TIMEOUT, "b leads a shard again", b_leads_a_shard)?;
-    write_rounds(&mut writer, &nodes[1].address, 5)?;
+    authority.write_node_certificate(dir.path(), "b", 1000)?;
+    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "b leads a shard again", b_leads_a_shard)?;
+    write_sample_rounds(&mut writer, &nodes[1].address, 5)?;
     writer.check_stored_samples(&nodes[1])?;
     Ok(())
 }
 
 #[test]
-fn nodes_need_a_secret_when_clients_need_passwords() -> Result<()> {
+fn joining_requires_the_cluster_secret_when_basic_auth_is_enabled() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let web = dir.path().join("web.yml");
     std::fs::write(&web, format!("basic_auth_users: {{alice: {}}}\n", bcrypt::hash("first", 4)?))?;
     let config = "--config.file=/dev/null".to_owned();
     let flags_with_password =
         [config.clone(), "--node.name=a".to_owned(), format!("--web.config.file={}", web.display())];
-    let (mut a, peers) = spawn(&dir.path().join("a"), &flags_with_password)?;
+    let (mut a, peers) = spawn_cluster_node(&dir.path().join("a"), &flags_with_password)?;
     a.wait_until_ready()?;
 
     let flags_without_secret = [config, "--node.name=b".to_owned(), format!("--cluster.join={peers}")];
-    let (mut b, _) = spawn(&dir.path().join("b"), &flags_without_secret)?;
+    let (mut b, _) = spawn_cluster_node(&dir.path().join("b"), &flags_without_secret)?;
     b.wait_for_http()?;
     wait_for_blocking_reason(&mut b, "does not know the cluster's secret")?;
     b.kill()?;
 
     let secret = format!("--cluster.secret-file={}", dir.path().join("a/cluster.secret").display());
-    let (mut b, _) = spawn(&dir.path().join("b"), &[&flags_without_secret[..], &[secret]].concat())?;
+    let (mut b, _) =
+        spawn_cluster_node(&dir.path().join("b"), &[&flags_without_secret[..], &[secret]].concat())?;
     b.wait_until_ready()?;
     ensure!(
         fetch_status(&b)?["members"].as_array().is_some_and(|members| members.len() == 2),

@@ -13,7 +13,7 @@ use crate::yaml_reader::MappingReader;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Smarthost {
     host: String,
-    /// A port number or a service name.
+    /// The port of the mail relay, as a number or a service name such as `smtp`.
     pub port: String,
 }
 
@@ -35,8 +35,8 @@ impl Smarthost {
         Ok(Self { host: host.to_owned(), port: port.to_owned() })
     }
 
-    fn read(fields: &mut MappingReader<'_>, key: &str) -> Option<Self> {
-        let text = fields.read_non_empty(key)?;
+    fn read_from_yaml(fields: &mut MappingReader<'_>, key: &str) -> Option<Self> {
+        let text = fields.read_non_empty_string(key)?;
         let parsed =
             Self::parse(&text).map_err(|error| fields.report_error(key, format!("address {text}: {error}")));
         parsed.ok().inspect(|smarthost| {
@@ -49,7 +49,7 @@ impl Smarthost {
         })
     }
 
-    /// Returns the host, or `localhost` if the address has none.
+    /// Returns the mail relay's host, or `localhost` if the address has none.
     pub fn host(&self) -> &str {
         if self.host.is_empty() { "localhost" } else { &self.host }
     }
@@ -72,7 +72,7 @@ impl fmt::Display for Smarthost {
     }
 }
 
-/// The `smtp_*` keys of `global`.
+/// The SMTP defaults for email receivers: the `smtp_*` keys of the `global` section.
 pub(super) struct SmtpDefaults {
     from: String,
     hello: String,
@@ -87,30 +87,30 @@ pub(super) struct SmtpDefaults {
 }
 
 impl SmtpDefaults {
-    pub(super) fn read(fields: &mut MappingReader<'_>) -> Self {
+    pub(super) fn read_from_yaml(fields: &mut MappingReader<'_>) -> Self {
         Self {
             from: fields.read_template("smtp_from").unwrap_or_default(),
-            hello: fields.read_non_empty("smtp_hello").unwrap_or_else(|| "localhost".into()),
-            smarthost: Smarthost::read(fields, "smtp_smarthost"),
+            hello: fields.read_non_empty_string("smtp_hello").unwrap_or_else(|| "localhost".into()),
+            smarthost: Smarthost::read_from_yaml(fields, "smtp_smarthost"),
             username: fields.read_string("smtp_auth_username").unwrap_or_default(),
             password: fields.read_secret_source("smtp_auth_password", "smtp_auth_password_file"),
             secret: fields.read_secret_source("smtp_auth_secret", "smtp_auth_secret_file"),
             identity: fields.read_string("smtp_auth_identity").unwrap_or_default(),
-            require_tls: fields.read_bool_or("smtp_require_tls", true),
+            require_tls: fields.read_bool_or_default("smtp_require_tls", true),
             implicit_tls: fields.read_bool("smtp_force_implicit_tls"),
             tls: read_tls_config(fields, "smtp_tls_config").unwrap_or_else(|| Ok(TlsConfig::default())),
         }
     }
 }
 
-pub(super) fn read_email(
+pub(super) fn read_email_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
     let smtp = &global.smtp;
     let keys = [("to", ""), ("from", ""), ("html", r#"{{ template "email.default.html" . }}"#), ("text", "")];
-    let mut texts = TemplateFields::read(fields, &keys);
+    let mut texts = TemplateFields::read_with_defaults(fields, &keys);
     if texts.get("to").is_empty() {
         fields.report_error("to", "missing to address in email config");
     }
@@ -132,8 +132,8 @@ pub(super) fn read_email(
         }
     }
 
-    let threading = read_threading(fields, &headers);
-    let smarthost = Smarthost::read(fields, "smarthost").or(smtp.smarthost.clone());
+    let threading = read_email_threading(fields, &headers);
+    let smarthost = Smarthost::read_from_yaml(fields, "smarthost").or(smtp.smarthost.clone());
     if smarthost.is_none() {
         fields.report_error("smarthost", "no global SMTP smarthost set");
     }
@@ -142,11 +142,11 @@ pub(super) fn read_email(
         texts,
         headers,
         threading,
-        hello: fields.read_non_empty("hello").unwrap_or_else(|| smtp.hello.clone()),
-        username: fields.read_non_empty("auth_username").unwrap_or_else(|| smtp.username.clone()),
+        hello: fields.read_non_empty_string("hello").unwrap_or_else(|| smtp.hello.clone()),
+        username: fields.read_non_empty_string("auth_username").unwrap_or_else(|| smtp.username.clone()),
         password: read_credential(fields, "auth_password").or(smtp.password.clone()),
         secret: read_credential(fields, "auth_secret").or(smtp.secret.clone()),
-        identity: fields.read_non_empty("auth_identity").unwrap_or_else(|| smtp.identity.clone()),
+        identity: fields.read_non_empty_string("auth_identity").unwrap_or_else(|| smtp.identity.clone()),
         require_tls: fields.read_bool("require_tls").unwrap_or(smtp.require_tls),
         implicit_tls: fields.read_bool("force_implicit_tls").or(smtp.implicit_tls),
         tls: read_tls_config(fields, "tls_config").unwrap_or_else(|| smtp.tls.clone()),
@@ -171,13 +171,13 @@ fn read_tls_config(fields: &mut MappingReader<'_>, key: &str) -> Option<Result<T
     let mut tls = fields.read_section(key, "config.plain")?;
     let mut unsupported = None;
     let [ca, cert, key] = ["ca", "cert", "key"].map(|key| {
-        let inline = tls.read_non_empty(key);
+        let inline = tls.read_non_empty_string(key);
         let file = tls.read_path(&format!("{key}_file"));
         if inline.is_some() && file.is_some() {
             tls.report_error(key, format!("at most one of {key}, {key}_file & {key}_ref must be configured"));
         }
         let reference = format!("{key}_ref");
-        if tls.read_non_empty(&reference).is_some() {
+        if tls.read_non_empty_string(&reference).is_some() {
             tls.report_warning(
                 &reference,
                 unsupported.insert(format!("{reference}: secret managers are not supported")),
@@ -202,7 +202,7 @@ fn read_tls_config(fields: &mut MappingReader<'_>, key: &str) -> Option<Result<T
             Pem::File(path) => Source::File(path),
         }),
         server_name: tls.read_string("server_name").unwrap_or_default(),
-        insecure_skip_verify: tls.read_bool_or("insecure_skip_verify", false),
+        insecure_skip_verify: tls.read_bool_or_default("insecure_skip_verify", false),
         min_version: read_tls_version(&mut tls, "min_version"),
         max_version: read_tls_version(&mut tls, "max_version"),
     };
@@ -211,7 +211,7 @@ fn read_tls_config(fields: &mut MappingReader<'_>, key: &str) -> Option<Result<T
 }
 
 fn read_tls_version(tls: &mut MappingReader<'_>, key: &str) -> Option<TlsVersion> {
-    match tls.read_non_empty(key)?.as_str() {
+    match tls.read_non_empty_string(key)?.as_str() {
         "TLS10" => Some(TlsVersion::Tls10),
         "TLS11" => Some(TlsVersion::Tls11),
         "TLS12" => Some(TlsVersion::Tls12),
@@ -233,7 +233,10 @@ fn canonical_header_name(name: &str) -> String {
     name.split('-').map(word).collect::<Vec<_>>().join("-")
 }
 
-fn read_threading(fields: &mut MappingReader<'_>, headers: &BTreeMap<String, String>) -> EmailThreading {
+fn read_email_threading(
+    fields: &mut MappingReader<'_>,
+    headers: &BTreeMap<String, String>,
+) -> EmailThreading {
     let Some(mut inner) = fields.read_section("threading", "config.ThreadingConfig") else {
         return EmailThreading::Off;
     };

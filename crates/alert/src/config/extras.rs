@@ -34,8 +34,8 @@ impl Extras {
 }
 
 impl Config {
-    /// Adds `extras`. Fails if they name an undefined receiver, or make a receiver its own
-    /// fallback.
+    /// Adds Isobar's additional receiver settings to the configuration. Fails if they name an
+    /// undefined receiver, or make a receiver its own fallback.
     pub fn with_extras(self, extras: Extras) -> Result<Self, String> {
         let referenced =
             extras.fallback.iter().flat_map(|(name, others)| std::iter::once(name).chain(others));

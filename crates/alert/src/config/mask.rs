@@ -5,11 +5,13 @@ use golang::yaml::{Kind, Node};
 
 use super::services::SLACK_APP_URL;
 
-/// Alertmanager's mask, which its loader accepts in place of a secret URL.
+/// The placeholder with which Alertmanager masks secrets. Its configuration loader accepts it in
+/// place of a secret URL.
 pub(crate) const MASK: &str = "<secret>";
-/// The mask of a `url`: amtool before 0.26 requires a valid URL there.
+/// The placeholder for a secret `url` value: amtool before 0.26 requires a valid URL there.
 const MASKED_URL: &str = "http://secret.invalid/";
-/// Sections whose keys are label names, and which hold no secrets.
+/// The configuration sections whose keys are label names. They hold no secrets, so nothing in them
+/// is masked.
 const ROUTING_SECTIONS: [&str; 4] = ["route", "inhibit_rules", "time_intervals", "mute_time_intervals"];
 
 /// Returns whether all values below `key` are secret. A webhook's URL is secret, because it allows
@@ -31,24 +33,25 @@ fn is_secret_key(key: &str, parents: &[&str]) -> bool {
 /// Formats `root` as YAML, with secrets masked.
 pub(super) fn to_masked_yaml(root: &Node) -> String {
     let mut writer = MaskedYamlWriter::default();
-    writer.write_node(root, 0, false);
+    writer.write_yaml_node(root, 0, false);
     writer.out
 }
 
 #[derive(Default)]
 struct MaskedYamlWriter<'n> {
     out: String,
-    /// The keys that lead to the current node.
+    /// The mapping keys that lead from the root to the YAML node being written.
     path: Vec<&'n str>,
 }
 
 impl<'n> MaskedYamlWriter<'n> {
-    /// Writes a node after a key's colon, after a dash and its space, or at the start.
-    fn write_node(&mut self, node: &'n Node, indent: usize, is_secret: bool) {
+    /// Writes a YAML node. The output so far is empty, or ends with a key's colon or with a list
+    /// item's dash and space.
+    fn write_yaml_node(&mut self, node: &'n Node, indent: usize, is_secret: bool) {
         match &node.kind {
             Kind::Map(pairs) if !pairs.is_empty() => {
                 for (key, value) in pairs {
-                    let name = key.text().unwrap_or_default();
+                    let name = key.scalar_text().unwrap_or_default();
                     let is_secret =
                         is_secret || !self.is_in_routing_section() && is_secret_key(name, &self.path);
                     self.start_line(indent);
@@ -56,7 +59,7 @@ impl<'n> MaskedYamlWriter<'n> {
                     self.out.push(':');
                     self.path.push(name);
                     let is_list = matches!(value.kind, Kind::List(_));
-                    self.write_node(value, if is_list { indent } else { indent + 2 }, is_secret);
+                    self.write_yaml_node(value, if is_list { indent } else { indent + 2 }, is_secret);
                     self.path.pop();
                 }
             }
@@ -65,9 +68,10 @@ impl<'n> MaskedYamlWriter<'n> {
                     self.start_line(indent);
                     self.out.push_str("- ");
                     match item.kind {
-                        // amtool crashes on a null route.
+                        // Write a null route as an empty mapping, because amtool crashes on a null
+                        // route.
                         Kind::Null if self.path.last() == Some(&"routes") => self.out.push_str("{}\n"),
-                        _ => self.write_node(item, indent + 2, is_secret),
+                        _ => self.write_yaml_node(item, indent + 2, is_secret),
                     }
                 }
             }
@@ -80,18 +84,21 @@ impl<'n> MaskedYamlWriter<'n> {
     }
 
     fn format_scalar(&self, node: &Node, is_secret: bool) -> String {
-        // The URL of Slack's API is public, and `update_message` is valid only with it.
-        let is_masked = is_secret && !matches!(node.text(), None | Some("" | SLACK_APP_URL));
+        // The URL of Slack's API is not masked: it is public, and `update_message` is valid only
+        // with it.
+        let is_masked = is_secret && !matches!(node.scalar_text(), None | Some("" | SLACK_APP_URL));
         match &node.kind {
             _ if is_masked => if self.path.last() == Some(&"url") { MASKED_URL } else { MASK }.into(),
             Kind::Bool(_, text) | Kind::Number(text) => text.clone(),
-            // Isobar accepts a quoted `chat_id`; amtool does not.
+            // Write a numeric `chat_id` without quotes: Isobar accepts a quoted one, but amtool
+            // does not.
             Kind::Text(text) if self.path.last() == Some(&"chat_id") && text.parse::<i64>().is_ok() => {
                 text.clone()
             }
-            // Go's escapes are valid in YAML, and cover the characters that YAML forbids.
+            // Strings are quoted as in Go: its escapes are valid in YAML, and cover the characters
+            // that YAML forbids.
             Kind::Text(text) if self.is_in_routing_section() => golang::quote(text),
-            Kind::Text(text) => golang::quote(&model::text::without_passwords(text)),
+            Kind::Text(text) => golang::quote(&model::text::mask_url_passwords(text)),
             Kind::Null => "null".into(),
             Kind::Map(_) => "{}".into(),
             Kind::List(_) => "[]".into(),
@@ -115,7 +122,7 @@ impl<'n> MaskedYamlWriter<'n> {
 }
 
 fn format_key(key: &Node) -> String {
-    let name = key.text().unwrap_or_default();
+    let name = key.scalar_text().unwrap_or_default();
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')
         && !name.eq_ignore_ascii_case("null");

@@ -55,9 +55,11 @@ pub struct Config {
     pub warnings: Vec<String>,
     /// The configuration as YAML, with secrets masked.
     pub masked_yaml: String,
-    /// The settings added by Isobar's own configuration.
+    /// The receiver settings that Isobar's own configuration adds to alertmanager.yml, such as
+    /// fallback receivers.
     pub extras: Extras,
-    /// The tenants below this configuration.
+    /// The multi-tenancy settings: the per-tenant limits, and the tenants' own Alertmanager
+    /// configurations.
     pub(crate) tenants: crate::Tenants,
 }
 
@@ -65,7 +67,7 @@ pub struct Config {
 /// `equal` labels.
 #[derive(Clone, Debug, PartialEq)]
 pub struct InhibitRule {
-    /// The name of the rule, or empty.
+    /// The name of the inhibition rule; empty if it has none.
     pub name: String,
     /// The matchers for the inhibiting alerts.
     pub source: Vec<Matcher>,
@@ -79,7 +81,7 @@ pub struct InhibitRule {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("; "))]
 pub struct ConfigError(
-    /// All errors, with line and column.
+    /// The messages of all configuration errors, each with its line and column.
     pub Vec<String>,
 );
 
@@ -89,7 +91,7 @@ impl Config {
     pub fn without_receivers() -> Self {
         Self {
             resolve_timeout: 300_000,
-            route: Route::inheriting_from(None, Vec::new()),
+            route: Route::with_inherited_settings(None, Vec::new()),
             inhibit_rules: Vec::new(),
             receivers: BTreeMap::new(),
             receiver_names: Vec::new(),
@@ -124,50 +126,51 @@ impl Config {
     }
 
     /// Loads the configuration from the file at `path`.
-    pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        Self::load_with_fragments(Some(path), &[], Self::read_text)
+    pub fn load_file(path: &Path) -> Result<Self, ConfigError> {
+        Self::load_with_fragments(Some(path), &[], Self::read_config_text)
     }
 
     /// Reads a file in UTF-8 or UTF-16, as go-yaml does.
-    pub fn read_text(path: &Path) -> Result<String, String> {
+    pub fn read_config_text(path: &Path) -> Result<String, String> {
         let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
         model::text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
     }
 
-    /// Loads the file at `path`, if any, and merges the YAML fragments `parts` into it. Each
-    /// fragment may add receivers, time intervals, inhibition rules and one route, which precedes
-    /// the routes of the file.
+    /// Loads the file at `path`, if any, and merges the YAML `fragments` into it. Each fragment may
+    /// add receivers, time intervals, inhibition rules and one route, which precedes the routes of
+    /// the file.
     pub fn load_with_fragments(
         path: Option<&Path>,
-        parts: &[String],
+        fragments: &[String],
         read: impl FnOnce(&Path) -> Result<String, String>,
     ) -> Result<Self, ConfigError> {
         let dir = path.and_then(Path::parent).unwrap_or(Path::new(""));
         let text = match path {
-            // Errors of the file alone are reported with its name.
+            // Parse the file before merging the fragments, so that its own errors are reported with
+            // its path.
             Some(path) => {
                 let with_path = |errors: Vec<String>| {
                     ConfigError(errors.iter().map(|e| format!("{}: {e}", path.display())).collect())
                 };
                 let text = read(path).map_err(|error| with_path(vec![error]))?;
                 let file_config = Self::parse(&text, dir).map_err(|error| with_path(error.0))?;
-                if parts.is_empty() {
+                if fragments.is_empty() {
                     return Ok(file_config);
                 }
                 text
             }
-            None if parts.is_empty() => return Ok(Self::without_receivers()),
+            None if fragments.is_empty() => return Ok(Self::without_receivers()),
             None => EMPTY_CONFIG_YAML.to_owned(),
         };
 
         let mut root = parse_yaml(&text)?;
         let mut routes = Vec::new();
-        for part in parts {
+        for part in fragments {
             let Kind::Map(part) = parse_yaml(part)?.kind else { continue };
             for (key, value) in part {
-                if key.text() == Some("route") {
+                if key.scalar_text() == Some("route") {
                     routes.push(value);
-                } else if let (Some(key), Kind::List(items)) = (key.text(), value.kind) {
+                } else if let (Some(key), Kind::List(items)) = (key.scalar_text(), value.kind) {
                     get_or_insert_list(&mut root, key).extend(items);
                 }
             }
@@ -190,7 +193,7 @@ fn parse_yaml(text: &str) -> Result<Node, ConfigError> {
 /// Returns the value of `key` in a mapping.
 fn mapping_value_mut<'n>(node: &'n mut Node, key: &str) -> Option<&'n mut Node> {
     let Kind::Map(pairs) = &mut node.kind else { return None };
-    pairs.iter_mut().find(|(name, _)| name.text() == Some(key)).map(|(_, value)| value)
+    pairs.iter_mut().find(|(name, _)| name.scalar_text() == Some(key)).map(|(_, value)| value)
 }
 
 /// Returns the list at `key` in a mapping, creating it if necessary.
@@ -201,7 +204,7 @@ fn get_or_insert_list<'n>(node: &'n mut Node, key: &str) -> &'n mut Vec<Node> {
     }
 
     let Kind::Map(pairs) = &mut node.kind else { unreachable!("the node was just made a mapping") };
-    let index = pairs.iter().position(|(name, _)| name.text() == Some(key)).unwrap_or_else(|| {
+    let index = pairs.iter().position(|(name, _)| name.scalar_text() == Some(key)).unwrap_or_else(|| {
         pairs.push((new_node(Kind::Text(key.to_owned())), new_node(Kind::Null)));
         pairs.len() - 1
     });
@@ -218,13 +221,13 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
     let mut top = reader.mapping_reader(root, "config.plain");
     // The `global` section has defaults even if it is absent.
     let null_node = Node { kind: Kind::Null, line: root.line, column: root.column };
-    let global = top.get("global").unwrap_or(&null_node);
-    let global = services::GlobalDefaults::read(reader.mapping_reader(global, "config.plain"));
+    let global = top.take_non_null_value("global").unwrap_or(&null_node);
+    let global = services::GlobalDefaults::read_from_yaml(reader.mapping_reader(global, "config.plain"));
 
     let mut receivers = BTreeMap::new();
     let mut receiver_names = Vec::new();
-    for item in named_items(&mut top, "receivers") {
-        let receiver = Receiver::read(top.nested_reader(item, "config.plain"), &global);
+    for item in read_non_null_items(&mut top, "receivers") {
+        let receiver = Receiver::read_from_yaml(top.nested_reader(item, "config.plain"), &global);
         if receivers.contains_key(&receiver.name) {
             top.report_error_at(
                 item,
@@ -236,7 +239,7 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
     }
 
     let intervals = read_time_intervals(&mut top);
-    let route = match top.get("route") {
+    let route = match top.take_non_null_value("route") {
         Some(node) => Some(read_root_route(reader, node, &receivers, &intervals)),
         None => {
             top.report_error("route", "no route provided in config");
@@ -255,7 +258,7 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
         .collect();
 
     for key in ["tracing", "event_recorder"] {
-        if top.get(key).is_some() {
+        if top.take_non_null_value(key).is_some() {
             reader.record_inactive_setting(key);
         }
     }
@@ -277,8 +280,9 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
     })
 }
 
-/// Returns the items of a list of named entries. Skips null items, since nothing can refer to them.
-fn named_items<'n>(top: &mut MappingReader<'n>, key: &str) -> Vec<&'n Node> {
+/// Returns the items of the list of named entries (receivers, time intervals) at `key`. Skips null
+/// items, since nothing can refer to them.
+fn read_non_null_items<'n>(top: &mut MappingReader<'n>, key: &str) -> Vec<&'n Node> {
     top.read_list(key).unwrap_or_default().iter().filter(|item| item.kind != Kind::Null).collect()
 }
 
@@ -287,7 +291,7 @@ fn read_time_intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Inte
     for (key, description) in
         [("mute_time_intervals", "mute time interval"), ("time_intervals", "time interval")]
     {
-        for item in named_items(top, key) {
+        for item in read_non_null_items(top, key) {
             let mut named = top.nested_reader(item, "config.plain");
             let name = named.read_string("name").unwrap_or_default();
             let times = named.read_list("time_intervals").unwrap_or_default();
@@ -308,21 +312,29 @@ fn read_time_intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Inte
     intervals
 }
 
-/// Reads matchers from the deprecated keys `equal` and `regex` (mappings) and from the key `list`.
-fn read_matchers(fields: &mut MappingReader<'_>, equal: &str, regex: &str, list: &str) -> Vec<Matcher> {
+/// Reads label matchers from the deprecated mappings at `equal_key` and `regex_key`, and from the
+/// list at `list_key`.
+fn read_matchers(
+    fields: &mut MappingReader<'_>,
+    equal_key: &str,
+    regex_key: &str,
+    list_key: &str,
+) -> Vec<Matcher> {
     let mut matchers = Vec::new();
-    for (key, op) in [(equal, model::MatchOp::Equal), (regex, model::MatchOp::Regex)] {
-        if let (model::MatchOp::Regex, Some(Kind::Map(pairs))) = (op, fields.get(key).map(|node| &node.kind))
+    for (key, op) in [(equal_key, model::MatchOp::Equal), (regex_key, model::MatchOp::Regex)] {
+        if let (model::MatchOp::Regex, Some(Kind::Map(pairs))) =
+            (op, fields.take_non_null_value(key).map(|node| &node.kind))
         {
             for (name, _) in pairs.iter().filter(|(_, value)| value.kind == Kind::Null) {
-                let quoted = golang::quote(name.text().unwrap_or_default());
+                let quoted = golang::quote(name.scalar_text().unwrap_or_default());
                 fields.report_error_at(name, format!("invalid regexp value for {quoted}"));
             }
         }
 
         for (name, value) in fields.read_string_map(key) {
             let is_valid_name = model::relabel::NameScheme::Legacy.is_valid_label_name(&name);
-            // Upstream stores these regexes anchored, and the anchors are part of the group key.
+            // Alertmanager stores `match_re` regexes anchored, and the anchors are part of the
+            // group key.
             let value = if op == model::MatchOp::Regex { format!("^(?:{value})$") } else { value };
             match Matcher::new(&name, op, value) {
                 Ok(matcher) if is_valid_name => matchers.push(matcher),
@@ -332,10 +344,10 @@ fn read_matchers(fields: &mut MappingReader<'_>, equal: &str, regex: &str, list:
         }
     }
 
-    for text in fields.read_strings(list).unwrap_or_default() {
+    for text in fields.read_strings(list_key).unwrap_or_default() {
         match parse_matchers(&text) {
             Ok(parsed) => matchers.extend(parsed),
-            Err(error) => fields.report_error(list, error),
+            Err(error) => fields.report_error(list_key, error),
         }
     }
 
@@ -398,8 +410,8 @@ fn read_route(
     intervals: &BTreeMap<String, Vec<Interval>>,
 ) -> Route {
     let matchers = read_matchers(&mut fields, "match", "match_re", "matchers");
-    let mut route = Route::inheriting_from(parent, matchers);
-    if let Some(name) = fields.read_non_empty("receiver") {
+    let mut route = Route::with_inherited_settings(parent, matchers);
+    if let Some(name) = fields.read_non_empty_string("receiver") {
         if !receivers.contains_key(&name) {
             fields.report_error(
                 "receiver",

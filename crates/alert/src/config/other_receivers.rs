@@ -27,21 +27,21 @@ pub(super) struct ReceiverGlobals {
 }
 
 impl ReceiverGlobals {
-    pub(super) fn read(fields: &mut MappingReader<'_>) -> Self {
+    pub(super) fn read_from_yaml(fields: &mut MappingReader<'_>) -> Self {
         Self {
-            victorops_url: fields.read_url_or(
+            victorops_url: fields.read_url_or_default(
                 "victorops_api_url",
                 "https://alert.victorops.com/integrations/generic/20131114/alert/",
             ),
-            webex_url: fields.read_url_or("webex_api_url", "https://webexapis.com/v1/messages"),
-            wechat_url: fields.read_url_or("wechat_api_url", "https://qyapi.weixin.qq.com/cgi-bin/"),
+            webex_url: fields.read_url_or_default("webex_api_url", "https://webexapis.com/v1/messages"),
+            wechat_url: fields.read_url_or_default("wechat_api_url", "https://qyapi.weixin.qq.com/cgi-bin/"),
             rocketchat_url: fields
                 .read_url("rocketchat_api_url")
                 .unwrap_or_else(|| "https://open.rocket.chat/".into()),
             jira_url: fields.read_url("jira_api_url"),
             victorops_key: fields.read_secret_source("victorops_api_key", "victorops_api_key_file"),
             wechat_secret: fields.read_secret_source("wechat_api_secret", "wechat_api_secret_file"),
-            wechat_corp: fields.read_non_empty("wechat_api_corp_id"),
+            wechat_corp: fields.read_non_empty_string("wechat_api_corp_id"),
             rocketchat_token: read_rocketchat_token(fields, "rocketchat_token"),
             rocketchat_user: read_rocketchat_token(fields, "rocketchat_token_id"),
             mattermost_url: fields.read_secret_url("mattermost_webhook_url", "mattermost_webhook_url_file"),
@@ -57,7 +57,7 @@ fn require_value<T>(fields: &MappingReader<'_>, key: &str, value: Option<T>, mes
     value
 }
 
-pub(super) fn read_pushover(
+pub(super) fn read_pushover_config(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -73,7 +73,7 @@ pub(super) fn read_pushover(
         fields.report_error("monospace", "at most one of monospace & html must be configured");
     }
 
-    let texts = TemplateFields::read(
+    let texts = TemplateFields::read_with_defaults(
         fields,
         &[
             ("title", r#"{{ template "pushover.default.title" . }}"#),
@@ -109,7 +109,7 @@ const VICTOROPS_RESERVED: [&str; 7] = [
     "entity_state",
 ];
 
-pub(super) fn read_victorops(
+pub(super) fn read_victorops_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -118,7 +118,7 @@ pub(super) fn read_victorops(
         fields.read_secret_source("api_key", "api_key_file").or(global.other_receivers.victorops_key.clone());
     let key = require_value(fields, "api_key", key, "no global VictorOps API Key set");
 
-    let texts = TemplateFields::read(
+    let texts = TemplateFields::read_with_defaults(
         fields,
         &[
             ("routing_key", ""),
@@ -144,12 +144,12 @@ pub(super) fn read_victorops(
     Some(Service::VictorOps(Box::new(VictorOps { url, texts, custom_fields: custom, key: key? })))
 }
 
-pub(super) fn read_webex(
+pub(super) fn read_webex_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let texts = TemplateFields::read(
+    let texts = TemplateFields::read_with_defaults(
         fields,
         &[("message", r#"{{ template "webex.default.message" . }}"#), ("room_id", "")],
     );
@@ -163,7 +163,7 @@ pub(super) fn read_webex(
     Some(Service::Webex(Webex { url, texts }))
 }
 
-pub(super) fn read_wechat(
+pub(super) fn read_wechat_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -173,10 +173,10 @@ pub(super) fn read_wechat(
         .or(global.other_receivers.wechat_secret.clone());
     let missing = "no global Wechat Api Secret set either inline or in a file";
     let secret = require_value(fields, "api_secret", secret, missing);
-    let corp = fields.read_non_empty("corp_id").or(global.other_receivers.wechat_corp.clone());
+    let corp = fields.read_non_empty_string("corp_id").or(global.other_receivers.wechat_corp.clone());
     let corp = require_value(fields, "corp_id", corp, "no global Wechat CorpID set");
 
-    let texts = TemplateFields::read(
+    let texts = TemplateFields::read_with_defaults(
         fields,
         &[
             ("message", r#"{{ template "wechat.default.message" . }}"#),
@@ -187,7 +187,7 @@ pub(super) fn read_wechat(
         ],
     );
 
-    let kind = fields.read_non_empty("message_type").unwrap_or_else(|| "text".into());
+    let kind = fields.read_non_empty_string("message_type").unwrap_or_else(|| "text".into());
     if !matches!(kind.as_str(), "text" | "markdown") {
         let quoted = golang::quote(&kind);
         let message = format!("weChat message type {quoted} does not match valid options ^(text|markdown)$");
@@ -199,7 +199,7 @@ pub(super) fn read_wechat(
     Some(Service::Wechat(Box::new(Wechat { url, texts, is_markdown, secret: secret?, corp_id: corp? })))
 }
 
-pub(super) fn read_legacy_teams(
+pub(super) fn read_legacy_teams_config(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -209,11 +209,11 @@ pub(super) fn read_legacy_teams(
         ("summary", r#"{{ template "msteams.default.summary" . }}"#),
         ("text", r#"{{ template "msteams.default.text" . }}"#),
     ];
-    let texts = TemplateFields::read(fields, &keys);
+    let texts = TemplateFields::read_with_defaults(fields, &keys);
     Some(Service::OldTeams(LegacyTeams { texts, url: read_webhook_url(fields)? }))
 }
 
-pub(super) fn read_incidentio(
+pub(super) fn read_incidentio_config(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
     options: &mut IntegrationOptions,
@@ -231,7 +231,7 @@ pub(super) fn read_incidentio(
         ),
         // Without an `http_config` of its own, the integration may get its authorization from the
         // global one.
-        (false, None) if fields.get("http_config").is_some() => fields.report_error(
+        (false, None) if fields.take_non_null_value("http_config").is_some() => fields.report_error(
             "alert_source_token",
             "at least one of alert_source_token, alert_source_token_file or http_config.authorization must be configured",
         ),
@@ -243,10 +243,11 @@ pub(super) fn read_incidentio(
     Some(Service::IncidentIo(IncidentIo { token, metadata, max_alerts, url: url? }))
 }
 
-/// Reads a field of an attachment. `short` is the default for its `short` key.
-fn read_attachment_field(inner: &mut MappingReader<'_>, short: bool) -> SlackField {
-    let texts = TemplateFields::read(inner, &[("title", ""), ("value", "")]);
-    SlackField { texts, short: inner.read_bool("short").unwrap_or(short) }
+/// Reads a field of a Rocket.Chat or Mattermost message attachment. `default_short` applies if the
+/// field has no `short` key.
+fn read_attachment_field(inner: &mut MappingReader<'_>, default_short: bool) -> SlackField {
+    let texts = TemplateFields::read_with_defaults(inner, &[("title", ""), ("value", "")]);
+    SlackField { texts, short: inner.read_bool("short").unwrap_or(default_short) }
 }
 
 fn read_mattermost_fields(fields: &mut MappingReader<'_>) -> Vec<SlackField> {
@@ -262,10 +263,10 @@ fn read_mattermost_fields(fields: &mut MappingReader<'_>) -> Vec<SlackField> {
 /// Reads a Rocket.Chat token. Unlike other secrets, an empty one counts as set.
 fn read_rocketchat_token(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
     let source = fields.read_secret_source(key, &format!("{key}_file"));
-    source.or_else(|| fields.get(key).map(|_| Source::Inline(http_client::Secret::default())))
+    source.or_else(|| fields.take_non_null_value(key).map(|_| Source::Inline(http_client::Secret::default())))
 }
 
-pub(super) fn read_rocketchat(
+pub(super) fn read_rocketchat_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -284,7 +285,7 @@ pub(super) fn read_rocketchat(
     let missing = "no global Rocketchat Token set either inline or in a file";
     let token = require_value(fields, "token", token, missing);
 
-    let texts = TemplateFields::read(
+    let texts = TemplateFields::read_with_defaults(
         fields,
         &[
             ("channel", ""),
@@ -301,10 +302,11 @@ pub(super) fn read_rocketchat(
     );
     let short = fields.read_bool("short_fields").unwrap_or(false);
     // Alertmanager also accepts and ignores `link_names`.
-    fields.get("link_names");
+    fields.take_non_null_value("link_names");
 
     let actions = read_list_items(fields, "actions", |inner| {
-        // Alertmanager ignores these. Its documentation spells them with underscores, and its loader without.
+        // Accept and ignore these keys of a Rocket.Chat action, as Alertmanager does. Its
+        // documentation spells them with underscores, and its loader without.
         for key in [
             "type",
             "image_url",
@@ -313,10 +315,10 @@ pub(super) fn read_rocketchat(
             "msg_in_chat_window",
             "msg_processing_type",
         ] {
-            inner.get(key);
-            inner.get(&key.replace('_', ""));
+            inner.take_non_null_value(key);
+            inner.take_non_null_value(&key.replace('_', ""));
         }
-        RocketAction(TemplateFields::read(inner, &[("text", ""), ("url", ""), ("msg", "")]))
+        RocketAction(TemplateFields::read_with_defaults(inner, &[("text", ""), ("url", ""), ("msg", "")]))
     });
 
     Some(Service::RocketChat(Box::new(RocketChat {
@@ -345,7 +347,7 @@ const MATTERMOST_ATTACHMENT: [(&str, &str); 13] = [
     ("image_url", ""),
 ];
 
-pub(super) fn read_mattermost(
+pub(super) fn read_mattermost_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -356,7 +358,7 @@ pub(super) fn read_mattermost(
     let missing = "missing webhook_url or webhook_url_file on mattermost_config";
     let url = require_value(fields, "webhook_url", url, missing);
 
-    let texts = TemplateFields::read(
+    let texts = TemplateFields::read_with_defaults(
         fields,
         &[
             ("channel", ""),
@@ -379,11 +381,11 @@ pub(super) fn read_mattermost(
         (key, default)
     });
     let default_attachment = MattermostAttachment {
-        texts: TemplateFields::read(fields, &default_texts),
+        texts: TemplateFields::read_with_defaults(fields, &default_texts),
         fields: read_mattermost_fields(fields),
     };
     let attachments = read_list_items(fields, "attachments", |inner| MattermostAttachment {
-        texts: TemplateFields::read(inner, &MATTERMOST_ATTACHMENT),
+        texts: TemplateFields::read_with_defaults(inner, &MATTERMOST_ATTACHMENT),
         fields: read_mattermost_fields(inner),
     });
 
@@ -410,10 +412,10 @@ pub(super) fn read_mattermost(
     })))
 }
 
-/// Reads the summary or description of an issue: a plain template, or a section in which
+/// Reads the summary or description of a Jira issue: a plain template, or a section in which
 /// `enable_update: false` preserves manual edits.
 fn read_jira_text(fields: &mut MappingReader<'_>, key: &'static str, default: &str) -> JiraText {
-    let is_section = fields.get(key).is_some_and(|node| matches!(node.kind, Kind::Map(_)));
+    let is_section = fields.take_non_null_value(key).is_some_and(|node| matches!(node.kind, Kind::Map(_)));
     if !is_section {
         return JiraText {
             template: fields.read_template(key).unwrap_or_else(|| default.to_owned()),
@@ -430,7 +432,7 @@ fn read_jira_text(fields: &mut MappingReader<'_>, key: &'static str, default: &s
     text
 }
 
-pub(super) fn read_jira(
+pub(super) fn read_jira_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -438,7 +440,7 @@ pub(super) fn read_jira(
     let url = fields.read_url("api_url").or(global.other_receivers.jira_url.clone());
     let url = require_value(fields, "api_url", url, "no global Jira Cloud URL set");
 
-    let texts = TemplateFields::read(
+    let texts = TemplateFields::read_with_defaults(
         fields,
         &[
             ("project", ""),
@@ -470,16 +472,16 @@ pub(super) fn read_jira(
         description: read_jira_text(fields, "description", r#"{{ template "jira.default.description" . }}"#),
         labels,
         reopen_minutes: fields.read_duration("reopen_duration").unwrap_or(0) / 60_000,
-        custom_fields: Payload::read_map(fields, "fields"),
+        custom_fields: Payload::read_payload_map(fields, "fields"),
     })))
 }
 
-pub(super) fn read_sns(
+pub(super) fn read_sns_config(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
     options: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let texts = TemplateFields::read(
+    let texts = TemplateFields::read_with_defaults(
         fields,
         &[
             ("api_url", ""),
@@ -492,22 +494,24 @@ pub(super) fn read_sns(
     );
 
     let targets = ["topic_arn", "phone_number", "target_arn"];
-    // Alertmanager also loads a receiver with all three.
+    // Setting none or two of the SNS destinations is an error. All three are accepted, as in
+    // Alertmanager.
     if matches!(targets.iter().filter(|key| !texts.get(key).is_empty()).count(), 0 | 2) {
         let message = "must provide either a Target ARN, Topic ARN, or Phone Number for SNS config";
         fields.report_error("topic_arn", message);
     }
 
-    // The key is accepted and ignored, since Isobar has only one HTTP client.
-    fields.get("use_aws_http_client");
-    let sigv4 = fields.get("sigv4");
+    // `use_aws_http_client` is accepted and ignored, since Isobar has only one HTTP client.
+    fields.take_non_null_value("use_aws_http_client");
+    let sigv4 = fields.take_non_null_value("sigv4");
     options.http.enable_sigv4(sigv4);
     if sigv4.is_some_and(|sigv4| sigv4.get("service_name").is_some()) {
         fields.reader.record_inactive_setting("sns_configs: sigv4.service_name");
     }
-    // The signature occupies the Authorization header.
+    // These HTTP authentication settings have no effect, because the SigV4 signature occupies the
+    // Authorization header.
     for key in ["basic_auth", "authorization", "oauth2", "bearer_token", "bearer_token_file"] {
-        if fields.get("http_config").is_some_and(|http| http.get(key).is_some()) {
+        if fields.take_non_null_value("http_config").is_some_and(|http| http.get(key).is_some()) {
             fields.reader.record_inactive_setting(format!("sns_configs: http_config.{key}"));
         }
     }

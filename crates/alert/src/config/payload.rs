@@ -18,9 +18,10 @@ impl PartialEq for Payload {
 }
 
 impl Payload {
-    /// Reads `node`, which is at or below `key`.
-    pub(super) fn read(fields: &MappingReader<'_>, key: &str, node: &Node) -> Self {
-        let read = |node: &Node| Self::read(fields, key, node).0;
+    /// Converts the YAML `node` to a payload and checks its templates. Errors and warnings are
+    /// reported under `key`.
+    pub(super) fn read_from_yaml(fields: &MappingReader<'_>, key: &str, node: &Node) -> Self {
+        let read = |node: &Node| Self::read_from_yaml(fields, key, node).0;
         Self(match &node.kind {
             Kind::List(items) => Value::any_list(items.iter().map(read).collect()),
             Kind::Map(pairs) => {
@@ -39,17 +40,19 @@ impl Payload {
                 Value::any_map(entries)
             }
             _ => {
-                fields.check_template(key, key, node.text().unwrap_or_default());
+                fields.check_template(key, key, node.scalar_text().unwrap_or_default());
                 node.to_value()
             }
         })
     }
 
     /// Reads a mapping whose top-level keys are treated as strings, whatever their YAML type.
-    pub(super) fn read_map(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, Self> {
+    pub(super) fn read_payload_map(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, Self> {
         let pairs = fields.read_pairs(key).iter();
         pairs
-            .map(|(name, value)| (name.text().unwrap_or_default().to_owned(), Self::read(fields, key, value)))
+            .map(|(name, value)| {
+                (name.scalar_text().unwrap_or_default().to_owned(), Self::read_from_yaml(fields, key, value))
+            })
             .collect()
     }
 }

@@ -25,68 +25,74 @@ impl std::fmt::Debug for SecretYaml {
 }
 
 impl HttpConfigYaml {
-    pub(super) fn read(fields: &mut MappingReader<'_>, key: &str) -> Self {
+    pub(super) fn read_from_yaml(fields: &mut MappingReader<'_>, key: &str) -> Self {
         let dir = &fields.reader.dir;
-        Self(fields.get(key).map(|node| SecretYaml(resolve_paths(node, dir).to_flow())), None)
+        Self(
+            fields.take_non_null_value(key).map(|node| SecretYaml(resolve_paths(node, dir).to_flow_yaml())),
+            None,
+        )
     }
 
-    pub(super) fn or_inherit(self, global: &Self) -> Self {
+    pub(super) fn or_global_config(self, global: &Self) -> Self {
         if self.0.is_some() { self } else { global.clone() }
     }
 
-    /// Returns the top-level keys and values. The text was generated from a YAML tree, so it always
-    /// parses.
-    fn parse_pairs(&self) -> Option<Vec<(Node, Node)>> {
-        match golang::yaml::parse(self.yaml()).ok()?.kind {
+    /// Returns the top-level keys and values of the `http_config`. Its text was generated from a
+    /// YAML tree, so it always parses.
+    fn parse_top_level_entries(&self) -> Option<Vec<(Node, Node)>> {
+        match golang::yaml::parse(self.http_config_yaml()).ok()?.kind {
             Kind::Map(pairs) => Some(pairs),
             _ => None,
         }
     }
 
-    fn set_pairs(&mut self, pairs: Vec<(Node, Node)>) {
-        self.0 = Some(SecretYaml(Node { kind: Kind::Map(pairs), line: 0, column: 0 }.to_flow()));
+    fn set_top_level_entries(&mut self, pairs: Vec<(Node, Node)>) {
+        self.0 = Some(SecretYaml(Node { kind: Kind::Map(pairs), line: 0, column: 0 }.to_flow_yaml()));
     }
 
     pub(super) fn remove_keys(&mut self, keys: &[&str]) {
-        let Some(mut pairs) = self.parse_pairs() else { return };
-        if pairs.extract_if(.., |(key, _)| keys.contains(&key.text().unwrap_or_default())).count() > 0 {
-            self.set_pairs(pairs);
+        let Some(mut pairs) = self.parse_top_level_entries() else { return };
+        if pairs.extract_if(.., |(key, _)| keys.contains(&key.scalar_text().unwrap_or_default())).count() > 0
+        {
+            self.set_top_level_entries(pairs);
         }
     }
 
     /// Takes `proxy_url` from `global`, unless this configuration selects a proxy itself.
     pub(super) fn inherit_proxy(&mut self, global: &Self) {
-        let is_set = |(key, value): &(Node, Node), name| key.text() == Some(name) && value.kind != Kind::Null;
-        let Some(proxy) = global.parse_pairs().into_iter().flatten().find(|pair| is_set(pair, "proxy_url"))
+        let is_set =
+            |(key, value): &(Node, Node), name| key.scalar_text() == Some(name) && value.kind != Kind::Null;
+        let Some(proxy) =
+            global.parse_top_level_entries().into_iter().flatten().find(|pair| is_set(pair, "proxy_url"))
         else {
             return;
         };
 
-        let Some(mut pairs) = self.parse_pairs() else { return };
+        let Some(mut pairs) = self.parse_top_level_entries() else { return };
         let is_on = |value: &Node| matches!(value.kind, Kind::Bool(true, _));
         if !pairs
             .iter()
             .any(|pair| is_set(pair, "proxy_url") || is_set(pair, "proxy_from_environment") && is_on(&pair.1))
         {
-            pairs.retain(|(key, _)| key.text() != Some("proxy_url"));
+            pairs.retain(|(key, _)| key.scalar_text() != Some("proxy_url"));
             pairs.push(proxy);
-            self.set_pairs(pairs);
+            self.set_top_level_entries(pairs);
         }
     }
 
     /// Enables request signing with the `sigv4` settings, or with the default AWS credentials if
     /// there are none.
     pub(super) fn enable_sigv4(&mut self, sigv4: Option<&Node>) {
-        self.1 = Some(SecretYaml(sigv4.map_or_else(|| "{}".into(), Node::to_flow)));
+        self.1 = Some(SecretYaml(sigv4.map_or_else(|| "{}".into(), Node::to_flow_yaml)));
     }
 
-    /// The `sigv4` block as YAML, if requests are signed.
-    pub fn sigv4(&self) -> Option<&str> {
+    /// Returns the `sigv4` block as YAML, or `None` if requests are not signed.
+    pub fn sigv4_yaml(&self) -> Option<&str> {
         self.1.as_ref().map(|hidden| hidden.0.as_str())
     }
 
     /// Returns the `http_config` as YAML; `{}` if there is none.
-    pub fn yaml(&self) -> &str {
+    pub fn http_config_yaml(&self) -> &str {
         self.0.as_ref().map_or("{}", |hidden| &hidden.0)
     }
 }
@@ -103,7 +109,7 @@ fn resolve_paths(node: &Node, dir: &Path) -> Node {
     let kind = match &node.kind {
         Kind::Map(pairs) => {
             let pair = |(name, value): &(Node, Node)| {
-                let value = match (name.text().unwrap_or_default(), &value.kind) {
+                let value = match (name.scalar_text().unwrap_or_default(), &value.kind) {
                     ("files", Kind::List(paths)) => {
                         Node { kind: Kind::List(paths.iter().map(resolve).collect()), ..value.clone() }
                     }
@@ -124,7 +130,7 @@ fn resolve_paths(node: &Node, dir: &Path) -> Node {
 pub struct TemplateFields(pub(super) BTreeMap<&'static str, String>);
 
 impl TemplateFields {
-    pub(super) fn read(fields: &mut MappingReader<'_>, keys: &[(&'static str, &str)]) -> Self {
+    pub(super) fn read_with_defaults(fields: &mut MappingReader<'_>, keys: &[(&'static str, &str)]) -> Self {
         let text = |(key, default): &(&'static str, &str)| {
             (*key, fields.read_template(key).unwrap_or_else(|| (*default).to_owned()))
         };
@@ -144,7 +150,7 @@ pub struct Receiver {
     pub name: String,
     /// The labels by which receivers can be filtered.
     pub labels: BTreeMap<String, String>,
-    /// The integrations, all of which get each notification.
+    /// The receiver's integrations. Each notification is sent to all of them.
     pub integrations: Vec<Integration>,
 }
 
@@ -155,11 +161,11 @@ pub struct Integration {
     pub name: String,
     /// Whether to notify about resolved alerts.
     pub send_resolved: bool,
-    /// The timeout of one attempt in milliseconds.
+    /// The timeout of one delivery attempt in milliseconds.
     pub timeout: Option<i64>,
-    /// The HTTP client settings.
+    /// The HTTP client settings (`http_config`) with which the integration sends notifications.
     pub http: HttpConfigYaml,
-    /// The service-specific settings.
+    /// The service that the integration notifies, such as Slack, with its settings.
     pub service: Service,
 }
 
@@ -187,7 +193,7 @@ pub enum Service {
     IncidentIo(IncidentIo),
 }
 
-/// A generic webhook.
+/// The settings of a generic webhook integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Webhook {
     /// The template of the URL to post to.
@@ -201,37 +207,37 @@ pub struct Webhook {
 /// The settings of a Slack integration, which uses a webhook or an app.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Slack {
-    /// The URL to post to.
+    /// The Slack webhook or API URL to which messages are posted.
     pub url: Source,
-    /// The app's token.
+    /// The token of the Slack app; `None` if no app token is used.
     pub token: Option<Source>,
     /// The templates for the keys in `SLACK_TEXTS`.
     pub texts: TemplateFields,
-    /// Fields of the attachment.
+    /// The title and value pairs displayed in the Slack message's attachment.
     pub fields: Vec<SlackField>,
-    /// The buttons below the message.
+    /// The buttons below the Slack message.
     pub actions: Vec<SlackAction>,
     /// Whether channel and user names become links.
     pub link_names: bool,
     /// The fields that Slack formats as markup.
     pub mrkdwn_in: Vec<String>,
-    /// Whether later notifications of a group update its message; only for apps.
+    /// Whether later notifications of an alert group update its Slack message; only for Slack apps.
     pub update_message: bool,
 }
 
 /// A field of a Slack attachment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlackField {
-    /// The templates for `title` and `value`.
+    /// The templates for the `title` and `value` of the attachment field.
     pub texts: TemplateFields,
-    /// Whether the field may be displayed next to another.
+    /// Whether the attachment field may be displayed next to another field.
     pub short: bool,
 }
 
 /// A button below a Slack message.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlackAction {
-    /// The templates for `type`, `text`, `url`, `style`, `name` and `value`.
+    /// The templates for the Slack button's `type`, `text`, `url`, `style`, `name` and `value`.
     pub texts: TemplateFields,
     /// The templates for `title`, `text`, `ok_text` and `dismiss_text` of the confirmation dialog.
     pub confirm: Option<TemplateFields>,
@@ -240,15 +246,15 @@ pub struct SlackAction {
 /// The settings of a PagerDuty integration, which uses Events API v2, or v1 with a service key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PagerDuty {
-    /// The URL to post to.
+    /// The URL of PagerDuty's Events API, to which events are posted.
     pub url: String,
-    /// The routing key or service key.
+    /// The PagerDuty routing key or service key.
     pub key: Source,
     /// Whether `key` is a service key, which selects API v1.
     pub is_v1: bool,
     /// The templates for the keys in `PAGERDUTY_TEXTS`.
     pub texts: TemplateFields,
-    /// The custom details. Every string in them is a template.
+    /// The custom details of the PagerDuty event. Every string in them is a template.
     pub details: BTreeMap<String, Payload>,
     /// The templates for `src`, `alt` and `href` of each image.
     pub images: Vec<TemplateFields>,
@@ -259,25 +265,25 @@ pub struct PagerDuty {
 /// The settings of an email integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Email {
-    /// The templates for `to`, `from`, `html` and `text`.
+    /// The templates for the email's `to`, `from`, `html` and `text`.
     pub texts: TemplateFields,
     /// The host name sent in the SMTP greeting.
     pub hello: String,
-    /// Host and port of the server.
+    /// The host and port of the SMTP server.
     pub smarthost: Smarthost,
-    /// User name; empty = without authentication.
+    /// The user name for SMTP authentication; empty to send without authentication.
     pub username: String,
-    /// Password for PLAIN and LOGIN.
+    /// The password for the SMTP authentication mechanisms PLAIN and LOGIN.
     pub password: Option<Source>,
-    /// Secret for CRAM-MD5.
+    /// The secret for the SMTP authentication mechanism CRAM-MD5.
     pub secret: Option<Source>,
-    /// Identity for PLAIN.
+    /// The authorization identity for the SMTP authentication mechanism PLAIN.
     pub identity: String,
     /// The templates of additional headers, by header name.
     pub headers: BTreeMap<String, String>,
     /// Whether delivery fails if the server does not offer STARTTLS.
     pub require_tls: bool,
-    /// Whether to use TLS from the first byte; `None` means only on port 465.
+    /// Whether the SMTP connection uses TLS from the first byte; `None` means only on port 465.
     pub implicit_tls: Option<bool>,
     /// The TLS settings, or why they cannot be used.
     pub tls: Result<TlsConfig, String>,
@@ -299,37 +305,37 @@ pub enum EmailThreading {
 /// The settings of a Microsoft Teams integration, which uses a workflow's webhook.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Teams {
-    /// The URL to post to.
+    /// The webhook URL of the Teams workflow, to which messages are posted.
     pub url: Source,
-    /// The templates for `title` and `text`.
+    /// The templates for the Teams message's `title` and `text`.
     pub texts: TemplateFields,
 }
 
 /// The settings of a Telegram integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Telegram {
-    /// The base URL of the API.
+    /// The base URL of the Telegram Bot API.
     pub url: String,
-    /// The bot's token.
+    /// The token of the Telegram bot.
     pub token: Source,
-    /// The numeric ID of the chat.
+    /// The numeric ID of the Telegram chat that receives the messages.
     pub chat_id: Source,
-    /// The topic within the chat; 0 = none.
+    /// The ID of the topic within the Telegram chat; 0 = none.
     pub thread_id: i64,
-    /// The template for `message`.
+    /// The template for the text of the Telegram message, under the key `message`.
     pub texts: TemplateFields,
     /// Whether the message is delivered without a sound.
     pub silent: bool,
-    /// `Markdown`, `MarkdownV2`, `HTML` or empty.
+    /// The markup in which Telegram parses the message: `Markdown`, `MarkdownV2`, `HTML` or empty.
     pub parse_mode: String,
 }
 
 /// The settings of an Opsgenie integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Opsgenie {
-    /// The base URL of the API, with a trailing `/`.
+    /// The base URL of the Opsgenie API, with a trailing `/`.
     pub url: String,
-    /// The template of the API key.
+    /// The template of the Opsgenie API key.
     pub key: Source,
     /// The templates for the keys in `OPSGENIE_TEXTS`.
     pub texts: TemplateFields,
@@ -344,13 +350,13 @@ pub struct Opsgenie {
 /// The settings of a Discord integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Discord {
-    /// The URL to post to.
+    /// The Discord webhook URL to which messages are posted.
     pub url: Source,
-    /// The templates for `title`, `message` and `content`.
+    /// The templates for the Discord message's `title`, `message` and `content`.
     pub texts: TemplateFields,
-    /// The name displayed as the author.
+    /// The name displayed as the author of the Discord message.
     pub username: String,
-    /// The URL of the author's avatar.
+    /// The URL of the avatar displayed for the Discord message's author.
     pub avatar_url: String,
 }
 
@@ -359,19 +365,20 @@ pub struct Discord {
 pub struct Pushover {
     /// The user key of the recipient.
     pub user: Source,
-    /// The application's token.
+    /// The API token of the Pushover application.
     pub token: Source,
     /// The templates for `title`, `message`, `url`, `url_title`, `device`, `sound` and `priority`.
     pub texts: TemplateFields,
-    /// Whether the message is HTML.
+    /// Whether Pushover renders the message as HTML.
     pub html: bool,
     /// Whether the message is displayed in a monospace font.
     pub monospace: bool,
-    /// The interval at which an emergency notification is repeated until it is acknowledged.
+    /// The interval in seconds at which Pushover repeats an emergency notification until it is
+    /// acknowledged.
     pub retry: i64,
-    /// How long an emergency notification is repeated.
+    /// How long Pushover keeps repeating an emergency notification, in seconds.
     pub expire: i64,
-    /// The time after which the message is deleted; 0 = never.
+    /// The time in seconds after which Pushover deletes the message; 0 = never.
     pub ttl: i64,
 }
 
@@ -380,7 +387,7 @@ pub struct Pushover {
 pub struct VictorOps {
     /// The base URL, to which the API key and the routing key are appended.
     pub url: String,
-    /// The API key.
+    /// The VictorOps API key.
     pub key: Source,
     /// The templates for `routing_key`, `message_type`, `state_message`, `entity_display_name` and
     /// `monitoring_tool`.
@@ -392,40 +399,40 @@ pub struct VictorOps {
 /// The settings of a Webex integration. The bot's token is in `http_config`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Webex {
-    /// The URL to post to.
+    /// The Webex API URL to which messages are posted.
     pub url: String,
-    /// The templates for `message` and `room_id`.
+    /// The templates for the Webex `message` and its `room_id`.
     pub texts: TemplateFields,
 }
 
 /// The settings of a WeChat Work integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Wechat {
-    /// The base URL of the API.
+    /// The base URL of the WeChat Work API.
     pub url: String,
-    /// The application's secret.
+    /// The API secret of the WeChat Work application.
     pub secret: Source,
-    /// The template of the corporation ID.
+    /// The template of the WeChat Work corporation ID.
     pub corp_id: String,
     /// The templates for `message`, `to_user`, `to_party`, `to_tag` and `agent_id`.
     pub texts: TemplateFields,
-    /// Whether the message is Markdown.
+    /// Whether the WeChat message is sent as Markdown instead of plain text.
     pub is_markdown: bool,
 }
 
 /// The settings of a Microsoft Teams integration that uses the legacy connectors.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LegacyTeams {
-    /// The URL to post to.
+    /// The webhook URL of the Teams connector, to which messages are posted.
     pub url: Source,
-    /// The templates for `title`, `summary` and `text`.
+    /// The templates for the Teams message's `title`, `summary` and `text`.
     pub texts: TemplateFields,
 }
 
 /// The settings of an incident.io integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IncidentIo {
-    /// The URL to post to.
+    /// The URL of the incident.io alert source, to which alerts are posted.
     pub url: Source,
     /// The alert source's token, unless `http_config` provides the authorization.
     pub token: Option<Source>,
@@ -438,18 +445,18 @@ pub struct IncidentIo {
 /// The settings of a Rocket.Chat integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RocketChat {
-    /// The base URL of the server.
+    /// The base URL of the Rocket.Chat server.
     pub url: String,
-    /// The user's id.
+    /// The ID of the Rocket.Chat user that posts the messages (`token_id`).
     pub user: Source,
-    /// The user's token.
+    /// The authentication token of the Rocket.Chat user.
     pub token: Source,
     /// The templates for `channel`, `color`, `title`, `title_link`, `text`, `emoji`, `icon_url`,
     /// `image_url`, `thumb_url` and `message_text`.
     pub texts: TemplateFields,
-    /// Fields of the attachment.
+    /// The title and value pairs displayed in the Rocket.Chat message's attachment.
     pub fields: Vec<SlackField>,
-    /// The buttons below the message.
+    /// The buttons below the Rocket.Chat message.
     pub actions: Vec<RocketAction>,
 }
 
@@ -460,18 +467,18 @@ pub struct RocketAction(pub TemplateFields);
 /// The settings of a Mattermost integration, which uses an incoming webhook.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mattermost {
-    /// The URL to post to.
+    /// The Mattermost webhook URL to which messages are posted.
     pub url: Source,
     /// The templates for `channel`, `username`, `icon_url`, `icon_emoji` and `type`.
     pub texts: TemplateFields,
     /// The attachment that is sent if `attachments` is empty.
     pub default_attachment: MattermostAttachment,
-    /// The explicitly configured attachments.
+    /// The attachments of the Mattermost message, if the configuration lists any.
     pub attachments: Vec<MattermostAttachment>,
     /// The template of the card that can be opened next to the message.
     pub card: String,
-    /// The priority template, whether an acknowledgement is requested, and whether notifications
-    /// persist until then.
+    /// The Mattermost message priority: its template, whether an acknowledgement is requested, and
+    /// whether notifications persist until the message is acknowledged.
     pub priority: Option<(String, bool, bool)>,
 }
 
@@ -487,29 +494,29 @@ pub struct MattermostAttachment {
 /// The settings of a Jira integration, which keeps one issue per alert group.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Jira {
-    /// The base URL of the API, such as `https://HOST/rest/api/2`.
+    /// The base URL of the Jira REST API, such as `https://HOST/rest/api/2`.
     pub url: String,
     /// Whether the server is Jira Cloud, which has a different search API.
     pub is_cloud: bool,
     /// The templates for `project`, `issue_type`, `priority`, `reopen_transition`,
     /// `resolve_transition` and `wont_fix_resolution`.
     pub texts: TemplateFields,
-    /// The issue's title.
+    /// The summary (title) of the Jira issue.
     pub summary: JiraText,
-    /// The issue's description; with API v3, a JSON document.
+    /// The description of the Jira issue; with API v3, a JSON document.
     pub description: JiraText,
     /// The templates of the issue's labels.
     pub labels: Vec<String>,
     /// An issue that was closed at most this many minutes ago is reopened.
     pub reopen_minutes: i64,
-    /// The custom fields. Every string in them is a template.
+    /// The custom fields of the Jira issue. Every string in them is a template.
     pub custom_fields: BTreeMap<String, Payload>,
 }
 
 /// The summary or description of a Jira issue.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JiraText {
-    /// The template that renders the text.
+    /// The template that renders the Jira issue's summary or description.
     pub template: String,
     /// Whether the text of an existing issue is updated.
     pub enable_update: bool,
@@ -521,6 +528,6 @@ pub struct Sns {
     /// The templates for `api_url`, `topic_arn`, `phone_number`, `target_arn`, `subject` and
     /// `message`.
     pub texts: TemplateFields,
-    /// Attributes of the message: names and values are templates.
+    /// The attributes of the SNS message. Their names and values are templates.
     pub attributes: BTreeMap<String, String>,
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use golang::yaml::Kind;
 use http_client::{Secret, Source};
 
-use super::email::{SmtpDefaults, read_email};
+use super::email::{SmtpDefaults, read_email_config};
 use super::other_receivers::{self, ReceiverGlobals};
 use super::receiver::{
     Discord, HttpConfigYaml, Integration, Opsgenie, PagerDuty, Payload, Receiver, Service, Slack,
@@ -80,10 +80,10 @@ pub(super) struct GlobalDefaults {
 }
 
 impl GlobalDefaults {
-    pub(super) fn read(mut fields: MappingReader<'_>) -> Self {
+    pub(super) fn read_from_yaml(mut fields: MappingReader<'_>) -> Self {
         let slack_url = fields.read_secret_url("slack_api_url", "slack_api_url_file");
         let slack_token = fields.read_secret_source("slack_app_token", "slack_app_token_file");
-        let slack_app_url = fields.read_url_or("slack_app_url", SLACK_APP_URL);
+        let slack_app_url = fields.read_url_or_default("slack_app_url", SLACK_APP_URL);
         // Configurations with an app token in `http_config` set `slack_api_url` to the app URL.
         let is_app =
             matches!(&slack_url, Some(Source::Inline(url)) if Some(url.expose()) == slack_app_url.as_deref());
@@ -103,19 +103,20 @@ impl GlobalDefaults {
 
         let global = Self {
             slack_app_url,
-            pagerduty_url: fields.read_url_or("pagerduty_url", "https://events.pagerduty.com/v2/enqueue"),
-            opsgenie_url: fields.read_url_or("opsgenie_api_url", "https://api.opsgenie.com/"),
+            pagerduty_url: fields
+                .read_url_or_default("pagerduty_url", "https://events.pagerduty.com/v2/enqueue"),
+            opsgenie_url: fields.read_url_or_default("opsgenie_api_url", "https://api.opsgenie.com/"),
             telegram_url: fields
                 .read_url("telegram_api_url")
                 .unwrap_or_else(|| "https://api.telegram.org".into()),
             slack_url,
             slack_token,
             resolve_timeout,
-            http: HttpConfigYaml::read(&mut fields, "http_config"),
+            http: HttpConfigYaml::read_from_yaml(&mut fields, "http_config"),
             opsgenie_key: fields.read_secret_source("opsgenie_api_key", "opsgenie_api_key_file"),
             telegram_token: fields.read_secret_source("telegram_bot_token", "telegram_bot_token_file"),
-            smtp: SmtpDefaults::read(&mut fields),
-            other_receivers: ReceiverGlobals::read(&mut fields),
+            smtp: SmtpDefaults::read_from_yaml(&mut fields),
+            other_receivers: ReceiverGlobals::read_from_yaml(&mut fields),
         };
         fields.report_unknown_keys();
         global
@@ -144,11 +145,15 @@ pub(super) struct IntegrationOptions {
 }
 
 impl IntegrationOptions {
-    fn read(fields: &mut MappingReader<'_>, global: &GlobalDefaults, send_resolved: bool) -> Self {
+    fn read_from_yaml(
+        fields: &mut MappingReader<'_>,
+        global: &GlobalDefaults,
+        default_send_resolved: bool,
+    ) -> Self {
         Self {
-            send_resolved: fields.read_bool_or("send_resolved", send_resolved),
+            send_resolved: fields.read_bool_or_default("send_resolved", default_send_resolved),
             timeout: None,
-            http: HttpConfigYaml::read(fields, "http_config").or_inherit(&global.http),
+            http: HttpConfigYaml::read_from_yaml(fields, "http_config").or_global_config(&global.http),
         }
     }
 }
@@ -158,28 +163,28 @@ type ReadService = fn(&mut MappingReader<'_>, &GlobalDefaults, &mut IntegrationO
 /// For each kind of integration: its configuration key, upstream's type name, the default of
 /// `send_resolved`, and its parser.
 const INTEGRATION_KINDS: [(&str, &str, bool, ReadService); 18] = [
-    ("webhook_configs", "webhook.plain", true, read_webhook),
-    ("slack_configs", "slack.plain", false, read_slack),
-    ("pagerduty_configs", "pagerduty.plain", true, read_pagerduty),
-    ("email_configs", "email.plain", false, read_email),
-    ("msteamsv2_configs", "msteamsv2.plain", true, read_teams),
-    ("telegram_configs", "telegram.plain", true, read_telegram),
-    ("opsgenie_configs", "opsgenie.plain", true, read_opsgenie),
-    ("discord_configs", "discord.plain", true, read_discord),
-    ("pushover_configs", "pushover.plain", true, other_receivers::read_pushover),
-    ("victorops_configs", "config.plain", true, other_receivers::read_victorops),
-    ("sns_configs", "sns.plain", true, other_receivers::read_sns),
-    ("webex_configs", "config.plain", true, other_receivers::read_webex),
-    ("wechat_configs", "config.plain", false, other_receivers::read_wechat),
-    ("msteams_configs", "msteams.plain", true, other_receivers::read_legacy_teams),
-    ("jira_configs", "jira.plain", true, other_receivers::read_jira),
-    ("rocketchat_configs", "rocketchat.plain", false, other_receivers::read_rocketchat),
-    ("mattermost_configs", "mattermost.plain", true, other_receivers::read_mattermost),
-    ("incidentio_configs", "incidentio.plain", true, other_receivers::read_incidentio),
+    ("webhook_configs", "webhook.plain", true, read_webhook_config),
+    ("slack_configs", "slack.plain", false, read_slack_config),
+    ("pagerduty_configs", "pagerduty.plain", true, read_pagerduty_config),
+    ("email_configs", "email.plain", false, read_email_config),
+    ("msteamsv2_configs", "msteamsv2.plain", true, read_teams_config),
+    ("telegram_configs", "telegram.plain", true, read_telegram_config),
+    ("opsgenie_configs", "opsgenie.plain", true, read_opsgenie_config),
+    ("discord_configs", "discord.plain", true, read_discord_config),
+    ("pushover_configs", "pushover.plain", true, other_receivers::read_pushover_config),
+    ("victorops_configs", "config.plain", true, other_receivers::read_victorops_config),
+    ("sns_configs", "sns.plain", true, other_receivers::read_sns_config),
+    ("webex_configs", "config.plain", true, other_receivers::read_webex_config),
+    ("wechat_configs", "config.plain", false, other_receivers::read_wechat_config),
+    ("msteams_configs", "msteams.plain", true, other_receivers::read_legacy_teams_config),
+    ("jira_configs", "jira.plain", true, other_receivers::read_jira_config),
+    ("rocketchat_configs", "rocketchat.plain", false, other_receivers::read_rocketchat_config),
+    ("mattermost_configs", "mattermost.plain", true, other_receivers::read_mattermost_config),
+    ("incidentio_configs", "incidentio.plain", true, other_receivers::read_incidentio_config),
 ];
 
 impl Receiver {
-    pub(super) fn read(mut fields: MappingReader<'_>, global: &GlobalDefaults) -> Self {
+    pub(super) fn read_from_yaml(mut fields: MappingReader<'_>, global: &GlobalDefaults) -> Self {
         let name = fields.read_string("name").unwrap_or_default();
         if name.is_empty() {
             fields.report_error("name", "missing name in receiver");
@@ -195,8 +200,8 @@ impl Receiver {
         for (key, go_type, send_resolved, read) in INTEGRATION_KINDS {
             for (index, node) in fields.read_list(key).unwrap_or_default().iter().enumerate() {
                 let service_name = key.trim_end_matches("_configs");
-                // For these four, Alertmanager's loader treats null as an entry with default
-                // values.
+                // A null entry is an error, except for Slack, Opsgenie, WeChat and Rocket.Chat,
+                // where Alertmanager's loader treats it as an entry with default values.
                 if node.kind == Kind::Null
                     && !["slack", "opsgenie", "wechat", "rocketchat"].contains(&service_name)
                 {
@@ -205,7 +210,7 @@ impl Receiver {
                 }
 
                 let mut inner = fields.nested_reader(node, go_type);
-                let mut options = IntegrationOptions::read(&mut inner, global, send_resolved);
+                let mut options = IntegrationOptions::read_from_yaml(&mut inner, global, send_resolved);
                 let service = read(&mut inner, global, &mut options);
                 inner.report_unknown_keys();
 
@@ -226,14 +231,15 @@ impl Receiver {
     }
 }
 
-fn read_webhook(
+fn read_webhook_config(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
     options: &mut IntegrationOptions,
 ) -> Option<Service> {
     options.timeout = fields.read_timeout("timeout");
     let max_alerts = usize::try_from(fields.read_int("max_alerts")).unwrap_or(0);
-    let payload = fields.get("payload").map(|node| Payload::read(fields, "payload", node));
+    let payload =
+        fields.take_non_null_value("payload").map(|node| Payload::read_from_yaml(fields, "payload", node));
     let url = fields.read_secret_url("url", "url_file");
     if url.is_none() {
         fields.report_error("url", "one of url or url_file must be configured");
@@ -241,7 +247,7 @@ fn read_webhook(
     Some(Service::Webhook(Webhook { url: url?, max_alerts, payload }))
 }
 
-fn read_slack(
+fn read_slack_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     options: &mut IntegrationOptions,
@@ -275,16 +281,16 @@ fn read_slack(
         let message = "update_message can only be used with bot tokens. api_url must be set to https://slack.com/api/chat.postMessage";
         fields.report_error("update_message", message);
     }
-    if fields.read_bool_or("post_updates_to_thread", false) {
+    if fields.read_bool_or_default("post_updates_to_thread", false) {
         fields.reader.record_inactive_setting("slack_configs: post_updates_to_thread");
     }
 
     let short = fields.read_bool("short_fields").unwrap_or(false);
     let slack = Slack {
         token,
-        texts: TemplateFields::read(fields, &SLACK_TEXTS),
+        texts: TemplateFields::read_with_defaults(fields, &SLACK_TEXTS),
         fields: read_list_items(fields, "fields", |inner| {
-            let texts = TemplateFields::read(inner, &[("title", ""), ("value", "")]);
+            let texts = TemplateFields::read_with_defaults(inner, &[("title", ""), ("value", "")]);
             for key in ["title", "value"].iter().filter(|key| texts.get(key).is_empty()) {
                 inner.report_error(key, format!("missing {key} in Slack field configuration"));
             }
@@ -301,13 +307,13 @@ fn read_slack(
 
 fn read_slack_action(inner: &mut MappingReader<'_>) -> SlackAction {
     let keys = [("type", ""), ("text", ""), ("url", ""), ("style", ""), ("name", ""), ("value", "")];
-    let mut texts = TemplateFields::read(inner, &keys);
+    let mut texts = TemplateFields::read_with_defaults(inner, &keys);
     for key in ["type", "text"].iter().filter(|key| texts.get(key).is_empty()) {
         inner.report_error(key, format!("missing {key} in Slack action configuration"));
     }
 
     let mut confirm = inner.read_section("confirm", "config.plain").map(|mut confirm| {
-        let texts = TemplateFields::read(
+        let texts = TemplateFields::read_with_defaults(
             &mut confirm,
             &[("text", ""), ("title", ""), ("ok_text", ""), ("dismiss_text", "")],
         );
@@ -344,7 +350,7 @@ pub(super) fn read_list_items<T>(
     nodes.iter().filter(|node| node.kind != Kind::Null).map(item).collect()
 }
 
-fn read_pagerduty(
+fn read_pagerduty_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     options: &mut IntegrationOptions,
@@ -356,13 +362,13 @@ fn read_pagerduty(
         fields.report_error("routing_key", "missing service or routing key in PagerDuty config");
     }
 
-    let mut texts = TemplateFields::read(fields, &PAGERDUTY_TEXTS);
+    let mut texts = TemplateFields::read_with_defaults(fields, &PAGERDUTY_TEXTS);
     if texts.get("source").is_empty() {
         texts.0.insert("source", texts.get("client").to_owned());
     }
     let mut details: BTreeMap<String, Payload> =
         PAGERDUTY_DETAILS.iter().map(|(key, text)| ((*key).to_owned(), Payload((*text).into()))).collect();
-    details.extend(Payload::read_map(fields, "details"));
+    details.extend(Payload::read_payload_map(fields, "details"));
 
     let is_v1 = service_key.is_some();
     Some(Service::PagerDuty(Box::new(PagerDuty {
@@ -371,10 +377,10 @@ fn read_pagerduty(
         texts,
         details,
         images: read_list_items(fields, "images", |inner| {
-            TemplateFields::read(inner, &[("src", ""), ("alt", ""), ("href", "")])
+            TemplateFields::read_with_defaults(inner, &[("src", ""), ("alt", ""), ("href", "")])
         }),
         links: read_list_items(fields, "links", |inner| {
-            TemplateFields::read(inner, &[("href", ""), ("text", "")])
+            TemplateFields::read_with_defaults(inner, &[("href", ""), ("text", "")])
         }),
         key: service_key.or(routing_key)?,
     })))
@@ -388,22 +394,23 @@ pub(super) fn read_webhook_url(fields: &mut MappingReader<'_>) -> Option<Source>
     url
 }
 
-fn read_teams(
+fn read_teams_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     options: &mut IntegrationOptions,
 ) -> Option<Service> {
-    // Unlike all other integrations, this one adds the global proxy to its own `http_config`.
+    // Unlike all other integrations, Microsoft Teams adds the global proxy to its own
+    // `http_config`.
     options.http.inherit_proxy(&global.http);
     let keys = [
         ("title", r#"{{ template "msteamsv2.default.title" . }}"#),
         ("text", r#"{{ template "msteamsv2.default.text" . }}"#),
     ];
-    let texts = TemplateFields::read(fields, &keys);
+    let texts = TemplateFields::read_with_defaults(fields, &keys);
     Some(Service::Teams(Teams { texts, url: read_webhook_url(fields)? }))
 }
 
-fn read_discord(
+fn read_discord_config(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -413,13 +420,13 @@ fn read_discord(
         ("message", r#"{{ template "discord.default.message" . }}"#),
         ("content", ""),
     ];
-    let texts = TemplateFields::read(fields, &keys);
+    let texts = TemplateFields::read_with_defaults(fields, &keys);
     let username = fields.read_string("username").unwrap_or_default();
     let avatar_url = fields.read_string("avatar_url").unwrap_or_default();
     Some(Service::Discord(Discord { texts, username, avatar_url, url: read_webhook_url(fields)? }))
 }
 
-fn read_telegram(
+fn read_telegram_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     options: &mut IntegrationOptions,
@@ -430,7 +437,7 @@ fn read_telegram(
         fields.report_error("bot_token", "missing bot_token or bot_token_file on telegram_config");
     }
 
-    let chat_id = read_chat_id(fields);
+    let chat_id = read_telegram_chat_id(fields);
     let parse_mode = fields.read_string("parse_mode").unwrap_or_else(|| "HTML".into());
     if !matches!(parse_mode.as_str(), "" | "Markdown" | "MarkdownV2" | "HTML") {
         let message =
@@ -441,7 +448,10 @@ fn read_telegram(
     Some(Service::Telegram(Telegram {
         url: fields.read_url("api_url").unwrap_or_else(|| global.telegram_url.clone()),
         thread_id: fields.read_int("message_thread_id"),
-        texts: TemplateFields::read(fields, &[("message", r#"{{ template "telegram.default.message" . }}"#)]),
+        texts: TemplateFields::read_with_defaults(
+            fields,
+            &[("message", r#"{{ template "telegram.default.message" . }}"#)],
+        ),
         silent: fields.read_bool("disable_notifications").unwrap_or(false),
         parse_mode,
         token: token?,
@@ -449,8 +459,8 @@ fn read_telegram(
     }))
 }
 
-fn read_chat_id(fields: &mut MappingReader<'_>) -> Option<Source> {
-    let quoted = fields.get("chat_id").and_then(|node| match &node.kind {
+fn read_telegram_chat_id(fields: &mut MappingReader<'_>) -> Option<Source> {
+    let quoted = fields.take_non_null_value("chat_id").and_then(|node| match &node.kind {
         Kind::Text(text) if text.is_empty() => Some(0),
         Kind::Text(text) => text.parse().ok(),
         _ => None,
@@ -466,7 +476,7 @@ fn read_chat_id(fields: &mut MappingReader<'_>) -> Option<Source> {
     None
 }
 
-fn read_opsgenie(
+fn read_opsgenie_config(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -483,7 +493,10 @@ fn read_opsgenie(
 
     let details = fields.read_template_map("details");
     let responders = read_list_items(fields, "responders", |inner| {
-        let texts = TemplateFields::read(inner, &[("id", ""), ("name", ""), ("username", ""), ("type", "")]);
+        let texts = TemplateFields::read_with_defaults(
+            inner,
+            &[("id", ""), ("name", ""), ("username", ""), ("type", "")],
+        );
         if ["id", "name", "username"].iter().all(|key| texts.get(key).is_empty()) {
             inner.report_error(
                 "id",
@@ -491,7 +504,7 @@ fn read_opsgenie(
             );
         }
 
-        if let Err(error) = crate::templates::check_syntax(texts.get("type")) {
+        if let Err(error) = crate::templates::check_template_syntax(texts.get("type")) {
             inner.report_error(
                 "type",
                 format!("opsGenieConfig responder type contains invalid template syntax: {error}"),
@@ -510,7 +523,7 @@ fn read_opsgenie(
 
     Some(Service::Opsgenie(Box::new(Opsgenie {
         url,
-        texts: TemplateFields::read(fields, &OPSGENIE_TEXTS),
+        texts: TemplateFields::read_with_defaults(fields, &OPSGENIE_TEXTS),
         details,
         responders,
         update_alerts: fields.read_bool("update_alerts").unwrap_or(false),

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use super::*;
 
-fn parse_errors(text: &str) -> Vec<String> {
+fn parse_and_collect_errors(text: &str) -> Vec<String> {
     Config::parse(text, Path::new("/etc/am")).unwrap_err().0
 }
 
-/// The configuration of upstream's documentation, with secrets.
+/// The example configuration from Alertmanager's documentation, with secrets added.
 const EXAMPLE: &str = r#"
 global:
   smtp_smarthost: 'localhost:25'
@@ -80,7 +80,7 @@ fn alertmanager_example_config_loads() {
     assert_eq!(names, ["webhook[0]", "slack[0]", "pagerduty[0]", "victorops[0]"]);
     assert_eq!(pager.integrations[0].timeout, Some(1500));
     assert_eq!(
-        pager.integrations[0].http.yaml(),
+        pager.integrations[0].http.http_config_yaml(),
         r#"{"basic_auth": {"username": "me", "password": "canary-http"}}"#
     );
     assert!(!pager.integrations[1].send_resolved && pager.integrations[2].send_resolved);
@@ -145,7 +145,7 @@ fn parse_integration(global: &str, receiver: &str) -> Integration {
     config.unwrap_or_else(|error| panic!("{receiver}: {error}")).receivers["a"].integrations[0].clone()
 }
 
-fn parse_email(global: &str, keys: &str) -> Email {
+fn parse_email_config(global: &str, keys: &str) -> Email {
     let global = format!("smtp_from: g@x, smtp_smarthost: 'g:25', {global}");
     let Service::Email(email) =
         parse_integration(&global, &format!("email_configs: [{{to: a@x, {keys}}}]")).service
@@ -160,8 +160,8 @@ fn null_replaces_a_default_with_the_zero_value() {
     assert!(
         !parse_integration("", "webhook_configs: [{url: 'http://x', send_resolved: null}]").send_resolved
     );
-    assert_eq!(parse_email("", "html: null").texts.get("html"), "");
-    assert!(!parse_email("smtp_require_tls: ~", "").require_tls);
+    assert_eq!(parse_email_config("", "html: null").texts.get("html"), "");
+    assert!(!parse_email_config("smtp_require_tls: ~", "").require_tls);
     let telegram =
         parse_integration("", "telegram_configs: [{bot_token: x, chat_id: 0x10, parse_mode: null}]");
     assert!(matches!(telegram.service, Service::Telegram(telegram) if telegram.parse_mode.is_empty()));
@@ -176,12 +176,12 @@ fn null_replaces_a_default_with_the_zero_value() {
 }
 
 #[test]
-fn null_inherits_what_an_absent_key_inherits() {
+fn null_key_inherits_the_same_value_as_an_absent_key() {
     let global = "smtp_hello: h, smtp_tls_config: {ca_file: ca.pem}, smtp_force_implicit_tls: true";
     let keys = "from: null, hello: null, smarthost: null, require_tls: null, tls_config: null, force_implicit_tls: ~";
-    assert_eq!(parse_email(global, keys), parse_email(global, ""));
+    assert_eq!(parse_email_config(global, keys), parse_email_config(global, ""));
     assert_eq!(
-        parse_email(global, "").tls.unwrap().ca,
+        parse_email_config(global, "").tls.unwrap().ca,
         Some(http_client::Pem::File("/etc/am/ca.pem".into()))
     );
     let text = "route: {receiver: a, group_wait: 1s, group_by: [x], routes: [{receiver: ~, group_wait: ~, group_by: ~}]}";
@@ -210,14 +210,14 @@ fn edge_cases_accepted_by_alertmanager_are_accepted() {
     for (smarthost, host, port) in
         [("relay:smtp", "relay", "smtp"), ("[::1]:25", "::1", "25"), (":25", "localhost", "25")]
     {
-        let parsed = parse_email("", &format!("smarthost: '{smarthost}'")).smarthost;
+        let parsed = parse_email_config("", &format!("smarthost: '{smarthost}'")).smarthost;
         assert_eq!((parsed.host(), parsed.port.as_str()), (host, port));
     }
 
-    let password = parse_email("", "from: '', auth_password: a, auth_password_file: b").password;
+    let password = parse_email_config("", "from: '', auth_password: a, auth_password_file: b").password;
     assert_eq!(password, Some(http_client::Source::File("/etc/am/b".into())));
     assert_eq!(
-        parse_email("", "tls_config: {ca_ref: a}").tls,
+        parse_email_config("", "tls_config: {ca_ref: a}").tls,
         Err("ca_ref: secret managers are not supported".into())
     );
 
@@ -241,7 +241,10 @@ fn teams_and_incidentio_adjust_the_global_http_config() {
     let teams = parse_integration(global, "msteamsv2_configs: [{webhook_url: 'http://x', http_config: {}}]");
     let incidentio =
         parse_integration(global, "incidentio_configs: [{url: 'http://x', alert_source_token: s}]");
-    assert_eq!([teams.http.yaml(), incidentio.http.yaml()], [r#"{"proxy_url": "http://p"}"#; 2]);
+    assert_eq!(
+        [teams.http.http_config_yaml(), incidentio.http.http_config_yaml()],
+        [r#"{"proxy_url": "http://p"}"#; 2]
+    );
 }
 
 #[test]
@@ -275,7 +278,7 @@ fn alerts_are_routed_to_their_receivers() {
 }
 
 #[test]
-fn errors_have_the_text_of_amtool_and_a_position() {
+fn errors_match_amtool_messages_and_include_a_position() {
     let with_receiver = |receiver: &str| config_yaml("", receiver);
     for (text, expected) in [
         ("", "1:1: no route provided in config"),
@@ -333,7 +336,7 @@ fn errors_have_the_text_of_amtool_and_a_position() {
             "2:24: notification config name \"a\" is not unique",
         ),
     ] {
-        let errors = parse_errors(text);
+        let errors = parse_and_collect_errors(text);
         assert!(
             errors.iter().any(|error| error == expected),
             "{text}\n  expected {expected}\n  got {errors:?}"
@@ -342,7 +345,7 @@ fn errors_have_the_text_of_amtool_and_a_position() {
 }
 
 #[test]
-fn operator_fragments_are_merged_into_the_file() {
+fn config_fragments_are_merged_into_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("am.yml");
     let text = "global: {resolve_timeout: 1m}\nroute: {receiver: a, routes: [{receiver: a, matchers: [x=y]}]}\nreceivers: [{name: a}]\n";
@@ -359,18 +362,20 @@ fn operator_fragments_are_merged_into_the_file() {
     };
 
     let config =
-        Config::load_with_fragments(Some(&file), &[fragment("b"), fragment("c")], Config::read_text).unwrap();
+        Config::load_with_fragments(Some(&file), &[fragment("b"), fragment("c")], Config::read_config_text)
+            .unwrap();
     assert_eq!(receivers(&config), ["b", "c", "a"], "added routes come first");
     assert_eq!((config.receivers.len(), config.inhibit_rules.len(), config.resolve_timeout), (3, 2, 60_000));
 
-    let fragment_only = Config::load_with_fragments(None, &[fragment("b")], Config::read_text).unwrap();
+    let fragment_only =
+        Config::load_with_fragments(None, &[fragment("b")], Config::read_config_text).unwrap();
     assert_eq!((receivers(&fragment_only), fragment_only.receivers.len()), (vec!["b".to_owned()], 2));
-    assert!(Config::load_with_fragments(None, &[], Config::read_text).unwrap().receivers.is_empty());
+    assert!(Config::load_with_fragments(None, &[], Config::read_config_text).unwrap().receivers.is_empty());
 
     let error = Config::load_with_fragments(
         Some(&file),
         &[fragment("b").replace("{name: b}", "{name: x}")],
-        Config::read_text,
+        Config::read_config_text,
     )
     .unwrap_err();
     assert!(error.to_string().contains("undefined receiver \"b\""), "{error}");

@@ -10,7 +10,8 @@ use super::Alerting;
 use crate::standby::Standby;
 use crate::state::SharedState;
 
-/// The global alerting rules of this region, and its standby position.
+/// The alerts of this region's global (multi-region) rules, and its rank among the regions that
+/// notify about them.
 #[derive(Clone, Debug, Default)]
 pub struct GlobalAlerts {
     /// The alert names of the global rules.
@@ -22,27 +23,30 @@ pub struct GlobalAlerts {
 /// A region's response to another region that polls its global alerting state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PeerResponse {
-    /// A hash of the state; empty if the region has no global alerts.
+    /// A hash of the region's shared alerting state, to detect changes; empty if the region has no
+    /// global alerts.
     pub version: String,
-    /// The state. Omitted if the polling region already has this version.
+    /// The region's shared alerting state. Omitted if the polling region already has this version.
     pub state: Option<Arc<SharedState>>,
-    /// See [`Standby::is_catching_up`]. Earlier Isobar versions do not send this field.
+    /// Whether the region has yet to evaluate its rules after an outage; see
+    /// [`Standby::is_catching_up`]. Earlier Isobar versions do not send this field.
     #[serde(default)]
     pub is_catching_up: bool,
-    /// See [`Standby::complete_here`]. Earlier Isobar versions do not send this field.
+    /// The names of the alerts whose rules the region has evaluated with data from all their
+    /// regions; see [`Standby::complete_here`]. Earlier Isobar versions do not send this field.
     #[serde(default)]
     pub complete_alerts: BTreeSet<String>,
 }
 
 impl Alerting {
-    /// Reads or changes the settings of global alerts.
+    /// Calls `access` with the settings of global alerts, to read or change them under their lock.
     pub fn with_global_alerts<T>(&self, access: impl FnOnce(&mut GlobalAlerts) -> T) -> T {
         access(&mut self.shared.global.lock())
     }
 
     /// Builds the response to a polling region that already has `known_version` of the state.
     /// Global rules belong to the tenant `owner`.
-    pub async fn respond_to_peer(
+    pub async fn respond_to_region_poll(
         &self,
         owner: TenantId,
         known_version: String,
@@ -57,7 +61,7 @@ impl Alerting {
             self.with_global_alerts(|global| global.standby.clone());
         self.shared
             .with_core(move |_, core, now| {
-                let state = core.state.shared_state(
+                let state = core.state.state_to_share_with_peers(
                     &names,
                     |silence| silence.tenant.as_ref().map_or(is_operator, |tenant| tenant == owner.as_str()),
                     now,
@@ -78,16 +82,17 @@ impl Alerting {
 
     /// Returns the time since which this node has held the lease and seen a quorum without
     /// interruption, in ms.
-    pub fn running_since(&self) -> i64 {
-        self.shared.quorum.lock().running_since(self.shared.clock.now_ms())
+    pub fn lease_and_quorum_since(&self) -> i64 {
+        self.shared.quorum.lock().uninterrupted_since(self.shared.clock.now_ms())
     }
 
-    /// Removes the findings about global alerts of all regions other than `regions`.
-    pub async fn retain_findings(&self, regions: BTreeSet<String>) -> Result<(), Failure> {
-        self.update_and_persist(move |_, core, _| core.state.retain_findings(&regions)).await
+    /// Removes the recorded states of global alerts (findings) of all regions other than `regions`.
+    pub async fn retain_alert_states_of_regions(&self, regions: BTreeSet<String>) -> Result<(), Failure> {
+        self.update_and_persist(move |_, core, _| core.state.retain_peer_alert_states(&regions)).await
     }
 
-    /// Merges the notification log, silences and findings of another region into the state.
+    /// Merges another region's notification log, silences and global alert states into this
+    /// region's alerting state.
     pub async fn merge_peer_state(&self, region: String, state: Arc<SharedState>) -> Result<(), Failure> {
         match self
             .update_and_persist(move |_, core, now| core.state.merge_peer_state(&region, &state, now))

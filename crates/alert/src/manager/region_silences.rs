@@ -9,7 +9,7 @@ use crate::silence::{RegionSilences, Silence};
 /// A region's response to a frontend that polls its silences.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RegionSilencesResponse {
-    /// A hash of the state.
+    /// A hash of the region's silences and global alert names, to detect changes.
     pub version: String,
     /// The region's silences. Omitted if the frontend already has this version.
     pub state: Option<RegionSilences>,
@@ -18,7 +18,7 @@ pub struct RegionSilencesResponse {
 impl Alerting {
     /// Builds the response to a frontend that already has `known_version` of the silences. Global
     /// rules belong to the tenant `owner`.
-    pub async fn region_silences(
+    pub async fn respond_to_silence_poll(
         &self,
         owner: &TenantId,
         known_version: &str,
@@ -28,8 +28,10 @@ impl Alerting {
         let global_alerts =
             self.with_global_alerts(|global| is_owner.then(|| global.names.clone())).unwrap_or_default();
 
-        let silences =
-            self.shared.with_core(move |_, core, _| core.state.frontend_silences(tenant.as_ref())).await;
+        let silences = self
+            .shared
+            .with_core(move |_, core, _| core.state.silences_created_by_frontends(tenant.as_ref()))
+            .await;
         let state = RegionSilences { silences, global_alerts };
 
         let encoded = serde_json::to_vec(&state).map_err(|error| Failure::internal(error.to_string()))?;

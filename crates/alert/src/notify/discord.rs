@@ -1,4 +1,4 @@
-//! Discord: a message with one embed.
+//! Builds Discord notifications: a message with one embed.
 
 use golang::Value;
 
@@ -22,7 +22,7 @@ pub(super) fn build_request(discord: &Discord, context: &MessageContext<'_>) -> 
     let embed = json_object([
         ("title", render_field("title", 256)?.into()),
         ("description", render_field("message", 4096)?.into()),
-        ("color", Value::Int(if context.data.status() == "firing" { RED } else { GREEN })),
+        ("color", Value::Int(if context.data.notification_status() == "firing" { RED } else { GREEN })),
     ]);
     let body = json_object([
         ("content", render_field("content", 2000)?.into()),
@@ -32,7 +32,7 @@ pub(super) fn build_request(discord: &Discord, context: &MessageContext<'_>) -> 
     ]);
 
     let url = discord.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
-    context.post_json(url, &body)
+    context.json_post_request(url, &body)
 }
 
 /// Classifies a Discord response. With status 429, the body has the retry delay in fractional
@@ -47,7 +47,7 @@ pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
         json.entries().and_then(|entries| entries.get("retry_after")).map(golang::humanize::to_float);
     match (decision, retry_after) {
         (RetryDecision::Retry(_, error), Some(Ok(seconds))) if seconds >= 0.0 => {
-            // The cast to `i64` saturates.
+            // The cast to `i64` saturates, so a huge `retry_after` cannot overflow.
             RetryDecision::Retry(Some((seconds * 1000.0).ceil() as i64), error)
         }
         (decision, _) => decision,

@@ -1,4 +1,4 @@
-//! Email: one message with a text part and an HTML part.
+//! Builds email notifications: one message with a text part and an HTML part.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,7 +21,7 @@ pub struct Mail {
 }
 
 impl Mail {
-    /// Returns the message in its wire format.
+    /// Returns the email as the bytes that are sent over SMTP.
     pub fn to_wire_format(&self) -> Vec<u8> {
         self.message.formatted()
     }
@@ -51,15 +51,16 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
     let [from] = from.as_slice() else {
         return Err(format!("must be exactly one 'from' address (got: {})", from.len()));
     };
-    // A recipient list that is built from the alerts' labels repeats an address for each alert.
+    // Remove duplicate recipients: a list that is built from the alerts' labels repeats an address
+    // for each alert.
     let mut seen = BTreeSet::new();
     let to: Vec<Mailbox> = to.into_iter().filter(|to| seen.insert(to.email.clone())).collect();
 
     let envelope = Envelope::new(Some(from.email.clone()), to.iter().map(|to| to.email.clone()).collect());
     let mut builder = Message::builder()
         .envelope(envelope.map_err(|_| "parse 'to' addresses: no address")?)
-        // The builder requires a `From` that its stricter parser accepts, so the real sender is set
-        // afterwards.
+        // Use a placeholder sender, because lettre's builder requires a `From` that its stricter
+        // parser accepts. The real sender is set afterwards.
         .from(Address::new_dangerous("isobar", "localhost").into())
         .header(header::To::from(Mailboxes::from_iter(to)))
         .date(UNIX_EPOCH + Duration::from_millis(context.data.now.unsigned_abs()))
@@ -104,7 +105,8 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
     if let Some(text) = non_empty_part("text", context.renderer.render_text(email.texts.get("text"))) {
         parts = parts.singlepart(SinglePart::plain(text));
     }
-    // The preferred alternative comes last.
+    // The HTML part comes last, because in `multipart/alternative` the last part is the preferred
+    // one.
     if let Some(html) = non_empty_part("html", context.renderer.render_html(email.texts.get("html"))) {
         parts = parts.singlepart(SinglePart::html(html));
     }

@@ -1,4 +1,4 @@
-//! incident.io: sends the webhook JSON, with version 1, to an alert source.
+//! Builds incident.io notifications: the webhook JSON, with version 1, sent to an alert source.
 
 use std::collections::BTreeMap;
 
@@ -38,13 +38,17 @@ pub(super) fn build_request(
         if !metadata.is_empty() {
             fields.push(("", "metadata", Value::any_map(metadata.clone())));
         }
-        context.post_json(url.as_str(), &TemplateData { alerts, ..data.clone() }.to_template_value(fields))
+        context.json_post_request(
+            url.as_str(),
+            &TemplateData { alerts, ..data.clone() }.to_template_value(fields),
+        )
     };
 
     let mut request =
         build_event(if incidentio.max_alerts == 0 { usize::MAX } else { incidentio.max_alerts })?;
     if request.body.len() > MAX_EVENT_BYTES {
-        // incident.io turns the whole group into one alert anyway.
+        // If the event is too large, send only the first alert: incident.io turns the whole group
+        // into one alert anyway.
         request = build_event(1)?;
     }
 

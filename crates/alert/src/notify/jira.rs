@@ -27,7 +27,8 @@ pub struct JiraExchange {
 enum Step {
     Search,
     SearchSent,
-    /// The update was sent. Holds the issue's key and the name of the transition to apply.
+    /// The request that updates the Jira issue was sent. Holds the issue's key and the name of the
+    /// transition to apply next.
     UpdateSent(String, String),
     TransitionsRequested(String, String),
     Finished,
@@ -41,7 +42,7 @@ pub(super) fn build_exchange(jira: &Jira, context: &MessageContext<'_>) -> Resul
     let api_url = jira.url.trim_end_matches('/').to_owned();
     let project = render_field("project")?;
     let label = format!("ALERT{{{}}}", context.group_key_hash);
-    let is_firing = context.data.status() == "firing";
+    let is_firing = context.data.notification_status() == "firing";
 
     let mut jql = String::new();
     let reopen = render_field("reopen_transition")?;
@@ -124,16 +125,21 @@ pub(super) fn build_exchange(jira: &Jira, context: &MessageContext<'_>) -> Resul
     Ok(JiraExchange {
         step: Step::Search,
         is_firing,
-        search: context.post_json(search_url, &search)?,
-        create: context.post_json(format!("{api_url}/issue"), &issue(false))?,
-        update: Request { method: "PUT", ..context.post_json(api_url.as_str(), &issue(true))? },
+        search: context.json_post_request(search_url, &search)?,
+        create: context.json_post_request(format!("{api_url}/issue"), &issue(false))?,
+        update: Request { method: "PUT", ..context.json_post_request(api_url.as_str(), &issue(true))? },
         transitions: (reopen, render_field("resolve_transition")?),
         api_url,
     })
 }
 
 impl JiraExchange {
-    fn api_request(&self, path: &str, method: &'static str, body: &Value) -> Result<Request, RetryDecision> {
+    fn build_api_request(
+        &self,
+        path: &str,
+        method: &'static str,
+        body: &Value,
+    ) -> Result<Request, RetryDecision> {
         let body = if method == "GET" {
             String::new()
         } else {
@@ -187,7 +193,8 @@ impl JiraExchange {
                 Ok(Some(Request { url, ..self.update.clone() }))
             }
             Step::UpdateSent(key, transition) => {
-                let request = self.api_request(&format!("issue/{key}/transitions"), "GET", &Value::Nil)?;
+                let request =
+                    self.build_api_request(&format!("issue/{key}/transitions"), "GET", &Value::Nil)?;
                 self.step = Step::TransitionsRequested(key, transition);
                 Ok(Some(request))
             }
@@ -199,7 +206,7 @@ impl JiraExchange {
                     )));
                 };
                 let body = json_object([("transition", json_object([("id", text(&found, &["id"]).into())]))]);
-                self.api_request(&format!("issue/{key}/transitions"), "POST", &body).map(Some)
+                self.build_api_request(&format!("issue/{key}/transitions"), "POST", &body).map(Some)
             }
             Step::Finished => Ok(None),
         }

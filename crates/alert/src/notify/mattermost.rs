@@ -1,4 +1,4 @@
-//! Mattermost: a message with attachments to an incoming webhook.
+//! Builds Mattermost notifications: a message with attachments, sent to an incoming webhook.
 
 use golang::Value;
 
@@ -73,7 +73,8 @@ pub(super) fn build_request(
     if let Some((template, ack, persistent)) = &mattermost.priority {
         let level = context.renderer.render_text(template)?.to_lowercase();
         let level = if matches!(level.as_str(), "urgent" | "important") { level } else { "standard".into() };
-        // Options that the server would reject at a lower priority are turned off.
+        // Turn off acknowledgements and persistent notifications at the priorities for which
+        // Mattermost would reject them.
         priority = json_object([
             ("requested_ack", Value::Bool(*ack && level != "standard")),
             ("persistent_notifications", Value::Bool(*persistent && level == "urgent")),
@@ -95,5 +96,5 @@ pub(super) fn build_request(
     ]);
 
     let url = mattermost.url.load().map_err(|error| format!("webhook_url_file: {error}"))?;
-    context.post_json(url, &body)
+    context.json_post_request(url, &body)
 }

@@ -37,9 +37,9 @@ use crate::templates::{NotificationTemplates, Renderer};
 /// An HTTP request to a notification service. Its response decides whether another request follows.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Request {
-    /// `POST`, `PUT` or `GET`.
+    /// The HTTP method: `POST`, `PUT` or `GET`.
     pub method: &'static str,
-    /// The URL, which may contain credentials.
+    /// The URL of the request, which may contain credentials.
     pub url: Secret,
     /// Headers in addition to those that the transport adds, with lowercase names.
     pub headers: Vec<(&'static str, Secret)>,
@@ -88,9 +88,9 @@ impl Message {
 pub struct ServiceResponse {
     /// The HTTP status code.
     pub status: u16,
-    /// The `Content-Type` header, or empty.
+    /// The response's `Content-Type` header; empty if it has none.
     pub content_type: String,
-    /// The `Retry-After` header, or empty.
+    /// The response's `Retry-After` header; empty if it has none.
     pub retry_after: String,
     /// The first [`MAX_RESPONSE_BYTES`] bytes of the body.
     pub body: Vec<u8>,
@@ -128,7 +128,7 @@ pub(crate) struct MessageContext<'a> {
 
 impl MessageContext<'_> {
     /// Returns a `POST` request to `url` with an empty body.
-    fn empty_request(&self, url: impl Into<String>) -> Request {
+    fn empty_post_request(&self, url: impl Into<String>) -> Request {
         Request {
             method: "POST",
             url: Secret::new(url),
@@ -139,8 +139,8 @@ impl MessageContext<'_> {
         }
     }
 
-    fn post_json(&self, url: impl Into<String>, body: &Value) -> Result<Request, String> {
-        Ok(Request { body: golang::to_json(body)?, ..self.empty_request(url) })
+    fn json_post_request(&self, url: impl Into<String>, body: &Value) -> Result<Request, String> {
+        Ok(Request { body: golang::to_json(body)?, ..self.empty_post_request(url) })
     }
 }
 
@@ -180,26 +180,25 @@ pub fn build_message(
 
     let single = |request: Result<Request, String>| request.map(|request| Message::Http(vec![request]));
     match &integration.service {
-        Service::Webhook(webhook) => single(webhook::build_request(webhook, &context)),
+        Service::Webhook(webhook) => single(webhook::build_webhook_request(webhook, &context)),
         Service::Slack(slack) => single(slack::build_request(slack, &context)),
         Service::PagerDuty(pagerduty) => single(pagerduty::build_request(pagerduty, &context)),
-        Service::Teams(teams) => single(teams::build_request(teams, &context)),
-        Service::Telegram(telegram) => single(telegram::build_request(telegram, &context)),
+        Service::Teams(teams) => single(teams::build_teams_request(teams, &context)),
+        Service::Telegram(telegram) => single(telegram::build_telegram_request(telegram, &context)),
         Service::Discord(discord) => single(discord::build_request(discord, &context)),
         Service::Opsgenie(opsgenie) => opsgenie::build_requests(opsgenie, &context).map(Message::Http),
         Service::Email(email) => {
             email::build_email(email, &context).map(|mail| Message::Mail(Box::new(mail)))
         }
         Service::Pushover(pushover) => single(pushover::build_request(pushover, &context)),
-        Service::VictorOps(victorops) => single(victorops::build_request(victorops, &context)),
-        Service::Webex(webex) => single(webex::build_request(webex, &context)),
-        Service::OldTeams(teams) => single(teams::build_legacy_request(teams, &context)),
+        Service::VictorOps(victorops) => single(victorops::build_victorops_request(victorops, &context)),
+        Service::Webex(webex) => single(webex::build_webex_request(webex, &context)),
+        Service::OldTeams(teams) => single(teams::build_legacy_teams_request(teams, &context)),
         Service::IncidentIo(incidentio) => single(incidentio::build_request(incidentio, &context)),
         Service::RocketChat(rocketchat) => single(rocketchat::build_request(rocketchat, &context)),
         Service::Mattermost(mattermost) => single(mattermost::build_request(mattermost, &context)),
-        Service::Wechat(wechat) => {
-            wechat::build_exchange(wechat, &context).map(|exchange| Message::Wechat(Box::new(exchange)))
-        }
+        Service::Wechat(wechat) => wechat::build_wechat_requests(wechat, &context)
+            .map(|exchange| Message::Wechat(Box::new(exchange))),
         Service::Jira(jira) => {
             jira::build_exchange(jira, &context).map(|exchange| Message::Jira(Box::new(exchange)))
         }
@@ -236,13 +235,14 @@ pub(crate) fn accepted_message_id(service: &Service, response: &ServiceResponse)
 }
 
 impl ServiceResponse {
-    /// Returns the whole body as text, for errors. Errors are truncated only after redaction, which
-    /// could miss a secret that is cut in two.
+    /// Returns the whole response body as text, for error messages. It is not truncated here,
+    /// because the later redaction could miss a secret that is cut in two.
     fn body_text(&self) -> String {
         String::from_utf8_lossy(&self.body).trim().to_owned()
     }
 
-    /// Returns the decision for a 2xx response whose body is not the documented one.
+    /// Returns [`RetryDecision::Unconfirmed`] for a 2xx response whose body is not the one that the
+    /// service documents.
     fn unconfirmed_decision(&self) -> RetryDecision {
         RetryDecision::Unconfirmed(format!(
             "unexpected response with status code {}: {}",
@@ -251,7 +251,7 @@ impl ServiceResponse {
         ))
     }
 
-    /// Parses the body as JSON. Returns nil if it is invalid.
+    /// Parses the response body as JSON. Returns `Value::Nil` if it is invalid.
     fn body_json(&self) -> Value {
         serde_json::from_str(&String::from_utf8_lossy(&self.body)).map(json_to_value).unwrap_or_default()
     }

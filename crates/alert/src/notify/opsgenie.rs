@@ -9,7 +9,7 @@ use http_client::Secret;
 use super::{MessageContext, Request, json_object, truncate_chars};
 use crate::config::Opsgenie;
 
-/// The maximum total length of all details in characters.
+/// The maximum total length of an Opsgenie alert's details, in characters.
 const MAX_DETAILS_CHARS: usize = 8000;
 
 pub(super) fn build_requests(
@@ -18,17 +18,17 @@ pub(super) fn build_requests(
 ) -> Result<Vec<Request>, String> {
     let render =
         |text: &str| context.renderer.render_text(text).map_err(|error| format!("templating error: {error}"));
-    let render_field = |key: &str, limit: usize| {
-        render(opsgenie.texts.get(key)).map(|render_field| truncate_chars(&render_field, limit))
-    };
+    let render_field =
+        |key: &str, limit: usize| render(opsgenie.texts.get(key)).map(|text| truncate_chars(&text, limit));
     let alias_url = |part: &str| {
         format!("{}v2/alerts/{}/{part}?identifierType=alias", opsgenie.url, context.group_key_hash)
     };
     let source = render_field("source", 100)?;
 
     let mut requests = Vec::new();
-    if context.data.status() == "resolved" {
-        requests.push(context.post_json(alias_url("close"), &json_object([("source", source.into())]))?);
+    if context.data.notification_status() == "resolved" {
+        requests
+            .push(context.json_post_request(alias_url("close"), &json_object([("source", source.into())]))?);
     } else {
         let message = render_field("message", 130)?;
         let description = render_field("description", 15_000)?;
@@ -46,17 +46,18 @@ pub(super) fn build_requests(
             ("details", render_details(opsgenie, context, &render)?),
             ("source", source.into()),
             ("responders", render_responders(opsgenie, &render)?),
-            ("tags", split_to_list(&render(opsgenie.texts.get("tags"))?, 20, 50)),
+            ("tags", split_comma_separated(&render(opsgenie.texts.get("tags"))?, 20, 50)),
             ("note", render_field("note", 25_000)?.into()),
             ("priority", priority.into()),
             ("entity", render_field("entity", 512)?.into()),
-            ("actions", split_to_list(&render(opsgenie.texts.get("actions"))?, 10, 50)),
+            ("actions", split_comma_separated(&render(opsgenie.texts.get("actions"))?, 10, 50)),
         ]);
-        requests.push(context.post_json(format!("{}v2/alerts", opsgenie.url), &body)?);
+        requests.push(context.json_post_request(format!("{}v2/alerts", opsgenie.url), &body)?);
 
         if opsgenie.update_alerts {
             for (part, value) in [("message", message), ("description", description)] {
-                let request = context.post_json(alias_url(part), &json_object([(part, value.into())]))?;
+                let request =
+                    context.json_post_request(alias_url(part), &json_object([(part, value.into())]))?;
                 requests.push(Request { method: "PUT", ..request });
             }
         }
@@ -69,8 +70,8 @@ pub(super) fn build_requests(
     Ok(requests)
 }
 
-/// Renders the common labels and the configured details. Truncates the longest ones if the total
-/// exceeds the limit.
+/// Renders the details of an Opsgenie alert: the common labels and the configured details. If their
+/// total length exceeds the limit, long names and values are truncated.
 fn render_details(
     opsgenie: &Opsgenie,
     context: &MessageContext<'_>,
@@ -108,7 +109,8 @@ fn render_responders(
         let name = text("name")?;
         let username = text("username")?;
         let kind = text("type")?.to_lowercase();
-        // A responder can render as empty if it depends on labels that the alerts lack.
+        // Skip a responder that renders as empty, which happens if its templates depend on labels
+        // that the alerts lack.
         if id.is_empty() && name.is_empty() && username.is_empty() {
             continue;
         }
@@ -132,7 +134,7 @@ fn render_responders(
 
 /// Splits comma-separated `text` into a list of at most `max_items` items of at most `max_chars`
 /// characters each.
-fn split_to_list(text: &str, max_items: usize, max_chars: usize) -> Value {
+fn split_comma_separated(text: &str, max_items: usize, max_chars: usize) -> Value {
     let words = text.trim().split(',').filter(|word| !word.is_empty()).take(max_items);
     let words: Vec<Value> = words.map(|word| truncate_chars(word, max_chars).into()).collect();
     if words.is_empty() { Value::Nil } else { Value::any_list(words) }

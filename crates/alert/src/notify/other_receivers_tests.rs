@@ -3,14 +3,15 @@
 use serde_json::{Value as Json, json};
 
 use super::tests::{
-    NOW, build_for_receiver, build_single_request, char_count, mock_response, oversized_alerts, test_alert,
+    NOW, alert_with_summary, build_receiver_message, build_single_request, char_count, mock_response,
+    oversized_alerts,
 };
 use super::*;
 use crate::alert::Alert;
 
 fn decode_form(request: &Request) -> Vec<(String, String)> {
-    let decode_pair = |decode_pair: &str| {
-        let (name, value) = decode_pair.split_once('=').unwrap();
+    let decode_pair = |pair: &str| {
+        let (name, value) = pair.split_once('=').unwrap();
         (golang::query_unescape(name).unwrap(), golang::query_unescape(value).unwrap())
     };
     request.body.split('&').map(decode_pair).collect()
@@ -22,12 +23,12 @@ fn form_value<'p>(pairs: &'p [(String, String)], name: &str) -> &'p str {
 
 /// Sends all requests of a notification to the mock `service`. Returns the outcome and the
 /// requests.
-fn run_exchange(
+fn send_to_mock_service(
     receiver: &str,
     alerts: &[Alert],
     service: impl Fn(&Request) -> ServiceResponse,
 ) -> (RetryDecision, Vec<String>) {
-    let (kind, message) = build_for_receiver(receiver, alerts);
+    let (kind, message) = build_receiver_message(receiver, alerts);
     let mut message = message.unwrap();
     let mut response = None;
     let mut requests = Vec::new();
@@ -49,8 +50,8 @@ fn run_exchange(
 #[test]
 fn pushover_form_respects_length_limits() {
     let receiver = "pushover_configs: [{user_key: u, token: t, retry: 10s, expire: 9h, html: true}]";
-    for alerts in [vec![test_alert("a<b", i64::MAX)], oversized_alerts()] {
-        let (_, message) = build_for_receiver(receiver, &alerts);
+    for alerts in [vec![alert_with_summary("a<b", i64::MAX)], oversized_alerts()] {
+        let (_, message) = build_receiver_message(receiver, &alerts);
         let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
         assert_eq!(requests[0].content_type, "application/x-www-form-urlencoded");
         assert!(!requests[0].url.expose().contains('?'), "no URL contains a secret");
@@ -114,7 +115,7 @@ fn mock_pushover(request: &Request) -> ServiceResponse {
 }
 
 #[test]
-fn pushover_accepts_every_message() {
+fn pushover_requests_satisfy_the_api_constraints() {
     let keys = format!("user_key: {}, token: {}", "u".repeat(30), "T1".repeat(15));
     let long_text = format!("'{}'", "ü<".repeat(2000));
     let long_fields = format!("title: {long_text}, url: {long_text}, url_title: {long_text}");
@@ -128,30 +129,40 @@ fn pushover_accepts_every_message() {
         &long_fields,
     ] {
         let receiver = format!("pushover_configs: [{{{keys}, {extras}}}]");
-        for alerts in [vec![test_alert("a<b", i64::MAX)], vec![test_alert("a", NOW - 1)], oversized_alerts()]
-        {
-            assert_eq!(run_exchange(&receiver, &alerts, mock_pushover).0, RetryDecision::Done, "{extras}");
+        for alerts in [
+            vec![alert_with_summary("a<b", i64::MAX)],
+            vec![alert_with_summary("a", NOW - 1)],
+            oversized_alerts(),
+        ] {
+            assert_eq!(
+                send_to_mock_service(&receiver, &alerts, mock_pushover).0,
+                RetryDecision::Done,
+                "{extras}"
+            );
         }
     }
 
     let is_emergency = |alerts: &[Alert]| {
-        let (_, requests) = run_exchange(&format!("pushover_configs: [{{{keys}}}]"), alerts, mock_pushover);
+        let (_, requests) =
+            send_to_mock_service(&format!("pushover_configs: [{{{keys}}}]"), alerts, mock_pushover);
         requests[0].contains("priority=2")
     };
     assert!(
-        is_emergency(&[test_alert("a", i64::MAX)]) && !is_emergency(&[test_alert("a", NOW - 1)]),
+        is_emergency(&[alert_with_summary("a", i64::MAX)])
+            && !is_emergency(&[alert_with_summary("a", NOW - 1)]),
         "emergency priority is used only for firing alerts"
     );
 
     let decision_for = |receiver: &str, service: &dyn Fn(&Request) -> ServiceResponse| {
-        run_exchange(receiver, &[test_alert("a", i64::MAX)], service).0
+        send_to_mock_service(receiver, &[alert_with_summary("a", i64::MAX)], service).0
     };
     let decision =
         decision_for("pushover_configs: [{user_key: u, token: t, priority: high}]", &mock_pushover);
     let error = "unexpected status code 400: application token is invalid, user identifier is not a valid user, group, or subscribed user key, priority is invalid";
     assert_eq!(decision, RetryDecision::Failed(error.into()));
 
-    // The monthly quota is exhausted; a server error requires a backoff.
+    // An exhausted monthly quota (429) is retried after a minute, and a server error after five
+    // seconds.
     let receiver = format!("pushover_configs: [{{{keys}}}]");
     let quota_exceeded = r#"{"status":0,"errors":["application has reached its limit"]}"#;
     let retry_after =
@@ -165,7 +176,7 @@ fn pushover_accepts_every_message() {
 
 #[test]
 fn victorops_and_chat_payloads_have_the_expected_json() {
-    let alerts = [test_alert("a", i64::MAX)];
+    let alerts = [alert_with_summary("a", i64::MAX)];
     let (_, request, json) = build_single_request(
         "victorops_configs: [{api_key: k, routing_key: team, message_type: loud, custom_fields: {x: '{{ .Status }}'}}]",
         &alerts,
@@ -206,7 +217,7 @@ fn victorops_and_chat_payloads_have_the_expected_json() {
 }
 
 #[test]
-fn incidentio_gets_one_alert_if_all_exceed_the_limit() {
+fn oversized_incidentio_event_is_reduced_to_one_alert() {
     let receiver = "incidentio_configs: [{url: 'http://i', alert_source_token: t}]";
     let many_alerts: Vec<Alert> = (0..200).flat_map(|_| oversized_alerts().into_iter().take(1)).collect();
     let (service, request, json) = build_single_request(receiver, &many_alerts);
@@ -226,7 +237,7 @@ fn wechat_requests_a_token_first() {
         _ => mock_response(200, r#"{"errcode":0,"errmsg":"ok"}"#),
     };
 
-    let (decision, requests) = run_exchange(receiver, &oversized_alerts(), service);
+    let (decision, requests) = send_to_mock_service(receiver, &oversized_alerts(), service);
     assert_eq!(
         (decision, requests[0].as_str()),
         (RetryDecision::Done, "GET http://w/gettoken?corpid=c&corpsecret=s ")
@@ -237,7 +248,7 @@ fn wechat_requests_a_token_first() {
     let json: Json = serde_json::from_str(&format!("{{{body}")).unwrap();
     assert!(json["text"]["content"].as_str().unwrap().len() <= 2048 && json["touser"] == "@all");
 
-    let (decision, _) = run_exchange(receiver, &oversized_alerts(), |_| {
+    let (decision, _) = send_to_mock_service(receiver, &oversized_alerts(), |_| {
         mock_response(200, r#"{"errcode":40001,"errmsg":"invalid credential"}"#)
     });
     assert_eq!(decision, RetryDecision::Failed("40001: invalid credential".into()));
@@ -257,9 +268,9 @@ fn jira_creates_resolves_and_reopens_one_issue_per_group() {
         }
     };
 
-    let firing = [test_alert("a", i64::MAX)];
-    let resolved = [test_alert("a", NOW - 1)];
-    let (decision, requests) = run_exchange(receiver, &firing, service(r#"{"issues":[]}"#));
+    let firing = [alert_with_summary("a", i64::MAX)];
+    let resolved = [alert_with_summary("a", NOW - 1)];
+    let (decision, requests) = send_to_mock_service(receiver, &firing, service(r#"{"issues":[]}"#));
     assert_eq!((decision, requests.len()), (RetryDecision::Done, 2));
     assert!(
         requests[0].contains(r"resolutiondate \u003e= -60m")
@@ -272,7 +283,7 @@ fn jira_creates_resolves_and_reopens_one_issue_per_group() {
     );
 
     let open = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"new"}}}}]}"#;
-    let (decision, requests) = run_exchange(receiver, &resolved, service(open));
+    let (decision, requests) = send_to_mock_service(receiver, &resolved, service(open));
     assert_eq!(decision, RetryDecision::Done);
     assert!(
         requests[1].starts_with("PUT http://j/rest/api/2/issue/OPS-1 {")
@@ -281,16 +292,16 @@ fn jira_creates_resolves_and_reopens_one_issue_per_group() {
     assert_eq!(requests[3], r#"POST http://j/rest/api/2/issue/OPS-1/transitions {"transition":{"id":"5"}}"#);
 
     let closed = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"done"}}}}]}"#;
-    assert!(run_exchange(receiver, &firing, service(closed)).1[3].ends_with(r#"{"id":"6"}}"#));
-    assert_eq!(run_exchange(receiver, &resolved, service(r#"{"issues":[]}"#)).1.len(), 1);
+    assert!(send_to_mock_service(receiver, &firing, service(closed)).1[3].ends_with(r#"{"id":"6"}}"#));
+    assert_eq!(send_to_mock_service(receiver, &resolved, service(r#"{"issues":[]}"#)).1.len(), 1);
 }
 
 #[test]
-fn sns_request_is_a_publish_form() {
+fn sns_request_is_a_form_encoded_publish_action() {
     let sigv4 = "sigv4: {region: eu-west-1, access_key: A, secret_key: canary}";
     let receiver =
         format!("sns_configs: [{{topic_arn: 'arn:aws:sns:x:t.fifo', attributes: {{a: b}}, {sigv4}}}]");
-    let (service, message) = build_for_receiver(&receiver, &[test_alert("a", i64::MAX)]);
+    let (service, message) = build_receiver_message(&receiver, &[alert_with_summary("a", i64::MAX)]);
     let mut message = message.unwrap();
     let request = message.next_request(None).unwrap().unwrap();
 
@@ -317,7 +328,7 @@ fn sns_truncates_an_sms_at_1600_bytes() {
     for (full_text, expected) in [("a".repeat(1601), "a".repeat(1600)), ("€".repeat(600), "€".repeat(533))]
     {
         let receiver = format!("sns_configs: [{{phone_number: '+1', message: {full_text}}}]");
-        let message = build_for_receiver(&receiver, &[test_alert("a", i64::MAX)]).1;
+        let message = build_receiver_message(&receiver, &[alert_with_summary("a", i64::MAX)]).1;
         let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
         let pairs = decode_form(&requests[0]);
         assert_eq!(form_value(&pairs, "Message"), expected);

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::config::{PagerDuty, TemplateFields};
 
-/// The maximum length of a summary, or of an API v1 description, in characters.
+/// The maximum length of a PagerDuty event's summary (its description in API v1), in characters.
 const MAX_SUMMARY_CHARS: usize = 1024;
 /// The maximum size of a PagerDuty event in bytes.
 const MAX_EVENT_BYTES: usize = 512_000;
@@ -47,7 +47,7 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
         ));
     }
 
-    let action = if context.data.status() == "resolved" { "resolve" } else { "trigger" };
+    let action = if context.data.notification_status() == "resolved" { "resolve" } else { "trigger" };
     let summary = match truncate_chars(&render_field("description")?, MAX_SUMMARY_CHARS) {
         // PagerDuty rejects an event without a summary.
         summary if summary.trim().is_empty() => context.group_key.chars().take(MAX_SUMMARY_CHARS).collect(),
@@ -92,13 +92,13 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
             ("client", render_field("client")?.into()),
             ("client_url", render_field("client_url")?.into()),
             ("payload", payload),
-            ("images", render_media(context, &pagerduty.images, "src", &["src", "alt", "href"])?),
-            ("links", render_media(context, &pagerduty.links, "href", &["href", "text"])?),
+            ("images", render_images_or_links(context, &pagerduty.images, "src", &["src", "alt", "href"])?),
+            ("links", render_images_or_links(context, &pagerduty.links, "href", &["href", "text"])?),
         ]))
     };
 
     let url = if pagerduty.is_v1 { V1_URL } else { &pagerduty.url };
-    let request = context.post_json(url, &build_event(Value::any_map(details))?)?;
+    let request = context.json_post_request(url, &build_event(Value::any_map(details))?)?;
     if request.body.len() <= MAX_EVENT_BYTES {
         return Ok(request);
     }
@@ -106,11 +106,11 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
     let size = request.body.len();
     let note =
         format!("omitted: the event is {size} bytes with details, the PagerDuty limit is {MAX_EVENT_BYTES}");
-    context.post_json(url, &build_event(json_object([("error", note.into())]))?)
+    context.json_post_request(url, &build_event(json_object([("error", note.into())]))?)
 }
 
 /// Renders a list of images or links, omitting those whose `required_key` is empty.
-fn render_media(
+fn render_images_or_links(
     context: &MessageContext<'_>,
     configs: &[TemplateFields],
     required_key: &str,

@@ -1,4 +1,4 @@
-//! Pushover: sends a form-encoded message.
+//! Builds Pushover notifications: a form-encoded message.
 
 use super::telegram::html_to_plain_text;
 use super::{
@@ -62,8 +62,8 @@ pub(super) fn build_request(pushover: &Pushover, context: &MessageContext<'_>) -
 
     Ok(Request {
         content_type: form::CONTENT_TYPE,
-        body: form::encode(&pairs),
-        ..context.empty_request(API_URL)
+        body: form::encode_form_body(&pairs),
+        ..context.empty_post_request(API_URL)
     })
 }
 

@@ -1,4 +1,4 @@
-//! Rocket.Chat: a message with one attachment.
+//! Builds Rocket.Chat notifications: a message with one attachment.
 
 use golang::Value;
 use http_client::Secret;
@@ -58,7 +58,7 @@ pub(super) fn build_request(
     ]);
 
     let url = format!("{}/api/v1/chat.postMessage", rocketchat.url.trim_end_matches('/'));
-    let mut request = context.post_json(url, &body)?;
+    let mut request = context.json_post_request(url, &body)?;
     for (name, source) in [("x-auth-token", &rocketchat.token), ("x-user-id", &rocketchat.user)] {
         let value = source.load().map_err(|error| format!("could not read {error}"))?;
         request.headers.push((name, Secret::new(value)));

@@ -14,7 +14,7 @@ use crate::template_data::TemplateData;
 
 /// The maximum length of a Slack title in characters.
 const MAX_TITLE_CHARS: usize = 1024;
-/// The maximum length of a text in characters. Slack truncates longer ones.
+/// The maximum length of a Slack text field in characters. Slack truncates longer texts.
 const MAX_TEXT_CHARS: usize = 40_000;
 
 /// The Slack markup that alert values may contain: links to URLs, email addresses, phone numbers,
@@ -37,7 +37,8 @@ fn escape_angle_brackets(value: &str) -> String {
         out.push_str(&rest[..start]);
         rest = &rest[start..];
 
-        // A link ends before the next `<`, so that it cannot hide a mention.
+        // A `<…>` counts as a link only if it contains no other `<`, so that a link cannot hide a
+        // mention.
         let end = rest[1..].find(['<', '>']).map(|len| len + 1).filter(|end| rest[*end..].starts_with('>'));
         let link_end = end.filter(|_| LINK_PREFIXES.iter().any(|link| rest.starts_with(link)));
         match link_end {
@@ -72,7 +73,7 @@ impl FieldRenderer<'_> {
         let (text, error) = self
             .context
             .renderer
-            .render_partial(templates.get(key), if is_markup { self.markup_mode } else { Mode::Text });
+            .render_until_error(templates.get(key), if is_markup { self.markup_mode } else { Mode::Text });
         if let Some(error) = error {
             let receiver = self.context.data.receiver;
             tracing::error!(%receiver, field = key, %error, "failed to render a Slack field; later fields are left out");
@@ -94,9 +95,10 @@ impl FieldRenderer<'_> {
     }
 }
 
-/// Selects whether markup fields escape values. Route labels are already rendered, so a `<` in one
-/// is trusted as part of the configuration only if no alert contains a `<`.
-fn markup_mode(data: &TemplateData<'_>) -> Mode {
+/// Returns the rendering mode of Slack's markup fields, which decides whether inserted values are
+/// escaped. Route labels are already rendered, so a `<` in one is trusted as part of the
+/// configuration only if no alert contains a `<`.
+fn select_markup_mode(data: &TemplateData<'_>) -> Mode {
     let mut values = data.alerts.iter().flat_map(|alert| {
         alert
             .labels
@@ -162,13 +164,14 @@ fn render_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
 
     // Empty fields are omitted, except for those that Alertmanager always sends.
     pairs.retain(|(key, value)| {
-        value.is_true() || ["text", "fallback", "callback_id", "footer"].contains(key)
+        value.is_truthy() || ["text", "fallback", "callback_id", "footer"].contains(key)
     });
     Value::any_map(pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
 pub(super) fn build_request(slack: &Slack, context: &MessageContext<'_>) -> Result<Request, String> {
-    let mut renderer = FieldRenderer { context, markup_mode: markup_mode(context.data), has_failed: false };
+    let mut renderer =
+        FieldRenderer { context, markup_mode: select_markup_mode(context.data), has_failed: false };
     let mut pairs = vec![("attachments", Value::any_list(vec![render_attachment(slack, &mut renderer)]))];
     pairs.extend(renderer.render_fields(&slack.texts, &["channel", "username", "icon_emoji", "icon_url"]));
     pairs.push((
@@ -179,7 +182,7 @@ pub(super) fn build_request(slack: &Slack, context: &MessageContext<'_>) -> Resu
         pairs.push(("link_names", Value::Bool(true)));
     }
 
-    // A message is identified by its channel and timestamp.
+    // The ID of the Slack message to update consists of its channel and timestamp.
     let previous_message = context.data.previous_message_id.split_once(' ').filter(|_| slack.update_message);
     if let Some((channel, timestamp)) = previous_message {
         pairs.extend([("channel", channel.into()), ("ts", timestamp.into())]);
@@ -191,7 +194,7 @@ pub(super) fn build_request(slack: &Slack, context: &MessageContext<'_>) -> Resu
         url = url.replace("/chat.postMessage", "/chat.update");
     }
 
-    let mut request = context.post_json(url, &body)?;
+    let mut request = context.json_post_request(url, &body)?;
     if let Some(token) = &slack.token {
         let token = token.load().map_err(|error| format!("app_token_file: {error}"))?;
         request.headers.push(("authorization", Secret::new(format!("Bearer {token}"))));
@@ -239,10 +242,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::notify::tests::{build_single_request, test_alert};
+    use crate::notify::tests::{alert_with_summary, build_single_request};
 
     #[test]
-    fn values_keep_links_but_cannot_mention_a_channel() {
+    fn escaping_keeps_links_but_disables_channel_mentions() {
         for (value, expected) in [
             ("a < b > c", "a &lt; b > c"),
             ("<!channel> <!here|x>", "&lt;!channel> &lt;!here|x>"),
@@ -258,7 +261,11 @@ mod tests {
     fn render_message(settings: serde_json::Value) -> serde_json::Value {
         let mut config = settings;
         config["api_url"] = "http://s/".into();
-        build_single_request(&format!("slack_configs: [{config}]"), &[test_alert("<!channel>", i64::MAX)]).2
+        build_single_request(
+            &format!("slack_configs: [{config}]"),
+            &[alert_with_summary("<!channel>", i64::MAX)],
+        )
+        .2
     }
 
     #[test]
@@ -282,16 +289,16 @@ mod tests {
     }
 
     #[test]
-    fn route_labels_may_mention_unless_an_alert_has_a_bracket() {
+    fn route_label_mentions_are_escaped_only_if_an_alert_has_an_angle_bracket() {
         let route_labels = [("mention".to_owned(), "<!here>".to_owned())].into();
         let is_escaped = |summary: &str| {
-            let mode = markup_mode(&TemplateData {
+            let mode = select_markup_mode(&TemplateData {
                 receiver: "a",
                 group_labels: &model::Labels::default(),
                 route_labels: &route_labels,
                 reason: "",
                 external_url: "",
-                alerts: &[test_alert(summary, i64::MAX)],
+                alerts: &[alert_with_summary(summary, i64::MAX)],
                 now: 0,
                 since: 0,
                 previous_message_id: "",

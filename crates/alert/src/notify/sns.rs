@@ -1,11 +1,12 @@
-//! Amazon SNS. The transport signs the request, and sends it to the regional endpoint if it has no URL.
+//! Builds Amazon SNS notifications. The transport signs the request, and sends it to the regional
+//! endpoint if it has no URL.
 
 use super::{
     MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, form, truncate_chars,
 };
 use crate::config::Sns;
 
-/// The maximum size of an SNS message in bytes. An SMS has the lower limit below.
+/// The maximum size of an SNS message in bytes. An SMS is limited to `MAX_SMS_BYTES` instead.
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 const MAX_SMS_BYTES: usize = 1600;
 
@@ -19,7 +20,8 @@ pub(super) fn build_request(sns: &Sns, context: &MessageContext<'_>) -> Result<R
     let topic = render_field("topic_arn")?;
     let phone = render_field("phone_number")?;
     let full_message = render_field("message")?;
-    // Alertmanager truncates at the same byte limit, even within a character.
+    // The byte limits are Alertmanager's, but Alertmanager may cut within a character, while Isobar
+    // cuts at a character boundary.
     let limit = if phone.is_empty() { MAX_MESSAGE_BYTES } else { MAX_SMS_BYTES };
     let message = full_message[..full_message.floor_char_boundary(limit)].to_owned();
 
@@ -59,8 +61,8 @@ pub(super) fn build_request(sns: &Sns, context: &MessageContext<'_>) -> Result<R
 
     Ok(Request {
         content_type: form::CONTENT_TYPE,
-        body: form::encode(&pairs),
-        ..context.empty_request(render_field("api_url")?)
+        body: form::encode_form_body(&pairs),
+        ..context.empty_post_request(render_field("api_url")?)
     })
 }
 

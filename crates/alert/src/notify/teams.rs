@@ -1,4 +1,5 @@
-//! Microsoft Teams: an adaptive card to the webhook of a workflow, or a message card to an old connector.
+//! Microsoft Teams notifications: posts an adaptive card to a workflow's webhook, or a message card
+//! to a legacy connector.
 
 use golang::Value;
 
@@ -8,13 +9,13 @@ use crate::config::{LegacyTeams, Teams};
 /// The maximum size of a request body in bytes: the limit of Teams, minus a margin for overhead.
 const MAX_MESSAGE_BYTES: usize = 27_000;
 
-pub(super) fn build_request(teams: &Teams, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_teams_request(teams: &Teams, context: &MessageContext<'_>) -> Result<Request, String> {
     let render_field = |key: &str| {
         context.renderer.render_text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"))
     };
     let title = truncate_chars(&render_field("title")?, 1000);
     let mut text = render_field("text")?;
-    let color = if context.data.status() == "firing" { "Attention" } else { "Good" };
+    let color = if context.data.notification_status() == "firing" { "Attention" } else { "Good" };
     let url = teams.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
 
     loop {
@@ -27,7 +28,7 @@ pub(super) fn build_request(teams: &Teams, context: &MessageContext<'_>) -> Resu
             ("style", "heading".into()),
             ("color", color.into()),
         ]);
-        let block = json_object([
+        let text_block = json_object([
             ("type", "TextBlock".into()),
             ("text", text.as_str().into()),
             ("wrap", Value::Bool(true)),
@@ -37,7 +38,7 @@ pub(super) fn build_request(teams: &Teams, context: &MessageContext<'_>) -> Resu
             ("$schema", "http://adaptivecards.io/schemas/adaptive-card.json".into()),
             ("type", "AdaptiveCard".into()),
             ("version", "1.2".into()),
-            ("body", Value::any_list(vec![heading, block])),
+            ("body", Value::any_list(vec![heading, text_block])),
             ("msteams", json_object([("width", "full".into())])),
         ]);
         let attachment = json_object([
@@ -47,21 +48,21 @@ pub(super) fn build_request(teams: &Teams, context: &MessageContext<'_>) -> Resu
         let body =
             json_object([("type", "message".into()), ("attachments", Value::any_list(vec![attachment]))]);
 
-        let request = context.post_json(url.as_str(), &body)?;
-        let excess = request.body.len().saturating_sub(MAX_MESSAGE_BYTES);
-        if excess == 0 || text.is_empty() {
+        let request = context.json_post_request(url.as_str(), &body)?;
+        let excess_bytes = request.body.len().saturating_sub(MAX_MESSAGE_BYTES);
+        if excess_bytes == 0 || text.is_empty() {
             return Ok(request);
         }
-        // JSON escaping makes a character up to six bytes long, so several iterations may be
-        // needed. Each one shortens the text.
-        let kept_chars = text.chars().count().saturating_sub(excess.div_ceil(6).max(1) + 1);
+        // JSON escaping makes a character up to six bytes long, so the text may have to be
+        // truncated several times. Every iteration shortens it, so the loop ends.
+        let kept_chars = text.chars().count().saturating_sub(excess_bytes.div_ceil(6).max(1) + 1);
         text = if kept_chars < 2 { String::new() } else { truncate_chars(&text, kept_chars) };
     }
 }
 
 /// Builds the request for a legacy connector's message card, truncating the text until the card
 /// fits.
-pub(super) fn build_legacy_request(
+pub(super) fn build_legacy_teams_request(
     teams: &LegacyTeams,
     context: &MessageContext<'_>,
 ) -> Result<Request, String> {
@@ -70,7 +71,7 @@ pub(super) fn build_legacy_request(
             context.renderer.render_text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"))?;
         Ok::<String, String>(truncate_chars(&text, limit))
     };
-    let color = if context.data.status() == "firing" { "8C1A1A" } else { "2DC72D" };
+    let color = if context.data.notification_status() == "firing" { "8C1A1A" } else { "2DC72D" };
     let url = teams.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
 
     let mut max_text_chars = MAX_MESSAGE_BYTES;
@@ -85,7 +86,7 @@ pub(super) fn build_legacy_request(
             ("themeColor", color.into()),
         ]);
 
-        let request = context.post_json(url.as_str(), &card)?;
+        let request = context.json_post_request(url.as_str(), &card)?;
         if request.body.len() <= MAX_MESSAGE_BYTES || max_text_chars < 100 {
             return Ok(request);
         }

@@ -10,7 +10,10 @@ use crate::config::Telegram;
 /// The maximum length of a Telegram message in characters.
 const MAX_MESSAGE_CHARS: usize = 4096;
 
-pub(super) fn build_request(telegram: &Telegram, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_telegram_request(
+    telegram: &Telegram,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let template = telegram.texts.get("message");
     let is_html = telegram.parse_mode == "HTML";
     let rendered =
@@ -32,10 +35,10 @@ pub(super) fn build_request(telegram: &Telegram, context: &MessageContext<'_>) -
 
     let token = telegram.token.load().map_err(|error| format!("bot_token_file: {error}"))?;
     let chat = telegram.chat_id.load().map_err(|error| format!("chat_id_file: {error}"))?;
-    let chat: i64 = chat.parse().map_err(|_| "chat_id: must be an integer".to_owned())?;
+    let chat_id: i64 = chat.parse().map_err(|_| "chat_id: must be an integer".to_owned())?;
 
     let body = json_object([
-        ("chat_id", Value::Int(chat)),
+        ("chat_id", Value::Int(chat_id)),
         (
             "message_thread_id",
             if telegram.thread_id == 0 { Value::Nil } else { Value::Int(telegram.thread_id) },
@@ -45,7 +48,7 @@ pub(super) fn build_request(telegram: &Telegram, context: &MessageContext<'_>) -
         ("disable_notification", Value::Bool(telegram.silent)),
         ("link_preview_options", json_object([("is_disabled", Value::Bool(true))])),
     ]);
-    context.post_json(format!("{}/bot{token}/sendMessage", telegram.url.trim_end_matches('/')), &body)
+    context.json_post_request(format!("{}/bot{token}/sendMessage", telegram.url.trim_end_matches('/')), &body)
 }
 
 /// Converts HTML to plain text: removes the tags and unescapes entities.

@@ -1,4 +1,5 @@
-//! Tests that send each message to a mock, which checks and responds as the service's documentation specifies.
+//! Tests of the notification integrations. Each message goes to a mock that validates it and
+//! responds as the service's documentation specifies.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,7 +13,7 @@ use crate::config::Config;
 
 pub(super) const NOW: i64 = 1_766_080_600_000;
 
-pub(crate) fn test_alert(summary: &str, ends_at: i64) -> Alert {
+pub(crate) fn alert_with_summary(summary: &str, ends_at: i64) -> Alert {
     Alert {
         labels: Labels::from_pairs([
             ("alertname", "HighLoad"),
@@ -33,21 +34,24 @@ pub(crate) fn test_alert(summary: &str, ends_at: i64) -> Alert {
 }
 
 /// Parses a receiver's configuration. Returns its service and the message built for `alerts`.
-pub(super) fn build_for_receiver(receiver: &str, alerts: &[Alert]) -> (Service, Result<Message, String>) {
+pub(super) fn build_receiver_message(receiver: &str, alerts: &[Alert]) -> (Service, Result<Message, String>) {
     let text = format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
     let config = Config::parse(&text, Path::new("")).unwrap_or_else(|error| panic!("{error}"));
     let integration = &config.receivers["a"].integrations[0];
-    (integration.service.clone(), build_for_integration(integration, alerts))
+    (integration.service.clone(), build_integration_message(integration, alerts))
 }
 
 /// Builds the message that `integration` sends for `alerts`.
-pub(crate) fn build_for_integration(integration: &Integration, alerts: &[Alert]) -> Result<Message, String> {
-    build_with_message_id(integration, alerts, "")
+pub(crate) fn build_integration_message(
+    integration: &Integration,
+    alerts: &[Alert],
+) -> Result<Message, String> {
+    build_message_with_previous_id(integration, alerts, "")
 }
 
 /// Builds the message for `alerts`, as an update of the earlier message `message_id` unless that is
 /// empty.
-fn build_with_message_id(
+fn build_message_with_previous_id(
     integration: &Integration,
     alerts: &[Alert],
     message_id: &str,
@@ -67,7 +71,7 @@ fn build_with_message_id(
 }
 
 fn build_json_requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>) {
-    let (service, message) = build_for_receiver(receiver, alerts);
+    let (service, message) = build_receiver_message(receiver, alerts);
     let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
     let with_json = |request: Request| {
         let json = serde_json::from_str(&request.body).unwrap();
@@ -99,12 +103,12 @@ pub(super) fn char_count(json: &Json) -> usize {
 
 /// Returns alerts whose text exceeds the size limits of the services.
 pub(super) fn oversized_alerts() -> Vec<Alert> {
-    (0..50).map(|i| test_alert(&format!("{i} {}", "ü<&".repeat(1000)), i64::MAX)).collect()
+    (0..50).map(|i| alert_with_summary(&format!("{i} {}", "ü<&".repeat(1000)), i64::MAX)).collect()
 }
 
 #[test]
 fn webhook_payload_matches_alertmanager() {
-    let alerts = [test_alert("a", i64::MAX), test_alert("b", NOW - 1000)];
+    let alerts = [alert_with_summary("a", i64::MAX), alert_with_summary("b", NOW - 1000)];
     let (service, request, json) =
         build_single_request("webhook_configs: [{url: 'http://w/{{ .Status }}', max_alerts: 1}]", &alerts);
 
@@ -142,7 +146,8 @@ fn webhook_payload_matches_alertmanager() {
 #[test]
 fn slack_message_respects_limits_and_responses_are_classified() {
     let receiver = "slack_configs: [{api_url: 'http://s/', channel: '#ops', text: '{{ range .Alerts }}{{ .Annotations.summary }}{{ end }}', actions: [{type: button, text: go, url: 'http://x'}]}]";
-    let (service, request, json) = build_single_request(receiver, &[test_alert("<!channel> a<b", i64::MAX)]);
+    let (service, request, json) =
+        build_single_request(receiver, &[alert_with_summary("<!channel> a<b", i64::MAX)]);
     let attachment = &json["attachments"][0];
     assert_eq!(attachment["title"], "[FIRING:1] HighLoad (<!channel> a<b critical)".replace('<', "&lt;"));
     assert_eq!(attachment["text"], "&lt;!channel> a&lt;b");
@@ -175,7 +180,7 @@ fn slack_message_respects_limits_and_responses_are_classified() {
     }
 
     let (_, request, _) =
-        build_single_request("slack_configs: [{app_token: xoxb-1}]", &[test_alert("a", i64::MAX)]);
+        build_single_request("slack_configs: [{app_token: xoxb-1}]", &[alert_with_summary("a", i64::MAX)]);
     assert_eq!(request.url.expose(), "https://slack.com/api/chat.postMessage");
     assert_eq!(request.headers, [("authorization", Secret::new("Bearer xoxb-1"))]);
 }
@@ -183,7 +188,7 @@ fn slack_message_respects_limits_and_responses_are_classified() {
 #[test]
 fn slack_updates_the_previous_message() {
     let receiver = "slack_configs: [{api_url: 'https://slack.com/api/chat.postMessage', channel: '#a', update_message: true, http_config: {authorization: {credentials: xoxb-1}}}]";
-    let (service, request, json) = build_single_request(receiver, &[test_alert("a", i64::MAX)]);
+    let (service, request, json) = build_single_request(receiver, &[alert_with_summary("a", i64::MAX)]);
     assert!(request.url.expose().ends_with("/chat.postMessage") && json["channel"] == "#a");
 
     let message_id =
@@ -192,9 +197,9 @@ fn slack_updates_the_previous_message() {
 
     let text = format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
     let config = Config::parse(&text, Path::new("")).unwrap();
-    let update = build_with_message_id(
+    let update = build_message_with_previous_id(
         &config.receivers["a"].integrations[0],
-        &[test_alert("a", NOW - 1)],
+        &[alert_with_summary("a", NOW - 1)],
         &message_id,
     );
     let Ok(Message::Http(requests)) = update else { panic!("{update:?}") };
@@ -245,26 +250,32 @@ fn mock_pagerduty(request: &Request, event: &Json) -> ServiceResponse {
 }
 
 #[test]
-fn pagerduty_accepts_every_event() {
+fn pagerduty_events_pass_api_validation() {
     let receiver = "pagerduty_configs: [{routing_key: 0123456789abcdef0123456789abcdef, severity: '{{ .CommonLabels.severity }}', links: [{href: 'http://x', text: y}, {text: none}]}]";
-    let (service, request, first) = build_single_request(receiver, &[test_alert("a", i64::MAX)]);
-    assert_eq!(classify_response(&service, &mock_pagerduty(&request, &first)), RetryDecision::Done);
-    assert_eq!(first["payload"]["custom_details"]["num_firing"], 1);
-    assert_eq!(first["payload"]["custom_details"]["firing"][0]["labels"]["instance"], "a");
-    assert_eq!(first["links"], json!([{"href": "http://x", "text": "y"}]));
+    let (service, request, trigger_event) =
+        build_single_request(receiver, &[alert_with_summary("a", i64::MAX)]);
+    assert_eq!(classify_response(&service, &mock_pagerduty(&request, &trigger_event)), RetryDecision::Done);
+    assert_eq!(trigger_event["payload"]["custom_details"]["num_firing"], 1);
+    assert_eq!(trigger_event["payload"]["custom_details"]["firing"][0]["labels"]["instance"], "a");
+    assert_eq!(trigger_event["links"], json!([{"href": "http://x", "text": "y"}]));
 
-    let (_, request, resolved) = build_single_request(receiver, &[test_alert("a", NOW - 1)]);
+    let (_, request, resolved) = build_single_request(receiver, &[alert_with_summary("a", NOW - 1)]);
     assert_eq!(classify_response(&service, &mock_pagerduty(&request, &resolved)), RetryDecision::Done);
-    assert_eq!((&resolved["event_action"], &resolved["dedup_key"]), (&json!("resolve"), &first["dedup_key"]));
+    assert_eq!(
+        (&resolved["event_action"], &resolved["dedup_key"]),
+        (&json!("resolve"), &trigger_event["dedup_key"])
+    );
 
     let invalid_severity = receiver.replace("{{ .CommonLabels.severity }}", "page");
-    for alerts in [oversized_alerts(), vec![test_alert("", i64::MAX)]] {
+    for alerts in [oversized_alerts(), vec![alert_with_summary("", i64::MAX)]] {
         let (_, request, event) = build_single_request(&invalid_severity, &alerts);
         assert_eq!(classify_response(&service, &mock_pagerduty(&request, &event)), RetryDecision::Done);
     }
 
-    let (service, request, event) =
-        build_single_request("pagerduty_configs: [{routing_key: short}]", &[test_alert("a", i64::MAX)]);
+    let (service, request, event) = build_single_request(
+        "pagerduty_configs: [{routing_key: short}]",
+        &[alert_with_summary("a", i64::MAX)],
+    );
     let error = "unexpected status code 400: Event object is invalid: Length of 'routing_key' is incorrect (should be 32 characters)";
     assert_eq!(
         classify_response(&service, &mock_pagerduty(&request, &event)),
@@ -272,19 +283,20 @@ fn pagerduty_accepts_every_event() {
     );
 
     let (service, request, event) =
-        build_single_request("pagerduty_configs: [{service_key: k}]", &[test_alert("a", i64::MAX)]);
+        build_single_request("pagerduty_configs: [{service_key: k}]", &[alert_with_summary("a", i64::MAX)]);
     assert!(
-        request.url.expose().ends_with("create_event.json") && event["incident_key"] == first["dedup_key"]
+        request.url.expose().ends_with("create_event.json")
+            && event["incident_key"] == trigger_event["dedup_key"]
     );
     assert!(matches!(classify_response(&service, &mock_response(403, "")), RetryDecision::Retry(..)));
 }
 
 #[test]
 fn template_errors_fail_the_same_notifications_as_in_alertmanager() {
-    let firing = [test_alert("a", i64::MAX)];
-    let resolved = [test_alert("a", NOW - 1)];
+    let firing = [alert_with_summary("a", i64::MAX)];
+    let resolved = [alert_with_summary("a", NOW - 1)];
     let pagerduty = "pagerduty_configs: [{service_key: k, client: '{{ nope }}'}]";
-    assert!(build_for_receiver(pagerduty, &firing).1.unwrap_err().contains("\"nope\" not defined"));
+    assert!(build_receiver_message(pagerduty, &firing).1.unwrap_err().contains("\"nope\" not defined"));
     assert_eq!(build_single_request(pagerduty, &resolved).2["event_type"], "resolve");
 
     let (.., webex) = build_single_request(
@@ -294,20 +306,24 @@ fn template_errors_fail_the_same_notifications_as_in_alertmanager() {
     assert!(webex.get("roomId").is_none() && char_count(&webex["markdown"]) > 0);
 
     assert!(
-        build_for_receiver("discord_configs: [{webhook_url: 'http://d', content: '{{ nope }}'}]", &firing)
-            .1
-            .is_err()
+        build_receiver_message(
+            "discord_configs: [{webhook_url: 'http://d', content: '{{ nope }}'}]",
+            &firing
+        )
+        .1
+        .is_err()
     );
 }
 
 #[test]
 fn incidentio_metadata_and_rocketchat_message_text_are_rendered() {
-    let alerts = [test_alert("a", i64::MAX)];
+    let alerts = [alert_with_summary("a", i64::MAX)];
     let (.., json) = build_single_request(
         "incidentio_configs: [{url: 'http://i', metadata: {s: '{{ .Status }}'}}]",
         &alerts,
     );
     assert_eq!(json["metadata"], json!({"s": "firing"}));
+
     let (.., json) = build_single_request(
         "rocketchat_configs: [{token: t, token_id: i, message_text: '{{ .Status }}'}]",
         &alerts,
@@ -317,7 +333,7 @@ fn incidentio_metadata_and_rocketchat_message_text_are_rendered() {
 
 #[test]
 fn teams_cards_respect_the_size_limit() {
-    for alerts in [vec![test_alert("a", i64::MAX)], oversized_alerts()] {
+    for alerts in [vec![alert_with_summary("a", i64::MAX)], oversized_alerts()] {
         let (_, request, json) =
             build_single_request("msteamsv2_configs: [{webhook_url: 'http://t/'}]", &alerts);
         assert!(request.body.len() <= 28_000, "{}", request.body.len());
@@ -331,7 +347,7 @@ fn teams_cards_respect_the_size_limit() {
 #[test]
 fn telegram_messages_are_truncated_and_escaped() {
     let receiver = "telegram_configs: [{bot_token: '1:a', chat_id: -100, message_thread_id: 3}]";
-    let (service, request, json) = build_single_request(receiver, &[test_alert("a<b>&", i64::MAX)]);
+    let (service, request, json) = build_single_request(receiver, &[alert_with_summary("a<b>&", i64::MAX)]);
     assert_eq!(request.url.expose(), "https://api.telegram.org/bot1:a/sendMessage");
     assert_eq!((&json["chat_id"], &json["parse_mode"]), (&json!(-100), &json!("HTML")));
     assert!(json["text"].as_str().unwrap().contains("a&lt;b&gt;&amp;"));
@@ -374,7 +390,7 @@ fn discord_embeds_respect_length_limits() {
 #[test]
 fn opsgenie_alerts_respect_length_limits() {
     let receiver = "opsgenie_configs: [{api_key: k, tags: 'a,b,,c', priority: P9, update_alerts: true, details: {x: '{{ .Status }}'}, responders: [{name: 'x,y', type: teams}, {name: '{{ .CommonLabels.nobody }}', type: user}]}]";
-    for alerts in [vec![test_alert("a", i64::MAX)], oversized_alerts()] {
+    for alerts in [vec![alert_with_summary("a", i64::MAX)], oversized_alerts()] {
         let (_, requests) = build_json_requests(receiver, &alerts);
         let json = &requests[0].1;
         for (key, limit) in
@@ -394,7 +410,7 @@ fn opsgenie_alerts_respect_length_limits() {
         assert_eq!(requests[2].0.headers, [("authorization", Secret::new("GenieKey k"))]);
     }
 
-    let (_, requests) = build_json_requests(receiver, &[test_alert("a", NOW - 1)]);
+    let (_, requests) = build_json_requests(receiver, &[alert_with_summary("a", NOW - 1)]);
     let url = requests[0].0.url.expose();
     assert!(
         url.starts_with("https://api.opsgenie.com/v2/alerts/")
@@ -406,7 +422,7 @@ fn opsgenie_alerts_respect_length_limits() {
 #[test]
 fn emails_have_all_headers_and_parts() {
     let receiver = "email_configs: [{to: 'a@x.org, Ops <b@x.org>', from: c@x.org, smarthost: 'm:25', text: '{{ .Status }}', headers: {x-team: 'ö', subject: \"a\\nb {{ .Status }}\"}, threading: {enabled: true, thread_by_date: daily}}]";
-    let (_, message) = build_for_receiver(receiver, &[test_alert("ü<b>", i64::MAX)]);
+    let (_, message) = build_receiver_message(receiver, &[alert_with_summary("ü<b>", i64::MAX)]);
     let Ok(Message::Mail(mail)) = message else { panic!("{message:?}") };
     let text = String::from_utf8(mail.to_wire_format()).unwrap();
 
@@ -424,14 +440,14 @@ fn emails_have_all_headers_and_parts() {
     }
 
     assert_eq!(
-        build_for_receiver(receiver, &[test_alert("ü<b>", i64::MAX)]).1,
+        build_receiver_message(receiver, &[alert_with_summary("ü<b>", i64::MAX)]).1,
         Ok(Message::Mail(mail)),
         "every attempt builds the same email"
     );
 
     let invalid_recipient = "email_configs: [{to: 'nobody', from: c@x.org, smarthost: 'm:25'}]";
     assert!(
-        build_for_receiver(invalid_recipient, &[test_alert("a", i64::MAX)])
+        build_receiver_message(invalid_recipient, &[alert_with_summary("a", i64::MAX)])
             .1
             .unwrap_err()
             .starts_with("parse 'to' addresses")
@@ -440,8 +456,8 @@ fn emails_have_all_headers_and_parts() {
 
 #[test]
 fn errors_name_the_broken_template_or_file() {
-    let alerts = [test_alert("a", i64::MAX)];
-    let error = |receiver: &str| build_for_receiver(receiver, &alerts).1.unwrap_err();
+    let alerts = [alert_with_summary("a", i64::MAX)];
+    let error = |receiver: &str| build_receiver_message(receiver, &alerts).1.unwrap_err();
     assert!(
         error("discord_configs: [{webhook_url_file: /none, title: x}]")
             .starts_with("read webhook_url_file: /none: ")

@@ -5,11 +5,14 @@ use golang::Value;
 use super::{MessageContext, Request, truncate_chars};
 use crate::config::VictorOps;
 
-pub(super) fn build_request(victorops: &VictorOps, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_victorops_request(
+    victorops: &VictorOps,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let render =
         |text: &str| context.renderer.render_text(text).map_err(|error| format!("templating error: {error}"));
     let render_field = |key: &str| render(victorops.texts.get(key));
-    let message_type = match (context.data.status(), render_field("message_type")?) {
+    let message_type = match (context.data.notification_status(), render_field("message_type")?) {
         ("resolved", _) => "RECOVERY".to_owned(),
         (_, message_type) if matches!(message_type.as_str(), "INFO" | "WARNING" | "CRITICAL") => message_type,
         _ => "CRITICAL".to_owned(),
@@ -28,7 +31,7 @@ pub(super) fn build_request(victorops: &VictorOps, context: &MessageContext<'_>)
 
     let body = Value::any_map(event.into_iter().map(|(name, value)| (name, value.into())).collect());
     let key = victorops.key.load().map_err(|error| format!("failed to read API key from file: {error}"))?;
-    context.post_json(
+    context.json_post_request(
         format!("{}/{key}/{}", victorops.url.trim_end_matches('/'), render_field("routing_key")?),
         &body,
     )

@@ -1,4 +1,4 @@
-//! Webex: a message in Markdown to a room.
+//! Webex notifications: posts a Markdown message to a room.
 
 use super::{MessageContext, Request, json_object};
 use crate::config::Webex;
@@ -6,7 +6,7 @@ use crate::config::Webex;
 /// The maximum size of a Webex message in bytes.
 const MAX_MESSAGE_BYTES: usize = 7439;
 
-pub(super) fn build_request(webex: &Webex, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_webex_request(webex: &Webex, context: &MessageContext<'_>) -> Result<Request, String> {
     let render_field = |key: &str| {
         context.renderer.render_text(webex.texts.get(key)).map_err(|error| format!("{key}: {error}"))
     };
@@ -21,6 +21,8 @@ pub(super) fn build_request(webex: &Webex, context: &MessageContext<'_>) -> Resu
         tracing::error!(receiver = %context.data.receiver, %error, "failed to render a field; it is left out");
         String::new()
     });
-    context
-        .post_json(webex.url.as_str(), &json_object([("markdown", message.into()), ("roomId", room.into())]))
+    context.json_post_request(
+        webex.url.as_str(),
+        &json_object([("markdown", message.into()), ("roomId", room.into())]),
+    )
 }

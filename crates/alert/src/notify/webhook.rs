@@ -1,4 +1,5 @@
-//! The generic webhook: upstream's JSON, version 4, or a custom payload.
+//! Generic webhook notifications: posts Alertmanager's JSON payload (version 4) or a custom
+//! payload.
 
 use golang::Value;
 
@@ -6,7 +7,10 @@ use super::{MessageContext, Request};
 use crate::config::Webhook;
 use crate::template_data::TemplateData;
 
-pub(super) fn build_request(webhook: &Webhook, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_webhook_request(
+    webhook: &Webhook,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let data = context.data;
     let max_alerts = if webhook.max_alerts == 0 { usize::MAX } else { webhook.max_alerts };
     let alerts = &data.alerts[..data.alerts.len().min(max_alerts)];
@@ -30,5 +34,5 @@ pub(super) fn build_request(webhook: &Webhook, context: &MessageContext<'_>) -> 
     if url.is_empty() {
         return Err("webhook URL is empty after templating".into());
     }
-    context.post_json(url, &body)
+    context.json_post_request(url, &body)
 }

@@ -15,11 +15,11 @@ const MAX_MESSAGE_BYTES: usize = 2048;
 /// sent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WechatExchange {
-    token: Option<Request>,
-    message: Option<Request>,
+    token_request: Option<Request>,
+    message_request: Option<Request>,
 }
 
-pub(super) fn build_exchange(
+pub(super) fn build_wechat_requests(
     wechat: &Wechat,
     context: &MessageContext<'_>,
 ) -> Result<WechatExchange, String> {
@@ -28,7 +28,7 @@ pub(super) fn build_exchange(
     let render_field = |key: &str| render(wechat.texts.get(key)).map(Value::from);
     let mut message = render(wechat.texts.get("message"))?;
     if message.len() > MAX_MESSAGE_BYTES {
-        // Leaves 3 bytes for the ellipsis.
+        // Truncates the message 3 bytes below the limit, to leave room for the ellipsis.
         message = truncate_chars(
             &message,
             message[..message.floor_char_boundary(MAX_MESSAGE_BYTES - 3)].chars().count(),
@@ -48,13 +48,15 @@ pub(super) fn build_exchange(
 
     let secret = render(&wechat.secret.load().map_err(|error| format!("api_secret_file: {error}"))?)?;
     let api_url = wechat.url.trim_end_matches('/');
-    let corp = golang::query_escape(&render(&wechat.corp_id)?);
+    let corp_id = golang::query_escape(&render(&wechat.corp_id)?);
     let secret = golang::query_escape(&secret);
     let token_request =
-        context.empty_request(format!("{api_url}/gettoken?corpid={corp}&corpsecret={secret}"));
+        context.empty_post_request(format!("{api_url}/gettoken?corpid={corp_id}&corpsecret={secret}"));
     Ok(WechatExchange {
-        token: Some(Request { method: "GET", ..token_request }),
-        message: Some(context.post_json(format!("{api_url}/message/send?access_token="), &body)?),
+        token_request: Some(Request { method: "GET", ..token_request }),
+        message_request: Some(
+            context.json_post_request(format!("{api_url}/message/send?access_token="), &body)?,
+        ),
     })
 }
 
@@ -63,11 +65,11 @@ impl WechatExchange {
         &mut self,
         response: Option<&ServiceResponse>,
     ) -> Result<Option<Request>, RetryDecision> {
-        if let Some(token) = self.token.take() {
+        if let Some(token) = self.token_request.take() {
             return Ok(Some(token));
         }
 
-        let Some(message) = self.message.take() else { return Ok(None) };
+        let Some(message) = self.message_request.take() else { return Ok(None) };
         let json = response.map(ServiceResponse::body_json).unwrap_or_default();
         let token = json.entries().and_then(|entries| entries.get("access_token")).and_then(Value::as_text);
         let Some(token) = token.filter(|token| !token.is_empty()) else {

@@ -1,7 +1,8 @@
 //! Finds the silence changes that regions have missed.
 //!
-//! A frontend stores nothing: each silence names its regions, and its latest version in any of them is the right one. So any
-//! frontend can repair any region at any time, and repeating a repair does no harm.
+//! A frontend is stateless: each silence lists its regions, and the latest version in any of them
+//! is authoritative. Any frontend can therefore repair any region at any time, and repairs are
+//! idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use super::{Silence, SilenceState};
 /// The silences that frontends have created in a region, without the matchers that confine them to tenants.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RegionSilences {
-    /// The silences, including expired ones.
+    /// The region's silences, including expired ones.
     pub silences: Vec<Silence>,
     /// The names of the global alerts that the region evaluates.
     pub global_alerts: BTreeSet<String>,
@@ -23,9 +24,10 @@ pub struct RegionSilences {
 pub struct LatestSilences(BTreeMap<(Option<String>, String), (String, Silence)>);
 
 impl Silence {
-    /// Whether propagating this silence from `region` cannot mute alerts about another region. Any
-    /// administrator of `region` may have written it.
-    pub fn is_harmless_from(&self, region: &str, now: i64) -> bool {
+    /// Whether it is safe to propagate this silence from `region`, because it cannot mute alerts
+    /// about another region. The check is needed because any administrator of `region` may have
+    /// written the silence.
+    pub fn is_safe_to_propagate_from(&self, region: &str, now: i64) -> bool {
         let scope = self.scope();
         let is_limited_to_region =
             scope.regions == [region] && scope.source_regions.is_some_and(|names| names == [region]);
@@ -36,12 +38,12 @@ impl Silence {
 impl LatestSilences {
     /// Adds the `silences` of `region`, keeping the latest version of each. `has_tenants` is
     /// whether the frontend has multi-tenancy enabled.
-    pub fn add_region(&mut self, region: &str, silences: &[Silence], has_tenants: bool) {
+    pub fn add_region_silences(&mut self, region: &str, silences: &[Silence], has_tenants: bool) {
         for silence in silences {
             let scope = silence.scope();
-            let is_in_scope = silence.is_copy() || scope.regions.iter().any(|name| name == region);
-            // A tenant can write any annotation, and must not be able to mute other tenants' alerts
-            // that way.
+            let is_in_scope = silence.is_copy_from_peer() || scope.regions.iter().any(|name| name == region);
+            // Tenants can write any annotation, so the tenant annotation must be verified.
+            // Otherwise a tenant could mute the alerts of other tenants.
             let has_valid_tenant = match has_tenants {
                 true => silence.tenant.is_none() || silence.tenant == scope.tenant,
                 false => scope.tenant.is_none(),
@@ -52,14 +54,17 @@ impl LatestSilences {
 
             let key = (scope.tenant, silence.id.clone());
             if self.0.get(&key).is_none_or(|(_, latest)| latest.updated_at < silence.updated_at) {
-                self.0.insert(key, (region.to_owned(), Silence { tenant: None, ..silence.to_original() }));
+                self.0.insert(
+                    key,
+                    (region.to_owned(), Silence { tenant: None, ..silence.revert_global_copy() }),
+                );
             }
         }
     }
 
     /// Returns the silence versions that `region` has missed and must store, by tenant. Global
     /// alerts belong to `default_tenant`.
-    pub fn missed_by(
+    pub fn versions_missed_by_region(
         &self,
         region: &str,
         stored: &RegionSilences,
@@ -73,7 +78,7 @@ impl LatestSilences {
         for ((tenant, id), (origin, latest)) in &self.0 {
             let is_in_scope = latest.scope().regions.iter().any(|name| name == region);
             let is_missed = match by_id.get(id) {
-                Some(existing) if existing.is_copy() && is_in_scope => {
+                Some(existing) if existing.is_copy_from_peer() && is_in_scope => {
                     existing.updated_at <= latest.updated_at
                 }
                 Some(existing) => existing.updated_at < latest.updated_at,
@@ -81,7 +86,7 @@ impl LatestSilences {
                 None if latest.may_be_deleted_elsewhere(now) => false,
                 None => {
                     let has_global_alerts = tenant.as_ref().is_none_or(|tenant| tenant == default_tenant);
-                    is_in_scope || has_global_alerts && latest.may_mute_global(&stored.global_alerts)
+                    is_in_scope || has_global_alerts && latest.may_mute_global_alerts(&stored.global_alerts)
                 }
             };
 

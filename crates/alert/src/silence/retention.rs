@@ -1,21 +1,22 @@
 //! The retention of expired silences.
 //!
-//! A region that has missed an expiry keeps the silence active until the end time that it knows.
-//! The other regions therefore keep the expired version until then, however long that takes, so
-//! that it ends the silence in the returning region and is not revived by it.
+//! A region that has missed the expiry of a silence keeps it active until the end time that it has
+//! stored. The other regions therefore retain the expired version until then, however far away that
+//! is. When the region returns, the expired version ends its silence, and its stale version cannot
+//! revive the silence elsewhere.
 
 use super::Silence;
 use crate::state::SILENCE_RETENTION_MS;
 
 impl Silence {
     /// Whether the silence is recent enough to appear in lists of silences.
-    pub fn is_listed(&self, now: i64) -> bool {
+    pub fn is_within_retention(&self, now: i64) -> bool {
         self.ends_at + SILENCE_RETENTION_MS > now
     }
 
     /// Returns the latest time at which a version of this silence may be active in any region, in
     /// ms.
-    pub(crate) fn latest_end(&self) -> i64 {
+    pub(crate) fn latest_end_in_any_region(&self) -> i64 {
         self.scope().latest_end.map_or(self.ends_at, |end| end.max(self.ends_at))
     }
 
@@ -29,8 +30,8 @@ impl Silence {
         }
     }
 
-    /// Whether a region that lacks this silence may have expired and deleted it. True for an old
-    /// silence without a `latest_end`.
+    /// Whether a region that lacks this silence may have expired and deleted it. True if the
+    /// silence has no `latest_end` and was last updated at least one retention period ago.
     pub(crate) fn may_be_deleted_elsewhere(&self, now: i64) -> bool {
         self.updated_at + SILENCE_RETENTION_MS <= now && self.scope().latest_end.is_none()
     }

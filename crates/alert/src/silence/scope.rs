@@ -1,7 +1,7 @@
-//! The regions that a silence is about, and which global alerts it therefore mutes.
+//! The regional scope of a silence, which determines the global alerts that it mutes.
 //!
-//! The scope is stored as an annotation, so that regions on an earlier Isobar version keep it too.
-//! Because they ignore it, a silence for specific regions also has the matcher
+//! The scope is stored as an annotation, so that regions on an earlier Isobar version preserve it.
+//! Because those regions ignore the scope, a silence for specific regions also has the matcher
 //! `__scope__!="global"`, so that it mutes too few global alerts there rather than too many.
 
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use model::{Labels, MatchOp, Matcher};
 use serde::{Deserialize, Serialize};
 
 use super::Silence;
-use crate::matcher::{matches_all, matches_value};
+use crate::matcher::{all_matchers_match, matches_value};
 use crate::state::COPIED_FROM;
 
 /// The annotation that holds a [`SilenceScope`] as JSON.
 const SCOPE_ANNOTATION: &str = "isobar_scope";
 
-/// Where a silence applies.
+/// The regions and the tenant to which a silence applies.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SilenceScope {
@@ -32,7 +32,8 @@ pub struct SilenceScope {
     /// The tenant of the silence on the frontend that created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Whether the author wrote the matcher `__scope__="global"`, which otherwise marks a copy.
+    /// Whether the silence's author wrote the matcher `__scope__="global"`. Otherwise that matcher
+    /// marks a copy from another region.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     only_global: bool,
     /// The latest end time of any version of the silence, in ms. `None` for silences from earlier
@@ -62,7 +63,7 @@ pub fn matcher_for_values(name: &str, values: &[String]) -> Option<Matcher> {
     }
 }
 
-fn is_global_exclusion(matcher: &Matcher) -> bool {
+fn excludes_global_alerts(matcher: &Matcher) -> bool {
     matcher.name() == SCOPE_LABEL && matcher.op() == MatchOp::NotEqual && matcher.value() == GLOBAL
 }
 
@@ -78,8 +79,8 @@ impl Silence {
         self.annotations.insert(SCOPE_ANNOTATION.to_owned(), serde_json::json!(scope).to_string());
     }
 
-    /// Removes the scope and copy annotations, which a client may have copied from another silence
-    /// but must not set.
+    /// Removes the annotations `isobar_scope` and `copied_from_region`. Clients must not set them,
+    /// but may have copied them from another silence.
     pub fn clear_scope(&mut self) {
         self.annotations.remove(SCOPE_ANNOTATION);
         self.annotations.remove(COPIED_FROM);
@@ -114,7 +115,7 @@ impl Silence {
     pub fn scope_to_local_region(&mut self, region: &str) {
         let names_alerts = |matcher: &Matcher| match (matcher.name(), matcher.op()) {
             (SCOPE_LABEL | SOURCE_REGION_LABEL, _) | ("alertname", MatchOp::Equal) => true,
-            // A catch-all such as `.+` does not name specific alerts.
+            // A catch-all regex such as `.+` does not count as naming specific alerts.
             ("alertname", MatchOp::Regex) => !matches_value(matcher, "?"),
             _ => false,
         };
@@ -129,24 +130,24 @@ impl Silence {
     /// Returns the silence as it is sent to other regions that evaluate global rules. If it was
     /// created directly in a region, a matcher on `source_region` repeats its scope, because an
     /// earlier Isobar version ignores the scope and would mute more than this region does.
-    pub(crate) fn for_peers(self: &Arc<Self>) -> Arc<Self> {
+    pub(crate) fn to_peer_version(self: &Arc<Self>) -> Arc<Self> {
         let scope = self.scope();
-        let is_direct = scope.regions.is_empty() && !self.is_copy();
+        let is_direct = scope.regions.is_empty() && !self.is_copy_from_peer();
         let Some(regions) = scope.source_regions.filter(|_| is_direct) else { return Arc::clone(self) };
 
         let mut shared = Self::clone(self);
-        // The matcher on the tenant must stay last.
+        // The new matcher is prepended, because the tenant matcher must stay last.
         shared.matchers.splice(..0, matcher_for_values(SOURCE_REGION_LABEL, &regions));
         Arc::new(shared)
     }
 
     /// Whether the silence is a copy from another region, which mutes only global alerts.
-    pub fn is_copy(&self) -> bool {
+    pub fn is_copy_from_peer(&self) -> bool {
         self.annotations.contains_key(COPIED_FROM)
     }
 
-    /// Returns a copy of this silence from `region` that mutes only global alerts, for a region
-    /// that merely evaluates global rules.
+    /// Returns a copy of this silence that mutes only global alerts, for a region that is outside
+    /// its scope but evaluates global rules. `region` is recorded as the origin of the copy.
     pub(crate) fn to_global_copy(&self, region: &str) -> Self {
         let mut copy = self.clone();
         if !copy.matchers.contains(&global_scope_matcher()) {
@@ -156,9 +157,9 @@ impl Silence {
         copy
     }
 
-    /// Returns a frontend's silence in the form that it has in the regions of its scope, even if
-    /// `self` is a copy.
-    pub(crate) fn to_original(&self) -> Self {
+    /// Reverts [`Self::to_global_copy`]: returns a frontend's silence as it is stored in the
+    /// regions of its scope.
+    pub(crate) fn revert_global_copy(&self) -> Self {
         let mut original = self.clone();
         if original.annotations.remove(COPIED_FROM).is_some() && !self.scope().only_global {
             original.matchers.retain(|matcher| *matcher != global_scope_matcher());
@@ -166,14 +167,15 @@ impl Silence {
         original
     }
 
-    /// Returns the matchers that the author wrote, except for those on the region.
+    /// Returns the silence's matchers without the `__scope__` matchers that Isobar added to scope
+    /// or copy it.
     pub fn authored_matchers(&self) -> Vec<Matcher> {
         let scope = self.scope();
         if scope.regions.is_empty() {
             return self.matchers.clone();
         }
-        let mut matchers = self.to_original().matchers;
-        matchers.retain(|matcher| scope.source_regions.is_none() || !is_global_exclusion(matcher));
+        let mut matchers = self.revert_global_copy().matchers;
+        matchers.retain(|matcher| scope.source_regions.is_none() || !excludes_global_alerts(matcher));
         matchers
     }
 
@@ -182,12 +184,13 @@ impl Silence {
     }
 
     /// Whether the silence may mute a global alert with one of these names.
-    pub fn may_mute_global<'n>(&self, names: impl IntoIterator<Item = &'n String>) -> bool {
-        self.allows_global() && names.into_iter().any(|name| self.allows_label_value("alertname", name))
+    pub fn may_mute_global_alerts<'n>(&self, names: impl IntoIterator<Item = &'n String>) -> bool {
+        self.allows_global_alerts()
+            && names.into_iter().any(|name| self.allows_label_value("alertname", name))
     }
 
     /// Whether the silence's author has not excluded global alerts.
-    pub fn allows_global(&self) -> bool {
+    pub fn allows_global_alerts(&self) -> bool {
         self.allows_label_value(SCOPE_LABEL, GLOBAL) || self.scope().source_regions.is_some()
     }
 
@@ -195,18 +198,18 @@ impl Silence {
     /// silence's scope.
     pub(super) fn matches_within_scope(&self, matchers: &[Matcher], labels: &Labels) -> bool {
         let Some(regions) = is_global(labels).then(|| self.scope().source_regions).flatten() else {
-            return matches_all(matchers, labels);
+            return all_matchers_match(matchers, labels);
         };
         let label = |name: &str| labels.get(name).unwrap_or_default();
         regions.iter().any(|region| region == label(SOURCE_REGION_LABEL))
-            && matchers
-                .iter()
-                .all(|matcher| is_global_exclusion(matcher) || matches_value(matcher, label(matcher.name())))
+            && matchers.iter().all(|matcher| {
+                excludes_global_alerts(matcher) || matches_value(matcher, label(matcher.name()))
+            })
     }
 
-    /// Copies the scope and copy annotations from `existing`, because an in-place update must not
-    /// change them.
-    pub fn keep_scope_of(&mut self, existing: &Self) {
+    /// Copies the annotations `isobar_scope` and `copied_from_region` from `existing`, because an
+    /// in-place update of a silence must not change them.
+    pub fn inherit_scope_from(&mut self, existing: &Self) {
         for name in [SCOPE_ANNOTATION, COPIED_FROM] {
             match existing.annotations.get(name) {
                 Some(value) => self.annotations.insert(name.to_owned(), value.clone()),
@@ -216,8 +219,8 @@ impl Silence {
         self.extend_latest_end(existing.ends_at);
     }
 
-    /// Returns the `updated_at` for the next version of the silence. With a scope it always
-    /// increases, because the latest version wins between regions, whose clocks may differ.
+    /// Returns the `updated_at` for the next version of the silence. For a scoped silence it always
+    /// increases, because regions keep the latest version and their clocks may differ.
     pub(crate) fn next_updated_at(&self, now: i64) -> i64 {
         if self.annotations.contains_key(SCOPE_ANNOTATION) { now.max(self.updated_at + 1) } else { now }
     }

@@ -8,12 +8,12 @@ use super::cram_md5::hmac_md5;
 use super::smtp::{Session, SmtpError};
 use crate::config::Email;
 
-/// The maximum number of challenges that any supported mechanism needs.
+/// The maximum number of server challenges that any supported SMTP authentication mechanism needs.
 const MAX_CHALLENGES: usize = 2;
 
 /// Authenticates with the first advertised mechanism for which a secret is configured. Does nothing
 /// without a user name, or if the server lacks `AUTH`.
-pub(super) async fn authenticate(email: &Email, session: &mut Session) -> Result<(), SmtpError> {
+pub(super) async fn authenticate_session(email: &Email, session: &mut Session) -> Result<(), SmtpError> {
     let user = email.username.as_str();
     let Some(offered) = session.extension_parameters("AUTH").filter(|_| !user.is_empty()) else {
         return Ok(());
@@ -37,7 +37,7 @@ pub(super) async fn authenticate(email: &Email, session: &mut Session) -> Result
         let challenge = BASE64.decode(reply.lines.concat().trim());
         let response = match (mechanism.as_str(), challenge) {
             ("PLAIN", _) => plain.clone(),
-            // Prompts vary, and some servers begin with the password.
+            // `LOGIN` prompts differ between servers, and some servers request the password first.
             ("LOGIN", prompt) => {
                 let prompt = prompt.unwrap_or_default().to_ascii_lowercase();
                 let wants_user = prompt.starts_with(b"user") || step == 0 && !prompt.starts_with(b"pass");
@@ -49,7 +49,7 @@ pub(super) async fn authenticate(email: &Email, session: &mut Session) -> Result
         reply = session.send_command(&BASE64.encode(response)).await?;
     }
 
-    reply.expect_class(2, &format!("{mechanism} auth")).map(drop)
+    reply.expect_reply_class(2, &format!("{mechanism} auth")).map(drop)
 }
 
 /// Returns the first of the `offered` mechanisms for which a secret is configured, and that secret.

@@ -22,10 +22,10 @@ mod tests {
 
     #[test]
     fn hmac_matches_the_rfc_test_vectors() {
-        // RFC 2195.
+        // The CRAM-MD5 example from RFC 2195.
         let challenge = b"<1896.697170952@postoffice.reston.mci.net>";
         assert_eq!(hmac_md5(b"tanstaaftanstaaf", challenge), "b913a602c7eda7a495b4e6e7334d3890");
-        // RFC 2202: a key longer than a block.
+        // A test vector from RFC 2202, whose key is longer than an MD5 block.
         let text = b"Test Using Larger Than Block-Size Key - Hash Key First";
         assert_eq!(hmac_md5(&[0xaa; 80], text), "6b1ab7fe4bd7bf8f0b62e6ce61b9d0cd");
     }

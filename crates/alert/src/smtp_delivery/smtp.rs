@@ -8,15 +8,15 @@ use tokio::io::{
     BufReader,
 };
 
-/// The size limit of a reply, in bytes.
+/// The maximum size of an SMTP reply, in bytes.
 const MAX_REPLY_BYTES: u64 = 256 << 10;
 
-/// Why a message was not delivered.
+/// The reason that an email was not delivered.
 #[derive(Debug, PartialEq)]
 pub(super) enum SmtpError {
     /// The connection failed and cannot be used any more.
     Io(String),
-    /// A retry may succeed.
+    /// A temporary SMTP failure, after which a retry may succeed.
     Temporary(String),
     /// The server rejected the message, or the configuration cannot work.
     Permanent(String),
@@ -28,7 +28,7 @@ impl From<std::io::Error> for SmtpError {
     }
 }
 
-/// A server's reply.
+/// An SMTP server's reply: its code and lines of text.
 #[derive(Debug, PartialEq)]
 pub(super) struct Reply {
     pub(super) code: u16,
@@ -36,8 +36,8 @@ pub(super) struct Reply {
 }
 
 impl Reply {
-    /// Reads one reply. Like Go, accepts bare line feeds, and lines without a code inside a
-    /// multiline reply.
+    /// Reads one SMTP reply. Like Go's SMTP client, accepts bare line feeds, and lines without a
+    /// code inside a multiline reply.
     async fn read(reader: impl AsyncBufRead + Unpin) -> Result<Self, SmtpError> {
         let mut reader = reader.take(MAX_REPLY_BYTES);
         let mut first_code = None;
@@ -69,8 +69,9 @@ impl Reply {
         }
     }
 
-    /// Fails unless the code's first digit is `class`. `step` names the command in the error.
-    pub(super) fn expect_class(self, class: u16, step: &str) -> Result<Self, SmtpError> {
+    /// Returns an error unless the first digit of the reply code is `class`. `step` names the SMTP
+    /// command in the error.
+    pub(super) fn expect_reply_class(self, class: u16, step: &str) -> Result<Self, SmtpError> {
         let error = || format!("{step}: {} {}", self.code, self.lines.join(" "));
         match self.code / 100 {
             found if found == class => Ok(self),
@@ -97,7 +98,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 /// A connection to an SMTP server.
 pub(super) struct Session {
     stream: BufReader<Box<dyn Stream>>,
-    /// The parameters of each advertised extension, in upper case.
+    /// The parameters of each SMTP extension that the server advertises, in upper case.
     extensions: BTreeMap<String, String>,
     pub(super) is_encrypted: bool,
     has_sent_message: bool,
@@ -113,7 +114,8 @@ impl Session {
         }
     }
 
-    /// Starts TLS. Buffered input and the extensions are discarded, because they were not protected.
+    /// Upgrades the session to TLS. Buffered input and the advertised extensions are discarded,
+    /// because they were received unencrypted.
     pub(super) async fn start_tls(self, tls: &TlsClient) -> Result<Self, SmtpError> {
         let stream = tls.connect(self.stream.into_inner()).await;
         let stream = stream.map_err(|error| SmtpError::Io(format!("TLS handshake: {error}")))?;
@@ -142,25 +144,29 @@ impl Session {
         Reply::read(&mut self.stream).await
     }
 
-    /// Waits for the server's greeting, then introduces the client.
+    /// Waits for the server's greeting, then sends `EHLO` or `HELO` with the client's `name`.
     pub(super) async fn exchange_greetings(&mut self, name: &str) -> Result<(), SmtpError> {
-        Reply::read(&mut self.stream).await?.expect_class(2, "greeting")?;
+        Reply::read(&mut self.stream).await?.expect_reply_class(2, "greeting")?;
         self.send_hello(name).await
     }
 
     /// Sends `EHLO`, or `HELO` to a server that rejects it.
     pub(super) async fn send_hello(&mut self, name: &str) -> Result<(), SmtpError> {
-        let reply =
-            match self.send_command(&format!("EHLO {name}")).await?.expect_class(2, "send EHLO command") {
-                Ok(reply) => reply,
-                Err(rejection) => {
-                    return match self.send_command(&format!("HELO {name}")).await {
-                        Ok(reply) => reply.expect_class(2, "send HELO command").map(drop),
-                        // The rejection explains why the server closed the connection.
-                        Err(_) => Err(rejection),
-                    };
-                }
-            };
+        let reply = match self
+            .send_command(&format!("EHLO {name}"))
+            .await?
+            .expect_reply_class(2, "send EHLO command")
+        {
+            Ok(reply) => reply,
+            Err(rejection) => {
+                return match self.send_command(&format!("HELO {name}")).await {
+                    Ok(reply) => reply.expect_reply_class(2, "send HELO command").map(drop),
+                    // If `HELO` gets no reply, the `EHLO` rejection is reported, because it
+                    // explains why the server closed the connection.
+                    Err(_) => Err(rejection),
+                };
+            }
+        };
 
         for line in reply.lines.iter().skip(1).map(|line| line.to_ascii_uppercase()) {
             let (name, parameters) = line.split_once(' ').unwrap_or((&line, ""));
@@ -177,8 +183,8 @@ impl Session {
         message: &[u8],
     ) -> Result<(), SmtpError> {
         let mut mail_command = format!("MAIL FROM:<{from}>");
-        // These extensions are requested only if needed, because a relay bounces a message whose
-        // next hop lacks them.
+        // `8BITMIME` and `SMTPUTF8` are requested only if needed, because a relay bounces a message
+        // whose next hop lacks them.
         let is_ascii = message.is_ascii() && from.is_ascii() && to.iter().all(|to| to.is_ascii());
         for (extension, parameter) in [("8BITMIME", " BODY=8BITMIME"), ("SMTPUTF8", " SMTPUTF8")] {
             if !is_ascii && self.extension_parameters(extension).is_some() {
@@ -186,20 +192,25 @@ impl Session {
             }
         }
 
-        self.send_command(&mail_command).await?.expect_class(2, "send MAIL command")?;
+        self.send_command(&mail_command).await?.expect_reply_class(2, "send MAIL command")?;
         for to in to {
-            self.send_command(&format!("RCPT TO:<{to}>")).await?.expect_class(2, "send RCPT command")?;
+            self.send_command(&format!("RCPT TO:<{to}>"))
+                .await?
+                .expect_reply_class(2, "send RCPT command")?;
         }
 
-        self.send_command("DATA").await?.expect_class(3, "send DATA command")?;
+        self.send_command("DATA").await?.expect_reply_class(3, "send DATA command")?;
         self.has_sent_message = true;
-        self.write_and_read_reply(&encode_data(message)).await?.expect_class(2, "delivery failure").map(drop)
+        self.write_and_read_reply(&encode_smtp_data(message))
+            .await?
+            .expect_reply_class(2, "delivery failure")
+            .map(drop)
     }
 }
 
 /// Encodes `message` for `DATA`: ends each line with CRLF, doubles leading dots and appends the
 /// terminating dot.
-fn encode_data(message: &[u8]) -> Vec<u8> {
+fn encode_smtp_data(message: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(message.len() + 8);
     for line in message.split_inclusive(|byte| *byte == b'\n') {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
@@ -214,14 +225,15 @@ fn encode_data(message: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Parses `bytes` as a reply and encodes them as a message. Panics on a bug.
+/// The SMTP fuzz target: parses `bytes` as a reply and encodes them as message data. Panics if an
+/// invariant is violated.
 #[doc(hidden)]
-pub fn fuzz(bytes: &[u8]) {
+pub fn fuzz_smtp_codec(bytes: &[u8]) {
     use futures::FutureExt as _;
     if let Some(Ok(reply)) = Reply::read(bytes).now_or_never() {
         assert!((100..1000).contains(&reply.code) && !reply.lines.is_empty(), "{reply:?}");
     }
-    let data = encode_data(bytes);
+    let data = encode_smtp_data(bytes);
     let lines = data.split(|byte| matches!(byte, b'\r' | b'\n'));
     assert_eq!(lines.filter(|line| *line == b".").count(), 1, "only the terminator ends the message");
 }
@@ -244,6 +256,7 @@ mod tests {
             let reply = Reply::read(text.as_bytes()).await.unwrap();
             assert_eq!((reply.code, reply.lines), (code, lines.iter().map(|&line| line.into()).collect()));
         }
+
         for (text, error) in [
             ("250-a\r\n", "the server closed the connection"),
             ("SSH-2.0\r\n", "not an SMTP reply: SSH-2.0"),
@@ -256,6 +269,6 @@ mod tests {
 
     #[test]
     fn dot_stuffing_prevents_early_end_of_message() {
-        assert_eq!(encode_data(b".\r\na\n.b\r.\r\n\r\nc"), b"..\r\na\r\n..b\r\n..\r\n\r\nc\r\n.\r\n");
+        assert_eq!(encode_smtp_data(b".\r\na\n.b\r.\r\n\r\nc"), b"..\r\na\r\n..b\r\n..\r\n\r\nc\r\n.\r\n");
     }
 }

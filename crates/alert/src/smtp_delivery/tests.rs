@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use super::*;
 use crate::config::{Config, Service};
 use crate::notify::Message;
-use crate::notify::tests::{build_for_integration, test_alert};
+use crate::notify::tests::{alert_with_summary, build_integration_message};
 
 const DONE: (RetryDecision, bool) = (RetryDecision::Done, false);
 const NO_TLS: &str = "require_tls: false";
@@ -26,7 +26,7 @@ struct MockRelay {
     /// Replies that override the default ones, keyed by the prefix of the command.
     replies: Vec<(&'static str, &'static str)>,
     tls: Option<Arc<ServerConfig>>,
-    is_implicit: bool,
+    is_implicit_tls: bool,
 }
 
 impl MockRelay {
@@ -34,7 +34,7 @@ impl MockRelay {
         Self { replies: replies.to_vec(), ..Self::default() }
     }
 
-    fn reply_to(&self, line: &str) -> &'static str {
+    fn reply_for_command(&self, line: &str) -> &'static str {
         let defaults = [
             ("EHLO", "250-mock\r\n250-STARTTLS\r\n250-SMTPUTF8\r\n250 8BITMIME\r\n"),
             ("STARTTLS", "220 ready\r\n"),
@@ -48,8 +48,8 @@ impl MockRelay {
         self.replies.iter().chain(&defaults).find(|(prefix, _)| line.starts_with(prefix)).unwrap().1
     }
 
-    /// Replies to commands and appends each line to `received`. Returns the stream after
-    /// `STARTTLS`.
+    /// Replies to SMTP commands and appends each line to `received`. Returns the stream once it has
+    /// accepted `STARTTLS`, and `None` if the connection closes.
     async fn serve_commands<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
@@ -69,7 +69,7 @@ impl MockRelay {
             let mut line = String::new();
             stream.read_line(&mut line).await.ok().filter(|length| *length > 0)?;
             let line = line.trim_end();
-            reply = if in_data && line != "." { "" } else { self.reply_to(line) };
+            reply = if in_data && line != "." { "" } else { self.reply_for_command(line) };
             in_data = reply.starts_with("354") || in_data && line != ".";
             received.push(line.to_owned());
         }
@@ -79,7 +79,7 @@ impl MockRelay {
     async fn serve_one_connection(self, listener: TcpListener, received: &mut Vec<String>) -> Option<()> {
         let mut stream = listener.accept().await.unwrap().0;
         let mut greeting = "220 mock\r\n";
-        if !self.is_implicit {
+        if !self.is_implicit_tls {
             stream = self.serve_commands(stream, std::mem::take(&mut greeting), received).await?;
         }
         let stream = TlsAcceptor::from(self.tls.clone()?).accept(stream).await.ok()?;
@@ -88,7 +88,7 @@ impl MockRelay {
     }
 
     /// Sends an email with these settings. Returns the lines that the relay received, and the outcome.
-    async fn receive_email(&self, settings: &str) -> (Vec<String>, (RetryDecision, bool)) {
+    async fn send_test_email(&self, settings: &str) -> (Vec<String>, (RetryDecision, bool)) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let to = if settings.starts_with("to:") { "" } else { "to: ', a@x.org (A), a@x.org,'," };
@@ -99,7 +99,9 @@ impl MockRelay {
         let config = Config::parse(&text, Path::new("")).unwrap();
         let integration = &config.receivers["a"].integrations[0];
         let Service::Email(email) = &integration.service else { panic!("{integration:?}") };
-        let Ok(Message::Mail(mail)) = build_for_integration(integration, &[test_alert("a", i64::MAX)]) else {
+        let Ok(Message::Mail(mail)) =
+            build_integration_message(integration, &[alert_with_summary("a", i64::MAX)])
+        else {
             panic!("{text}")
         };
 
@@ -111,10 +113,10 @@ impl MockRelay {
         (received, outcome)
     }
 
-    /// Sends an email, and returns the error of an attempt that must be retryable and certainly
-    /// undelivered.
+    /// Sends an email and asserts that it fails with a retryable error and was certainly not
+    /// delivered. Returns the error.
     async fn expect_temporary_error(&self, settings: &str) -> String {
-        match self.receive_email(settings).await {
+        match self.send_test_email(settings).await {
             (_, (RetryDecision::Retry(None, error), false)) => error,
             other => panic!("{settings}: {other:?}"),
         }
@@ -140,14 +142,15 @@ async fn the_first_auth_mechanism_with_a_secret_is_used() {
     ] {
         let relay = MockRelay::with_replies(&[("EHLO", extensions)]);
         let (received, outcome) =
-            relay.receive_email(&format!("{NO_TLS}, auth_username: tim, {settings}")).await;
+            relay.send_test_email(&format!("{NO_TLS}, auth_username: tim, {settings}")).await;
         assert_eq!((outcome, received.last().unwrap().as_str()), (DONE, "QUIT"));
         assert!(received.iter().any(|line| line == expected), "{received:?}");
     }
 
     let settings = format!("{NO_TLS}, auth_username: tim, auth_password: pw");
-    let (received, outcome) =
-        MockRelay::with_replies(&[("EHLO", "250-x\r\n250 AUTH CRAM-MD5\r\n")]).receive_email(&settings).await;
+    let (received, outcome) = MockRelay::with_replies(&[("EHLO", "250-x\r\n250 AUTH CRAM-MD5\r\n")])
+        .send_test_email(&settings)
+        .await;
     assert!(matches!(&outcome.0, RetryDecision::Failed(error) if error.contains("CRAM-MD5")), "{outcome:?}");
     assert_eq!(received, ["EHLO me", "QUIT"]);
 
@@ -157,7 +160,7 @@ async fn the_first_auth_mechanism_with_a_secret_is_used() {
         ("cHc=", "334 VXNlcm5hbWU6\r\n"),
         ("dGlt", "235 ok\r\n"),
     ];
-    let (received, outcome) = MockRelay::with_replies(&password_first).receive_email(&settings).await;
+    let (received, outcome) = MockRelay::with_replies(&password_first).send_test_email(&settings).await;
     assert!(outcome == DONE && received[2..4] == ["cHc=", "dGlt"], "{received:?}");
 }
 
@@ -166,18 +169,18 @@ async fn smtp_reply_code_decides_whether_to_retry() {
     let error = MockRelay::with_replies(&[(".", "451 later\r\n")]).expect_temporary_error(NO_TLS).await;
     assert!(error.ends_with("delivery failure: 451 later"), "{error}");
 
-    let (_, outcome) = MockRelay::with_replies(&[("RCPT", "550 never\r\n")]).receive_email(NO_TLS).await;
+    let (_, outcome) = MockRelay::with_replies(&[("RCPT", "550 never\r\n")]).send_test_email(NO_TLS).await;
     assert!(
         matches!(&outcome, (RetryDecision::Failed(error), false) if error.contains("never")),
         "{outcome:?}"
     );
 
     MockRelay::with_replies(&[("DATA", CLOSE)]).expect_temporary_error(NO_TLS).await;
-    let (_, outcome) = MockRelay::with_replies(&[(".", CLOSE)]).receive_email(NO_TLS).await;
-    assert!(matches!(outcome, (RetryDecision::Retry(..), true)), "it may have arrived: {outcome:?}");
+    let (_, outcome) = MockRelay::with_replies(&[(".", CLOSE)]).send_test_email(NO_TLS).await;
+    assert!(matches!(outcome, (RetryDecision::Retry(..), true)), "the email may have arrived: {outcome:?}");
 
     for replies in [("RCPT", "251 forwarded\r\n"), ("QUIT", ""), ("QUIT", CLOSE)] {
-        assert_eq!(MockRelay::with_replies(&[replies]).receive_email(NO_TLS).await.1, DONE, "{replies:?}");
+        assert_eq!(MockRelay::with_replies(&[replies]).send_test_email(NO_TLS).await.1, DONE, "{replies:?}");
     }
 }
 
@@ -185,7 +188,7 @@ async fn smtp_reply_code_decides_whether_to_retry() {
 async fn helo_follows_a_rejected_ehlo() {
     let relay = MockRelay::with_replies(&[("EHLO", "502 unknown command\r\n")]);
     let (received, outcome) =
-        relay.receive_email(&format!("{NO_TLS}, auth_username: tim, auth_password: pw")).await;
+        relay.send_test_email(&format!("{NO_TLS}, auth_username: tim, auth_password: pw")).await;
     assert!(
         outcome == DONE && received[..3] == ["EHLO me", "HELO me", "MAIL FROM:<b@x.org>"],
         "{received:?}"
@@ -194,12 +197,12 @@ async fn helo_follows_a_rejected_ehlo() {
 }
 
 #[tokio::test]
-async fn headers_do_not_change_the_envelope() {
+async fn headers_do_not_change_the_smtp_envelope() {
     for headers in
         ["to: 'Ops <c@x.org>'", "To: 'nobody:;'", "From: c@x.org", "From: Ops", "Cc: c@x.org", "Bcc: c@x.org"]
     {
         let (received, outcome) =
-            MockRelay::default().receive_email(&format!("{NO_TLS}, headers: {{{headers}}}")).await;
+            MockRelay::default().send_test_email(&format!("{NO_TLS}, headers: {{{headers}}}")).await;
         assert_eq!(received[1..4], ["MAIL FROM:<b@x.org>", "RCPT TO:<a@x.org>", "DATA"], "{headers}");
         assert_eq!(outcome, DONE);
     }
@@ -211,7 +214,7 @@ async fn international_addresses_are_sent_with_or_without_smtputf8() {
         (MockRelay::default(), "MAIL FROM:<b@x.org> BODY=8BITMIME SMTPUTF8"),
         (MockRelay::with_replies(&[("EHLO", "250 x\r\n")]), "MAIL FROM:<b@x.org>"),
     ] {
-        let (received, outcome) = relay.receive_email(&format!("to: jörg@x.org, {NO_TLS}")).await;
+        let (received, outcome) = relay.send_test_email(&format!("to: jörg@x.org, {NO_TLS}")).await;
         assert!(outcome == DONE && received[1..3] == [expected, "RCPT TO:<jörg@x.org>"], "{received:?}");
     }
 }
@@ -219,15 +222,15 @@ async fn international_addresses_are_sent_with_or_without_smtputf8() {
 #[tokio::test]
 async fn null_html_sends_only_the_text_part() {
     let (received, _) =
-        MockRelay::default().receive_email(&format!("{NO_TLS}, html: null, text: plain")).await;
+        MockRelay::default().send_test_email(&format!("{NO_TLS}, html: null, text: plain")).await;
     let mail = received.join("\n");
     assert!(mail.contains("text/plain") && !mail.contains("text/html"), "{mail}");
 }
 
 #[tokio::test]
-async fn a_part_whose_template_fails_is_left_out_and_reported() {
+async fn email_part_with_failing_template_is_omitted_and_reported() {
     let settings = "html: '{{ 1 | default }}', text: intact, headers: {X-A: '{{ .Nope }}', X-B: b}";
-    let (received, outcome) = MockRelay::default().receive_email(&format!("{NO_TLS}, {settings}")).await;
+    let (received, outcome) = MockRelay::default().send_test_email(&format!("{NO_TLS}, {settings}")).await;
     let mail = received.join("\n");
     assert!(["Subject: [FIRING:1]", "X-B: b", "intact"].iter().all(|part| mail.contains(part)), "{mail}");
     let RetryDecision::Unconfirmed(error) = outcome.0 else { panic!("{outcome:?}") };
@@ -242,7 +245,10 @@ async fn ports_may_be_service_names() {
     );
     assert_eq!(resolve_port("65536").await, Err(SmtpError::Permanent("unknown port \"65536\"".into())));
     let services = "# relay 1/tcp\nrelay 2/udp\nother\t3/tcp  relay # old\n";
-    assert_eq!(["relay", "other", "old"].map(|name| service_port(services, name)), [Some(3), Some(3), None]);
+    assert_eq!(
+        ["relay", "other", "old"].map(|name| lookup_service_port(services, name)),
+        [Some(3), Some(3), None]
+    );
 }
 
 /// Returns the parameters of a certificate for `name`.
@@ -257,7 +263,7 @@ fn certificate_params(name: &str, is_ca: bool) -> CertificateParams {
 
 /// Returns a relay with a self-signed certificate like that of `openssl req -x509`, and a `ca`
 /// setting that trusts it.
-fn tls_relay(
+fn mock_relay_with_tls(
     name: &str,
     versions: &[&'static SupportedProtocolVersion],
     client_roots: Option<RootCertStore>,
@@ -281,13 +287,13 @@ fn tls_relay(
 #[tokio::test]
 async fn relay_certificates_are_verified_like_scrape_target_certificates() {
     for is_implicit in [false, true] {
-        let (relay, ca) = tls_relay("relay.example", rustls::ALL_VERSIONS, None);
-        let (_, other_ca) = tls_relay("relay.example", rustls::ALL_VERSIONS, None);
-        let relay = MockRelay { is_implicit, ..relay };
+        let (relay, ca) = mock_relay_with_tls("relay.example", rustls::ALL_VERSIONS, None);
+        let (_, other_ca) = mock_relay_with_tls("relay.example", rustls::ALL_VERSIONS, None);
+        let relay = MockRelay { is_implicit_tls: is_implicit, ..relay };
         let settings = |tls: &str| format!("force_implicit_tls: {is_implicit}, tls_config: {{{tls}}}");
 
         for tls in [&format!("{ca}, server_name: relay.example"), "insecure_skip_verify: yes"] {
-            let (received, outcome) = relay.receive_email(&settings(tls)).await;
+            let (received, outcome) = relay.send_test_email(&settings(tls)).await;
             let start = if is_implicit { 0 } else { 2 };
             assert!(outcome == DONE && received[start..start + 2] == ["TLSv1_3", "EHLO me"], "{outcome:?}");
         }
@@ -300,21 +306,21 @@ async fn relay_certificates_are_verified_like_scrape_target_certificates() {
 }
 
 #[tokio::test]
-async fn replies_sent_before_the_handshake_are_discarded() {
-    let (relay, ca) = tls_relay("127.0.0.1", rustls::ALL_VERSIONS, None);
+async fn replies_sent_before_the_tls_handshake_are_discarded() {
+    let (relay, ca) = mock_relay_with_tls("127.0.0.1", rustls::ALL_VERSIONS, None);
     let relay = MockRelay { replies: vec![("STARTTLS", "220 ready\r\n554 unprotected\r\n")], ..relay };
-    let (received, outcome) = relay.receive_email(&format!("tls_config: {{{ca}}}")).await;
+    let (received, outcome) = relay.send_test_email(&format!("tls_config: {{{ca}}}")).await;
     assert!(outcome == DONE && received[3..5] == ["EHLO me", "MAIL FROM:<b@x.org>"], "{received:?}");
 }
 
 #[tokio::test]
-async fn tls_versions_are_limited_and_a_mismatch_is_explained() {
-    let (relay, ca) = tls_relay("127.0.0.1", rustls::ALL_VERSIONS, None);
+async fn tls_version_limits_apply_and_a_mismatch_gives_a_clear_error() {
+    let (relay, ca) = mock_relay_with_tls("127.0.0.1", rustls::ALL_VERSIONS, None);
     let (received, outcome) =
-        relay.receive_email(&format!("tls_config: {{{ca}, min_version: TLS10, max_version: TLS12}}")).await;
+        relay.send_test_email(&format!("tls_config: {{{ca}, min_version: TLS10, max_version: TLS12}}")).await;
     assert_eq!((received[2].as_str(), outcome), ("TLSv1_2", DONE));
 
-    let (relay, ca) = tls_relay("127.0.0.1", &[&version::TLS12], None);
+    let (relay, ca) = mock_relay_with_tls("127.0.0.1", &[&version::TLS12], None);
     let error = relay.expect_temporary_error(&format!("tls_config: {{{ca}, min_version: TLS13}}")).await;
     assert!(error.contains("not TLS 1.0 and 1.1, CBC cipher suites or RSA key exchange"), "{error}");
 }
@@ -330,10 +336,10 @@ async fn full_client_certificate_chain_is_sent() {
 
     let mut roots = RootCertStore::empty();
     roots.add(root.der().clone()).unwrap();
-    let (relay, ca) = tls_relay("127.0.0.1", rustls::ALL_VERSIONS, Some(roots));
+    let (relay, ca) = mock_relay_with_tls("127.0.0.1", rustls::ALL_VERSIONS, Some(roots));
     let settings =
         |chain: &str| format!("tls_config: {{{ca}, cert: {chain:?}, key: {:?}}}", key.serialize_pem());
 
     relay.expect_temporary_error(&settings(&leaf)).await;
-    assert_eq!(relay.receive_email(&settings(&(leaf + &intermediate.pem()))).await.1, DONE);
+    assert_eq!(relay.send_test_email(&settings(&(leaf + &intermediate.pem()))).await.1, DONE);
 }

@@ -8,12 +8,12 @@ use crate::config::Config;
 const MAX_CLOCK_SKEW_MS: i64 = 60_000;
 
 impl State {
-    /// Moves timestamps that lie in the future back to `now`, together with their ends and
-    /// deadlines. Otherwise no notification would be sent until that time, and alerts that resolved
-    /// meanwhile would keep firing.
+    /// Moves timestamps that lie in the future back to `now`, and shifts the related end times and
+    /// deadlines with them. Otherwise no notification would be sent until that future time, and
+    /// alerts that resolved meanwhile would keep firing.
     pub fn rewind_future_timestamps(&mut self, config: &Config, now: i64) {
         let is_ahead = |timestamp: i64| timestamp > now + MAX_CLOCK_SKEW_MS;
-        self.alerts.update_where(
+        self.alerts.update_matching_entries(
             |_, alert| is_ahead(alert.updated_at),
             |alert| {
                 alert.ends_at -= alert.updated_at - now;
@@ -28,24 +28,25 @@ impl State {
             entry.at = now;
             shift
         };
-        self.log.update_where(
+        self.log.update_matching_entries(
             |_, entry| is_ahead(entry.at),
             |entry| {
                 rewind_entry(entry);
             },
         );
-        self.intents.update_where(
+        self.intents.update_matching_entries(
             |_, intent| is_ahead(intent.entry.at),
             |intent| intent.deadline = (intent.deadline - rewind_entry(&mut intent.entry)).max(0),
         );
 
-        // A timer is ahead if it is further away than the route's `group_wait` and `group_interval`
-        // allow.
+        // A group's flush time needs correcting if it is further in the future than the route's
+        // `group_wait` and `group_interval` allow.
         let routes = config.all_routes();
         let longest_wait = |id: &GroupId| {
             routes.get(id.0.as_str()).map_or(0, |route| route.timers.wait.max(route.timers.interval))
         };
-        self.timers.update_where(|id, next| is_ahead(*next - longest_wait(id)), |next| *next = now);
+        self.timers
+            .update_matching_entries(|id, next| is_ahead(*next - longest_wait(id)), |next| *next = now);
 
         for group in self.groups.values_mut() {
             for (fingerprint, alert) in &mut group.alerts {

@@ -10,11 +10,11 @@ const QUORUM_LOSS_DETECTION_MS: i64 = 5_000;
 /// The maximum gap between two observations of the quorum, in ms. A longer gap counts as an outage,
 /// because this process may have been frozen.
 const MAX_OBSERVATION_GAP_MS: u64 = 2_000;
-/// The minimum time that rules get to resend their alerts after an outage, in ms. Nodes must replay
-/// their logs, and rule groups move.
+/// The minimum time that rules get to resend their alerts after an outage, in ms. Nodes must first
+/// replay their logs, and rule groups move between nodes.
 const MIN_RECOVERY_MS: i64 = 60_000;
 
-/// The latest period in which this node has seen the quorum without interruption, ms.
+/// The latest period in which this node has seen a quorum without interruption. Times are in ms.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QuorumSpan {
     since: i64,
@@ -30,17 +30,19 @@ impl QuorumSpan {
         self.until = now;
     }
 
-    /// Whether the quorum was seen just now.
-    pub(crate) fn is_current(self, now: i64) -> bool {
+    /// Whether a quorum was observed within [`MAX_OBSERVATION_GAP_MS`] of `now`.
+    pub(crate) fn has_recent_quorum(self, now: i64) -> bool {
         now.abs_diff(self.until) <= MAX_OBSERVATION_GAP_MS
     }
 
-    /// Returns the start of the span, or `now` if the span has ended.
-    pub fn running_since(self, now: i64) -> i64 {
-        if self.is_current(now) { self.since } else { now }
+    /// Returns the time since which the quorum has been uninterrupted, or `now` if there is no
+    /// quorum.
+    pub fn uninterrupted_since(self, now: i64) -> i64 {
+        if self.has_recent_quorum(now) { self.since } else { now }
     }
 
-    /// Whether the quorum has lasted long enough for the rule of a held alert to have resent it.
+    /// Whether the quorum has lasted long enough that the rule of `alert` should have resent it by
+    /// now.
     fn covers_resend_deadline(self, alert: &Alert) -> bool {
         let recovery_deadline = self.since.saturating_add(alert.validity_ms().max(MIN_RECOVERY_MS));
         let deadline = if alert.updated_at < self.since { recovery_deadline } else { alert.ends_at };
@@ -51,7 +53,7 @@ impl QuorumSpan {
 impl State {
     /// Resolves the alerts that were not resent in time, and marks them for persistence.
     pub fn expire_alerts(&mut self, config: &Config, quorum: QuorumSpan, now: i64) {
-        self.running_since = quorum.running_since(now);
+        self.running_since = quorum.uninterrupted_since(now);
         let has_expired = |alert: &Alert| match alert.expiry {
             _ if alert.ends_at > now => false,
             Expiry::Held => quorum.covers_resend_deadline(alert),
@@ -59,7 +61,7 @@ impl State {
         };
 
         let mut expired_rule_alerts = Vec::new();
-        self.alerts.update_where(
+        self.alerts.update_matching_entries(
             |_, alert| has_expired(alert),
             |alert| {
                 if std::mem::replace(&mut alert.expiry, Expiry::Ended) == Expiry::Held {
@@ -69,13 +71,13 @@ impl State {
         );
 
         for alert in expired_rule_alerts {
-            self.add_to_groups(config, alert.fingerprint(), &alert, now);
+            self.add_alert_to_groups(config, alert.fingerprint(), &alert, now);
         }
     }
 
     /// Extends the alerts that were firing when the previous lease holder was `last_seen`, to give
     /// external senders time to resend them.
-    pub(super) fn resume_expiry(&mut self, config: &Config, last_seen: i64, now: i64) {
+    pub(super) fn extend_alerts_after_takeover(&mut self, config: &Config, last_seen: i64, now: i64) {
         for (fingerprint, mut alert) in (*self.alerts).clone() {
             let validity = alert.validity_ms();
             let extended_end = alert.ends_at.max(now + validity.min(config.resolve_timeout));
@@ -89,9 +91,9 @@ impl State {
         }
     }
 
-    /// Marks each firing alert for persistence with its current `ends_at`, on which versions
-    /// without [`Expiry`] rely.
-    pub(crate) fn record_alert_ends(&mut self, now: i64) {
-        self.alerts.update_where(|_, alert| alert.ends_at > now, |_| {});
+    /// Marks each firing alert for persistence with its current `ends_at`, because Isobar versions
+    /// without [`Expiry`] rely on the persisted end time.
+    pub(crate) fn mark_firing_alerts_for_persistence(&mut self, now: i64) {
+        self.alerts.update_matching_entries(|_, alert| alert.ends_at > now, |_| {});
     }
 }

@@ -6,7 +6,7 @@ use super::{State, group_key};
 use crate::config::Config;
 
 impl State {
-    /// Resumes from restored state.
+    /// Resumes alerting from the restored state after this node has acquired the lease.
     ///
     /// Alerts that were firing under the previous lease holder keep firing until their senders have
     /// had time to resend them. Notifications without a known outcome are resent at once with the
@@ -17,13 +17,13 @@ impl State {
         let updates = self.alerts.values().map(|alert| alert.updated_at);
         let entries = self.log.values().chain(self.intents.values().map(|intent| &intent.entry));
         let last_seen = updates.chain(entries.map(|entry| entry.at)).max().unwrap_or(now);
-        self.resume_expiry(config, last_seen, now);
+        self.extend_alerts_after_takeover(config, last_seen, now);
 
         let mut unfinished_groups = BTreeSet::new();
         for (key, mut intent) in (*self.intents).clone() {
             unfinished_groups.insert(key.group.clone());
             if intent.deadline != 0
-                && config.for_route(&key.group).extras.no_duplicate.contains(&key.receiver)
+                && config.config_for_route(&key.group).extras.no_duplicate.contains(&key.receiver)
             {
                 self.intents.remove(&key);
                 self.log.insert(key, intent.entry);

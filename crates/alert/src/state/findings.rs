@@ -1,14 +1,15 @@
 //! Findings: the state of global alerts in other regions, and its effect on this region's
 //! notifications.
 //!
-//! Regions that evaluate the same rules may see different regions. Whichever has the better evidence decides:
+//! Regions that evaluate the same rules may get data from different source regions. The evaluation
+//! with the more complete data takes precedence:
 //!
 //! | here | in another region | result |
 //! |---|---|---|
 //! | firing | resolved later, with data from all regions that the alert is based on here | the alert is muted until it is confirmed again |
-//! | firing on a partial result | not firing on a complete one | it is not notified while that region responds |
+//! | firing on a partial result | not firing on a complete result | the alert is not notified while that region responds |
 //! | firing | unknown, and that region is unreachable | its group is repeated early, in case that region has resolved it |
-//! | resolved, or unknown | firing, on a region that was missing here | its group is not reported as resolved |
+//! | resolved, or unknown | firing, on data from a region that was missing here | the alert's group is not reported as resolved |
 //!
 //! Findings are persisted, so those of a region that has become unreachable still count.
 
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::{ALERT_RETENTION_MS, GroupId, LogEntry, State};
 use crate::alert::{Alert, Evidence, fingerprint};
 
-/// The state of a global alert in one region. Times in ms.
+/// The state of a global alert as one region reports it to the others. Times are in ms.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Finding {
     Firing {
@@ -28,7 +29,8 @@ pub(super) enum Finding {
         regions: BTreeSet<String>,
         /// The [hashes](group_hash) of the alert's groups.
         groups: Vec<u64>,
-        /// Set by the receiving region once it has resolved the alert on evidence that is at least as complete.
+        /// Whether the region that received this report has since resolved the alert on data that
+        /// is at least as complete. Set by that region.
         #[serde(default)]
         is_overruled: bool,
     },
@@ -39,7 +41,7 @@ pub(super) enum Finding {
     },
 }
 
-/// A region's findings by the fingerprints of the alerts.
+/// The states of the global alerts in one region, by alert fingerprint.
 pub(super) type Findings = BTreeMap<u64, Finding>;
 
 fn group_hash((route, labels): &GroupId) -> u64 {
@@ -47,31 +49,31 @@ fn group_hash((route, labels): &GroupId) -> u64 {
 }
 
 impl Alert {
-    /// Returns the evidence of the evaluation that resolved the alert. An alert that merely expired
-    /// has none.
-    fn resolving_evidence(&self, now: i64) -> Option<&Evidence> {
+    /// Returns the details of the rule evaluation that resolved the alert, or `None` if the alert
+    /// still fires or merely expired.
+    fn resolving_evaluation(&self, now: i64) -> Option<&Evidence> {
         self.evidence.as_deref().filter(|evidence| self.is_resolved(now) && evidence.at >= self.ends_at)
     }
 }
 
 impl Finding {
-    fn overrules_alert(&self, alert: &Alert, now: i64) -> bool {
+    fn overrides_firing_alert(&self, alert: &Alert, now: i64) -> bool {
         let (Self::Resolved { at, missing }, Some(evidence)) = (self, &alert.evidence) else { return false };
         !alert.is_resolved(now) && *at > evidence.at && missing.is_disjoint(&evidence.regions)
     }
 
-    /// Whether this finding is firing, and `alert` has since been resolved with data from all
-    /// regions that the finding is based on.
-    fn is_overruled_by(&self, alert: &Alert, now: i64) -> bool {
-        let (Self::Firing { since, regions, .. }, Some(evidence)) = (self, alert.resolving_evidence(now))
+    /// Whether the other region reports the alert as firing, but the local `alert` has since been
+    /// resolved with data from all regions that the report is based on.
+    fn is_overridden_by_resolved_alert(&self, alert: &Alert, now: i64) -> bool {
+        let (Self::Firing { since, regions, .. }, Some(evidence)) = (self, alert.resolving_evaluation(now))
         else {
             return false;
         };
         evidence.at > *since && evidence.missing.is_disjoint(regions)
     }
 
-    /// Whether two findings are equal apart from `is_overruled`, which is set locally.
-    fn is_same_report(&self, other: &Self) -> bool {
+    /// Whether two reported alert states are equal apart from `is_overruled`, which is set locally.
+    fn eq_ignoring_local_flag(&self, other: &Self) -> bool {
         match (self, other) {
             (
                 Self::Firing { since, regions, groups, .. },
@@ -83,8 +85,8 @@ impl Finding {
 }
 
 impl State {
-    /// Returns this region's findings, for other regions to merge.
-    pub(super) fn own_findings(&self, now: i64) -> Findings {
+    /// Returns the states of this region's global alerts, for other regions to merge.
+    pub(super) fn local_global_alert_states(&self, now: i64) -> Findings {
         let mut groups: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for (id, group) in self.groups.iter().filter(|(id, _)| model::scope::is_global(&id.1)) {
             let hash = group_hash(id);
@@ -95,10 +97,13 @@ impl State {
             let finding = if alert.is_resolved(now) {
                 Finding::Resolved {
                     at: alert.ends_at,
-                    missing: alert.resolving_evidence(now)?.missing.clone(),
+                    missing: alert.resolving_evaluation(now)?.missing.clone(),
                 }
             } else {
-                let evidence = alert.evidence.as_ref().filter(|_| !self.is_overruled(*fingerprint, now))?;
+                let evidence = alert
+                    .evidence
+                    .as_ref()
+                    .filter(|_| !self.is_resolved_in_peer_region(*fingerprint, now))?;
                 let groups = groups.remove(fingerprint).unwrap_or_default();
                 Finding::Firing {
                     since: alert.starts_at,
@@ -112,40 +117,44 @@ impl State {
         findings.collect()
     }
 
-    /// Replaces the findings of `region`.
-    pub(super) fn merge_findings(&mut self, region: &str, findings: &Findings, now: i64) {
-        // Keeps a finding that overrules a local alert: the other region deletes a resolved alert,
-        // which this region may keep resending for days.
+    /// Replaces the stored states of the global alerts in `region` with those that it has just
+    /// reported.
+    pub(super) fn merge_peer_alert_states(&mut self, region: &str, findings: &Findings, now: i64) {
+        // A reported resolution is kept as long as it overrules a local firing alert: the other
+        // region deletes its resolved alert, while this region may keep resending the alert for
+        // days.
         let alerts = &self.alerts;
         self.findings.retain(|(fingerprint, finding_region), existing| {
             finding_region != region
                 || findings.contains_key(fingerprint)
-                || alerts.get(fingerprint).is_some_and(|alert| existing.overrules_alert(alert, now))
+                || alerts.get(fingerprint).is_some_and(|alert| existing.overrides_firing_alert(alert, now))
         });
 
         for (fingerprint, finding) in findings {
             let key = (*fingerprint, region.to_owned());
-            if self.findings.get(&key).is_none_or(|existing| !existing.is_same_report(finding)) {
+            if self.findings.get(&key).is_none_or(|existing| !existing.eq_ignoring_local_flag(finding)) {
                 self.findings.insert(key, finding.clone());
             }
         }
-        self.overrule_findings(now);
+        self.flag_outdated_peer_alerts(now);
     }
 
-    /// Removes the findings of all regions other than `regions`, such as retired ones and those
-    /// that no longer evaluate global rules.
-    pub fn retain_findings(&mut self, regions: &BTreeSet<String>) {
+    /// Keeps only the alert states reported by `regions`. This drops those of retired regions and
+    /// of regions that no longer evaluate global rules.
+    pub fn retain_peer_alert_states(&mut self, regions: &BTreeSet<String>) {
         self.findings.retain(|(_, region), _| regions.contains(region));
     }
 
-    /// Marks the firing findings that a locally resolved alert overrules, so that they stay
-    /// overruled after that alert is deleted.
-    fn overrule_findings(&mut self, now: i64) {
+    /// Flags the alerts that other regions report as firing but that this region has since
+    /// resolved, so that those reports stay overruled after the local alert is deleted.
+    fn flag_outdated_peer_alerts(&mut self, now: i64) {
         let alerts = &self.alerts;
-        self.findings.update_where(
+        self.findings.update_matching_entries(
             |(fingerprint, _), finding| {
                 matches!(finding, Finding::Firing { is_overruled: false, .. })
-                    && alerts.get(fingerprint).is_some_and(|alert| finding.is_overruled_by(alert, now))
+                    && alerts
+                        .get(fingerprint)
+                        .is_some_and(|alert| finding.is_overridden_by_resolved_alert(alert, now))
             },
             |finding| {
                 if let Finding::Firing { is_overruled, .. } = finding {
@@ -155,8 +164,9 @@ impl State {
         );
     }
 
-    /// Whether the alert fires here only because this region has missed its resolution.
-    pub(super) fn is_overruled(&self, fingerprint: u64, now: i64) -> bool {
+    /// Whether the alert fires in this region only because it has missed a resolution that another
+    /// region reported.
+    pub(super) fn is_resolved_in_peer_region(&self, fingerprint: u64, now: i64) -> bool {
         let entries = self
             .findings
             .range((fingerprint, String::new())..)
@@ -164,12 +174,16 @@ impl State {
         let mut findings = entries.map(|(_, finding)| finding);
         self.alerts
             .get(&fingerprint)
-            .is_some_and(|alert| findings.any(|finding| finding.overrules_alert(alert, now)))
+            .is_some_and(|alert| findings.any(|finding| finding.overrides_firing_alert(alert, now)))
     }
 
     /// Returns, for each group in `due`, the alerts that fire in another region but not in this
     /// one.
-    pub(super) fn disputed_alerts(&mut self, due: &[GroupId], now: i64) -> BTreeMap<GroupId, BTreeSet<u64>> {
+    pub(super) fn alerts_firing_only_in_peers(
+        &mut self,
+        due: &[GroupId],
+        now: i64,
+    ) -> BTreeMap<GroupId, BTreeSet<u64>> {
         let global: BTreeMap<u64, &GroupId> =
             due.iter().filter(|id| model::scope::is_global(&id.1)).map(|id| (group_hash(id), id)).collect();
         let mut disputed: BTreeMap<GroupId, BTreeSet<u64>> = BTreeMap::new();
@@ -177,11 +191,11 @@ impl State {
             return disputed;
         }
 
-        self.overrule_findings(now);
+        self.flag_outdated_peer_alerts(now);
         for ((fingerprint, _), finding) in self.findings.iter() {
             let Finding::Firing { groups, is_overruled: false, .. } = finding else { continue };
             if self.alerts.get(fingerprint).is_none_or(|alert| alert.is_resolved(now))
-                || self.is_overruled(*fingerprint, now)
+                || self.is_resolved_in_peer_region(*fingerprint, now)
             {
                 for id in groups.iter().filter_map(|hash| global.get(hash)) {
                     disputed.entry((*id).clone()).or_default().insert(*fingerprint);
@@ -193,7 +207,7 @@ impl State {
 
     /// Whether an evaluation has confirmed the alert since this region's last outage, and no later
     /// one has failed to confirm it. Always true for local alerts.
-    pub(super) fn is_confirmed(&self, alert: &Alert) -> bool {
+    pub(super) fn is_confirmed_by_evaluation(&self, alert: &Alert) -> bool {
         alert
             .evidence
             .as_ref()
@@ -202,7 +216,7 @@ impl State {
 
     /// Whether the alert fires here on a partial result, but does not fire in a region that has a
     /// complete result.
-    pub(super) fn is_refuted(&self, fingerprint: u64, alert: &Alert, now: i64) -> bool {
+    pub(super) fn is_refuted_by_complete_result(&self, fingerprint: u64, alert: &Alert, now: i64) -> bool {
         let is_partial = alert.evidence.as_ref().is_some_and(|evidence| !evidence.missing.is_empty());
         let name = alert.labels.get("alertname").unwrap_or_default();
         let refutes = |(region, complete): (&String, &BTreeSet<String>)| {
@@ -214,7 +228,7 @@ impl State {
 
     /// Whether an unreachable region may report `group` as resolved, because that region does not
     /// have `alert`.
-    pub(super) fn may_be_resolved_elsewhere(&self, group: &GroupId, alert: &Alert) -> bool {
+    pub(super) fn unreachable_peer_may_resolve_group(&self, group: &GroupId, alert: &Alert) -> bool {
         // A group with a `source_region` label is resolved only by a region that can read that
         // source, and such a region sees this alert too.
         if !model::scope::is_global(&group.1) || group.1.get(model::scope::SOURCE_REGION_LABEL).is_some() {
@@ -226,16 +240,17 @@ impl State {
         })
     }
 
-    /// Whether the alert was valid only before this region's last outage, and its rule has not been evaluated since.
-    pub(super) fn awaits_evaluation(&self, alert: &Alert, now: i64) -> bool {
+    /// Whether a global alert is past its end time, and its rule has not been evaluated since this
+    /// region's last outage.
+    pub(super) fn awaits_evaluation_after_outage(&self, alert: &Alert, now: i64) -> bool {
         alert.evidence.is_some()
             && !alert.is_resolved(now)
             && alert.ends_at <= now
             && alert.updated_at < self.running_since
     }
 
-    /// Whether an unconfirmed alert is new to the receiver with the log entry `last_entry`, but so
-    /// old that other regions would have deleted its resolution.
+    /// Whether an alert that no recent evaluation has confirmed is new to the receiver, according
+    /// to `last_entry`, and so old that other regions would already have deleted its resolution.
     pub(super) fn is_too_old_to_notify(
         &self,
         alert: &Alert,
@@ -245,7 +260,7 @@ impl State {
         let is_old = alert.evidence.as_ref().is_some_and(|evidence| now - evidence.at > ALERT_RETENTION_MS);
         is_old
             && !alert.is_resolved(now)
-            && !self.is_confirmed(alert)
+            && !self.is_confirmed_by_evaluation(alert)
             && last_entry.is_none_or(|entry| !entry.firing.contains(&alert.fingerprint()))
     }
 }

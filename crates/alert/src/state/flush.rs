@@ -12,16 +12,16 @@ use crate::route::Route;
 
 /// The minimum time for which a notification is retried, in ms, however short `group_interval` is.
 const MIN_RETRY_WINDOW_MS: i64 = 10_000;
-/// How often a group with held alerts is checked, ms.
+/// How often a group that is postponed because of held-back alerts is checked again, in ms.
 const HOLD_CHECK_INTERVAL_MS: i64 = 1000;
-/// The longest repeat interval of a group that an unreachable region may resolve, ms. Below the default `group_interval`, so
-/// that every flush repeats it.
+/// The maximum repeat interval of a group that an unreachable region may report as resolved, in ms.
+/// It is below the default `group_interval`, so that every flush repeats the notification.
 const PARTITION_REPEAT_INTERVAL_MS: i64 = 4 * 60_000;
 
 /// A notification about one group, to be sent to one integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Notification {
-    /// The group key, receiver and integration.
+    /// The notification's group key, receiver and integration.
     pub key: LogKey,
     /// The ID of the alert group.
     pub group: GroupId,
@@ -29,7 +29,7 @@ pub struct Notification {
     pub route_labels: BTreeMap<String, String>,
     /// The change or timer that triggered the notification.
     pub reason: NotifyReason,
-    /// The alerts, in the order in which they are shown.
+    /// The alerts of the notification, in display order.
     pub alerts: Vec<Alert>,
     /// The time of the flush, in ms.
     pub now: i64,
@@ -38,8 +38,8 @@ pub struct Notification {
     pub since: i64,
     /// The time at which retries stop, in ms.
     pub deadline: i64,
-    /// The service's ID of the previous message, which this notification may update. Empty if there
-    /// is none.
+    /// The ID that the receiving service assigned to the previous message, which this notification
+    /// may update. Empty if there is none.
     pub previous_message_id: String,
 }
 
@@ -65,12 +65,12 @@ impl State {
     /// Flushes the groups that are due at `now`: returns their notifications and records the intent
     /// to send them. The caller must pass each notification to [`State::finish_notification`].
     pub fn flush_due_groups(&mut self, config: &Config, now: i64) -> Vec<Notification> {
-        self.flush_unless_held(config, now, &|_| false)
+        self.flush_groups_except_held_alerts(config, now, &|_| false)
     }
 
-    /// Like [`State::flush_due_groups`], but omits held alerts. Unlike silenced alerts, those are
-    /// notified later, even if they have resolved.
-    pub(crate) fn flush_unless_held(
+    /// Like [`State::flush_due_groups`], but holds back the alerts for which `is_held` returns
+    /// true. Unlike silenced alerts, they are notified later, even if they have resolved by then.
+    pub(crate) fn flush_groups_except_held_alerts(
         &mut self,
         config: &Config,
         now: i64,
@@ -78,8 +78,8 @@ impl State {
     ) -> Vec<Notification> {
         let due = self.timers.iter().filter(|(_, next)| **next <= now).map(|(id, _)| id.clone());
         let mut due: Vec<GroupId> = due.collect();
-        let disputed = self.disputed_alerts(&due, now);
-        let held = self.postpone_held_groups(&mut due, &disputed, now, is_held);
+        let disputed = self.alerts_firing_only_in_peers(&due, now);
+        let held = self.postpone_groups_with_held_alerts(&mut due, &disputed, now, is_held);
         if due.is_empty() {
             return Vec::new();
         }
@@ -94,24 +94,33 @@ impl State {
                 self.timers.remove(&id);
                 continue;
             };
-            notifications.extend(self.flush_group(config.for_route(&id.0), route, &id, &muted, &held, now));
+            notifications.extend(self.flush_group(
+                config.config_for_route(&id.0),
+                route,
+                &id,
+                &muted,
+                &held,
+                now,
+            ));
         }
         notifications
     }
 
-    /// Returns the fingerprints of the held and `disputed` alerts in `due`. Postpones their groups,
-    /// removing them from `due`, unless another alert fires there: a notification without these
-    /// alerts would report the group as resolved.
-    fn postpone_held_groups(
+    /// Returns the fingerprints of the alerts in `due` that are held back or that fire only in
+    /// another region (`disputed`). Postpones their groups and removes them from `due`, unless
+    /// another alert of the group fires: a notification without these alerts would report the group
+    /// as resolved.
+    fn postpone_groups_with_held_alerts(
         &mut self,
         due: &mut Vec<GroupId>,
         disputed: &BTreeMap<GroupId, BTreeSet<u64>>,
         now: i64,
         is_held: &dyn Fn(&Alert) -> bool,
     ) -> BTreeSet<u64> {
-        let notified = LazyCell::new(|| self.notified_as_firing());
+        let notified = LazyCell::new(|| self.fingerprints_notified_as_firing());
         let is_doubtful = |fingerprint: &u64, alert: &Alert| {
-            (self.awaits_evaluation(alert, now) || self.is_refuted(*fingerprint, alert, now))
+            (self.awaits_evaluation_after_outage(alert, now)
+                || self.is_refuted_by_complete_result(*fingerprint, alert, now))
                 && !notified.contains(fingerprint)
         };
 
@@ -125,7 +134,7 @@ impl State {
             held.extend(disputed.get(id).into_iter().flatten());
 
             let has_ended = |(fingerprint, alert): &(&u64, &Alert)| {
-                alert.is_resolved(now) || self.is_overruled(**fingerprint, now)
+                alert.is_resolved(now) || self.is_resolved_in_peer_region(**fingerprint, now)
             };
             let must_wait = !held.is_empty() && others.iter().all(has_ended);
             fingerprints.append(&mut held);
@@ -145,13 +154,15 @@ impl State {
         let silences = self.silence_index(now);
         let sources = InhibitSources::new(config, &self.alerts, now);
         let is_muted = |alert: &Alert| {
-            let owner = config.tenants.owner_if_enabled(alert);
-            sources.inhibitors_of(alert).next().is_some()
+            let owner = config.tenants.owner_if_multi_tenant(alert);
+            sources.inhibiting_fingerprints(alert).next().is_some()
                 || silences.muting_silences(&alert.labels, owner, now).next().is_some()
         };
         let alerts = due.iter().filter_map(|id| self.groups.get(id)).flat_map(|group| &group.alerts);
         alerts
-            .filter(|(fingerprint, alert)| is_muted(alert) || self.is_overruled(**fingerprint, now))
+            .filter(|(fingerprint, alert)| {
+                is_muted(alert) || self.is_resolved_in_peer_region(**fingerprint, now)
+            })
             .map(|(fingerprint, _)| *fingerprint)
             .collect()
     }
@@ -166,8 +177,9 @@ impl State {
         now: i64,
     ) -> Vec<Notification> {
         let uses_standby = model::scope::is_global(&id.1) && self.groups.contains_key(id);
-        let deferred =
-            uses_standby.then(|| self.alerts_after_standby(config, route, id, muted, now)).flatten();
+        let deferred = uses_standby
+            .then(|| self.alerts_to_flush_after_standby_delay(config, route, id, muted, now))
+            .flatten();
         if uses_standby && deferred.is_none() {
             return Vec::new();
         }
@@ -205,7 +217,8 @@ impl State {
                 match self.plan_notification(&due, &receiver.name, integration, now + retry_window) {
                     Decision::Notify(notification) => notifications.push(*notification),
                     Decision::UpToDate => {}
-                    // The changes are notified at the next flush.
+                    // While the previous notification is in flight, the group's changes wait for
+                    // the next flush.
                     Decision::InFlight => in_flight.has_failed = true,
                 }
             }
@@ -219,7 +232,8 @@ impl State {
         notifications
     }
 
-    /// Decides whether to notify an integration and, if so, records the intent.
+    /// Decides whether to notify an integration and, if so, records a [`NotificationIntent`] before
+    /// the notification is sent.
     fn plan_notification(
         &mut self,
         due: &DueGroup<'_>,
@@ -243,7 +257,7 @@ impl State {
             alerts.iter().filter(|alert| !self.is_too_old_to_notify(alert, last_entry, now)).collect();
         let (resolved, firing): (Vec<&Alert>, Vec<&Alert>) =
             alerts.iter().partition(|alert| alert.is_resolved(now));
-        let repeat = self.repeat_interval(due, integration, &firing);
+        let repeat = self.effective_repeat_interval(due, integration, &firing);
         let fingerprints =
             |alerts: &[&Alert]| alerts.iter().map(|alert| alert.fingerprint()).collect::<BTreeSet<u64>>();
         let firing = fingerprints(&firing);
@@ -262,7 +276,8 @@ impl State {
             last_entry.filter(|_| reason != NotifyReason::First).map(|last_entry| last_entry.message.clone());
         let message_id = message_id.unwrap_or_default();
 
-        // The entry must outlive the next flush, which would otherwise not report resolved alerts.
+        // The log entry must outlive the next flush, which would otherwise not report resolved
+        // alerts.
         let expires_at = now + 2 * route.timers.repeat.max(route.timers.interval);
         let entry = LogEntry { firing, resolved, at: now, expires_at, message: message_id.clone() };
         if !integration.send_resolved && entry.firing.is_empty() {
@@ -289,16 +304,22 @@ impl State {
 
     /// Returns the interval after which a group with these `firing` alerts is notified again, in
     /// ms.
-    fn repeat_interval(&self, due: &DueGroup<'_>, integration: &Integration, firing: &[&Alert]) -> i64 {
-        let mut confirmed = firing.iter().filter(|alert| self.is_confirmed(alert)).peekable();
-        // A repeat asserts that the incident is ongoing, so it needs at least one confirmed alert.
+    fn effective_repeat_interval(
+        &self,
+        due: &DueGroup<'_>,
+        integration: &Integration,
+        firing: &[&Alert],
+    ) -> i64 {
+        let mut confirmed = firing.iter().filter(|alert| self.is_confirmed_by_evaluation(alert)).peekable();
+        // A repeat notification implies that the incident is ongoing, so it needs at least one
+        // alert that an evaluation has confirmed.
         if confirmed.peek().is_none() {
             return i64::MAX;
         }
 
         let repeat = due.route.timers.repeat;
-        let is_at_risk =
-            integration.send_resolved && confirmed.any(|alert| self.may_be_resolved_elsewhere(due.id, alert));
+        let is_at_risk = integration.send_resolved
+            && confirmed.any(|alert| self.unreachable_peer_may_resolve_group(due.id, alert));
         if is_at_risk { repeat.min(PARTITION_REPEAT_INTERVAL_MS) } else { repeat }
     }
 
@@ -315,7 +336,7 @@ impl State {
         }
     }
 
-    /// Starts `repeat_interval` at the delivery instead of the flush, as Alertmanager does. Call
+    /// Starts `effective_repeat_interval` at the delivery instead of the flush, as Alertmanager does. Call
     /// this before [`State::finish_notification`].
     pub(crate) fn record_delivery_time(&mut self, notification: &Notification, now: i64) {
         if let Some(NotificationIntent { entry, .. }) = self.intents.get_mut(&notification.key) {
@@ -368,7 +389,7 @@ fn muting_time_intervals(config: &Config, route: &Route, now: i64) -> Vec<String
         config
             .intervals
             .get(*name)
-            .is_some_and(|intervals| intervals.iter().any(|interval| interval.contains(now)))
+            .is_some_and(|intervals| intervals.iter().any(|interval| interval.contains_timestamp(now)))
     };
     if !route.active_time_intervals.is_empty()
         && !route.active_time_intervals.iter().any(|name| contains_now(&name))

@@ -6,7 +6,7 @@ use model::Labels;
 
 use crate::alert::Alert;
 use crate::config::{Config, InhibitRule};
-use crate::matcher::matches_all;
+use crate::matcher::all_matchers_match;
 
 /// The fingerprints of source alerts, by their `equal` labels. The first list has the sources that
 /// are not also targets, the second those that are.
@@ -20,7 +20,7 @@ pub(crate) struct InhibitSources<'a> {
 
 /// Returns the labels that `rule.equal` names. A missing label counts as empty, so two alerts that
 /// both lack it are equal.
-fn equal_labels(rule: &InhibitRule, labels: &Labels) -> Labels {
+fn inhibit_rule_equal_labels(rule: &InhibitRule, labels: &Labels) -> Labels {
     labels.filter_by_name(|name| rule.equal.iter().any(|equal| equal == name))
 }
 
@@ -31,16 +31,18 @@ impl<'a> InhibitSources<'a> {
             let labels = &alert.labels;
             let rules = || {
                 config
-                    .for_alert(alert)
+                    .config_for_alert(alert)
                     .inhibit_rules
                     .iter()
                     .map(|rule| (rule, SourcesByEqualLabels::new()))
                     .collect()
             };
-            for (rule, sources) in by_tenant.entry(config.tenants.owner_of(alert)).or_insert_with(rules) {
-                if matches_all(&rule.source, labels) {
-                    let is_target = usize::from(matches_all(&rule.target, labels));
-                    sources.entry(equal_labels(rule, labels)).or_default()[is_target].push(*fingerprint);
+            for (rule, sources) in by_tenant.entry(config.tenants.owning_tenant(alert)).or_insert_with(rules)
+            {
+                if all_matchers_match(&rule.source, labels) {
+                    let is_target = usize::from(all_matchers_match(&rule.target, labels));
+                    sources.entry(inhibit_rule_equal_labels(rule, labels)).or_default()[is_target]
+                        .push(*fingerprint);
                 }
             }
         }
@@ -49,13 +51,19 @@ impl<'a> InhibitSources<'a> {
 
     /// Returns the fingerprints of the alerts that inhibit `alert`, once for each rule that
     /// applies.
-    pub(crate) fn inhibitors_of(&self, alert: &Alert) -> impl Iterator<Item = u64> {
+    pub(crate) fn inhibiting_fingerprints(&self, alert: &Alert) -> impl Iterator<Item = u64> {
         let labels = &alert.labels;
-        let rules = self.by_tenant.get(self.config.tenants.owner_of(alert)).into_iter().flatten();
-        rules.filter(|(rule, _)| matches_all(&rule.target, labels)).flat_map(|(rule, sources)| {
+        let rules = self.by_tenant.get(self.config.tenants.owning_tenant(alert)).into_iter().flatten();
+        rules.filter(|(rule, _)| all_matchers_match(&rule.target, labels)).flat_map(|(rule, sources)| {
             // Two alerts that each match both source and target do not inhibit each other.
-            let list_count = if matches_all(&rule.source, labels) { 1 } else { 2 };
-            sources.get(&equal_labels(rule, labels)).into_iter().flatten().take(list_count).flatten().copied()
+            let list_count = if all_matchers_match(&rule.source, labels) { 1 } else { 2 };
+            sources
+                .get(&inhibit_rule_equal_labels(rule, labels))
+                .into_iter()
+                .flatten()
+                .take(list_count)
+                .flatten()
+                .copied()
         })
     }
 }

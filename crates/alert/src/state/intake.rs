@@ -9,7 +9,7 @@ use super::State;
 use crate::alert::{Alert, Expiry};
 use crate::config::Config;
 
-/// The capacity of the alert table.
+/// The maximum number of alerts in the alert table, not counting the reserve for small tenants.
 pub(super) const MAX_ALERTS: usize = 100_000;
 /// Extra capacity for tenants with few alerts, so that one tenant's alert storm does not lock out
 /// the others.
@@ -35,7 +35,7 @@ struct TableUsage {
     firing_by_tenant: HashMap<String, usize>,
 }
 
-fn tenant_of(alert: &Alert) -> &str {
+fn alert_tenant(alert: &Alert) -> &str {
     alert.owner.as_deref().or_else(|| alert.labels.get("tenant")).unwrap_or_default()
 }
 
@@ -57,23 +57,23 @@ impl State {
             let fingerprint = self.disambiguate_labels(config, &mut alert, now);
             let starts_firing = !alert.is_resolved(now)
                 && self.alerts.get(&fingerprint).is_none_or(|existing| existing.is_resolved(now));
-            if starts_firing && !self.is_within_limit(config, &alert, &mut firing_counts, now) {
+            if starts_firing && !self.is_within_tenant_alert_limit(config, &alert, &mut firing_counts, now) {
                 overflow.over_limit.push(alert.labels);
                 continue;
             }
 
             let mut is_recorded = false;
             if let Some(existing) = self.alerts.get(&fingerprint) {
-                alert = existing.clone().merge(alert);
+                alert = existing.clone().merge_update(alert);
                 is_recorded =
-                    renew_expiry(existing, &mut alert, config, now) && existing.owner == alert.owner;
-                // The owner differs if an earlier Isobar version routed the alert by its `tenant`
-                // label.
-                if config.tenants.owner_of(existing) != config.tenants.owner_of(&alert) {
-                    self.remove_from_groups(config, &existing.clone());
+                    update_alert_expiry(existing, &mut alert, config, now) && existing.owner == alert.owner;
+                // The alert's tenant can change if an earlier Isobar version routed the alert by
+                // its `tenant` label.
+                if config.tenants.owning_tenant(existing) != config.tenants.owning_tenant(&alert) {
+                    self.remove_alert_from_groups(config, &existing.clone());
                 }
             } else if self.alerts.len() >= MAX_ALERTS {
-                let usage = usage.get_or_insert_with(|| self.table_usage(now));
+                let usage = usage.get_or_insert_with(|| self.compute_alert_table_usage(now));
                 if alert.is_resolved(now)
                     || !self.make_room_for_alert(config, usage, &alert, &mut overflow, now)
                 {
@@ -82,7 +82,7 @@ impl State {
                 }
             }
 
-            self.add_to_groups(config, fingerprint, &alert, now);
+            self.add_alert_to_groups(config, fingerprint, &alert, now);
             match is_recorded {
                 true => self.alerts.insert_untracked(fingerprint, alert),
                 false => self.alerts.insert(fingerprint, alert),
@@ -93,21 +93,21 @@ impl State {
 
     /// Whether the tenant of `alert` may have one more firing alert. `firing_counts` caches the
     /// counts by tenant for one batch.
-    fn is_within_limit(
+    fn is_within_tenant_alert_limit(
         &self,
         config: &Config,
         alert: &Alert,
         firing_counts: &mut HashMap<String, usize>,
         now: i64,
     ) -> bool {
-        let tenant = config.tenants.owner_of(alert);
+        let tenant = config.tenants.owning_tenant(alert);
         let limit = config.tenants.max_alerts(tenant);
         if self.alerts.len() < limit {
             return true;
         }
 
         let is_firing_for_tenant =
-            |other: &&Alert| !other.is_resolved(now) && config.tenants.owner_of(other) == tenant;
+            |other: &&Alert| !other.is_resolved(now) && config.tenants.owning_tenant(other) == tenant;
         let count = firing_counts
             .entry(tenant.to_owned())
             .or_insert_with(|| self.alerts.values().filter(is_firing_for_tenant).count());
@@ -115,15 +115,15 @@ impl State {
         *count <= limit
     }
 
-    fn table_usage(&self, now: i64) -> TableUsage {
-        let notified = self.notified_as_firing();
+    fn compute_alert_table_usage(&self, now: i64) -> TableUsage {
+        let notified = self.fingerprints_notified_as_firing();
         let mut resolved = Vec::new();
         let mut by_tenant = HashMap::<&str, usize>::new();
         for (fingerprint, alert) in &*self.alerts {
             match alert.is_resolved(now) {
                 // Alerts whose resolution has yet to be notified are evicted last.
                 true => resolved.push((notified.contains(fingerprint), alert.ends_at, *fingerprint)),
-                false => *by_tenant.entry(tenant_of(alert)).or_default() += 1,
+                false => *by_tenant.entry(alert_tenant(alert)).or_default() += 1,
             }
         }
 
@@ -147,10 +147,10 @@ impl State {
         overflow: &mut Overflow,
         now: i64,
     ) -> bool {
-        let count = usage.firing_by_tenant.entry(tenant_of(alert).to_owned()).or_default();
+        let count = usage.firing_by_tenant.entry(alert_tenant(alert).to_owned()).or_default();
         *count += 1;
 
-        // A candidate may have started firing again since `usage` was computed.
+        // An eviction candidate may have started firing again since `usage` was computed.
         let is_resolved =
             |fingerprint: &u64| self.alerts.get(fingerprint).is_some_and(|a| a.is_resolved(now));
         let candidate = std::iter::from_fn(|| usage.resolved.pop()).find(is_resolved);
@@ -158,22 +158,22 @@ impl State {
             return *count <= SMALL_TENANT_MAX_ALERTS && self.alerts.len() < MAX_ALERTS + RESERVE_CAPACITY;
         };
 
-        self.remove_from_groups(config, &evicted);
+        self.remove_alert_from_groups(config, &evicted);
         overflow.evicted.push(evicted.labels);
         true
     }
 }
 
-fn evidence_regions(alert: &Alert) -> Option<&BTreeSet<String>> {
+fn alert_source_regions(alert: &Alert) -> Option<&BTreeSet<String>> {
     alert.evidence.as_ref().map(|evidence| &evidence.regions)
 }
 
 /// Sets the expiry of `new`, an update of `existing`. Returns whether the persisted record of
 /// `existing` is still sufficient for the next lease holder.
-fn renew_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: i64) -> bool {
+fn update_alert_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: i64) -> bool {
     let is_same = (&existing.annotations, existing.starts_at, existing.timeout, &existing.generator_url)
         == (&new.annotations, new.starts_at, new.timeout, &new.generator_url)
-        && evidence_regions(new) == evidence_regions(existing)
+        && alert_source_regions(new) == alert_source_regions(existing)
         && new.ends_at >= existing.ends_at
         && new.validity_ms() / 2 <= existing.validity_ms();
 
@@ -185,8 +185,9 @@ fn renew_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: i64) ->
             true
         }
         (Expiry::Open(recorded), Expiry::Open(_)) if is_same => {
-            // A new lease holder waits for `resolve_timeout` anyway. An alert with a longer
-            // validity is persisted once as `Renewed`, before its recorded end.
+            // A resend with a validity up to `resolve_timeout` need not be persisted, because a new
+            // lease holder waits that long anyway. An alert with a longer validity is persisted
+            // once as `Renewed`, before its recorded end.
             let suffices =
                 new.validity_ms() <= config.resolve_timeout || recorded - now > new.validity_ms() / 2;
             new.expiry = if suffices { existing.expiry } else { Expiry::Renewed };

@@ -9,21 +9,22 @@ use serde::{Deserialize, Serialize};
 use super::{LogKey, NotifyReason, State};
 use crate::encoding::labels;
 
-/// The maximum number of deliveries in the journal.
+/// The maximum number of entries in the delivery history.
 const MAX_DELIVERIES: usize = 10_000;
-/// When the journal is full, a tenant with more deliveries than this evicts its own oldest one.
+/// When the delivery history is full, a tenant with more entries than this evicts its own oldest
+/// entry.
 const TENANT_SHARE: usize = MAX_DELIVERIES / 10;
 /// How long deliveries are kept, in ms.
 const RETENTION_MS: i64 = 30 * 24 * 3_600_000;
-/// The maximum size of a stored error in bytes.
+/// The maximum size of a stored delivery error, in bytes.
 const MAX_ERROR_BYTES: usize = 1000;
 
-/// A journal entry: the outcome of one notification to one integration.
+/// An entry of the delivery history: the outcome of one notification to one integration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Delivery {
     /// The time at which the delivery ended, in ms.
     pub at: i64,
-    /// The group key, receiver and integration.
+    /// The delivered notification's group key, receiver and integration.
     pub key: LogKey,
     /// The change or timer that triggered the notification.
     pub reason: NotifyReason,
@@ -47,7 +48,7 @@ pub struct Delivery {
 }
 
 impl State {
-    /// Adds a delivery to the journal.
+    /// Adds an entry to the delivery history, evicting an old entry if it is full.
     pub fn record_delivery(&mut self, mut delivery: Delivery) {
         delivery.error.truncate(delivery.error.floor_char_boundary(MAX_ERROR_BYTES));
         let number = self.journal.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -65,7 +66,7 @@ impl State {
         self.journal.insert(number, Arc::new(delivery));
     }
 
-    pub(super) fn clean_journal(&mut self, now: i64) {
+    pub(super) fn remove_old_deliveries(&mut self, now: i64) {
         self.journal.retain(|_, delivery| delivery.at + RETENTION_MS > now);
     }
 }

@@ -1,10 +1,11 @@
 //! The alerting state and its transitions: alerts, groups with their timers, silences and the notification log.
 //!
-//! Everything is a function of state, configuration and the time passed in. Changes are emitted as
-//! records ([`State::take_changes`]), from which the next lease holder continues
+//! Every transition depends only on the state, the configuration and the time passed in. Changes
+//! are emitted as records ([`State::take_changes`]), from which the next lease holder continues
 //! ([`State::from_records`], [`State::resume_after_takeover`]). A notification is persisted before
 //! it is sent ([`State::flush_due_groups`]) and again with its outcome
-//! ([`State::finish_notification`]), so it is known which ones may have been sent.
+//! ([`State::finish_notification`]), so the next lease holder can determine which notifications may
+//! have been sent.
 
 mod clock_rewind;
 mod expiry;
@@ -66,9 +67,10 @@ pub struct Group {
     pub alerts: BTreeMap<u64, Alert>,
     /// The time intervals that muted the group at its last flush.
     pub muted_by: Vec<String>,
-    /// The flush whose notifications are in flight.
+    /// The group's current flush, while its notifications are in flight.
     pub(crate) in_flight: Option<InFlightFlush>,
-    /// The flush that waits for another region.
+    /// The due time and alerts of a flush that is deferred, to let another region send the
+    /// notification first.
     deferred: Option<peers::DueAlerts>,
 }
 
@@ -84,7 +86,7 @@ pub(crate) struct InFlightFlush {
     resolved: Vec<(u64, i64)>,
 }
 
-/// The alerting state: alerts, groups, silences and the record of notifications.
+/// The alerting state: alerts, groups, silences, the notification log and the delivery history.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
     /// Alerts by fingerprint.
@@ -93,9 +95,9 @@ pub struct State {
     pub groups: BTreeMap<GroupId, Group>,
     /// The next flush time of each group, in ms.
     pub timers: TrackedMap<GroupId, i64>,
-    /// Silences by id.
+    /// The silences, by ID.
     pub silences: TrackedMap<String, Arc<Silence>>,
-    /// The index of `silences`. Must be reset whenever they change.
+    /// The lookup index of `silences`. Must be reset whenever a silence changes.
     index: silence_index::LazySilenceIndex,
     /// The notification log: the last notification delivered to each integration for each group.
     pub log: TrackedMap<LogKey, LogEntry>,
@@ -103,15 +105,18 @@ pub struct State {
     pub intents: TrackedMap<LogKey, NotificationIntent>,
     /// The delivery history, by sequence number.
     pub journal: TrackedMap<u64, Arc<Delivery>>,
-    /// How long notifications of global alerts wait for another region, ms.
+    /// How long this region defers notifications of global alerts so that another region can send
+    /// them, in ms.
     standby_delay: i64,
-    /// See [`crate::Standby::complete_elsewhere`].
+    /// For each region that responded to the last poll, the names of the alerts whose rules it has
+    /// evaluated on complete data.
     complete_elsewhere: crate::standby::CompleteAlerts,
-    /// See [`crate::Standby::unreachable`].
+    /// The regions that may evaluate global rules and did not respond to the last poll.
     unreachable_regions: Arc<BTreeSet<String>>,
     /// The state of global alerts in other regions, by fingerprint and region.
     findings: TrackedMap<(u64, String), findings::Finding>,
-    /// Since when this node has held the lease and seen the quorum without interruption, ms.
+    /// The time since which this node has held the lease and seen a quorum without interruption, in
+    /// ms.
     running_since: i64,
 }
 
@@ -131,10 +136,10 @@ impl Suppression {
         sources: &InhibitSources<'_>,
         now: i64,
     ) -> Self {
-        let owner = sources.config.tenants.owner_if_enabled(alert);
+        let owner = sources.config.tenants.owner_if_multi_tenant(alert);
         let ids: BTreeSet<&String> =
             silences.muting_silences(&alert.labels, owner, now).map(|silence| &silence.id).collect();
-        let inhibitors: BTreeSet<u64> = sources.inhibitors_of(alert).take(MAX_INHIBITORS).collect();
+        let inhibitors: BTreeSet<u64> = sources.inhibiting_fingerprints(alert).take(MAX_INHIBITORS).collect();
         Self {
             silenced_by: ids.into_iter().cloned().collect(),
             inhibited_by: inhibitors.into_iter().collect(),
@@ -144,7 +149,7 @@ impl Suppression {
 
 impl State {
     /// Adds an alert to the group of each matching route, and starts the timer of a new group.
-    fn add_to_groups(&mut self, config: &Config, fingerprint: u64, alert: &Alert, now: i64) {
+    fn add_alert_to_groups(&mut self, config: &Config, fingerprint: u64, alert: &Alert, now: i64) {
         for route in config.routes_for_alert(alert) {
             let id = (route.id.clone(), route.group_labels(&alert.labels));
             if !self.timers.contains_key(&id) {
@@ -159,7 +164,7 @@ impl State {
     }
 
     /// Removes an alert from the group of each matching route.
-    fn remove_from_groups(&mut self, config: &Config, alert: &Alert) {
+    fn remove_alert_from_groups(&mut self, config: &Config, alert: &Alert) {
         for route in config.routes_for_alert(alert) {
             if let Some(group) = self.groups.get_mut(&(route.id.clone(), route.group_labels(&alert.labels))) {
                 group.alerts.remove(&alert.fingerprint());
@@ -176,7 +181,7 @@ impl State {
 
     /// Rebuilds the groups when only the tenants have changed since `previous`. Groups whose
     /// configuration is unchanged keep their timers.
-    pub(crate) fn reroute_tenants(&mut self, previous: &Config, config: &Config, now: i64) {
+    pub(crate) fn reroute_after_tenant_change(&mut self, previous: &Config, config: &Config, now: i64) {
         let tenant_config_ptr =
             |config: &Config, route: &str| config.tenants.tenant_config_for_route(route).map(Arc::as_ptr);
         self.timers
@@ -184,8 +189,9 @@ impl State {
         self.rebuild_groups(config, now);
     }
 
-    /// Makes room for `silence` under its owner's `max_silences`, by evicting the expired silence
-    /// that other regions need least. Fails if the unexpired silences already reach the limit.
+    /// Makes room for `silence` under its tenant's `max_silences`, by evicting the expired silence
+    /// with the earliest end in any region. Fails if the unexpired silences already reach the
+    /// limit.
     pub(crate) fn make_room_for_silence(
         &mut self,
         silence: &Silence,
@@ -210,8 +216,10 @@ impl State {
             return Err(format!("exceeded maximum number of silences: max_silences is {limit}"));
         }
 
-        if let Some(id) =
-            others().filter(is_expired).min_by_key(|other| other.latest_end()).map(|other| other.id.clone())
+        if let Some(id) = others()
+            .filter(is_expired)
+            .min_by_key(|other| other.latest_end_in_any_region())
+            .map(|other| other.id.clone())
         {
             self.silences.remove(&id);
         }
@@ -222,16 +230,16 @@ impl State {
     /// consider it firing.
     fn rebuild_groups(&mut self, config: &Config, now: i64) {
         self.groups.clear();
-        let notified = self.notified_as_firing();
+        let notified = self.fingerprints_notified_as_firing();
         for (fingerprint, alert) in (*self.alerts).clone() {
             if !alert.is_resolved(now) || notified.contains(&fingerprint) {
-                self.add_to_groups(config, fingerprint, &alert, now);
+                self.add_alert_to_groups(config, fingerprint, &alert, now);
             }
         }
     }
 
     /// Returns the fingerprints of the alerts that were, or may have been, last notified as firing.
-    fn notified_as_firing(&self) -> BTreeSet<u64> {
+    fn fingerprints_notified_as_firing(&self) -> BTreeSet<u64> {
         let entries = self.log.values().chain(self.intents.values().map(|intent| &intent.entry));
         entries.flat_map(|entry| &entry.firing).copied().collect()
     }
@@ -261,15 +269,16 @@ impl State {
         if silence.schedule.is_none() {
             silence.schedule = existing.and_then(|existing| existing.schedule.clone());
         }
-        // The operator may extend a tenant's silence without taking it over.
+        // An update that keeps the tenant matcher keeps the tenant, so the operator can extend a
+        // tenant's silence without becoming its owner.
         if let Some(existing) =
             existing.filter(|existing| existing.matchers.last() == silence.matchers.last())
         {
             silence.tenant.clone_from(&existing.tenant);
         }
 
-        if let Some(existing) = existing.filter(|existing| existing.can_update_to(&silence, now)) {
-            silence.keep_scope_of(existing);
+        if let Some(existing) = existing.filter(|existing| existing.can_update_in_place(&silence, now)) {
+            silence.inherit_scope_from(existing);
             silence.updated_at = existing.next_updated_at(now);
         } else {
             if self.silences.len() >= MAX_SILENCES {
@@ -297,7 +306,8 @@ impl State {
         self.index.reset();
         match silence.state_ignoring_schedule(now) {
             SilenceState::Expired => return true,
-            // The end is inclusive, so 1 ms earlier makes the silence expired from `now` on.
+            // A silence is still active at `ends_at`, so it must end 1 ms before `now` to count as
+            // expired at `now`.
             SilenceState::Active => silence.ends_at = now - 1,
             SilenceState::Pending => (silence.starts_at, silence.ends_at) = (now - 1, now - 1),
         }
@@ -306,7 +316,7 @@ impl State {
     }
 
     /// Returns the silences and inhibitions that mute `alert` at `now`.
-    pub fn suppression_of(&mut self, config: &Config, alert: &Alert, now: i64) -> Suppression {
+    pub fn suppression_for_alert(&mut self, config: &Config, alert: &Alert, now: i64) -> Suppression {
         let silences = self.silence_index(now);
         Suppression::for_alert(alert, &silences, &InhibitSources::new(config, &self.alerts, now), now)
     }
@@ -324,8 +334,9 @@ impl State {
         // Resetting the index drops the silences that have expired since it was built.
         self.index.reset();
 
-        // An unconfirmed global alert is not repeated, so its log entry may expire. The entry is
-        // kept, or the alert would be notified as new.
+        // A global alert that no evaluation has confirmed gets no repeat notifications, which would
+        // renew its log entry. The entry is kept past its expiry, or the alert would be notified as
+        // new.
         let is_firing_globally = |key: &LogKey, entry: &LogEntry| {
             peers::is_global_group(key) && !entry.firing.is_disjoint(&grouped)
         };
@@ -333,11 +344,11 @@ impl State {
         // The intent of a failed notification is kept for a retry with the same key, and expires
         // once the group is no longer notified.
         self.intents.retain(|_, intent| intent.entry.expires_at > now);
-        self.clean_journal(now);
+        self.remove_old_deliveries(now);
     }
 
     /// Returns the earliest flush time of any group, in ms.
-    pub fn next_flush(&self) -> Option<i64> {
+    pub fn next_flush_time(&self) -> Option<i64> {
         self.timers.values().min().copied()
     }
 }

@@ -31,7 +31,8 @@ pub struct LogEntry {
     pub at: i64,
     /// The time after which the entry may be removed, in ms.
     pub expires_at: i64,
-    /// The service's ID of the message, if the integration updates messages.
+    /// The ID that the receiving service assigned to the message, if the integration updates
+    /// messages.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
@@ -42,8 +43,8 @@ pub struct LogEntry {
 pub struct NotificationIntent {
     /// The log entry to store if the delivery succeeds.
     pub entry: LogEntry,
-    /// The time at which retries stop, in ms. After it, the notification is no longer in flight,
-    /// even if its node has failed. 0 means that the delivery failed.
+    /// The time at which retries stop, in ms. After that time, the notification no longer counts as
+    /// in flight, even if its node has failed. 0 means that the delivery failed.
     pub deadline: i64,
 }
 
@@ -52,7 +53,7 @@ pub struct NotificationIntent {
 pub enum NotifyReason {
     /// The group has not been notified yet, or was last notified as fully resolved.
     First,
-    /// Additional alerts are firing.
+    /// Alerts have started firing in the group since its last notification.
     NewAlerts,
     /// Some alerts of the group have resolved.
     SomeResolved,
@@ -90,8 +91,8 @@ pub(super) fn notify_reason(
         return Some(if entry.firing.is_empty() { NotifyReason::First } else { NotifyReason::NewAlerts });
     }
     if firing.is_empty() {
-        // Alerts that fired and resolved between two flushes were never notified, so their
-        // resolution is not either.
+        // Alerts that fired and resolved between two flushes were never notified as firing, so they
+        // get no resolved notification.
         return (!entry.firing.is_empty()).then_some(NotifyReason::AllResolved);
     }
     if send_resolved && !resolved.is_subset(&entry.resolved) {

@@ -1,5 +1,5 @@
-//! Silences that come from other regions: copies, so that a global alert is muted wherever it is evaluated, and the changes
-//! that this region has missed.
+//! Silences from other regions: copies that mute a global alert wherever it is evaluated, and
+//! silence changes that this region has missed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,19 +16,21 @@ pub const COPIED_FROM: &str = "copied_from_region";
 const MAX_UNLISTED: usize = MAX_SILENCES / 10;
 
 impl State {
-    /// Returns the visible silences that may match a global alert with one of these names.
-    pub(super) fn shared_silences(
+    /// Returns the silences to share with other regions: those that pass `is_visible` and may match
+    /// a global alert with one of these names.
+    pub(super) fn silences_to_share_with_peers(
         &self,
         names: &BTreeSet<String>,
         is_visible: impl Fn(&Silence) -> bool,
     ) -> Vec<Arc<Silence>> {
-        let may_match = |silence: &&Arc<Silence>| is_visible(silence) && silence.may_mute_global(names);
-        self.silences.values().filter(may_match).map(Silence::for_peers).collect()
+        let may_match =
+            |silence: &&Arc<Silence>| is_visible(silence) && silence.may_mute_global_alerts(names);
+        self.silences.values().filter(may_match).map(Silence::to_peer_version).collect()
     }
 
     /// Merges the silences that are newer in `region`. Returns the number that were rejected
     /// because of the silence limit.
-    pub(super) fn merge_silences(&mut self, region: &str, silences: &[Arc<Silence>], now: i64) -> usize {
+    pub(super) fn merge_peer_silences(&mut self, region: &str, silences: &[Arc<Silence>], now: i64) -> usize {
         let mut rejected = 0;
         for silence in silences {
             let merged = match self.silences.get(&silence.id) {
@@ -39,8 +41,8 @@ impl State {
                         tenant: existing.tenant.clone(),
                         ..Silence::clone(silence)
                     };
-                    merged.keep_scope_of(existing);
-                    merged.extend_latest_end(silence.latest_end());
+                    merged.inherit_scope_from(existing);
+                    merged.extend_latest_end(silence.latest_end_in_any_region());
                     merged
                 }
                 None if silence.state_ignoring_schedule(now) == SilenceState::Expired
@@ -63,7 +65,7 @@ impl State {
 
     /// Returns the silences that frontends have created, for [`crate::RegionSilences`]. With a
     /// `tenant`, returns only that tenant's.
-    pub(crate) fn frontend_silences(&self, tenant: Option<&TenantId>) -> Vec<Silence> {
+    pub(crate) fn silences_created_by_frontends(&self, tenant: Option<&TenantId>) -> Vec<Silence> {
         let is_visible = |silence: &&Arc<Silence>| {
             tenant.is_none_or(|tenant| silence.tenant.as_deref() == Some(tenant.as_str()))
         };
@@ -89,7 +91,7 @@ impl State {
         silence.validate()?;
         tenant.iter().try_for_each(|tenant| silence.confine_to_tenant(tenant))?;
 
-        let rank = |version: &Silence| (version.updated_at, !version.is_copy());
+        let rank = |version: &Silence| (version.updated_at, !version.is_copy_from_peer());
         match self.silences.get(&silence.id) {
             Some(existing) if existing.tenant != silence.tenant => {
                 return Err(format!("silence {} belongs to another tenant", silence.id));
@@ -103,19 +105,21 @@ impl State {
         }
 
         if let Some(existing) = self.silences.get(&silence.id) {
-            silence.extend_latest_end(existing.latest_end());
+            silence.extend_latest_end(existing.latest_end_in_any_region());
         }
         self.silences.insert(silence.id.clone(), Arc::new(silence));
         self.index.reset();
         Ok(())
     }
 
-    /// Removes the silences that are no longer listed, unless another region may have yet to learn
-    /// of their expiry.
+    /// Removes the silences that are past their retention, unless another region may have yet to
+    /// learn of their expiry.
     pub(super) fn remove_old_silences(&mut self, now: i64) {
-        self.silences.retain(|_, silence| silence.is_listed(now) || silence.latest_end() > now);
+        self.silences.retain(|_, silence| {
+            silence.is_within_retention(now) || silence.latest_end_in_any_region() > now
+        });
 
-        let unlisted = self.silences.values().filter(|silence| !silence.is_listed(now));
+        let unlisted = self.silences.values().filter(|silence| !silence.is_within_retention(now));
         let mut unlisted: Vec<_> = unlisted.map(|silence| (silence.ends_at, silence.id.clone())).collect();
         unlisted.sort_unstable();
         for (_, id) in unlisted.iter().rev().skip(MAX_UNLISTED) {

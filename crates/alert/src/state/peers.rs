@@ -1,8 +1,9 @@
-//! Regions that evaluate the same global rules send each notification once.
+//! Deduplicates notifications across the regions that evaluate the same global rules.
 //!
-//! There is no lease between regions: two cannot form a quorum. Each copies the notification log of the others, and a standby
-//! region defers a notification to see whether it appears there. Only a recorded delivery suppresses a notification, so a
-//! partition can duplicate one but not lose it.
+//! There is no lease between regions, because two regions cannot form a fault-tolerant quorum. Each
+//! region copies the notification logs of the others, and a standby region defers a notification to
+//! see whether it appears there. Only a recorded delivery suppresses a notification, so a partition
+//! can duplicate one but not lose it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +24,8 @@ const RECHECK_INTERVAL_MS: i64 = 1_000;
 pub struct SharedState {
     log: Vec<(LogKey, LogEntry)>,
     silences: Vec<Arc<Silence>>,
-    /// Empty if the region runs an earlier Isobar version.
+    /// The states of the region's global alerts. Empty if the region runs an earlier Isobar
+    /// version.
     #[serde(default)]
     findings: Findings,
 }
@@ -36,17 +38,18 @@ pub(super) fn is_global_group(key: &LogKey) -> bool {
 }
 
 impl State {
-    /// Applies the result of the last poll of the other regions.
-    pub fn set_standby(&mut self, standby: &Standby) {
+    /// Stores the standby delay and the status of the other regions, as determined by the last poll
+    /// of those regions.
+    pub fn set_standby_state(&mut self, standby: &Standby) {
         self.standby_delay = standby.delay;
         self.complete_elsewhere = Arc::clone(&standby.complete_elsewhere);
         self.unreachable_regions = Arc::clone(&standby.unreachable);
     }
 
-    /// Returns the state to share with other regions: the log of global groups, the findings about
-    /// their alerts, and the visible silences that may match a global alert with one of these
-    /// `names`.
-    pub fn shared_state(
+    /// Returns the state to share with other regions: the notification log of global groups, the
+    /// states of their alerts, and the visible silences that may match a global alert with one of
+    /// these `names`.
+    pub fn state_to_share_with_peers(
         &self,
         names: &BTreeSet<String>,
         is_visible: impl Fn(&Silence) -> bool,
@@ -55,35 +58,40 @@ impl State {
         let log = self.log.iter().filter(|(key, _)| is_global_group(key));
         SharedState {
             log: log.map(|(key, entry)| (key.clone(), entry.clone())).collect(),
-            silences: self.shared_silences(names, is_visible),
-            findings: self.own_findings(now),
+            silences: self.silences_to_share_with_peers(names, is_visible),
+            findings: self.local_global_alert_states(now),
         }
     }
 
-    /// Merges the findings and the newer log entries and silences of `region`. Returns the number
-    /// of silences that were rejected because of the silence limit.
+    /// Merges the global alert states and the newer log entries and silences of `region`. Returns
+    /// the number of silences that were rejected because of the silence limit.
     pub fn merge_peer_state(&mut self, region: &str, peer: &SharedState, now: i64) -> usize {
-        self.merge_findings(region, &peer.findings, now);
+        self.merge_peer_alert_states(region, &peer.findings, now);
         for (key, entry) in &peer.log {
-            if is_global_group(key) && entry.expires_at > now && self.is_superseded_by(key, entry, now) {
+            if is_global_group(key)
+                && entry.expires_at > now
+                && self.should_adopt_peer_log_entry(key, entry, now)
+            {
                 self.log.insert(key.clone(), entry.clone());
             }
         }
-        self.merge_silences(region, &peer.silences, now)
+        self.merge_peer_silences(region, &peer.silences, now)
     }
 
     /// Whether another region's log `entry` should replace this region's entry for `key`.
-    fn is_superseded_by(&self, key: &LogKey, entry: &LogEntry, now: i64) -> bool {
+    fn should_adopt_peer_log_entry(&self, key: &LogKey, entry: &LogEntry, now: i64) -> bool {
         let firing_alert = |fingerprint: &u64| {
-            self.alerts
-                .get(fingerprint)
-                .filter(|alert| !alert.is_resolved(now) && !self.is_overruled(*fingerprint, now))
+            self.alerts.get(fingerprint).filter(|alert| {
+                !alert.is_resolved(now) && !self.is_resolved_in_peer_region(*fingerprint, now)
+            })
         };
 
-        // This region has yet to evaluate the alert's end, and would report it as firing again.
+        // The other region's entry is not adopted while this region has yet to evaluate the alert's
+        // resolution, because this region would report the alert as firing again.
         let is_behind =
             entry.resolved.iter().filter_map(firing_alert).any(|alert| alert.confirmed_at() < entry.at);
-        // Regions with different alerts in one group would otherwise overwrite each other's entries forever.
+        // The other region's entry must cover all alerts that fire here. Otherwise regions with
+        // different alerts in one group would overwrite each other's entries forever.
         let is_covered =
             |id: &u64| entry.firing.contains(id) || entry.resolved.contains(id) || firing_alert(id).is_none();
 
@@ -102,7 +110,7 @@ impl State {
 
     /// Returns the alerts with which to flush a due global group, or `None` while the group waits
     /// for another region.
-    pub(super) fn alerts_after_standby(
+    pub(super) fn alerts_to_flush_after_standby_delay(
         &mut self,
         config: &Config,
         route: &Route,
@@ -153,11 +161,12 @@ impl State {
         }
 
         if !(due_at..due_at + self.standby_delay).contains(&now) {
-            // Of the alerts from before the wait, only confirmed firing ones are still sent,
-            // because their page would otherwise be lost.
+            // The standby delay is over. Alerts that were firing and confirmed before the delay are
+            // sent as firing even if they have resolved since, because their notification would
+            // otherwise be lost.
             let mut alerts = group.alerts.clone();
             let is_confirmed_firing =
-                |(_, alert): &(u64, Alert)| !alert.is_resolved(now) && self.is_confirmed(alert);
+                |(_, alert): &(u64, Alert)| !alert.is_resolved(now) && self.is_confirmed_by_evaluation(alert);
             alerts.extend(due_alerts.into_iter().filter(is_confirmed_firing));
             return Some((due_at.min(now), alerts));
         }

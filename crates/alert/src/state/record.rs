@@ -1,7 +1,8 @@
 //! Encoding of the persisted state, as JSON so that later versions can add fields.
 //!
-//! There is one record per alert, silence, group timer, delivery and finding of another region, and records of the last and the in-flight notification
-//! per receiver and group.
+//! There is one record per alert, silence, group timer, delivery, and global alert state reported
+//! by another region. Each receiver and group has records of its last and its in-flight
+//! notification.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ fn timer_key(route: &str, labels: &model::Labels) -> String {
     sha256_hex(format!("{route}\0{{{}}}", pairs.join(", ")))
 }
 
-fn push_change<T: Serialize>(changes: &mut Vec<RecordChange>, key: String, value: Option<T>) {
+fn push_record_change<T: Serialize>(changes: &mut Vec<RecordChange>, key: String, value: Option<T>) {
     // Serialization cannot fail, because all persisted maps have string keys.
     let value = value.and_then(|value| serde_json::to_vec(&value).ok());
     changes.push((key.into_bytes(), value));
@@ -62,19 +63,19 @@ impl State {
     pub fn take_changes(&mut self) -> Vec<RecordChange> {
         let mut changes = Vec::new();
         for (fingerprint, alert) in self.alerts.take_changes() {
-            push_change(&mut changes, format!("{ALERT_PREFIX}{fingerprint:016x}"), alert);
+            push_record_change(&mut changes, format!("{ALERT_PREFIX}{fingerprint:016x}"), alert);
         }
         for (number, delivery) in self.journal.take_changes() {
-            push_change(&mut changes, format!("{DELIVERY_PREFIX}{number:016x}"), delivery);
+            push_record_change(&mut changes, format!("{DELIVERY_PREFIX}{number:016x}"), delivery);
         }
         for (key, value) in self.findings.take_changes() {
             let id = format!("{FINDING_PREFIX}{:016x}/{}", key.0, key.1);
-            push_change(&mut changes, id, value.map(|value| KeyedRecord { key, value }));
+            push_record_change(&mut changes, id, value.map(|value| KeyedRecord { key, value }));
         }
 
         for (key, value) in self.log.take_changes() {
             let id = hash_log_key(&key);
-            push_change(
+            push_record_change(
                 &mut changes,
                 format!("{LOG_PREFIX}{id}"),
                 value.map(|value| KeyedRecord { key, value }),
@@ -82,7 +83,7 @@ impl State {
         }
         for (key, value) in self.intents.take_changes() {
             let id = hash_log_key(&key);
-            push_change(
+            push_record_change(
                 &mut changes,
                 format!("{INTENT_PREFIX}{id}"),
                 value.map(|value| KeyedRecord { key, value }),
@@ -90,11 +91,11 @@ impl State {
         }
 
         for (id, silence) in self.silences.take_changes() {
-            push_change(&mut changes, format!("{SILENCE_PREFIX}{id}"), silence);
+            push_record_change(&mut changes, format!("{SILENCE_PREFIX}{id}"), silence);
         }
         for ((route, labels), next) in self.timers.take_changes() {
             let id = timer_key(&route, &labels);
-            push_change(
+            push_record_change(
                 &mut changes,
                 format!("{TIMER_PREFIX}{id}"),
                 next.map(|next| TimerRecord { route, labels, next: *next }),
@@ -181,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_of_a_timer_is_stable() {
+    fn persisted_group_timer_key_is_stable() {
         let labels = model::Labels::empty().with_label("a", "\"é\n").with_label("b", "c");
         assert_eq!(
             timer_key("{}/0", &labels),

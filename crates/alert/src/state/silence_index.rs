@@ -1,6 +1,7 @@
 //! An index that finds an alert's silences without testing all of them.
 //!
-//! A silence is indexed by one of its matchers: the one whose values it shares with the fewest other silences.
+//! Each silence is indexed by its most selective matcher, whose values it shares with the fewest
+//! other silences.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -25,47 +26,49 @@ pub(crate) struct SilenceIndex {
 #[derive(Debug, Default)]
 struct SilencesByValue {
     exact: HashMap<String, Silences>,
-    /// The silences by the prefix that the value must have, which may be empty.
+    /// The silences by the prefix that the label value must have. The prefix may be empty.
     prefixes: HashMap<String, Silences>,
     prefix_lengths: BTreeSet<usize>,
 }
 
 /// The exact value or the prefix that a matcher requires of a label.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Key<'a> {
+enum IndexKey<'a> {
     Exact(&'a str),
     Prefix(&'a str),
 }
 
-/// Returns index keys such that any value that `matcher` matches fits one of them. Returns no keys
-/// if the matcher accepts a missing label.
-fn index_keys(matcher: &Matcher) -> Vec<Key<'_>> {
+/// Returns the exact values or prefixes under which to index `matcher`: every value that it matches
+/// fits one of them. Returns no keys if the matcher accepts a missing label.
+fn index_keys_for_matcher(matcher: &Matcher) -> Vec<IndexKey<'_>> {
     match (matcher.op(), matcher.regex()) {
         _ if matcher.matches_empty() => Vec::new(),
-        (MatchOp::Equal, _) => vec![Key::Exact(matcher.value())],
+        (MatchOp::Equal, _) => vec![IndexKey::Exact(matcher.value())],
         (MatchOp::Regex, Some(regex)) => match regex.set_matches() {
-            Some(values) => values.iter().map(|value| Key::Exact(value)).collect(),
-            None => vec![Key::Prefix(regex.literal_prefix())],
+            Some(values) => values.iter().map(|value| IndexKey::Exact(value)).collect(),
+            None => vec![IndexKey::Prefix(regex.literal_prefix())],
         },
-        _ => vec![Key::Prefix("")],
+        _ => vec![IndexKey::Prefix("")],
     }
 }
 
 impl SilenceIndex {
     fn new(silences: &[&Arc<Silence>], now: i64) -> Self {
-        let mut key_counts: HashMap<(&str, Key<'_>), usize> = HashMap::new();
+        let mut key_counts: HashMap<(&str, IndexKey<'_>), usize> = HashMap::new();
         for matcher in silences.iter().flat_map(|silence| silence.matchers_without_tenant()) {
-            index_keys(matcher)
+            index_keys_for_matcher(matcher)
                 .into_iter()
                 .for_each(|key| *key_counts.entry((matcher.name(), key)).or_default() += 1);
         }
 
         let mut index = Self { built_at: now, ..Self::default() };
         for silence in silences {
-            let choices =
-                silence.matchers_without_tenant().iter().map(|matcher| (matcher.name(), index_keys(matcher)));
+            let choices = silence
+                .matchers_without_tenant()
+                .iter()
+                .map(|matcher| (matcher.name(), index_keys_for_matcher(matcher)));
             let best = choices.filter(|(_, keys)| !keys.is_empty()).min_by_key(|(name, keys)| {
-                (keys[0] == Key::Prefix(""), keys.iter().map(|key| key_counts[&(*name, *key)]).max())
+                (keys[0] == IndexKey::Prefix(""), keys.iter().map(|key| key_counts[&(*name, *key)]).max())
             });
             let Some((name, keys)) = best else {
                 index.unindexed.push(Arc::clone(silence));
@@ -75,8 +78,8 @@ impl SilenceIndex {
             let by_value = index.by_label.entry(name.to_owned()).or_default();
             for key in keys {
                 let list = match key {
-                    Key::Exact(value) => by_value.exact.entry(value.to_owned()),
-                    Key::Prefix(prefix) => {
+                    IndexKey::Exact(value) => by_value.exact.entry(value.to_owned()),
+                    IndexKey::Prefix(prefix) => {
                         by_value.prefix_lengths.insert(prefix.len());
                         by_value.prefixes.entry(prefix.to_owned())
                     }
@@ -151,7 +154,7 @@ mod tests {
     use crate::matcher::parse_matchers;
     use crate::state::tests::{START, maintenance_silence};
 
-    fn build_index(matchers: impl Iterator<Item = String>) -> (Silences, SilenceIndex) {
+    fn build_silence_index(matchers: impl Iterator<Item = String>) -> (Silences, SilenceIndex) {
         let silence = |id: String| {
             Arc::new(Silence { matchers: parse_matchers(&id).unwrap(), id, ..maintenance_silence() })
         };
@@ -169,7 +172,7 @@ mod tests {
             ops.flat_map(move |op| values.map(|value| format!("{name}{op}\"{value}\"")))
         };
         let (silences, index) =
-            build_index(matchers("a").flat_map(|a| matchers("b").map(move |b| format!("{a},{b}"))));
+            build_silence_index(matchers("a").flat_map(|a| matchers("b").map(move |b| format!("{a},{b}"))));
 
         let values = ["", "x", "xy", "xyz", "Xy", "é", "éy"];
         for (a, b) in values.iter().flat_map(|a| values.map(|b| (*a, b))) {
@@ -187,7 +190,7 @@ mod tests {
 
     #[test]
     fn only_silences_with_matching_values_are_candidates() {
-        let (_, index) = build_index((0..3000).map(|i| match i % 3 {
+        let (_, index) = build_silence_index((0..3000).map(|i| match i % 3 {
             0 => format!("alertname=Down,instance=h{i}"),
             1 => format!("alertname=Down,instance=~\"h{i}|g{i}\""),
             _ => format!("alertname=Down,instance=~\"h{i}:.*\""),

@@ -1,4 +1,5 @@
-//! Tests of which notifications are sent when, minute by minute, without receivers or clocks.
+//! Tests of the timing of notifications. They advance the state minute by minute, without real
+//! receivers or clocks.
 
 mod ownership;
 mod peers;
@@ -19,7 +20,7 @@ pub(super) const START: i64 = 1_766_080_500_000;
 struct Harness {
     config: Config,
     state: State,
-    /// The notifications in flight.
+    /// The notifications that were flushed and have no outcome yet.
     in_flight: Vec<Notification>,
 }
 
@@ -55,7 +56,7 @@ fn new_harness() -> Harness {
     Harness { config, state: State::default(), in_flight: Vec::new() }
 }
 
-fn test_alert(text: &str, start_minute: i64, end_minute: i64) -> Alert {
+fn alert_with_labels(text: &str, start_minute: i64, end_minute: i64) -> Alert {
     let pairs = text.split(' ').map(|pair| pair.split_once('=').unwrap());
     Alert {
         labels: Labels::from_pairs(pairs).unwrap(),
@@ -73,18 +74,19 @@ fn test_alert(text: &str, start_minute: i64, end_minute: i64) -> Alert {
 
 impl Harness {
     fn fire_alerts(&mut self, minute: i64, label_sets: &[&str]) {
-        let alerts = label_sets.iter().map(|text| test_alert(text, minute, minute + 1000)).collect();
+        let alerts = label_sets.iter().map(|text| alert_with_labels(text, minute, minute + 1000)).collect();
         self.state.insert_alerts(&self.config, alerts, START + minute * MINUTE);
     }
 
     fn resolve_alert(&mut self, minute: i64, text: &str, start_minute: i64) {
-        let alert = Alert { updated_at: START + minute * MINUTE, ..test_alert(text, start_minute, minute) };
+        let alert =
+            Alert { updated_at: START + minute * MINUTE, ..alert_with_labels(text, start_minute, minute) };
         self.state.insert_alerts(&self.config, vec![alert], START + minute * MINUTE);
     }
 
     /// Flushes at `minute`, and describes each notification by its receiver, its numbers of firing
     /// and resolved alerts, and its reason.
-    fn flush_at(&mut self, minute: i64) -> Vec<String> {
+    fn flush_at_minute(&mut self, minute: i64) -> Vec<String> {
         let now = START + minute * MINUTE;
         let sent = self.state.flush_due_groups(&self.config, now);
         let descriptions = sent.iter().map(|n| {
@@ -96,7 +98,7 @@ impl Harness {
         descriptions
     }
 
-    fn finish_all(&mut self, delivered: bool) {
+    fn finish_all_notifications(&mut self, delivered: bool) {
         for notification in self.in_flight.drain(..) {
             self.state.finish_notification(&notification, delivered);
         }
@@ -109,80 +111,82 @@ fn many_alerts_are_grouped_into_one_notification() {
     let texts: Vec<String> = (0..1000).map(|i| format!("alertname=A i={i}")).collect();
     harness.fire_alerts(0, &texts.iter().map(String::as_str).collect::<Vec<_>>());
 
-    assert_eq!(harness.flush_at(0), Vec::<String>::new(), "group_wait has not elapsed");
-    assert_eq!(harness.flush_at(1), ["slack 1000+0 first notification"]);
+    assert_eq!(harness.flush_at_minute(0), Vec::<String>::new(), "group_wait has not elapsed");
+    assert_eq!(harness.flush_at_minute(1), ["slack 1000+0 first notification"]);
     assert_eq!(harness.state.intents.len(), 1);
-    harness.finish_all(true);
+    harness.finish_all_notifications(true);
     assert!(harness.state.intents.is_empty());
-    assert_eq!(harness.flush_at(6), Vec::<String>::new(), "nothing is new");
+    assert_eq!(harness.flush_at_minute(6), Vec::<String>::new(), "the group has not changed");
 
     harness.fire_alerts(7, &["alertname=A i=new"]);
-    assert_eq!(harness.flush_at(10), Vec::<String>::new(), "group_interval has not elapsed");
-    assert_eq!(harness.flush_at(11), ["slack 1001+0 new alerts added"]);
-    harness.finish_all(true);
+    assert_eq!(harness.flush_at_minute(10), Vec::<String>::new(), "group_interval has not elapsed");
+    assert_eq!(harness.flush_at_minute(11), ["slack 1001+0 new alerts added"]);
+    harness.finish_all_notifications(true);
 
-    assert_eq!(harness.flush_at(66), Vec::<String>::new());
-    assert_eq!(harness.flush_at(72), ["slack 1001+0 repeat interval elapsed"]);
+    assert_eq!(harness.flush_at_minute(66), Vec::<String>::new());
+    assert_eq!(harness.flush_at_minute(72), ["slack 1001+0 repeat interval elapsed"]);
 }
 
 #[test]
 fn resolved_alerts_are_notified_with_send_resolved() {
     let mut harness = new_harness();
     harness.fire_alerts(0, &["alertname=A severity=critical"]);
-    assert_eq!(harness.flush_at(1), ["pager 1+0 first notification"]);
-    harness.finish_all(true);
+    assert_eq!(harness.flush_at_minute(1), ["pager 1+0 first notification"]);
+    harness.finish_all_notifications(true);
 
     harness.resolve_alert(3, "alertname=A severity=critical", 0);
-    assert_eq!(harness.flush_at(6), ["pager 0+1 all alerts resolved"]);
+    assert_eq!(harness.flush_at_minute(6), ["pager 0+1 all alerts resolved"]);
     assert_eq!(harness.state.groups.len(), 1, "the group is kept until the delivery");
-    harness.finish_all(true);
+    harness.finish_all_notifications(true);
     assert!(harness.state.groups.is_empty());
 
-    // Slack gets no resolved notification, but the log records one.
+    // The Slack receiver gets no resolved notification, but the notification log records the
+    // resolution.
     harness.fire_alerts(10, &["alertname=B"]);
-    harness.flush_at(11);
-    harness.finish_all(true);
+    harness.flush_at_minute(11);
+    harness.finish_all_notifications(true);
     harness.resolve_alert(12, "alertname=B", 10);
-    assert_eq!(harness.flush_at(16), Vec::<String>::new());
+    assert_eq!(harness.flush_at_minute(16), Vec::<String>::new());
     assert!(harness.state.groups.is_empty());
 
     harness.fire_alerts(20, &["alertname=B"]);
-    assert_eq!(harness.flush_at(21), ["slack 1+0 first notification"]);
+    assert_eq!(harness.flush_at_minute(21), ["slack 1+0 first notification"]);
 }
 
 #[test]
 fn a_failed_notification_is_retried_at_the_next_flush() {
     let mut harness = new_harness();
     harness.fire_alerts(0, &["alertname=A severity=critical"]);
-    harness.flush_at(1);
-    harness.finish_all(false);
-    assert_eq!(harness.flush_at(6), ["pager 1+0 first notification"]);
-    harness.finish_all(true);
+    harness.flush_at_minute(1);
+    harness.finish_all_notifications(false);
+    assert_eq!(harness.flush_at_minute(6), ["pager 1+0 first notification"]);
+    harness.finish_all_notifications(true);
 
     harness.resolve_alert(7, "alertname=A severity=critical", 0);
-    assert_eq!(harness.flush_at(11).len(), 1);
-    harness.finish_all(false);
-    assert_eq!(harness.flush_at(16), ["pager 0+1 all alerts resolved"], "the resolved alert is kept");
+    assert_eq!(harness.flush_at_minute(11).len(), 1);
+    harness.finish_all_notifications(false);
+    assert_eq!(harness.flush_at_minute(16), ["pager 0+1 all alerts resolved"], "the resolved alert is kept");
 }
 
 #[test]
 fn a_notification_in_flight_is_not_duplicated() {
     let mut harness = new_harness();
     harness.fire_alerts(0, &["alertname=A"]);
-    assert_eq!(harness.flush_at(1).len(), 1);
+    assert_eq!(harness.flush_at_minute(1).len(), 1);
 
-    // As after a takeover or a reload: the groups are rebuilt, and the intent is restored.
+    // Rebuilds the groups while the notification is still recorded as in flight, as happens after a
+    // takeover or a reload.
     harness.state.reroute_alerts(&harness.config, START + 2 * MINUTE);
-    assert_eq!(harness.flush_at(2), Vec::<String>::new());
-    harness.finish_all(true);
-    assert_eq!(harness.flush_at(7), Vec::<String>::new());
+    assert_eq!(harness.flush_at_minute(2), Vec::<String>::new());
+    harness.finish_all_notifications(true);
+    assert_eq!(harness.flush_at_minute(7), Vec::<String>::new());
 
     // A notification without an outcome is retried after its deadline.
     let mut lost = new_harness();
     lost.fire_alerts(0, &["alertname=A"]);
-    lost.flush_at(1);
+    lost.flush_at_minute(1);
     lost.in_flight.clear();
-    assert_eq!(lost.flush_at(6), ["slack 1+0 first notification"]);
+    assert_eq!(lost.flush_at_minute(6), ["slack 1+0 first notification"]);
 }
 
 /// Applies the pending changes to `records`, and returns the state that the next lease holder would
@@ -204,11 +208,11 @@ fn the_whole_state_is_persisted() {
     let mut harness = new_harness();
     let mut records = BTreeMap::new();
     harness.fire_alerts(0, &["alertname=A i=1", "alertname=A i=2", "alertname=B severity=critical ü=\"\n"]);
-    assert_eq!(harness.flush_at(1).len(), 2);
+    assert_eq!(harness.flush_at_minute(1).len(), 2);
     let restored = persist_and_restore(&mut harness, &mut records);
     assert_eq!((&*restored.intents, &*restored.timers), (&*harness.state.intents, &*harness.state.timers));
 
-    harness.finish_all(true);
+    harness.finish_all_notifications(true);
     harness.state.record_delivery(Delivery {
         tenants: BTreeMap::new(),
         at: START,
@@ -228,14 +232,15 @@ fn the_whole_state_is_persisted() {
     assert_eq!(successor.journal.values().next().unwrap().error.len(), 1000);
     assert!(successor.take_changes().is_empty());
 
-    // The restored state differs only in the groups, which are derived from the rest.
+    // The restored state differs from the original only in the groups, which are derived from the
+    // alerts and routes.
     successor.resume_after_takeover(&harness.config, START + 2 * MINUTE);
     assert_eq!(successor.groups.keys().collect::<Vec<_>>(), harness.state.groups.keys().collect::<Vec<_>>());
     successor.groups.clone_from(&harness.state.groups);
     successor.take_changes();
     assert_eq!(successor, harness.state);
 
-    // Deletions are persisted too.
+    // The removal of an expired silence is persisted too.
     harness.state.collect_garbage(START + 9000 * MINUTE);
     harness.resolve_alert(3, "alertname=A i=1", 0);
     assert_eq!(persist_and_restore(&mut harness, &mut records).silences.len(), 0);
@@ -247,9 +252,9 @@ fn a_takeover_neither_repeats_nor_loses_notifications() {
     let mut records = BTreeMap::new();
     harness
         .fire_alerts(0, &["alertname=A severity=critical", "alertname=B severity=critical", "alertname=C"]);
-    harness.flush_at(1);
+    harness.flush_at_minute(1);
 
-    // One notification has a known outcome, and the others do not.
+    // Only one of the notifications is recorded as delivered before the takeover.
     let pager = harness.in_flight.iter().position(|sent| sent.key.receiver == "pager").unwrap();
     let sent = harness.in_flight.remove(pager);
     harness.state.finish_notification(&sent, true);
@@ -262,10 +267,10 @@ fn a_takeover_neither_repeats_nor_loses_notifications() {
     harness.state.resume_after_takeover(&harness.config, START + 2 * MINUTE);
 
     // The unfinished notification is resent at once, with the same idempotency key.
-    assert_eq!(harness.flush_at(2), ["pager 1+0 first notification"]);
+    assert_eq!(harness.flush_at_minute(2), ["pager 1+0 first notification"]);
     assert_eq!(harness.in_flight[0].since, since);
-    harness.finish_all(true);
-    assert_eq!(harness.flush_at(7), Vec::<String>::new());
+    harness.finish_all_notifications(true);
+    assert_eq!(harness.flush_at_minute(7), Vec::<String>::new());
     assert_eq!(harness.state.log.len(), 3, "a no_duplicate receiver counts as notified");
 }
 
@@ -274,21 +279,24 @@ fn alerts_survive_a_period_without_a_lease_holder() {
     let mut harness = new_harness();
     let mut records = BTreeMap::new();
     let alerts = vec![
-        // Renewed every minute, valid for four.
-        Alert { updated_at: START + 10 * MINUTE, ..test_alert("alertname=A severity=critical", 0, 14) },
-        Alert { updated_at: START + 9 * MINUTE, ..test_alert("alertname=B severity=critical", 0, 9) },
+        // Alert A is resent every minute, each time with a validity of four minutes.
+        Alert {
+            updated_at: START + 10 * MINUTE,
+            ..alert_with_labels("alertname=A severity=critical", 0, 14)
+        },
+        Alert { updated_at: START + 9 * MINUTE, ..alert_with_labels("alertname=B severity=critical", 0, 9) },
     ];
     harness.state.insert_alerts(&harness.config, alerts, START + 10 * MINUTE);
 
     harness.state = persist_and_restore(&mut harness, &mut records);
     harness.state.resume_after_takeover(&harness.config, START + 60 * MINUTE);
     assert_eq!(
-        harness.flush_at(61),
+        harness.flush_at_minute(61),
         ["pager 1+0 first notification"],
         "only A: B resolved before it was notified"
     );
-    harness.finish_all(true);
-    assert_eq!(harness.flush_at(66), ["pager 0+1 all alerts resolved"], "A is no longer resent");
+    harness.finish_all_notifications(true);
+    assert_eq!(harness.flush_at_minute(66), ["pager 0+1 all alerts resolved"], "A is no longer resent");
 }
 
 #[test]
@@ -297,22 +305,23 @@ fn alert_resolved_before_first_flush_is_sent_only_with_firing_alerts() {
     harness.fire_alerts(0, &["alertname=A severity=critical i=1", "alertname=A severity=critical i=2"]);
     harness.resolve_alert(1, "alertname=A severity=critical i=1", 0);
     assert_eq!(
-        harness.flush_at(1),
+        harness.flush_at_minute(1),
         ["pager 1+1 first notification"],
         "the resolved alert is sent with the firing one"
     );
+
     let mut alone = new_harness();
     alone.fire_alerts(0, &["alertname=A severity=critical"]);
     alone.resolve_alert(1, "alertname=A severity=critical", 0);
-    assert_eq!(alone.flush_at(1), Vec::<String>::new());
+    assert_eq!(alone.flush_at_minute(1), Vec::<String>::new());
 }
 
 #[test]
 fn old_alerts_skip_group_wait() {
     let mut harness = new_harness();
-    let old = test_alert("alertname=A", -10, 1000);
+    let old = alert_with_labels("alertname=A", -10, 1000);
     harness.state.insert_alerts(&harness.config, vec![old], START);
-    assert_eq!(harness.flush_at(0), ["slack 1+0 first notification"]);
+    assert_eq!(harness.flush_at_minute(0), ["slack 1+0 first notification"]);
 }
 
 pub(crate) fn maintenance_silence() -> Silence {
@@ -337,19 +346,22 @@ fn silences_mute_alerts_until_they_are_replaced() {
     let id = harness.state.set_silence(silence.clone(), "id-1", START).unwrap();
     harness.fire_alerts(0, &["alertname=A i=1", "alertname=A i=3"]);
 
-    let suppressed =
-        harness.state.suppression_of(&harness.config, &test_alert("alertname=A i=1", 0, 1), START);
+    let suppressed = harness.state.suppression_for_alert(
+        &harness.config,
+        &alert_with_labels("alertname=A i=1", 0, 1),
+        START,
+    );
     assert_eq!(suppressed.silenced_by, ["id-1"]);
-    assert_eq!(harness.flush_at(1), ["slack 1+0 first notification"]);
-    harness.finish_all(true);
+    assert_eq!(harness.flush_at_minute(1), ["slack 1+0 first notification"]);
+    harness.finish_all_notifications(true);
 
     // Extending a silence keeps its ID. Changing its matchers expires it and creates a new one.
     let longer = Silence { id: id.clone(), ends_at: START + 60 * MINUTE, ..silence.clone() };
     assert_eq!(harness.state.set_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
     let other = Silence { id, matchers: parse_matchers("a=b").unwrap(), ..silence.clone() };
     assert_eq!(harness.state.set_silence(other, "id-2", START + MINUTE).unwrap(), "id-2");
-    assert_eq!(harness.state.silences["id-1"].state(START + MINUTE), SilenceState::Expired);
-    assert_eq!(harness.flush_at(6), ["slack 2+0 new alerts added"]);
+    assert_eq!(harness.state.silences["id-1"].state_at(START + MINUTE), SilenceState::Expired);
+    assert_eq!(harness.flush_at_minute(6), ["slack 2+0 new alerts added"]);
 
     let empty = Silence { matchers: parse_matchers("a=~\".*\"").unwrap(), ..silence };
     let error = harness.state.set_silence(empty, "id-3", START).unwrap_err();
@@ -359,7 +371,7 @@ fn silences_mute_alerts_until_they_are_replaced() {
 #[test]
 fn scheduled_silences_mute_only_within_their_intervals() {
     let mut harness = new_harness();
-    // START is at 17:55.
+    // `START` is 17:55 UTC, so the schedule begins five minutes into the test.
     let evening = r#"[{"times": [{"start_time": "18:00", "end_time": "19:00"}]}]"#;
     let schedule = Some(crate::Schedule::parse(evening).unwrap());
     let silence = Silence { ends_at: START + 9000 * MINUTE, schedule, ..maintenance_silence() };
@@ -368,9 +380,9 @@ fn scheduled_silences_mute_only_within_their_intervals() {
 
     let day = 24 * 60;
     for (minute, muted) in [(0, false), (5, true), (64, true), (65, false), (day + 5, true), (day, false)] {
-        let alert = test_alert("alertname=A", 0, 1);
+        let alert = alert_with_labels("alertname=A", 0, 1);
         let silenced_by =
-            harness.state.suppression_of(&harness.config, &alert, START + minute * MINUTE).silenced_by;
+            harness.state.suppression_for_alert(&harness.config, &alert, START + minute * MINUTE).silenced_by;
         assert_eq!(!silenced_by.is_empty(), muted, "{minute}");
     }
 
@@ -379,7 +391,7 @@ fn scheduled_silences_mute_only_within_their_intervals() {
     assert_eq!(harness.state.set_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
     assert!(harness.state.silences[&id].schedule.is_some());
     assert!(harness.state.expire_silence(&id, START + 2 * MINUTE));
-    assert_eq!(harness.state.silences[&id].state(START + 3 * MINUTE), SilenceState::Expired);
+    assert_eq!(harness.state.silences[&id].state_at(START + 3 * MINUTE), SilenceState::Expired);
 }
 
 #[test]
@@ -389,13 +401,13 @@ fn a_source_alert_inhibits_its_targets() {
         0,
         &["alertname=Outage zone=a", "alertname=Slow zone=a", "alertname=Slow zone=b", "alertname=Bare"],
     );
-    assert_eq!(harness.flush_at(1), ["slack 1+0 first notification"; 3]);
-    harness.finish_all(true);
+    assert_eq!(harness.flush_at_minute(1), ["slack 1+0 first notification"; 3]);
+    harness.finish_all_notifications(true);
 
-    // A label that both alerts lack counts as equal.
+    // For an inhibit rule's `equal`, a label that both alerts lack counts as equal.
     harness.fire_alerts(2, &["alertname=Outage", "alertname=Bare i=1"]);
-    let bare = test_alert("alertname=Bare i=1", 0, 1);
-    let suppressed = harness.state.suppression_of(&harness.config, &bare, START + 2 * MINUTE);
+    let bare = alert_with_labels("alertname=Bare i=1", 0, 1);
+    let suppressed = harness.state.suppression_for_alert(&harness.config, &bare, START + 2 * MINUTE);
     assert_eq!(suppressed.inhibited_by.len(), 1);
 }
 
@@ -403,17 +415,17 @@ fn a_source_alert_inhibits_its_targets() {
 fn time_intervals_mute_routes() {
     let mut harness = new_harness();
     harness.fire_alerts(0, &["alertname=A team=night"]);
-    assert_eq!(harness.flush_at(1), Vec::<String>::new());
+    assert_eq!(harness.flush_at_minute(1), Vec::<String>::new());
     assert_eq!(harness.state.groups.values().next().unwrap().muted_by, ["day"]);
     // Three hours after 17:55, the interval `day` has ended.
-    assert_eq!(harness.flush_at(181), ["slack 1+0 first notification"]);
+    assert_eq!(harness.flush_at_minute(181), ["slack 1+0 first notification"]);
 }
 
 #[test]
 fn long_annotations_are_truncated_and_old_state_expires() {
     let mut harness = new_harness();
     let annotations = Labels::from_pairs([("a", "é".repeat(500_000))]).unwrap();
-    let long = Alert { annotations, ..test_alert("alertname=A", 0, 5) };
+    let long = Alert { annotations, ..alert_with_labels("alertname=A", 0, 5) };
     harness.state.insert_alerts(&harness.config, vec![long], START);
     let text = harness.state.alerts.values().next().unwrap().annotations.get("a").unwrap().to_owned();
     assert!(
@@ -429,14 +441,14 @@ fn long_annotations_are_truncated_and_old_state_expires() {
     );
 
     let annotations = Labels::from_pairs((0..1000).map(|i| (format!("a{i}"), "x".repeat(5000)))).unwrap();
-    let many = Alert { annotations, ..test_alert("alertname=A", 0, 5) };
+    let many = Alert { annotations, ..alert_with_labels("alertname=A", 0, 5) };
     harness.state.insert_alerts(&harness.config, vec![many], START);
     let kept = &harness.state.alerts.values().next().unwrap().annotations;
     assert!(kept.as_bytes().len() < MAX_TOTAL_ANNOTATION_BYTES + 2000 && kept.len() > 40, "{}", kept.len());
 
-    harness.flush_at(1);
-    harness.finish_all(true);
-    harness.flush_at(6);
+    harness.flush_at_minute(1);
+    harness.finish_all_notifications(true);
+    harness.flush_at_minute(6);
     harness.state.collect_garbage(START + 40 * MINUTE);
     assert!(harness.state.alerts.is_empty());
     harness.state.collect_garbage(START + 200 * MINUTE);
@@ -447,22 +459,23 @@ fn long_annotations_are_truncated_and_old_state_expires() {
 fn clock_rewind_does_not_delay_notifications() {
     let mut harness = new_harness();
     let ahead = 40 * 24 * 60;
-    // One alert is older, one was notified while the clock was ahead, and one started then.
+    // Alert A starts before the clock jumps ahead and is notified after the jump. Alert B starts
+    // after the jump.
     harness.fire_alerts(0, &["alertname=A"]);
     harness.fire_alerts(ahead, &["alertname=A", "alertname=B"]);
-    assert_eq!(harness.flush_at(ahead), ["slack 1+0 first notification"]);
-    harness.finish_all(true);
-    assert_eq!(harness.flush_at(ahead + 1), ["slack 1+0 first notification"]);
+    assert_eq!(harness.flush_at_minute(ahead), ["slack 1+0 first notification"]);
+    harness.finish_all_notifications(true);
+    assert_eq!(harness.flush_at_minute(ahead + 1), ["slack 1+0 first notification"]);
 
     // The clock is corrected with one notification in flight, with and without a restart.
     let mut restarted = Harness { state: harness.state.clone(), ..new_harness() };
     restarted.state.resume_after_takeover(&restarted.config, START + 3 * MINUTE);
     harness.state.rewind_future_timestamps(&harness.config, START + 3 * MINUTE);
     for harness in [&mut harness, &mut restarted] {
-        harness.finish_all(true);
+        harness.finish_all_notifications(true);
         harness.resolve_alert(4, "alertname=A", 0);
         harness.fire_alerts(4, &["alertname=B", "alertname=C"]);
-        let sent = [harness.flush_at(4), harness.flush_at(9)].concat();
+        let sent = [harness.flush_at_minute(4), harness.flush_at_minute(9)].concat();
         assert!(sent.contains(&"slack 1+0 first notification".to_owned()), "C is notified: {sent:?}");
         let alert =
             |name: &str| harness.state.alerts.values().find(|a| a.labels.get("alertname") == Some(name));
@@ -476,14 +489,14 @@ fn clock_rewind_does_not_delay_notifications() {
 /// Returns an alert that started at `START` and is resent at `minute`, valid for `validity`
 /// minutes.
 fn resent_alert(name: &str, expiry: Expiry, minute: i64, validity: i64) -> Alert {
-    let alert = test_alert(&format!("alertname={name} severity=critical"), 0, minute + validity);
+    let alert = alert_with_labels(&format!("alertname={name} severity=critical"), 0, minute + validity);
     Alert { updated_at: START + minute * MINUTE, expiry, ..alert }
 }
 
 impl Harness {
     /// Expires alerts at `minute`, given a quorum since the minute `quorum_since`. Returns the
     /// names of the alerts that still fire.
-    fn firing_after_expiry(&mut self, minute: i64, quorum_since: Option<i64>) -> String {
+    fn expire_and_list_firing_alerts(&mut self, minute: i64, quorum_since: Option<i64>) -> String {
         let now = START + minute * MINUTE;
         let mut quorum = QuorumSpan::default();
         for timestamp in
@@ -505,29 +518,29 @@ fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
     let alerts =
         vec![resent_alert("Rule", Expiry::Held, 0, 4), resent_alert("Posted", Expiry::Unknown, 0, 4)];
     harness.state.insert_alerts(&harness.config, alerts, START);
-    assert_eq!(harness.flush_at(1).len(), 2);
-    harness.finish_all(true);
+    assert_eq!(harness.flush_at_minute(1).len(), 2);
+    harness.finish_all_notifications(true);
 
-    assert_eq!(harness.firing_after_expiry(6, None), "Rule");
-    assert_eq!(harness.flush_at(6), ["pager 0+1 all alerts resolved"]);
-    harness.finish_all(true);
+    assert_eq!(harness.expire_and_list_firing_alerts(6, None), "Rule");
+    assert_eq!(harness.flush_at_minute(6), ["pager 0+1 all alerts resolved"]);
+    harness.finish_all_notifications(true);
 
     // The quorum returns, and another node takes the lease: the rule gets four more minutes to
     // resend its alert.
     harness.state = persist_and_restore(&mut harness, &mut records);
     harness.state.resume_after_takeover(&harness.config, START + 50 * MINUTE);
-    assert_eq!(harness.firing_after_expiry(54, Some(50)), "Rule");
-    assert_eq!(harness.flush_at(54), Vec::<String>::new());
-    assert_eq!(harness.firing_after_expiry(59, Some(50)), "");
-    assert_eq!(harness.flush_at(59), ["pager 0+1 all alerts resolved"]);
+    assert_eq!(harness.expire_and_list_firing_alerts(54, Some(50)), "Rule");
+    assert_eq!(harness.flush_at_minute(54), Vec::<String>::new());
+    assert_eq!(harness.expire_and_list_firing_alerts(59, Some(50)), "");
+    assert_eq!(harness.flush_at_minute(59), ["pager 0+1 all alerts resolved"]);
 }
 
 #[test]
-fn a_rule_resolves_its_held_alert_at_once() {
+fn rule_alert_resolves_immediately_even_without_quorum() {
     let mut harness = new_harness();
     harness.state.insert_alerts(&harness.config, vec![resent_alert("Rule", Expiry::Held, 0, 4)], START);
     harness.resolve_alert(9, "alertname=Rule severity=critical", 0);
-    assert_eq!(harness.firing_after_expiry(9, None), "");
+    assert_eq!(harness.expire_and_list_firing_alerts(9, None), "");
 }
 
 #[test]
@@ -544,7 +557,7 @@ fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
         alerts.extend((minute < 10).then(|| resent_alert("Gone", Expiry::Unknown, minute, 4)));
 
         harness.state.insert_alerts(&harness.config, alerts, START + minute * MINUTE);
-        harness.firing_after_expiry(minute, None);
+        harness.expire_and_list_firing_alerts(minute, None);
         writes.extend(
             harness
                 .state
@@ -571,9 +584,9 @@ fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
     assert!(harness.state.alerts.values().any(|alert| !alert.annotations.is_empty()));
 
     harness.state.resume_after_takeover(&harness.config, START + 100 * MINUTE);
-    assert_eq!(harness.firing_after_expiry(103, Some(100)), "Posted Rule Slow");
-    assert_eq!(harness.firing_after_expiry(159, Some(100)), "Slow");
-    assert_eq!(harness.firing_after_expiry(160, Some(100)), "");
+    assert_eq!(harness.expire_and_list_firing_alerts(103, Some(100)), "Posted Rule Slow");
+    assert_eq!(harness.expire_and_list_firing_alerts(159, Some(100)), "Slow");
+    assert_eq!(harness.expire_and_list_firing_alerts(160, Some(100)), "");
 }
 
 #[test]
@@ -589,21 +602,22 @@ fn records_without_an_expiry_field_expire_by_ends_at() {
     let (state, errors) = State::from_records([record("Firing", 10, 14), record("Expired", 0, 4)]);
     let mut harness = Harness { state, ..new_harness() };
     harness.state.resume_after_takeover(&harness.config, START + 20 * MINUTE);
-    assert_eq!((harness.firing_after_expiry(21, None).as_str(), errors), ("Firing", Vec::new()));
+    assert_eq!((harness.expire_and_list_firing_alerts(21, None).as_str(), errors), ("Firing", Vec::new()));
 }
 
 #[test]
 fn resolved_alerts_are_evicted_and_small_tenants_have_a_reserve() {
     let mut harness = new_harness();
     harness.fire_alerts(0, &["alertname=Known severity=critical"]);
-    harness.flush_at(1);
-    harness.finish_all(true);
+    harness.flush_at_minute(1);
+    harness.finish_all_notifications(true);
     harness.resolve_alert(2, "alertname=Known severity=critical", 0);
     harness.resolve_alert(3, "alertname=Unknown", 0);
 
     let mut insert_storm = |tenant: &str, range: std::ops::Range<usize>| {
-        let alerts =
-            range.map(|i| test_alert(&format!("alertname=Storm tenant={tenant} i={i}"), 4, 99)).collect();
+        let alerts = range
+            .map(|i| alert_with_labels(&format!("alertname=Storm tenant={tenant} i={i}"), 4, 99))
+            .collect();
         let overflow = harness.state.insert_alerts(&harness.config, alerts, START + 4 * MINUTE);
         let names = overflow.evicted.iter().map(|labels| labels.get("alertname").unwrap().to_owned());
         (names.collect::<Vec<_>>().join(" "), overflow.table_full.len())

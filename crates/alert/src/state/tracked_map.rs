@@ -47,13 +47,13 @@ impl<K: Ord + Clone, V> TrackedMap<K, V> {
     }
 
     /// Applies `update` to the entries that satisfy `predicate`, and marks them as changed.
-    pub(super) fn update_where(
+    pub(super) fn update_matching_entries(
         &mut self,
         predicate: impl Fn(&K, &V) -> bool,
-        mut change: impl FnMut(&mut V),
+        mut update: impl FnMut(&mut V),
     ) {
         for (key, value) in self.map.iter_mut().filter(|(key, value)| predicate(key, value)) {
-            change(value);
+            update(value);
             self.changed.insert(key.clone());
         }
     }

@@ -1,12 +1,13 @@
-//! Overrides template data with the values of a webhook payload, which amtool uses unchanged.
+//! Overrides template data with the values of a webhook payload, because amtool renders templates
+//! with such a payload unchanged.
 
 use golang::{Time, Value};
 use serde_json::Value as Json;
 
 const RFC3339: &str = "2006-01-02T15:04:05Z07:00";
 
-/// Returns `derived`, with each part replaced by the corresponding part of `payload` if that has
-/// the same shape.
+/// Returns the template data `derived`, with each value replaced by the corresponding value of
+/// `payload` if their types match.
 pub(super) fn overlay_payload(derived: &Value, payload: &Json) -> Value {
     match (derived, payload) {
         (Value::Text(_), Json::String(text)) => Value::text(text),
@@ -17,7 +18,7 @@ pub(super) fn overlay_payload(derived: &Value, payload: &Json) -> Value {
             map.kind,
             pairs.iter().map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default())),
         ),
-        (Value::List(list), Json::Array(items)) => Value::list(
+        (Value::List(list), Json::Array(items)) => Value::new_list(
             list.kind,
             list.items
                 .iter()

@@ -1,11 +1,12 @@
-//! Writes responses in chunks, so that a large one is never in memory twice.
+//! Encodes JSON responses in chunks, so that a large response is never in memory both as a result
+//! and as text.
 
 use model::number;
 use query::{NetworkStats, QueryStats, Sample, Series, StepSamples, Value};
 
 use super::{
-    ELEMENT_BYTES, push_list, push_missing_regions, push_sample, push_series, push_string, push_time,
-    push_unsigned, push_value, push_warnings_and_infos,
+    ELEMENT_BYTES, push_json_array, push_json_string, push_missing_regions, push_sample, push_sample_value,
+    push_series, push_timestamp, push_unsigned, push_warnings_and_infos,
 };
 
 /// Encodes a response body in chunks.
@@ -22,7 +23,8 @@ pub(crate) trait ChunkedEncoder {
 pub(crate) struct ResultEncoder {
     remaining: RemainingResult,
     has_started: bool,
-    /// The encoded JSON that follows the result.
+    /// The end of the response, which follows the query result: the statistics, warnings and infos
+    /// as JSON.
     tail: String,
 }
 
@@ -43,22 +45,26 @@ impl ResultEncoder {
     ) -> Self {
         let scalar = |kind: &str, timestamp: i64, write: &dyn Fn(&mut String)| {
             let mut text = format!(r#""{kind}","result":["#);
-            push_time(&mut text, timestamp);
+            push_timestamp(&mut text, timestamp);
             text.push(',');
             write(&mut text);
             text.push(']');
             RemainingResult::Text(text)
         };
         let remaining = match value {
-            Value::Scalar(point) => scalar("scalar", point.timestamp, &|out| push_value(out, point.value)),
-            Value::String(text, timestamp) => scalar("string", timestamp, &|out| push_string(out, &text)),
+            Value::Scalar(point) => {
+                scalar("scalar", point.timestamp, &|out| push_sample_value(out, point.value))
+            }
+            Value::String(text, timestamp) => {
+                scalar("string", timestamp, &|out| push_json_string(out, &text))
+            }
             Value::Vector(samples) => RemainingResult::Vector(samples.into_iter()),
             Value::Matrix(series) => RemainingResult::Matrix(series.into_iter()),
         };
 
         let mut tail = String::new();
         if let Some(stats) = stats {
-            push_stats(&mut tail, stats);
+            push_query_stats(&mut tail, stats);
         }
         tail.push('}');
         push_warnings_and_infos(&mut tail, warnings, infos);
@@ -137,13 +143,14 @@ pub(crate) struct ListEncoder<I, F> {
     remaining: I,
     push_item: F,
     has_started: bool,
-    /// The encoded JSON that follows the last element.
+    /// The end of the response, which follows the last list element: the missing regions and
+    /// warnings as JSON.
     tail: String,
 }
 
 impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ListEncoder<I, F> {
-    /// Creates an encoder that writes each of `items` with `push_item`. `regions` are those missing
-    /// from the response.
+    /// Creates an encoder that writes each of `items` with `push_item`. `regions` names the regions
+    /// that are missing from a partial response.
     pub(crate) fn new(
         items: impl IntoIterator<IntoIter = I>,
         push_item: F,
@@ -184,7 +191,7 @@ impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ChunkedEncoder for List
     }
 }
 
-fn push_stats(out: &mut String, stats: &QueryStats) {
+fn push_query_stats(out: &mut String, stats: &QueryStats) {
     let timings = &stats.timings;
     out.push_str(r#","stats":{"timings":{"#);
     let fields = [
@@ -199,7 +206,7 @@ fn push_stats(out: &mut String, stats: &QueryStats) {
         if index > 0 {
             out.push(',');
         }
-        push_string(out, name);
+        push_json_string(out, name);
         out.push(':');
         number::push_api_float(out, seconds);
     }
@@ -208,11 +215,11 @@ fn push_stats(out: &mut String, stats: &QueryStats) {
     let sum_steps = |count: fn(&StepSamples) -> u64| {
         if stats.steps.is_empty() { stats.samples } else { stats.steps.iter().map(count).sum() }
     };
-    push_steps(out, "totalQueryableSamplesPerStep", &stats.steps, |step| step.total);
+    push_samples_per_step(out, "totalQueryableSamplesPerStep", &stats.steps, |step| step.total);
     out.push_str(r#""totalQueryableSamples":"#);
     push_unsigned(out, sum_steps(|step| step.total));
     out.push(',');
-    push_steps(out, "samplesReadPerStep", &stats.steps, |step| step.new);
+    push_samples_per_step(out, "samplesReadPerStep", &stats.steps, |step| step.new);
     out.push_str(r#""samplesRead":"#);
     push_unsigned(out, sum_steps(|step| step.new));
     out.push_str(r#","peakSamples":"#);
@@ -226,16 +233,22 @@ fn push_stats(out: &mut String, stats: &QueryStats) {
     out.push_str("}}");
 }
 
-/// Appends `"name":[[time,samples],…],`, unless there are no steps.
-fn push_steps(out: &mut String, name: &str, steps: &[StepSamples], count: fn(&StepSamples) -> u64) {
+/// Appends the sample count of each evaluation step as `"name":[[time,samples],…],`, unless there
+/// are no steps.
+fn push_samples_per_step(
+    out: &mut String,
+    name: &str,
+    steps: &[StepSamples],
+    count: fn(&StepSamples) -> u64,
+) {
     if steps.is_empty() {
         return;
     }
-    push_string(out, name);
+    push_json_string(out, name);
     out.push_str(":[");
     for (index, step) in steps.iter().enumerate() {
         out.push_str(if index > 0 { ",[" } else { "[" });
-        push_time(out, step.time);
+        push_timestamp(out, step.time);
         out.push(',');
         push_unsigned(out, count(step));
         out.push(']');
@@ -261,14 +274,14 @@ fn push_network_stats(out: &mut String, network: &NetworkStats) {
     ];
     for (name, value) in fields {
         out.push(',');
-        push_string(out, name);
+        push_json_string(out, name);
         out.push(':');
         push_unsigned(out, value);
     }
 
     if !network.regions.is_empty() {
         out.push_str(r#","regions":"#);
-        push_list(out, &network.regions, |out, (name, cost)| {
+        push_json_array(out, &network.regions, |out, (name, cost)| {
             let region = serde_json::json!({
                 "name": name,
                 "fragmentBytes": cost.fragment_bytes,
@@ -291,7 +304,7 @@ mod tests {
     #[test]
     fn list_encoding_is_independent_of_chunk_size() {
         let encode_list = |items: &[&'static str], target| {
-            let push_item = |out: &mut String, text: &&str| push_string(out, text);
+            let push_item = |out: &mut String, text: &&str| push_json_string(out, text);
             let mut list = ListEncoder::new(items.to_vec(), push_item, &["cut".into()], &["eu".into()]);
             encode_to_string(|out| while !list.fill_chunk(out, target) {})
         };

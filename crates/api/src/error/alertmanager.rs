@@ -5,7 +5,7 @@ use http::{HeaderValue, StatusCode, header};
 use model::{Code, Failure};
 
 use super::ApiError;
-use crate::encode::push_string;
+use crate::encode::push_json_string;
 
 /// The reason why a request to the Alertmanager API is rejected.
 #[derive(Debug)]
@@ -13,7 +13,7 @@ pub(crate) enum RequestRejection {
     /// An error in the format of the Prometheus API, such as an exceeded limit or an invalid
     /// tenant.
     Api(ApiError),
-    /// A status code and a message that is sent as a JSON string.
+    /// An HTTP status and an error message, which is sent as a JSON string.
     Message(StatusCode, String),
     /// A schema validation error with its code and message. Codes from 600 up are sent with status
     /// 422.
@@ -51,12 +51,12 @@ impl IntoResponse for RequestRejection {
         let status = match self {
             Self::Api(error) => return error.into_response(),
             Self::Message(status, text) => {
-                push_string(&mut out, &text);
+                push_json_string(&mut out, &text);
                 status
             }
             Self::Schema(code, text) => {
                 out = format!(r#"{{"code":{code},"message":"#);
-                push_string(&mut out, &text);
+                push_json_string(&mut out, &text);
                 out.push('}');
                 StatusCode::from_u16(code)
                     .ok()

@@ -6,7 +6,7 @@ use http::StatusCode;
 use model::text::truncate_for_message;
 use query::{LocalRegion, REGION_LABEL};
 
-use crate::encode::push_string;
+use crate::encode::push_json_string;
 use crate::error::ApiError;
 use crate::http::body::success_response;
 use crate::options::parse_selectors;
@@ -14,35 +14,36 @@ use crate::params::{Params, parse_go_bool};
 use crate::state::{ApiState, SharedState};
 
 pub(super) fn require_admin_api(state: &ApiState) -> Result<(), ApiError> {
-    if state.settings.admin { Ok(()) } else { Err(ApiError::feature_disabled("admin APIs disabled")) }
+    if state.settings.admin_enabled { Ok(()) } else { Err(ApiError::feature_disabled("admin APIs disabled")) }
 }
 
-/// Deletes samples of the request's tenant in this cluster, never in other regions. 204 once every shard has committed it.
+/// Deletes samples of the request's tenant in this cluster, never in other regions. Responds with
+/// 204 once every shard has committed the deletion.
 pub(crate) async fn delete_series(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     require_admin_api(&state)?;
     if params.get_all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
-    let range = params.time_range()?;
+    let range = params.parse_time_range()?;
     if range.until < range.after.saturating_add(1) && range.after != i64::MIN {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
     }
 
-    let mut sets = parse_selectors(&state, &params)?;
+    let mut selectors = parse_selectors(&state, &params)?;
     let tenant = params.tenant();
     let regions = state.federation.regions();
-    if sets.iter().flatten().any(|matcher| matcher.name() == REGION_LABEL) {
+    if selectors.iter().flatten().any(|matcher| matcher.name() == REGION_LABEL) {
         if state.federation.local_region() == LocalRegion::Unknown {
             // Probing the regions reveals which of them is this cluster.
             futures::future::join_all(regions.iter().map(|region| region.link.probe_status(&tenant))).await;
         }
         let local = match state.federation.local_region() {
-            // Another frontend may list this cluster under exactly the name that the selector
-            // excludes.
+            // Treat an unnamed cluster as one whose region name is unknown: another frontend may
+            // list it under exactly the name that the selector excludes.
             LocalRegion::Unnamed => LocalRegion::Unknown,
             local => local,
         };
-        for matchers in &mut sets {
+        for matchers in &mut selectors {
             local
                 .strip_region_matchers(matchers)
                 .map_err(|error| ApiError::invalid_parameter("match[]", error))?;
@@ -50,16 +51,16 @@ pub(crate) async fn delete_series(State(state): SharedState, params: Params) -> 
     }
 
     tracing::info!(%tenant, selectors = params.selector_texts()?.join(" "), start = range.after.saturating_add(1), end = range.until, "deleting series in this cluster");
-    state.storage.delete_series(&tenant, &sets, range).await?;
+    state.storage.delete_series(&tenant, &selectors, range).await?;
     let warning = (!regions.is_empty())
         .then_some([(query::headers::WARNING, "series of other regions were not deleted")]);
     Ok((StatusCode::NO_CONTENT, warning, ()).into_response())
 }
 
-/// Frees the space of deleted samples on this node. 204 once it is done.
+/// Frees the disk space of deleted samples on this node, and responds with 204 when that is done.
 pub(crate) async fn clean_tombstones(State(state): SharedState) -> Result<Response, ApiError> {
     require_admin_api(&state)?;
-    state.storage.clean_deleted().await?;
+    state.storage.purge_deleted_samples().await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -78,7 +79,7 @@ pub(crate) async fn create_snapshot(State(state): SharedState, params: Params) -
     tracing::info!(%name, "snapshot created");
     Ok(success_response(|out| {
         out.push_str(r#"{"name":"#);
-        push_string(out, &name);
+        push_json_string(out, &name);
         out.push('}');
     }))
 }

@@ -20,10 +20,10 @@ use model::text::truncate_for_message;
 use model::{Labels, Matcher, TenantId, time};
 use serde::de::DeserializeOwned;
 
-use crate::encode::{push_labels, push_list, push_pairs, push_string, push_strings};
+use crate::encode::{push_json_array, push_json_string, push_json_strings, push_labels, push_string_pairs};
 use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
-use crate::http::body::{json_response, read_limited};
+use crate::http::body::{json_response, read_body_limited};
 use crate::http::offload::run_on_query_thread;
 use crate::params::{Params, alerting_tenant};
 use crate::state::{ApiState, SharedState};
@@ -31,7 +31,8 @@ use crate::state::{ApiState, SharedState};
 /// Go's zero time in ms, which Go clients send for an unset time.
 const ZERO_TIME: i64 = -62_135_596_800_000;
 
-/// Returns the alerting handle for the request's tenant, or `None` if this process has no alerting.
+/// Returns the handle to the alerts and silences of the request's tenant, or `None` if alerting is
+/// disabled in this process.
 pub(super) fn tenant_alerting(state: &ApiState, params: &Params) -> Option<Alerting> {
     Some(state.rules.as_ref()?.alerting.for_tenant(params.alerting_tenant.clone()))
 }
@@ -61,7 +62,7 @@ pub(super) fn require_tenant_alerting(
 
 /// Returns the value of a boolean parameter that defaults to true. An unrecognized value means
 /// false.
-pub(crate) fn flag_or_true(params: &Params, name: &str) -> bool {
+pub(crate) fn bool_param_or_true(params: &Params, name: &str) -> bool {
     let text = params.get(name).to_lowercase();
     let true_values = ["", "true", "1", "yes", "ok", "y", "on", "selected", "checked", "t", "enabled"];
     true_values.contains(&text.as_str())
@@ -74,11 +75,11 @@ fn parse_matchers_param(params: &Params, name: &str) -> Result<Vec<Matcher>, Str
 
 /// Returns whether all `matchers` match the values returned by `label`. A missing label counts as
 /// empty.
-fn match_all<'l>(matchers: &[Matcher], label: impl Fn(&str) -> Option<&'l str>) -> bool {
+fn all_matchers_match<'l>(matchers: &[Matcher], label: impl Fn(&str) -> Option<&'l str>) -> bool {
     matchers.iter().all(|matcher| matches_value(matcher, label(matcher.name()).unwrap_or_default()))
 }
 
-/// The labels of each receiver.
+/// The labels of each Alertmanager receiver, by receiver name.
 type Receivers = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The filter parameters of a request for alerts or alert groups.
@@ -95,7 +96,7 @@ impl AlertFilter {
     fn from_params(params: &Params) -> Result<Self, RequestRejection> {
         let receiver = match params.get("receiver") {
             "" => None,
-            text => Some(Regex::anchored(text).map_err(|error| {
+            text => Some(Regex::compile_anchored(text).map_err(|error| {
                 RequestRejection::bad_request(format!("failed to parse receiver param: {error}"))
             })?),
         };
@@ -103,26 +104,29 @@ impl AlertFilter {
             RequestRejection::bad_request(format!("failed to parse receiver_matchers param: {error}"))
         };
         Ok(Self {
-            active: flag_or_true(params, "active"),
-            silenced: flag_or_true(params, "silenced"),
-            inhibited: flag_or_true(params, "inhibited"),
+            active: bool_param_or_true(params, "active"),
+            silenced: bool_param_or_true(params, "silenced"),
+            inhibited: bool_param_or_true(params, "inhibited"),
             filter: parse_matchers_param(params, "filter").map_err(RequestRejection::bad_request)?,
             receiver,
             receiver_labels: parse_matchers_param(params, "receiver_matchers").map_err(to_rejection)?,
         })
     }
 
-    /// Whether one of the receivers `names` has a requested name, and one has the requested labels.
-    fn has_receiver(&self, names: &[impl AsRef<str>], receivers: &Receivers) -> bool {
+    /// Whether the receivers `names` pass the filter: at least one must match the `receiver`
+    /// pattern, and at least one the `receiver_matchers`.
+    fn matches_receivers(&self, names: &[impl AsRef<str>], receivers: &Receivers) -> bool {
         let mut names = names.iter().map(AsRef::as_ref);
         let has_labels = |name: &str| {
-            match_all(&self.receiver_labels, |label| receivers.get(name)?.get(label).map(String::as_str))
+            all_matchers_match(&self.receiver_labels, |label| {
+                receivers.get(name)?.get(label).map(String::as_str)
+            })
         };
         self.receiver.as_ref().is_none_or(|regex| names.clone().any(|name| regex.is_match(name)))
             && (self.receiver_labels.is_empty() || names.any(has_labels))
     }
 
-    fn allows_state(&self, status: &AlertStatus) -> bool {
+    fn matches_alert_state(&self, status: &AlertStatus) -> bool {
         let silenced = !status.suppressed.silenced_by.is_empty();
         let inhibited = !status.suppressed.inhibited_by.is_empty();
         (self.active || silenced || inhibited)
@@ -131,26 +135,26 @@ impl AlertFilter {
     }
 
     fn matches_labels(&self, labels: &Labels) -> bool {
-        match_all(&self.filter, |name| labels.get(name))
+        all_matchers_match(&self.filter, |name| labels.get(name))
     }
 }
 
-/// Appends an object that, unlike a label set, keeps its empty values.
-fn push_map(out: &mut String, map: &BTreeMap<String, String>) {
-    push_pairs(out, map.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+/// Appends a string map as a JSON object. Unlike a label set, it keeps its empty values.
+fn push_string_map(out: &mut String, map: &BTreeMap<String, String>) {
+    push_string_pairs(out, map.iter().map(|(name, value)| (name.as_str(), value.as_str())));
 }
 
-fn push_name(out: &mut String, name: &str) {
+fn push_receiver_name(out: &mut String, name: &str) {
     out.push_str(r#"{"name":"#);
-    push_string(out, name);
+    push_json_string(out, name);
     out.push('}');
 }
 
-fn push_field(out: &mut String, name: &str, value: &str) {
+fn push_string_field(out: &mut String, name: &str, value: &str) {
     out.push(',');
-    push_string(out, name);
+    push_json_string(out, name);
     out.push(':');
-    push_string(out, value);
+    push_json_string(out, value);
 }
 
 /// Formats a timestamp as RFC 3339 with exactly three fractional digits, as Alertmanager does.
@@ -163,26 +167,26 @@ fn push_alert(out: &mut String, status: &AlertStatus, muted_by: &[String]) {
     let AlertStatus { alert, suppressed, receivers } = status;
     out.push_str(r#"{"annotations":"#);
     push_labels(out, &alert.annotations);
-    push_field(out, "endsAt", &format_date_time(alert.ends_at));
-    push_field(out, "fingerprint", &format!("{:016x}", alert.fingerprint()));
+    push_string_field(out, "endsAt", &format_date_time(alert.ends_at));
+    push_string_field(out, "fingerprint", &format!("{:016x}", alert.fingerprint()));
     out.push_str(r#","receivers":"#);
-    push_list(out, receivers, |out, name| push_name(out, name));
-    push_field(out, "startsAt", &format_date_time(alert.starts_at));
+    push_json_array(out, receivers, |out, name| push_receiver_name(out, name));
+    push_string_field(out, "startsAt", &format_date_time(alert.starts_at));
 
     out.push_str(r#","status":{"inhibitedBy":"#);
-    push_strings(out, suppressed.inhibited_by.iter().map(|by| format!("{by:016x}")));
+    push_json_strings(out, suppressed.inhibited_by.iter().map(|by| format!("{by:016x}")));
     out.push_str(r#","mutedBy":"#);
-    push_strings(out, muted_by);
+    push_json_strings(out, muted_by);
     out.push_str(r#","silencedBy":"#);
-    push_strings(out, &suppressed.silenced_by);
+    push_json_strings(out, &suppressed.silenced_by);
     let is_active =
         suppressed.silenced_by.is_empty() && suppressed.inhibited_by.is_empty() && muted_by.is_empty();
-    push_field(out, "state", if is_active { "active" } else { "suppressed" });
+    push_string_field(out, "state", if is_active { "active" } else { "suppressed" });
     out.push('}');
 
-    push_field(out, "updatedAt", &format_date_time(alert.updated_at));
+    push_string_field(out, "updatedAt", &format_date_time(alert.updated_at));
     if !alert.generator_url.is_empty() {
-        push_field(out, "generatorURL", &alert.generator_url);
+        push_string_field(out, "generatorURL", &alert.generator_url);
     }
     out.push_str(r#","labels":"#);
     push_labels(out, &alert.labels);
@@ -195,30 +199,30 @@ pub(crate) async fn list_alerts(
 ) -> Result<Response, RequestRejection> {
     let filter = AlertFilter::from_params(&params)?;
     let Some(alerting) = tenant_alerting(&state, &params) else { return Ok(json_response("[]".into())) };
-    let snapshot = alerting.snapshot().await;
+    let snapshot = alerting.snapshot_firing_alerts().await;
 
     let text = run_on_query_thread(move || {
         let receivers = Receivers::from_iter(alerting.list_receivers());
         let mut alerts = snapshot.list_alerts(|labels| filter.matches_labels(labels));
         alerts.retain(|status| {
-            filter.allows_state(status) && filter.has_receiver(&status.receivers, &receivers)
+            filter.matches_alert_state(status) && filter.matches_receivers(&status.receivers, &receivers)
         });
         let mut out = String::new();
-        push_list(&mut out, &alerts, |out, status| push_alert(out, status, &[]));
+        push_json_array(&mut out, &alerts, |out, status| push_alert(out, status, &[]));
         out
     });
     Ok(json_response(text.await?))
 }
 
-fn push_group(out: &mut String, group: &GroupStatus) {
+fn push_alert_group(out: &mut String, group: &GroupStatus) {
     out.push_str(r#"{"alerts":"#);
-    push_list(out, &group.alerts, |out, status| push_alert(out, status, &group.muted_by));
+    push_json_array(out, &group.alerts, |out, status| push_alert(out, status, &group.muted_by));
     out.push_str(r#","labels":"#);
     push_labels(out, &group.labels);
     out.push_str(r#","receiver":"#);
-    push_name(out, &group.receiver);
+    push_receiver_name(out, &group.receiver);
     out.push_str(r#","routeLabels":"#);
-    push_map(out, &group.route_labels);
+    push_string_map(out, &group.route_labels);
     out.push('}');
 }
 
@@ -227,22 +231,22 @@ pub(crate) async fn list_alert_groups(
     params: Params,
 ) -> Result<Response, RequestRejection> {
     let filter = AlertFilter::from_params(&params)?;
-    let muted = flag_or_true(&params, "muted");
+    let muted = bool_param_or_true(&params, "muted");
     let Some(alerting) = tenant_alerting(&state, &params) else { return Ok(json_response("[]".into())) };
-    let snapshot = alerting.snapshot().await;
+    let snapshot = alerting.snapshot_firing_alerts().await;
 
     let text = run_on_query_thread(move || {
         let receivers = Receivers::from_iter(alerting.list_receivers());
         let mut groups = snapshot.list_groups(
             |labels| filter.matches_labels(labels),
-            |name| filter.has_receiver(&[name], &receivers),
+            |name| filter.matches_receivers(&[name], &receivers),
         );
         groups.retain_mut(|group| {
-            group.alerts.retain(|status| filter.allows_state(status));
+            group.alerts.retain(|status| filter.matches_alert_state(status));
             !group.alerts.is_empty() && (muted || group.muted_by.is_empty())
         });
         let mut out = String::new();
-        push_list(&mut out, &groups, push_group);
+        push_json_array(&mut out, &groups, push_alert_group);
         out
     });
     Ok(json_response(text.await?))
@@ -257,29 +261,32 @@ pub(crate) async fn list_receivers(
     let matchers = parse_matchers_param(&params, "receiver_matchers").map_err(to_rejection)?;
     let mut receivers =
         tenant_alerting(&state, &params).as_ref().map(Alerting::list_receivers).unwrap_or_default();
-    receivers.retain(|(_, labels)| match_all(&matchers, |name| labels.get(name).map(String::as_str)));
+    receivers
+        .retain(|(_, labels)| all_matchers_match(&matchers, |name| labels.get(name).map(String::as_str)));
 
     let mut out = String::new();
-    push_list(&mut out, &receivers, |out, (name, labels)| {
+    push_json_array(&mut out, &receivers, |out, (name, labels)| {
         out.push_str(r#"{"labels":"#);
-        push_map(out, labels);
-        push_field(out, "name", name);
+        push_string_map(out, labels);
+        push_string_field(out, "name", name);
         out.push('}');
     });
     Ok(json_response(out))
 }
 
-/// Returns the version information and the configuration, with secrets masked.
-pub(crate) async fn get_status(State(state): SharedState, params: Params) -> Response {
-    let config = tenant_alerting(&state, &params).as_ref().map(Alerting::config_text).unwrap_or_default();
+/// Returns Alertmanager's status: the version information and the configuration, with secrets
+/// masked.
+pub(crate) async fn get_alertmanager_status(State(state): SharedState, params: Params) -> Response {
+    let config =
+        tenant_alerting(&state, &params).as_ref().map(Alerting::masked_config_yaml).unwrap_or_default();
     let mut out = String::from(r#"{"cluster":{"status":"disabled","peers":[]},"config":{"original":"#);
-    push_string(&mut out, &config);
+    push_json_string(&mut out, &config);
     out.push('}');
-    push_field(&mut out, "uptime", &format_date_time((state.runtime_info)().start_ms));
+    push_string_field(&mut out, "uptime", &format_date_time((state.runtime_info)().start_ms));
 
     let build = &state.build;
     out.push_str(r#","versionInfo":{"version":"#);
-    push_string(&mut out, &build.isobar_version);
+    push_json_string(&mut out, &build.isobar_version);
     for (name, value) in [
         ("revision", &build.revision),
         ("branch", &build.branch),
@@ -287,7 +294,7 @@ pub(crate) async fn get_status(State(state): SharedState, params: Params) -> Res
         ("buildDate", &build.build_date),
         ("goVersion", &build.compiler),
     ] {
-        push_field(&mut out, name, value);
+        push_string_field(&mut out, name, value);
     }
     out.push_str("}}");
     json_response(out)
@@ -298,13 +305,14 @@ pub(super) async fn read_json_body(state: &ApiState, request: Request) -> Result
     let media =
         request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("");
     let kind = media.split(';').next().unwrap_or("").trim();
-    // This also blocks cross-site HTML forms, which cannot send JSON.
+    // The content type check also blocks cross-site HTML forms, which cannot send JSON.
     if !kind.is_empty() && !kind.eq_ignore_ascii_case("application/json") {
         let message = format!("unsupported media type {media:?}, only [application/json] are allowed");
         return Err(RequestRejection::Schema(415, message));
     }
     let settings = &state.settings;
-    Ok(read_limited(request.into_body(), settings.max_write_bytes, settings.body_timeout).await?)
+    Ok(read_body_limited(request.into_body(), settings.max_alertmanager_body_bytes, settings.body_timeout)
+        .await?)
 }
 
 fn parse_json_body<T: DeserializeOwned>(body: &[u8], body_name: &str) -> Result<T, RequestRejection> {
@@ -314,7 +322,7 @@ fn parse_json_body<T: DeserializeOwned>(body: &[u8], body_name: &str) -> Result<
     let to_rejection = |error| {
         RequestRejection::Schema(400, format!("parsing {body_name} body from \"\" failed, because {error}"))
     };
-    go_json::decode(body).map_err(to_rejection)
+    go_json::decode_lenient_json(body).map_err(to_rejection)
 }
 
 /// Parses a posted time into ms. Returns 0 for an absent or empty value and for Go's zero time.

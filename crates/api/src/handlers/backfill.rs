@@ -7,18 +7,18 @@ use model::{Sample, TenantId};
 use query::{Options, Value};
 use ruler::{Defaults, Group, Rule, RuleScope};
 
-use crate::encode::{push_string, push_unsigned};
+use crate::encode::{push_json_string, push_unsigned};
 use crate::error::ApiError;
 use crate::http::body::success_response;
 use crate::params::{Params, parse_duration_ns};
 use crate::state::{ApiState, SharedState};
 
-/// The evaluation interval in ms of groups that set none. This is promtool's default.
+/// The evaluation interval in ms of rule groups that set none. This is promtool's default.
 const DEFAULT_INTERVAL_MS: i64 = 60_000;
-/// The approximate number of samples per write.
+/// The approximate number of backfilled samples per write batch.
 const BATCH_SAMPLES: usize = 50_000;
 
-/// The totals of a backfill.
+/// The numbers of rules evaluated and of samples written and rejected by a rule backfill.
 #[derive(Debug, Default)]
 struct BackfillReport {
     rules: u64,
@@ -40,8 +40,8 @@ impl BackfillReport {
 /// Backfills the recording rules in the parameter `rules` or `global_rules`, the text of a rule
 /// file, from `start` to `end`. `interval` applies to groups that set none.
 pub(crate) async fn backfill_rules(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let start = params.required_time("start")?;
-    let end = params.required_time("end")?;
+    let start = params.parse_required_time("start")?;
+    let end = params.parse_required_time("end")?;
     if end < start {
         return Err(ApiError::invalid_parameter("end", "end timestamp must not be before start time"));
     }
@@ -67,13 +67,13 @@ pub(crate) async fn backfill_rules(State(state): SharedState, params: Params) ->
         }
         _ => ("global_rules", RuleScope::Global),
     };
-    let file = ruler::parse(params.get(name), false, options)
+    let file = ruler::parse_rule_file(params.get(name), false, options)
         .map_err(|errors| ApiError::invalid_parameter(name, errors.join("; ")))?;
     let defaults = Defaults { interval, query_offset: 0 };
     let groups =
         Group::from_rule_file(params.get("file"), &file, defaults, options).map_err(ApiError::bad_data)?;
     let groups: Vec<Group> = groups.into_iter().map(|group| group.with_scope(scope)).collect();
-    ruler::check_global_names(&groups).map_err(ApiError::bad_data)?;
+    ruler::check_global_rule_names(&groups).map_err(ApiError::bad_data)?;
 
     let mut report = BackfillReport::default();
     for group in &groups {
@@ -93,7 +93,7 @@ pub(crate) async fn backfill_rules(State(state): SharedState, params: Params) ->
             push_unsigned(out, count);
         }
         out.push_str(",\"firstReason\":");
-        push_string(out, &report.first_reason);
+        push_json_string(out, &report.first_reason);
         out.push('}');
     }))
 }

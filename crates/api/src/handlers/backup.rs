@@ -13,16 +13,16 @@ use model::seam::BackupSource;
 use crate::endpoints::{POST, Parameter, ResponseMedia, RouteTable, required_param};
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
-use crate::http::body::{read_limited, success_response};
+use crate::http::body::{read_body_limited, success_response};
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-/// The maximum size of the hash list of an export request: a million hashes, enough for a terabyte
-/// of one shard outside its day files.
+/// The maximum size of the list of object hashes that the backup already has, in an export request.
+/// A million hashes are enough for a terabyte of one shard's data outside its day files.
 const MAX_KNOWN_HASHES_BYTES: usize = 16 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
+pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
     const GROUP: &[Parameter] = &[required_param("group", "0")];
     table
         .with_scope(AccessScope::Node)
@@ -40,7 +40,7 @@ pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
             GROUP,
             ResponseMedia::Bytes,
             "Exports a Raft group for a backup (--web.enable-admin-api)",
-            post(export_group),
+            post(export_raft_group),
         )
         .add_route_with_status(
             204,
@@ -53,28 +53,33 @@ pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
         )
 }
 
-fn backup_source(state: &ApiState) -> Result<&dyn BackupSource, ApiError> {
+fn require_backup_source(state: &ApiState) -> Result<&dyn BackupSource, ApiError> {
     super::admin::require_admin_api(state)?;
     state.storage.backup_source().ok_or_else(|| ApiError::bad_data("this node belongs to no cluster"))
 }
 
 async fn plan_backup(State(state): SharedState) -> Result<Response, ApiError> {
-    let plan = backup_source(&state)?.backup_plan().await?;
+    let plan = require_backup_source(&state)?.backup_plan().await?;
     Ok(success_response(|out| {
         *out += &serde_json::json!({"clusterId": plan.cluster_id, "groups": plan.groups}).to_string()
     }))
 }
 
-/// Streams the data of a Raft group. The request body is a list of 16-byte hashes. The response is
-/// a sequence of frames: a kind byte (0 for a piece, 1 for an error message), a four-byte length,
-/// and the content. All numbers are little-endian.
-async fn export_group(State(state): SharedState, url: http::Uri, body: Body) -> Result<Response, ApiError> {
-    let source = backup_source(&state)?;
+/// Streams the data of a Raft group for a backup. The request body lists the 16-byte hashes of the
+/// objects that the backup already has. The response is a sequence of frames: a kind byte (0 for
+/// data, 1 for an error message), a four-byte length, and the content. All numbers are
+/// little-endian.
+async fn export_raft_group(
+    State(state): SharedState,
+    url: http::Uri,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let source = require_backup_source(&state)?;
     let group = Params::from_url(&url)?
         .get("group")
         .parse()
         .map_err(|_| ApiError::invalid_parameter("group", "must be a number"))?;
-    let body = read_limited(body, MAX_KNOWN_HASHES_BYTES, READ_TIMEOUT).await?;
+    let body = read_body_limited(body, MAX_KNOWN_HASHES_BYTES, READ_TIMEOUT).await?;
     let (known_hashes, []) = body.as_chunks() else {
         return Err(ApiError::bad_data("the body must consist of 16-byte hashes"));
     };
@@ -99,6 +104,6 @@ async fn export_group(State(state): SharedState, url: http::Uri, body: Body) -> 
 }
 
 async fn complete_backup(State(state): SharedState) -> Result<Response, ApiError> {
-    backup_source(&state)?.record_manual_backup().await?;
+    require_backup_source(&state)?.record_manual_backup().await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -1,4 +1,5 @@
-//! Cardinality statistics: Mimir's endpoints, the `explorer` with its `suggestions`, and metric `reads`.
+//! The cardinality endpoints: Mimir's cardinality API, the cardinality explorer with its
+//! suggestions for reducing series, and the read statistics of metrics.
 
 mod explorer;
 mod mimir;
@@ -18,7 +19,8 @@ use crate::params::Params;
 use crate::state::ApiState;
 
 const DAY_MS: i64 = 86_400_000;
-/// The default and the largest `limit`, as in Mimir.
+/// The default and the maximum of the `limit` parameter, which is the number of rows in a response.
+/// Both are as in Mimir.
 const DEFAULT_AND_MAX_ROWS: (usize, usize) = (20, 500);
 
 const SELECTOR: Parameter = optional_param("selector", "up");
@@ -37,7 +39,7 @@ const EXPLORER_PARAMS: &[Parameter] = &[
 const READ_STATS_PARAMS: &[Parameter] =
     &[optional_param("le", "0"), optional_param("match_pattern", "node_"), LIMIT];
 
-pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
+pub(crate) fn add_cardinality_routes(table: RouteTable) -> RouteTable {
     let rows = [
         (
             "cardinality/label_names",
@@ -145,7 +147,10 @@ async fn count_series(state: &ApiState, request: CardinalityRequest) -> Result<C
 }
 
 /// Returns the `limit` names with the highest rank, in descending order. Ties are ordered by name.
-fn top_ranked<'n, R: Ord>(ranked: impl Iterator<Item = (&'n str, R)>, limit: usize) -> Vec<(&'n str, R)> {
+fn top_ranked_names<'n, R: Ord>(
+    ranked: impl Iterator<Item = (&'n str, R)>,
+    limit: usize,
+) -> Vec<(&'n str, R)> {
     let mut entries: Vec<_> = ranked.map(|(name, rank)| (Reverse(rank), name)).collect();
     if entries.len() > limit {
         entries.select_nth_unstable(limit);

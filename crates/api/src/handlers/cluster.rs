@@ -6,61 +6,61 @@ use axum::response::Response;
 use model::seam::{ClusterStatus, MemberStatus, MoveStatus, PlannedMove, ReplicaStatus, ShardStatus};
 use model::{Failure, NodeId, ShardId};
 
-use crate::encode::{push_list, push_string, push_strings, push_unsigned};
+use crate::encode::{push_json_array, push_json_string, push_json_strings, push_unsigned};
 use crate::error::ApiError;
 use crate::http::body::success_response;
 use crate::params::Params;
 use crate::state::{RecoverRequest, SharedState};
 
-fn push_node(out: &mut String, node: NodeId) {
-    push_string(out, &format!("{:016x}", node.0));
+fn push_node_id(out: &mut String, node: NodeId) {
+    push_json_string(out, &format!("{:016x}", node.0));
 }
 
-fn push_flag(out: &mut String, name: &str, flag: bool) {
+fn push_bool_field(out: &mut String, name: &str, flag: bool) {
     out.push_str(&format!(",\"{name}\":{flag}"));
 }
 
-fn push_text(out: &mut String, name: &str, text: &str) {
+fn push_string_field(out: &mut String, name: &str, text: &str) {
     out.push_str(&format!(",\"{name}\":"));
-    push_string(out, text);
+    push_json_string(out, text);
 }
 
-fn push_number(out: &mut String, name: &str, number: u64) {
+fn push_number_field(out: &mut String, name: &str, number: u64) {
     out.push_str(&format!(",\"{name}\":"));
     push_unsigned(out, number);
 }
 
-fn push_member(out: &mut String, member: &MemberStatus) {
+fn push_member_status(out: &mut String, member: &MemberStatus) {
     out.push_str("{\"node\":");
-    push_node(out, member.node);
-    push_text(out, "name", &member.name);
-    push_text(out, "zone", &member.zone);
-    push_text(out, "address", &member.address);
-    push_flag(out, "answers", member.is_reachable);
-    push_flag(out, "metaVoter", member.meta_voter);
-    push_flag(out, "metaLeader", member.meta_leader);
-    push_number(out, "replicas", member.replicas as u64);
-    push_number(out, "leads", member.led_shards as u64);
-    push_flag(out, "stores", member.is_storage_node);
-    push_flag(out, "drained", member.drained);
-    push_flag(out, "diskFull", member.disk_full);
+    push_node_id(out, member.node);
+    push_string_field(out, "name", &member.name);
+    push_string_field(out, "zone", &member.zone);
+    push_string_field(out, "address", &member.address);
+    push_bool_field(out, "answers", member.is_reachable);
+    push_bool_field(out, "metaVoter", member.meta_voter);
+    push_bool_field(out, "metaLeader", member.meta_leader);
+    push_number_field(out, "replicas", member.replicas as u64);
+    push_number_field(out, "leads", member.led_shards as u64);
+    push_bool_field(out, "stores", member.is_storage_node);
+    push_bool_field(out, "drained", member.drained);
+    push_bool_field(out, "diskFull", member.disk_full);
 
     out.push_str(",\"drift\":");
-    push_list(out, &member.drift, |out, (key, node_value, cluster_value)| {
+    push_json_array(out, &member.drift, |out, (key, node_value, cluster_value)| {
         out.push_str("{\"setting\":");
-        push_string(out, key);
-        push_text(out, "node", node_value);
-        push_text(out, "cluster", cluster_value);
+        push_json_string(out, key);
+        push_string_field(out, "node", node_value);
+        push_string_field(out, "cluster", cluster_value);
         out.push('}');
     });
     out.push('}');
 }
 
-fn push_replica(out: &mut String, replica: &ReplicaStatus) {
+fn push_replica_status(out: &mut String, replica: &ReplicaStatus) {
     out.push_str("{\"replica\":");
     push_unsigned(out, replica.replica.0);
     out.push_str(",\"node\":");
-    push_node(out, replica.node);
+    push_node_id(out, replica.node);
 
     let view = replica.view.unwrap_or_default();
     let state = match replica.view {
@@ -73,34 +73,34 @@ fn push_replica(out: &mut String, replica: &ReplicaStatus) {
         Some(_) => "catching up",
     };
 
-    push_text(out, "state", state);
-    push_number(out, "applied", view.applied);
-    push_number(out, "lag", replica.lag);
-    push_flag(out, "leaving", replica.leaving);
+    push_string_field(out, "state", state);
+    push_number_field(out, "applied", view.applied);
+    push_number_field(out, "lag", replica.lag);
+    push_bool_field(out, "leaving", replica.leaving);
     out.push('}');
 }
 
-fn push_shard(out: &mut String, shard: &ShardStatus) {
+fn push_shard_status(out: &mut String, shard: &ShardStatus) {
     out.push_str("{\"shard\":");
     push_unsigned(out, u64::from(shard.shard.0));
     out.push_str(",\"leader\":");
     match shard.leader {
-        Some(node) => push_node(out, node),
+        Some(node) => push_node_id(out, node),
         None => out.push_str("null"),
     }
-    push_number(out, "missing", shard.missing as u64);
+    push_number_field(out, "missing", shard.missing as u64);
     out.push_str(",\"replicas\":");
-    push_list(out, &shard.replicas, push_replica);
+    push_json_array(out, &shard.replicas, push_replica_status);
     out.push('}');
 }
 
 fn push_move_status(out: &mut String, status: &MoveStatus) {
     out.push_str("{\"shard\":");
     push_unsigned(out, u64::from(status.shard.0));
-    push_text(out, "from", &status.from);
-    push_text(out, "to", &status.to);
-    push_number(out, "bytes", status.bytes);
-    push_number(out, "total", status.total);
+    push_string_field(out, "from", &status.from);
+    push_string_field(out, "to", &status.to);
+    push_number_field(out, "bytes", status.bytes);
+    push_number_field(out, "total", status.total);
     out.push_str(",\"secondsLeft\":");
     match status.seconds_left {
         Some(seconds) => push_unsigned(out, seconds),
@@ -109,47 +109,47 @@ fn push_move_status(out: &mut String, status: &MoveStatus) {
     out.push('}');
 }
 
-fn push_status(out: &mut String, status: &ClusterStatus, notes: &[String]) {
+fn push_cluster_status(out: &mut String, status: &ClusterStatus, notes: &[String]) {
     out.push_str("{\"name\":");
-    push_string(out, &status.name);
-    push_text(out, "id", &format!("{:016x}", status.id));
-    push_text(out, "node", &format!("{:016x}", status.node.0));
-    push_text(out, "waitsFor", &status.waits_for);
+    push_json_string(out, &status.name);
+    push_string_field(out, "id", &format!("{:016x}", status.id));
+    push_string_field(out, "node", &format!("{:016x}", status.node.0));
+    push_string_field(out, "waitsFor", &status.waits_for);
     out.push_str(",\"notes\":");
-    push_strings(out, notes);
+    push_json_strings(out, notes);
 
     let without_leader = status.shards.iter().filter(|shard| shard.leader.is_none()).count();
-    push_number(out, "shardsWithoutLeader", without_leader as u64);
+    push_number_field(out, "shardsWithoutLeader", without_leader as u64);
     let under_replicated = status.shards.iter().filter(|shard| shard.missing > 0).count();
-    push_number(out, "underReplicatedShards", under_replicated as u64);
-    push_text(out, "scrub", &status.scrub);
+    push_number_field(out, "underReplicatedShards", under_replicated as u64);
+    push_string_field(out, "scrub", &status.scrub);
 
-    push_number(out, "settingsVersion", status.settings_version);
+    push_number_field(out, "settingsVersion", status.settings_version);
     out.push_str(",\"settings\":{");
     for (index, (key, value)) in status.settings.iter().enumerate() {
         if index > 0 {
             out.push(',');
         }
-        push_string(out, key);
+        push_json_string(out, key);
         out.push(':');
-        push_string(out, value);
+        push_json_string(out, value);
     }
 
     out.push_str("},\"members\":");
-    push_list(out, &status.members, push_member);
+    push_json_array(out, &status.members, push_member_status);
     out.push_str(",\"moves\":");
-    push_list(out, &status.moves, push_move_status);
+    push_json_array(out, &status.moves, push_move_status);
     out.push_str(",\"shards\":");
-    push_list(out, &status.shards, push_shard);
+    push_json_array(out, &status.shards, push_shard_status);
     out.push('}');
 }
 
 /// Returns this node's view of the cluster. Also responds while the node is starting or discovering
 /// its cluster.
 pub(crate) async fn get_cluster_status(State(state): SharedState) -> Response {
-    let status = state.cluster.status().await;
+    let status = state.cluster.cluster_status().await;
     let notes = state.cluster.operator_notices();
-    success_response(|out| push_status(out, &status, &notes))
+    success_response(|out| push_cluster_status(out, &status, &notes))
 }
 
 fn require_admin_api(is_enabled: bool) -> Result<(), ApiError> {
@@ -157,8 +157,11 @@ fn require_admin_api(is_enabled: bool) -> Result<(), ApiError> {
 }
 
 /// `POST cluster/settings?KEY=VALUE&…`: changes settings that must be equal on all nodes.
-pub(crate) async fn change_settings(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin)?;
+pub(crate) async fn change_cluster_settings(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin_enabled)?;
     let changes: Vec<(String, String)> = params.pairs().to_vec();
     if changes.is_empty() {
         return Err(Failure::invalid("no setting provided: cluster/settings?KEY=VALUE").into());
@@ -173,36 +176,39 @@ fn parse_shard_param(params: &Params) -> Result<ShardId, Failure> {
     shard.parse().map(ShardId).map_err(to_failure)
 }
 
-/// `POST cluster/transfer_leader?shard=N&node=NAME`.
+/// `POST cluster/transfer_leader?shard=N&node=NAME`: transfers the leadership of a shard to a node.
 pub(crate) async fn transfer_leader(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin)?;
+    require_admin_api(state.settings.admin_enabled)?;
     let shard = parse_shard_param(&params)?;
     let node = params.get("node").to_owned();
     state.cluster.transfer_leader(shard, node).await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
-/// `POST cluster/remove?node=NAME`.
+/// `POST cluster/remove?node=NAME`: permanently removes a node that holds no replicas from the
+/// cluster.
 pub(crate) async fn remove_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin)?;
+    require_admin_api(state.settings.admin_enabled)?;
     state.cluster.remove_node(params.get("node").to_owned()).await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
-/// `POST cluster/replace?node=NAME`.
+/// `POST cluster/replace?node=NAME`: allows a new node with the same name and an empty data
+/// directory to replace a lost node.
 pub(crate) async fn replace_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin)?;
+    require_admin_api(state.settings.admin_enabled)?;
     state.cluster.replace_node(params.get("node").to_owned()).await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
-/// `POST cluster/recover?lost=NAME,NAME&accept_data_loss=BOOL&allow_empty_shards=BOOL`.
+/// `POST cluster/recover?lost=NAME,NAME&accept_data_loss=BOOL&allow_empty_shards=BOOL`: recovers
+/// the cluster from the permanent loss of nodes.
 pub(crate) async fn recover_cluster(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin)?;
+    require_admin_api(state.settings.admin_enabled)?;
     let request = RecoverRequest {
         lost: params.get("lost").split(',').map(|name| name.trim().to_owned()).collect(),
-        accept_data_loss: params.parse_flag("accept_data_loss")?,
-        allow_empty_shards: params.parse_flag("allow_empty_shards")?,
+        accept_data_loss: params.parse_bool_flag("accept_data_loss")?,
+        allow_empty_shards: params.parse_bool_flag("allow_empty_shards")?,
     };
     if request.lost.iter().any(String::is_empty) {
         return Err(Failure::invalid("parameter lost: expected node names, separated by commas").into());
@@ -213,31 +219,32 @@ pub(crate) async fn recover_cluster(State(state): SharedState, params: Params) -
     let steps = recover(request).await?;
     Ok(success_response(|out| {
         out.push_str("{\"steps\":");
-        push_list(out, &steps, |out, step| push_string(out, step));
+        push_json_array(out, &steps, |out, step| push_json_string(out, step));
         out.push('}');
     }))
 }
 
-/// `POST cluster/move?shard=N&from=NAME&to=NAME`.
+/// `POST cluster/move?shard=N&from=NAME&to=NAME`: starts moving a replica of a shard between two
+/// nodes.
 pub(crate) async fn move_replica(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin)?;
+    require_admin_api(state.settings.admin_enabled)?;
     let from = params.get("from").to_owned();
     let to = params.get("to").to_owned();
     state.cluster.start_replica_move(parse_shard_param(&params)?, from, to).await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
-/// `POST cluster/drain?node=NAME&fewer_zones=BOOL`.
+/// `POST cluster/drain?node=NAME&fewer_zones=BOOL`: starts moving all replicas off a node.
 pub(crate) async fn drain_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin)?;
-    let fewer_zones = params.parse_flag("fewer_zones")?;
+    require_admin_api(state.settings.admin_enabled)?;
+    let fewer_zones = params.parse_bool_flag("fewer_zones")?;
     state.cluster.set_drained(params.get("node").to_owned(), true, fewer_zones).await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
-/// `POST cluster/undrain?node=NAME`.
+/// `POST cluster/undrain?node=NAME`: lets a drained node hold replicas again.
 pub(crate) async fn undrain_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin)?;
+    require_admin_api(state.settings.admin_enabled)?;
     state.cluster.set_drained(params.get("node").to_owned(), false, false).await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
@@ -248,11 +255,11 @@ pub(crate) async fn rebalance_replicas(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin)?;
-    let moves = state.cluster.rebalance(params.parse_flag("dry_run")?).await?;
+    require_admin_api(state.settings.admin_enabled)?;
+    let moves = state.cluster.rebalance_replicas(params.parse_bool_flag("dry_run")?).await?;
     Ok(success_response(|out| {
         out.push_str("{\"moves\":");
-        push_list(out, &moves, push_planned_move);
+        push_json_array(out, &moves, push_planned_move);
         out.push('}');
     }))
 }
@@ -260,8 +267,8 @@ pub(crate) async fn rebalance_replicas(
 fn push_planned_move(out: &mut String, planned: &PlannedMove) {
     out.push_str("{\"shard\":");
     push_unsigned(out, u64::from(planned.shard.0));
-    push_text(out, "from", &planned.from);
-    push_text(out, "to", &planned.to);
-    push_number(out, "bytes", planned.bytes);
+    push_string_field(out, "from", &planned.from);
+    push_string_field(out, "to", &planned.to);
+    push_number_field(out, "bytes", planned.bytes);
     out.push('}');
 }

@@ -24,7 +24,7 @@ type Catalog = BTreeMap<String, (DashboardSummary, Arc<str>)>;
 
 /// Returns the dashboards by UID, and a warning for each skipped file. A file replaces the built-in
 /// dashboard with the same UID.
-async fn load_catalog(state: &ApiState) -> Result<(Catalog, Vec<String>), Failure> {
+async fn load_dashboard_catalog(state: &ApiState) -> Result<(Catalog, Vec<String>), Failure> {
     let mut files = match &state.ui {
         Some(ui) => ui.load_dashboards().await?,
         None => Vec::new(),
@@ -57,7 +57,7 @@ async fn load_catalog(state: &ApiState) -> Result<(Catalog, Vec<String>), Failur
 
 /// Returns the list of dashboards, or the one selected by `uid`.
 pub(crate) async fn get_dashboards(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let (catalog, warnings) = load_catalog(&state).await?;
+    let (catalog, warnings) = load_dashboard_catalog(&state).await?;
     let uid = params.get("uid");
     if uid.is_empty() {
         let list: Vec<_> = catalog.values().map(|(summary, _)| summary).collect();
@@ -74,7 +74,8 @@ pub(crate) async fn get_dashboards(State(state): SharedState, params: Params) ->
 
 pub(crate) async fn get_ui_settings(State(state): SharedState) -> Response {
     let mut settings = state.ui.as_ref().map_or(json!({}), |ui| ui.ui_settings());
-    // Alert routes can match external labels, and the SLO page predicts the route of an alert.
+    // The UI needs the external labels, because its SLO page predicts the route of an alert, and
+    // routes can match on them.
     let labels = (state.external_labels)();
     settings["externalLabels"] = labels.iter().map(|(name, value)| (name, json!(value))).collect();
     success_response(|out| out.push_str(&settings.to_string()))

@@ -15,10 +15,10 @@ pub(crate) async fn list_features(State(state): SharedState) -> Response {
     let engine = &state.frontend.config().features;
     let features = json!({
         "api": {
-            "admin": settings.admin,
+            "admin": settings.admin_enabled,
             "exclude_alerts": false,
             "label_values_match": true,
-            "lifecycle": settings.lifecycle,
+            "lifecycle": settings.lifecycle_enabled,
             "otlp_write_receiver": true,
             "openapi_3.1": true,
             "query_stats": true,
@@ -32,7 +32,7 @@ pub(crate) async fn list_features(State(state): SharedState) -> Response {
         },
         "isobar": {
             "active_queries": true,
-            "tenancy": settings.tenancy,
+            "tenancy": settings.tenancy_enabled,
         },
         "otlp_receiver": {
             "delta_conversion": settings.delta_mode == DeltaMode::Accumulate,
@@ -68,8 +68,8 @@ pub(crate) async fn list_features(State(state): SharedState) -> Response {
             "use_start_timestamps": engine.use_start_timestamps,
             "without": true,
         },
-        "promql_functions": flags_to_json(state.frontend.function_features()),
-        "promql_operators": flags_to_json(state.frontend.operator_features()),
+        "promql_functions": feature_flags_to_json(state.frontend.promql_function_features()),
+        "promql_operators": feature_flags_to_json(state.frontend.promql_operator_features()),
         "rules": {},
         "tsdb": {
             "out_of_order": true,
@@ -78,7 +78,7 @@ pub(crate) async fn list_features(State(state): SharedState) -> Response {
     success_response(|out| out.push_str(&features.to_string()))
 }
 
-fn flags_to_json(names: Vec<(&'static str, bool)>) -> Value {
+fn feature_flags_to_json(names: Vec<(&'static str, bool)>) -> Value {
     Value::Object(
         names
             .into_iter()

@@ -19,8 +19,12 @@ use crate::options::parse_query_options;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-pub(crate) async fn federate(State(state): SharedState, headers: HeaderMap, params: Params) -> Response {
-    match federate_response(&state, &headers, &params).await {
+pub(crate) async fn serve_federate(
+    State(state): SharedState,
+    headers: HeaderMap,
+    params: Params,
+) -> Response {
+    match build_federate_response(&state, &headers, &params).await {
         Ok(response) => response,
         Err(error) => error.into_text_response(),
     }
@@ -34,14 +38,14 @@ enum LatestValue {
 /// The latest sample of each series, ordered like the response: by metric name, then by labels.
 type FederatedSeries = BTreeMap<(String, Labels), (i64, LatestValue)>;
 
-async fn federate_response(
+async fn build_federate_response(
     state: &ApiState,
     headers: &HeaderMap,
     params: &Params,
 ) -> Result<Response, ApiError> {
     let accept = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok());
     let accept = accept.collect::<Vec<_>>().join(",");
-    let mut exposition = Exposition::new(expose::negotiate(&accept));
+    let mut exposition = Exposition::new(expose::negotiate_federation_format(&accept));
     let content_type = exposition.content_type();
 
     let now = state.clock.now_ms();
@@ -92,7 +96,7 @@ fn external_labels(state: &ApiState) -> BTreeMap<String, String> {
 }
 
 /// Records the latest sample of a series, unless it is a staleness marker. Returns the bytes to
-/// account for.
+/// charge to the query's memory budget.
 fn record_latest_sample(
     series: &mut FederatedSeries,
     _: usize,
@@ -111,6 +115,6 @@ fn record_latest_sample(
         None => LatestValue::Float(data.values[last]),
     };
     series.insert((name.to_owned(), data.labels.clone()), (data.timestamps[last], newest));
-    // The labels are held twice while the response is encoded.
+    // The labels are charged twice, because two copies are in memory while the response is encoded.
     Ok((2 * (name.len() + data.labels.as_bytes().len()) + 128) as u64)
 }

@@ -23,7 +23,7 @@ type Failover = (i64, Option<String>, String);
 /// The wire format of a [`HaPairStatus`] between nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct ShardView {
+struct HaPairView {
     tenant: String,
     pair: PairLabels,
     shard: Option<u32>,
@@ -32,9 +32,9 @@ struct ShardView {
     last_failover: Option<Failover>,
 }
 
-/// Encodes a node's pairs for another node.
+/// Encodes the status of a node's HA pairs as JSON, to be sent to another node.
 pub fn export_ha_pairs(pairs: Vec<HaPairStatus>) -> Result<Vec<u8>, Failure> {
-    let view = |status: HaPairStatus| ShardView {
+    let view = |status: HaPairStatus| HaPairView {
         tenant: status.tenant.to_string(),
         pair: status.pair.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         shard: status.shard.map(|shard| shard.0),
@@ -48,14 +48,15 @@ pub fn export_ha_pairs(pairs: Vec<HaPairStatus>) -> Result<Vec<u8>, Failure> {
 
 #[derive(Debug, Default)]
 struct MergedPair {
-    /// By shard: when the pair last wrote to it, and its active replica. Former leaders report older times.
+    /// For each shard, the time at which the HA pair last wrote to it, and the pair's active
+    /// replica there. The latest report wins, because former shard leaders report older times.
     shards: BTreeMap<u32, (i64, Option<String>)>,
     replicas: BTreeMap<String, i64>,
     last_failover: Option<Failover>,
 }
 
 impl MergedPair {
-    fn merge_view(&mut self, view: ShardView) {
+    fn merge_shard_report(&mut self, view: HaPairView) {
         let last_seen = view.replicas.iter().map(|(_, last_seen)| *last_seen).max().unwrap_or(i64::MIN);
         if let Some(shard) =
             view.shard.filter(|shard| self.shards.get(shard).is_none_or(|old| old.0 < last_seen))
@@ -89,7 +90,7 @@ impl MergedPair {
 
 pub(crate) async fn list_ha_pairs(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
-    let is_visible = |view: &ShardView| {
+    let is_visible = |view: &HaPairView| {
         tenants.as_ref().is_none_or(|tenants| tenants.iter().any(|tenant| tenant.as_str() == view.tenant))
     };
     let (enabled, nodes) = match &state.ha {
@@ -101,12 +102,12 @@ pub(crate) async fn list_ha_pairs(State(state): SharedState, request: Request) -
     let mut warnings = Vec::new();
     for (node, exported) in nodes {
         let decode =
-            |bytes: Vec<u8>| serde_json::from_slice::<Vec<ShardView>>(&bytes).map_err(|e| e.to_string());
+            |bytes: Vec<u8>| serde_json::from_slice::<Vec<HaPairView>>(&bytes).map_err(|e| e.to_string());
         match exported.map_err(|failure| failure.to_string()).and_then(decode) {
             Ok(views) => {
                 for view in views.into_iter().filter(is_visible) {
                     let key = (view.tenant.clone(), view.pair.clone(), view.shard.is_some());
-                    pairs.entry(key).or_default().merge_view(view);
+                    pairs.entry(key).or_default().merge_shard_report(view);
                 }
             }
             Err(reason) => warnings.push(format!("the HA pairs of node {node} are missing: {reason}")),

@@ -1,4 +1,5 @@
-//! The server side of `isobar tsdb import`: stores history, and compares it with what is stored.
+//! The server side of `isobar tsdb import`: stores historical samples, and compares them with the
+//! samples that are already stored.
 //!
 //! Every request first reads the stored samples of its series, from this cluster alone. Only samples that are neither stored
 //! nor covered by another sender's are written, so a request can be repeated and never interleaves with live writes.
@@ -22,10 +23,11 @@ use crate::http::body::{read_write_request, success_response};
 use crate::params::{Params, request_tenant};
 use crate::state::{ApiState, MemoryReservation, SharedState};
 
-/// About how many samples are written at once: few enough for one log entry, so that live writes get their turn.
+/// The approximate number of imported samples per write. They fit into one Raft log entry, so that
+/// live writes can proceed in between.
 const SLICE_SAMPLES: usize = 100_000;
 
-pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
+pub(crate) fn add_import_routes(table: RouteTable) -> RouteTable {
     let json = ResponseMedia::Json;
     table
         .with_scope(AccessScope::TenantWrite)
@@ -64,7 +66,7 @@ pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
         )
 }
 
-fn json_success(data: &Value) -> Response {
+fn json_success_response(data: &Value) -> Response {
     success_response(|out| out.push_str(&data.to_string()))
 }
 
@@ -93,8 +95,8 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
     }
     let ha = state.ha.as_ref().map(|peers| peers.ha_config(&tenant)).filter(|ha| ha.enabled);
 
-    json_success(&json!({
-        "tenancy": state.settings.tenancy,
+    json_success_response(&json!({
+        "tenancy": state.settings.tenancy_enabled,
         "replicaLabels": ha.iter().flat_map(|ha| ha.replica_labels()).collect::<Value>(),
         "retentionRules": rules.collect::<Value>(),
         "retention": retention,
@@ -105,8 +107,9 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
 
 async fn import_samples(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
-    let (series, skipped) = visit_stored_samples(&state, &tenant, series, 0, import::remove_stored).await?;
-    check_space(&state, &series).await?;
+    let (series, skipped) =
+        visit_stored_samples(&state, &tenant, series, 0, import::remove_stored_samples).await?;
+    check_import_space(&state, &series).await?;
 
     let mut written = 0;
     let mut rejected: BTreeMap<&str, (u64, String)> = BTreeMap::new();
@@ -135,15 +138,16 @@ async fn import_samples(State(state): SharedState, request: Request) -> Result<R
         .flatten()
         .map(|comparison| comparison.identical + comparison.conflicting + comparison.covered)
         .sum();
-    Ok(json_success(&json!({"written": written, "skipped": skipped, "rejected": rejected})))
+    Ok(json_success_response(&json!({"written": written, "skipped": skipped, "rejected": rejected})))
 }
 
 /// Fails if storing `series` could make `retention-size` delete history.
-async fn check_space(state: &ApiState, series: &[Series]) -> Result<(), ApiError> {
+async fn check_import_space(state: &ApiState, series: &[Series]) -> Result<(), ApiError> {
     let Some(check) = &state.import_space else { return Ok(()) };
     let unstored = series.iter().filter(|imported| !imported.data.timestamps.is_empty());
-    // Timestamps always compress; values may not.
-    let bytes = unstored.map(|imported| import::estimate_memory(&imported.data) as u64 / 2).sum();
+    // Estimate the disk size as half the memory size: timestamps always compress well, but values
+    // may not.
+    let bytes = unstored.map(|imported| import::estimate_memory_bytes(&imported.data) as u64 / 2).sum();
     check(bytes).await?.map_or(Ok(()), |reason| Err(ApiError::new(ErrorKind::NoSpace, reason)))
 }
 
@@ -153,8 +157,9 @@ async fn compute_checksums(State(state): SharedState, request: Request) -> Resul
     let digest = |series: &mut Series, stored: &SeriesData| Digest::from_samples(stored, series.range);
     let (_, digests) = visit_stored_samples(&state, &tenant, series, 0, digest).await?;
     let digests = digests.into_iter().map(Option::unwrap_or_default);
-    // JSON readers round numbers of more than 53 bits.
-    Ok(json_success(
+    // The checksum is sent as a hex string, because JSON readers round numbers of more than 53
+    // bits.
+    Ok(json_success_response(
         &digests.map(|digest| json!([digest.samples, format!("{:016x}", digest.checksum)])).collect(),
     ))
 }
@@ -162,17 +167,17 @@ async fn compute_checksums(State(state): SharedState, request: Request) -> Resul
 /// Compares the samples of each series in the batch with the stored ones.
 async fn compare_samples(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
-    let compare = |series: &mut Series, stored: &SeriesData| import::compare(series, stored);
+    let compare = |series: &mut Series, stored: &SeriesData| import::compare_with_stored(series, stored);
     let (series, results) = visit_stored_samples(&state, &tenant, series, LOOKBACK_MS, compare).await?;
     let results = series.iter().zip(results).map(|(series, result)| {
         let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
-            result.unwrap_or_else(|| import::compare(series, &SeriesData::default()));
+            result.unwrap_or_else(|| import::compare_with_stored(series, &SeriesData::default()));
         json!({
             "identical": identical, "conflicting": conflicting, "covered": covered, "missing": missing, "extra": extra,
             "firstMissing": first_missing, "firstOther": first_other,
         })
     });
-    Ok(json_success(&results.collect()))
+    Ok(json_success_response(&results.collect()))
 }
 
 async fn read_import_batch(
@@ -195,12 +200,14 @@ async fn read_import_batch(
             .map_err(|error| ApiError::from_decode_error(&error))
     };
     let series = state.write_permits.decode_on_blocking_thread(decode).await?;
-    memory.grow(series.iter().map(|imported| import::estimate_memory(&imported.data) as u64).sum())?;
+    memory.reserve_more_bytes(
+        series.iter().map(|imported| import::estimate_memory_bytes(&imported.data) as u64).sum(),
+    )?;
     Ok((tenant, series, memory))
 }
 
-/// Calls `visit` for each of `series` that has stored samples, passing those up to `extra_ms` after
-/// its range.
+/// Calls `visit` for each of `series` that has stored samples, with the stored samples up to
+/// `extra_ms` after the end of its time range.
 async fn visit_stored_samples<T: Send + 'static>(
     state: &ApiState,
     tenant: &TenantId,
@@ -235,7 +242,7 @@ async fn visit_stored_samples<T: Send + 'static>(
 /// have. One selector per series would cost a request to every shard.
 fn covering_matchers(series: &[Series]) -> Result<Vec<Matcher>, ApiError> {
     let names = series.first().into_iter().flat_map(|first| &first.data.labels).map(|(name, _)| name);
-    // Reads reserve this label, and writes reject it.
+    // Skip `__region__`, which is reserved in reads and rejected in writes.
     let common = names.filter(|name| *name != "__region__").filter_map(|name| {
         let values: Option<BTreeSet<&str>> =
             series.iter().map(|imported| imported.data.labels.get(name)).collect();
@@ -277,7 +284,8 @@ fn split_into_time_slices(series: &[Series]) -> Vec<TimeRange> {
     let count =
         series.iter().map(|imported| imported.data.timestamps.len()).sum::<usize>().div_ceil(SLICE_SAMPLES)
             as i128;
-    // Decoding has checked that every timestamp is above its range's `after`.
+    // `first - 1` is a valid timestamp, because decoding has checked that every timestamp is
+    // greater than its range's `after`.
     let after = i128::from(*first) - 1;
     let length = i128::from(*last) - i128::from(*first) + 1;
     let bound = |slice: i128| (after + length * slice / count) as i64;

@@ -28,7 +28,7 @@ pub(crate) async fn get_tenant_limits(State(state): SharedState, params: Params)
     success_with_warnings(&warnings, |out| out.push_str(&data.to_string()))
 }
 
-/// Returns the limits as a JSON object, keyed as in the configuration.
+/// Returns a tenant's limits as a JSON object, with the same keys as in the configuration.
 fn limits_to_json(limits: &TenantLimits) -> Value {
     let label_sets = limits.limits_per_label_set.iter().map(|(set, limit)| {
         let set: Map<String, Value> =

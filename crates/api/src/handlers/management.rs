@@ -6,10 +6,10 @@ use formats::negotiate::{ExpositionFormat, content_type, negotiate_text_format};
 use http::{HeaderMap, StatusCode, header};
 use prometheus_client::registry::Registry;
 
-use crate::encode::push_string;
+use crate::encode::push_json_string;
 use crate::error::{ApiError, ErrorKind};
 use crate::exposition::to_prometheus_text;
-use crate::http::layers::unavailable_response;
+use crate::http::layers::not_ready_response;
 use crate::state::{ReadyState, SharedState};
 
 pub(crate) async fn health_check() -> &'static str {
@@ -17,10 +17,10 @@ pub(crate) async fn health_check() -> &'static str {
 }
 
 pub(crate) async fn readiness_check(State(state): SharedState) -> Response {
-    let ready_state = state.readiness.get();
+    let ready_state = state.readiness.state();
     match (state.not_ready_reason)() {
         None if ready_state == ReadyState::Ready => "Isobar is Ready.\n".into_response(),
-        reason => unavailable_response(ready_state, reason),
+        reason => not_ready_response(ready_state, reason),
     }
 }
 
@@ -29,7 +29,7 @@ fn lifecycle_disabled_response() -> Response {
 }
 
 pub(crate) async fn reload_config(State(state): SharedState) -> Response {
-    if !state.settings.lifecycle {
+    if !state.settings.lifecycle_enabled {
         return lifecycle_disabled_response();
     }
     match (state.reload)().await {
@@ -41,14 +41,14 @@ pub(crate) async fn reload_config(State(state): SharedState) -> Response {
 }
 
 pub(crate) async fn request_shutdown(State(state): SharedState) -> Response {
-    if !state.settings.lifecycle {
+    if !state.settings.lifecycle_enabled {
         return lifecycle_disabled_response();
     }
     (state.quit)();
     "Requesting termination... Goodbye!".into_response()
 }
 
-pub(crate) async fn only_post_or_put_allowed() -> Response {
+pub(crate) async fn reject_non_post_or_put() -> Response {
     (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST, PUT")], "Only POST or PUT requests allowed")
         .into_response()
 }
@@ -94,9 +94,9 @@ pub(crate) async fn get_version(State(state): SharedState) -> Response {
         if index > 0 {
             out.push(',');
         }
-        push_string(&mut out, name);
+        push_json_string(&mut out, name);
         out.push(':');
-        push_string(&mut out, value);
+        push_json_string(&mut out, value);
     }
     out.push_str("}\n");
     crate::http::body::json_response(out)

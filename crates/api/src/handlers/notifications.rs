@@ -12,25 +12,25 @@ use model::time;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::banner::Notification;
-use crate::encode::{push_list, push_string};
+use crate::encode::{push_json_array, push_json_string};
 use crate::http::body::{Uncompressed, success_response};
 use crate::state::SharedState;
 
 fn push_notification(out: &mut String, notification: &Notification) {
     out.push_str(r#"{"text":"#);
-    push_string(out, &notification.text);
+    push_json_string(out, &notification.text);
     out.push_str(r#","date":"#);
-    push_string(out, &time::format_rfc3339(notification.since_ms));
+    push_json_string(out, &time::format_rfc3339(notification.since_ms));
     out.push_str(if notification.active { r#","active":true}"# } else { r#","active":false}"# });
 }
 
 pub(crate) async fn list_notifications(State(state): SharedState) -> Response {
     success_response(|out| {
-        push_list(out, state.notifications.list_active(), |out, n| push_notification(out, &n))
+        push_json_array(out, state.notifications.list_active(), |out, n| push_notification(out, &n))
     })
 }
 
-fn encode_event(notification: &Notification) -> Bytes {
+fn encode_server_sent_event(notification: &Notification) -> Bytes {
     let mut out = String::from("data: ");
     push_notification(&mut out, notification);
     out.push_str("\n\n");
@@ -38,14 +38,14 @@ fn encode_event(notification: &Notification) -> Bytes {
 }
 
 pub(crate) async fn stream_notifications(State(state): SharedState) -> Response {
-    let Some((active, receiver, subscriber)) = state.notifications.subscribe() else {
+    let Some((active, receiver, subscriber)) = state.notifications.subscribe_to_changes() else {
         return StatusCode::NO_CONTENT.into_response();
     };
 
     // Start with an SSE comment, so that the response headers are sent immediately.
     let first = futures::stream::iter(
         std::iter::once(Bytes::from_static(b": notifications\n\n"))
-            .chain(active.iter().map(encode_event).collect::<Vec<_>>()),
+            .chain(active.iter().map(encode_server_sent_event).collect::<Vec<_>>()),
     );
 
     let notifications = Arc::clone(&state.notifications);
@@ -53,11 +53,11 @@ pub(crate) async fn stream_notifications(State(state): SharedState) -> Response 
         (receiver, subscriber, notifications),
         async |(mut receiver, subscriber, notifications)| {
             let chunk = match receiver.recv().await {
-                Ok(notification) => encode_event(&notification),
+                Ok(notification) => encode_server_sent_event(&notification),
                 Err(RecvError::Lagged(_)) => notifications
                     .list_active()
                     .iter()
-                    .map(encode_event)
+                    .map(encode_server_sent_event)
                     .fold(Vec::new(), |mut out, e| {
                         out.extend_from_slice(&e);
                         out

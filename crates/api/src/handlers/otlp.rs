@@ -1,5 +1,6 @@
-//! The OTLP receiver. Responses follow OTLP/HTTP: 200 with the counts of rejected data, or a status in the encoding of the
-//! request. Only 503 with Retry-After means that the client should retry. [`grpc`] carries the same over gRPC.
+//! The OTLP receiver. Responses follow OTLP/HTTP: 200 with the counts of rejected data, or an error
+//! status in the encoding of the request. Only 503 with Retry-After means that the client should
+//! retry. [`grpc`] serves the same requests over gRPC.
 //!
 //! Not here: translation (`formats::otlp`), decompression (`formats::gzip`), routing and accumulation of samples.
 
@@ -8,9 +9,9 @@ pub(crate) mod grpc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use formats::otlp::response::{StatusCode as RpcCode, encode_partial_success, encode_status};
+use formats::otlp::response::{StatusCode as RpcCode, encode_error_status, encode_partial_success};
 use formats::otlp::{
-    Context, OtlpEncoding, Settings, TranslatedRequest, encoding_from_content_type, translate,
+    Context, OtlpEncoding, Settings, TranslatedRequest, encoding_from_content_type, translate_otlp_request,
 };
 use formats::{DecodeError, gzip};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -30,30 +31,30 @@ use crate::write_protocol::Protocol;
 /// other requests.
 const OFFLOAD_DECODE_BYTES: usize = 256 << 10;
 
-pub(crate) async fn receive_metrics(State(state): SharedState, request: Request) -> Response {
+pub(crate) async fn receive_otlp_metrics(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
-    let encoding = match header_text(&parts.headers, &header::CONTENT_TYPE).and_then(|kind| {
-        encoding_from_content_type(kind).map_err(|error| unsupported_media(error.to_string()))
+    let encoding = match header_value_as_str(&parts.headers, &header::CONTENT_TYPE).and_then(|kind| {
+        encoding_from_content_type(kind).map_err(|error| unsupported_media_error(error.to_string()))
     }) {
         Ok(encoding) => encoding,
         Err(error) => {
-            count_failure(&sender, &error);
+            record_otlp_failure(&sender, &error);
             return error.into_text_response();
         }
     };
 
     let export = async {
-        let is_gzip = is_gzip(&parts.headers, &header::CONTENT_ENCODING)?;
+        let is_gzip = is_gzip_encoded(&parts.headers, &header::CONTENT_ENCODING)?;
         let tenant = request_tenant(&parts, &state)?;
         let body = read_write_request(body, &state.settings).await?;
-        store_message(&sender, tenant, Message { body, is_gzip, encoding }).await
+        store_otlp_message(&sender, tenant, OtlpMessage { body, is_gzip, encoding }).await
     };
     let (response, body) = match export.await {
         Ok(body) => (StatusCode::OK.into_response(), body),
         Err(error) => {
-            count_failure(&sender, &error);
-            let body = encode_status(encoding, rpc_code(&error), &error.message);
+            record_otlp_failure(&sender, &error);
+            let body = encode_error_status(encoding, grpc_code_for_error(&error), &error.message);
             (error.into_text_response(), body)
         }
     };
@@ -64,8 +65,8 @@ pub(crate) async fn receive_metrics(State(state): SharedState, request: Request)
     Response::from_parts(parts, body.into())
 }
 
-fn rpc_code(error: &ApiError) -> RpcCode {
-    match error.status() {
+fn grpc_code_for_error(error: &ApiError) -> RpcCode {
+    match error.http_status() {
         StatusCode::SERVICE_UNAVAILABLE => RpcCode::Unavailable,
         StatusCode::PAYLOAD_TOO_LARGE => RpcCode::ResourceExhausted,
         StatusCode::FORBIDDEN => RpcCode::PermissionDenied,
@@ -75,20 +76,20 @@ fn rpc_code(error: &ApiError) -> RpcCode {
     }
 }
 
-fn count_failure(sender: &Sender<'_>, error: &ApiError) {
+fn record_otlp_failure(sender: &Sender<'_>, error: &ApiError) {
     sender.state.metrics.otlp.failures.get_or_create(&ReasonLabel { reason: error.reason_label() }).inc();
     sender.record_failure(error);
 }
 
 /// An `ExportMetricsServiceRequest` as it was received.
 #[derive(Clone)]
-struct Message {
+struct OtlpMessage {
     body: Bytes,
     is_gzip: bool,
     encoding: OtlpEncoding,
 }
 
-impl Message {
+impl OtlpMessage {
     /// Decompresses and translates the message. Returns `None` if it decompresses to more than
     /// `max_bytes`.
     fn decompress_and_translate(
@@ -103,12 +104,17 @@ impl Message {
             Some(Err(DecodeError::TooLarge { .. })) => return Ok(None),
             Some(result) => result.map_err(to_api_error)?.into(),
         };
-        translate(&body, self.encoding, context, settings).map(Some).map_err(to_api_error)
+        translate_otlp_request(&body, self.encoding, context, settings).map(Some).map_err(to_api_error)
     }
 }
 
-/// Stores the points of a message and returns the `ExportMetricsServiceResponse`.
-async fn store_message(sender: &Sender<'_>, tenant: TenantId, message: Message) -> Result<Vec<u8>, ApiError> {
+/// Stores the data points of an OTLP message and returns the encoded
+/// `ExportMetricsServiceResponse`.
+async fn store_otlp_message(
+    sender: &Sender<'_>,
+    tenant: TenantId,
+    message: OtlpMessage,
+) -> Result<Vec<u8>, ApiError> {
     let state = sender.state;
     let limits = state.settings.write_limits;
     let context = Context { tenant, now_ms: state.clock.now_ms(), limits };
@@ -124,10 +130,11 @@ async fn store_message(sender: &Sender<'_>, tenant: TenantId, message: Message) 
         }
     };
 
-    // Memory is reserved for the size that the gzip trailer declares. That covers only the last of several members.
+    // Reserve memory for the decompressed size that the gzip trailer declares. If the stream has
+    // several gzip members, the trailer covers only the last, so the reservation may have to grow.
     let received = message.body.len();
     let largest = received.saturating_mul(gzip::MAX_RATIO).min(limits.max_bytes);
-    let declared = gzip::declared_length(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
+    let declared = gzip::declared_uncompressed_length(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
     let expected = (declared as usize).max(received).min(largest);
     let mut reservation = state.write_permits.reserve_memory(
         expected as u64,
@@ -137,23 +144,24 @@ async fn store_message(sender: &Sender<'_>, tenant: TenantId, message: Message) 
 
     let mut translated = decode(expected).await?;
     if translated.is_none() && expected < largest {
-        reservation.grow((largest - expected) as u64)?;
+        reservation.reserve_more_bytes((largest - expected) as u64)?;
         translated = decode(largest).await?;
     }
-    let TranslatedRequest { batch, deltas, points, rejected, reasons, skipped: left_out, bytes } =
+    let TranslatedRequest { batch, deltas, points, rejected, reasons, skipped, bytes } =
         translated.ok_or_else(|| ApiError::write_too_large(limits))?;
-    reservation.grow(bytes as u64)?;
+    reservation.reserve_more_bytes(bytes as u64)?;
 
     let write = async |batch: WriteBatch| match batch.series.is_empty() && batch.metadata.is_empty() {
         true => Ok(WriteReport::default()),
         false => state.sink.write(batch).await,
     };
-    // Both writes run to completion, so that whatever is stored is also forwarded.
+    // Both the regular and the delta write run to completion even if one fails, so that every
+    // stored sample is also forwarded.
     let (report, deltas_report) = futures::join!(write(batch), write(deltas));
-    let report = merge_reports(report?, deltas_report?);
+    let report = merge_write_reports(report?, deltas_report?);
     sender.record_partial_rejection(
         &report,
-        left_out.iter().map(|(reason, (count, text))| (*reason, *count, &**text)),
+        skipped.iter().map(|(reason, (count, text))| (*reason, *count, &**text)),
     );
     let (rejected, text) = summarize_rejections(points, rejected, reasons, &report);
     state.metrics.otlp.samples.inc_by(report.written.samples + report.written.histograms);
@@ -161,7 +169,7 @@ async fn store_message(sender: &Sender<'_>, tenant: TenantId, message: Message) 
     Ok(encode_partial_success(message.encoding, rejected, &text))
 }
 
-fn merge_reports(mut report: WriteReport, other: WriteReport) -> WriteReport {
+fn merge_write_reports(mut report: WriteReport, other: WriteReport) -> WriteReport {
     report.written.samples += other.written.samples;
     report.written.histograms += other.written.histograms;
     for (reason, count) in other.rejected {
@@ -193,31 +201,32 @@ fn summarize_rejections(
         parts.extend(report.first_reasons.iter().cloned());
     }
 
-    // One point may be many samples, but no more points can be lost than there are.
+    // Cap the rejected count at the number of data points in the request, since one data point may
+    // become many samples.
     ((rejected + not_stored).min(points.max(rejected)), parts.join("; "))
 }
 
-fn is_gzip(headers: &HeaderMap, name: &header::HeaderName) -> Result<bool, ApiError> {
+fn is_gzip_encoded(headers: &HeaderMap, name: &header::HeaderName) -> Result<bool, ApiError> {
     if headers.get_all(name).iter().count() > 1 {
-        return Err(unsupported_media(format!("more than one {name} header")));
+        return Err(unsupported_media_error(format!("more than one {name} header")));
     }
-    match header_text(headers, name)?.trim().to_ascii_lowercase().as_str() {
+    match header_value_as_str(headers, name)?.trim().to_ascii_lowercase().as_str() {
         "" | "identity" => Ok(false),
         "gzip" => Ok(true),
         other => {
             let shown = truncate_for_message(other);
-            Err(unsupported_media(format!(
+            Err(unsupported_media_error(format!(
                 "unsupported compression: {shown}. Only \"gzip\" or no compression supported"
             )))
         }
     }
 }
 
-fn header_text<'a>(headers: &'a HeaderMap, name: &header::HeaderName) -> Result<&'a str, ApiError> {
+fn header_value_as_str<'a>(headers: &'a HeaderMap, name: &header::HeaderName) -> Result<&'a str, ApiError> {
     let value = headers.get(name).map_or(Ok(""), HeaderValue::to_str);
-    value.map_err(|_| unsupported_media(format!("header {name} is not printable ASCII")))
+    value.map_err(|_| unsupported_media_error(format!("header {name} is not printable ASCII")))
 }
 
-fn unsupported_media(message: String) -> ApiError {
+fn unsupported_media_error(message: String) -> ApiError {
     ApiError::new(ErrorKind::UnsupportedMedia, message)
 }

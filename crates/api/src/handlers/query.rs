@@ -14,11 +14,15 @@ use query::{Annotation, AnnotationKind, MissingRegions, Options, QueryOutcome, V
 use super::region::{frontend_for_region_request, partial_success_response, with_missing_regions_header};
 use super::top_queries::QueryTimer;
 use crate::encode::chunked::{ListEncoder, ResultEncoder};
-use crate::encode::{push_labels, push_list, push_string, push_time, push_unsigned, push_value};
+use crate::encode::{
+    push_json_array, push_json_string, push_labels, push_sample_value, push_timestamp, push_unsigned,
+};
 use crate::error::{ApiError, ErrorKind};
-use crate::http::body::{stream_json, success_response};
+use crate::http::body::{stream_json_response, success_response};
 use crate::http::response_memory::hold_query_memory;
-use crate::options::{missing_regions_of, parse_query_options, parse_selectors, parse_selectors_with};
+use crate::options::{
+    missing_regions_of, parse_query_options, parse_selectors, parse_selectors_with_error_style,
+};
 use crate::params::{Params, parse_duration_ns};
 use crate::state::{ApiState, SharedState};
 
@@ -30,22 +34,29 @@ const MAX_ANNOTATIONS: usize = 10;
 
 pub(crate) async fn instant_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
-    let time_ms = params.time_or("time", state.clock.now_ms())?;
+    let time_ms = params.parse_time_or("time", state.clock.now_ms())?;
     let options = parse_query_options(&params)?;
     let text = params.get("query");
-    let timer = QueryTimer::start(&state, &params, 0);
+    let timer = QueryTimer::start_timing(&state, &params, 0);
     let outcome = state.frontend.instant_query(text, time_ms, &options).await?;
     timer.record_success(outcome.stats.samples);
     hold_query_memory(
-        query_response(&state, outcome, text, limit, params.get("stats"), &missing_regions_of(&options)),
+        build_query_response(
+            &state,
+            outcome,
+            text,
+            limit,
+            params.get("stats"),
+            &missing_regions_of(&options),
+        ),
         &options.memory,
     )
 }
 
 pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
-    let start = params.required_time("start")?;
-    let end = params.required_time("end")?;
+    let start = params.parse_required_time("start")?;
+    let end = params.parse_required_time("end")?;
     if end < start {
         return Err(ApiError::invalid_parameter("end", "end timestamp must not be before start time"));
     }
@@ -66,17 +77,24 @@ pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Re
 
     let options = parse_query_options(&params)?;
     let text = params.get("query");
-    let timer = QueryTimer::start(&state, &params, end.saturating_sub(start));
+    let timer = QueryTimer::start_timing(&state, &params, end.saturating_sub(start));
     let outcome =
         state.frontend.range_query(text, start, end, (step_ns / 1_000_000).max(1), &options).await?;
     timer.record_success(outcome.stats.samples);
     hold_query_memory(
-        query_response(&state, outcome, text, limit, params.get("stats"), &missing_regions_of(&options)),
+        build_query_response(
+            &state,
+            outcome,
+            text,
+            limit,
+            params.get("stats"),
+            &missing_regions_of(&options),
+        ),
         &options.memory,
     )
 }
 
-fn query_response(
+fn build_query_response(
     state: &ApiState,
     outcome: QueryOutcome,
     text: &str,
@@ -87,7 +105,7 @@ fn query_response(
     let QueryOutcome { mut value, annotations, stats: query_stats } = outcome;
     let (mut warnings, mut infos) = render_annotations(&annotations, text);
     warnings.extend(missing_regions.warning_messages());
-    if is_empty(&value) {
+    if is_empty_result(&value) {
         infos.extend(state.federation.explain_empty_result(text));
     }
     if limit > 0 && truncate_result(&mut value, limit) {
@@ -103,7 +121,7 @@ fn query_response(
 
     let query_stats = (!stats.is_empty()).then_some(&query_stats);
     with_missing_regions_header(
-        stream_json(
+        stream_json_response(
             ResultEncoder::new(value, query_stats, &warnings, &infos)
                 .with_missing_regions(&missing_regions.region_names()),
         ),
@@ -111,7 +129,7 @@ fn query_response(
     )
 }
 
-fn is_empty(value: &Value) -> bool {
+fn is_empty_result(value: &Value) -> bool {
     match value {
         Value::Vector(samples) => samples.is_empty(),
         Value::Matrix(series) => series.is_empty(),
@@ -132,7 +150,8 @@ fn truncate_result(value: &mut Value, limit: usize) -> bool {
 fn render_annotations(annotations: &[Annotation], text: &str) -> (Vec<String>, Vec<String>) {
     let render_kind = |kind: AnnotationKind, kind_name: &str| {
         let matching: Vec<&Annotation> = annotations.iter().filter(|a| a.kind == kind).collect();
-        let mut texts: Vec<String> = matching.iter().take(MAX_ANNOTATIONS).map(|a| a.render(text)).collect();
+        let mut texts: Vec<String> =
+            matching.iter().take(MAX_ANNOTATIONS).map(|a| a.format_with_position(text)).collect();
         if matching.len() > MAX_ANNOTATIONS {
             texts.push(format!("{} more {kind_name} annotations omitted", matching.len() - MAX_ANNOTATIONS));
         }
@@ -143,11 +162,11 @@ fn render_annotations(annotations: &[Annotation], text: &str) -> (Vec<String>, V
 
 /// Returns the limit to pass to storage: one more than `limit`, so that truncation can be detected.
 /// 0 means no limit.
-fn limit_plus_one(limit: usize) -> usize {
+fn limit_to_detect_truncation(limit: usize) -> usize {
     if limit == 0 { 0 } else { limit.saturating_add(1) }
 }
 
-fn list_response<T>(
+fn build_list_response<T>(
     items: impl ExactSizeIterator<Item = T> + Send + Unpin + 'static,
     limit: usize,
     options: &Options,
@@ -160,17 +179,23 @@ fn list_response<T>(
     }
     let missing = missing_regions_of(options);
     warnings.extend(missing.warning_messages());
-    let response =
-        stream_json(ListEncoder::new(items.take(kept), push_item, &warnings, &missing.region_names()));
+    let response = stream_json_response(ListEncoder::new(
+        items.take(kept),
+        push_item,
+        &warnings,
+        &missing.region_names(),
+    ));
     hold_query_memory(with_missing_regions_header(response, &missing), &options.memory)
 }
 
-fn string_list_response(
+fn build_string_list_response(
     strings: model::StringList,
     limit: usize,
     options: &Options,
 ) -> Result<Response, ApiError> {
-    list_response(0..strings.len(), limit, options, move |out, index| push_string(out, &strings[*index]))
+    build_list_response(0..strings.len(), limit, options, move |out, index| {
+        push_json_string(out, &strings[*index])
+    })
 }
 
 pub(crate) async fn list_series(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
@@ -178,11 +203,12 @@ pub(crate) async fn list_series(State(state): SharedState, params: Params) -> Re
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
     let limit = params.parse_limit("limit")?;
-    let range = params.time_range()?;
-    let sets = parse_selectors(&state, &params)?;
+    let range = params.parse_time_range()?;
+    let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
-    let series = state.frontend.series(sets, range, limit_plus_one(limit), &options).await?;
-    list_response(series.into_iter(), limit, &options, push_labels)
+    let series =
+        state.frontend.lookup_series(selectors, range, limit_to_detect_truncation(limit), &options).await?;
+    build_list_response(series.into_iter(), limit, &options, push_labels)
 }
 
 pub(crate) async fn list_label_names(
@@ -190,11 +216,12 @@ pub(crate) async fn list_label_names(
     params: Params,
 ) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
-    let range = params.time_range()?;
-    let sets = parse_selectors_with(&state, &params, true)?;
+    let range = params.parse_time_range()?;
+    let selectors = parse_selectors_with_error_style(&state, &params, true)?;
     let options = parse_query_options(&params)?;
-    let names = state.frontend.label_names(sets, range, limit_plus_one(limit), &options).await?;
-    string_list_response(names, limit, &options)
+    let names =
+        state.frontend.label_names(selectors, range, limit_to_detect_truncation(limit), &options).await?;
+    build_string_list_response(names, limit, &options)
 }
 
 pub(crate) async fn list_label_values(
@@ -202,22 +229,25 @@ pub(crate) async fn list_label_values(
     Path(name): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let name = unescape_name(&name);
+    let name = unescape_label_name(&name);
     if name.is_empty() {
         return Err(ApiError::bad_data("invalid label name: \"\""));
     }
     let limit = params.parse_limit("limit")?;
-    let range = params.time_range()?;
-    let sets = parse_selectors_with(&state, &params, true)?;
+    let range = params.parse_time_range()?;
+    let selectors = parse_selectors_with_error_style(&state, &params, true)?;
     let options = parse_query_options(&params)?;
-    let values = state.frontend.label_values(&name, sets, range, limit_plus_one(limit), &options).await?;
-    string_list_response(values, limit, &options)
+    let values = state
+        .frontend
+        .label_values(&name, selectors, range, limit_to_detect_truncation(limit), &options)
+        .await?;
+    build_string_list_response(values, limit, &options)
 }
 
 /// Unescapes a UTF-8 name from a path: the prefix `U__`, `__` for `_`, and `_<hex>_` for other
 /// characters. An incorrectly escaped name is returned unchanged, as by Prometheus's
 /// `model.UnescapeName`.
-fn unescape_name(name: &str) -> String {
+fn unescape_label_name(name: &str) -> String {
     let Some(escaped) = name.strip_prefix("U__") else { return name.to_owned() };
     let mut out = String::with_capacity(escaped.len());
     let mut rest = escaped;
@@ -245,11 +275,11 @@ fn unescape_name(name: &str) -> String {
 }
 
 pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let limit = params.parse_signed("limit")?;
-    let per_metric = params.parse_signed("limit_per_metric")?;
+    let limit = params.parse_signed_int("limit")?;
+    let per_metric = params.parse_signed_int("limit_per_metric")?;
     let family = Some(params.get("metric")).filter(|name| !name.is_empty());
     let options = parse_query_options(&params)?;
-    let metadata = state.frontend.metadata(family, &options).await?;
+    let metadata = state.frontend.lookup_metadata(family, &options).await?;
 
     let mut families: BTreeMap<&str, Vec<&MetricMetadata>> = BTreeMap::new();
     for entry in &metadata {
@@ -266,15 +296,15 @@ pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> 
             if index > 0 {
                 out.push(',');
             }
-            push_string(out, family);
+            push_json_string(out, family);
             out.push(':');
-            push_list(out, entries, |out, entry| {
+            push_json_array(out, entries, |out, entry| {
                 out.push_str(r#"{"type":"#);
-                push_string(out, entry.kind.as_str());
+                push_json_string(out, entry.kind.as_str());
                 out.push_str(r#","unit":"#);
-                push_string(out, &entry.unit);
+                push_json_string(out, &entry.unit);
                 out.push_str(r#","help":"#);
-                push_string(out, &entry.help);
+                push_json_string(out, &entry.help);
                 out.push('}');
             });
         }
@@ -285,7 +315,7 @@ pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> 
 
 pub(crate) async fn format_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let text = state.frontend.format_query(params.get("query"))?;
-    Ok(success_response(|out| push_string(out, &text)))
+    Ok(success_response(|out| push_json_string(out, &text)))
 }
 
 pub(crate) async fn parse_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
@@ -293,20 +323,20 @@ pub(crate) async fn parse_query(State(state): SharedState, params: Params) -> Re
     Ok(success_response(|out| out.push_str(&tree.to_string())))
 }
 
-/// Returns exemplars from all regions, or with `own` from this cluster only, for a frontend that
-/// queries several.
+/// Returns exemplars from all regions. With the parameter `own`, which a multi-region frontend
+/// sets, returns only those of this cluster.
 pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let TimeRange { after, until } = params.time_range()?;
+    let TimeRange { after, until } = params.parse_time_range()?;
     if until < after.saturating_add(1) && after != i64::MIN {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
     }
-    let sets = state
+    let selectors = state
         .frontend
         .extract_selectors(params.get("query"))
         .map_err(|e| ApiError::bad_data(e.to_string()))?;
 
     let memory = query::ResultMemory::default();
-    let exemplars = if sets.is_empty() {
+    let exemplars = if selectors.is_empty() {
         Vec::new()
     } else {
         let region_frontend = frontend_for_region_request(&state, &params)?;
@@ -316,22 +346,22 @@ pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -
             memory: memory.clone(),
             ..parse_query_options(&params)?
         };
-        frontend.exemplars(sets, TimeRange { after, until }, &options).await?
+        frontend.query_exemplars(selectors, TimeRange { after, until }, &options).await?
     };
-    hold_query_memory(stream_json(ListEncoder::new(exemplars, push_exemplars, &[], &[])), &memory)
+    hold_query_memory(stream_json_response(ListEncoder::new(exemplars, push_exemplars, &[], &[])), &memory)
 }
 
 fn push_exemplars(out: &mut String, series: &SeriesExemplars) {
     out.push_str(r#"{"seriesLabels":"#);
     push_labels(out, &series.labels);
     out.push_str(r#","exemplars":"#);
-    push_list(out, &series.exemplars, |out, exemplar| {
+    push_json_array(out, &series.exemplars, |out, exemplar| {
         out.push_str(r#"{"labels":"#);
         push_labels(out, &exemplar.labels);
         out.push_str(r#","value":"#);
-        push_value(out, exemplar.value);
+        push_sample_value(out, exemplar.value);
         out.push_str(r#","timestamp":"#);
-        push_time(out, exemplar.timestamp);
+        push_timestamp(out, exemplar.timestamp);
         out.push('}');
     });
     out.push('}');
@@ -341,24 +371,24 @@ pub(crate) async fn list_active_queries(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let tenancy = state.settings.tenancy;
+    let tenancy = state.settings.tenancy_enabled;
     let tenant = params.tenant();
     let queries: Vec<_> =
         state.frontend.active_queries().into_iter().filter(|q| !tenancy || q.tenant == tenant).collect();
     Ok(success_response(|out| {
-        push_list(out, queries, |out, active| {
+        push_json_array(out, queries, |out, active| {
             out.push_str(r#"{"id":"#);
             push_unsigned(out, active.id);
             out.push_str(r#","kind":"#);
-            push_string(out, active.kind);
+            push_json_string(out, active.kind);
             out.push_str(r#","tenant":"#);
-            push_string(out, active.tenant.as_str());
+            push_json_string(out, active.tenant.as_str());
             out.push_str(r#","query":"#);
-            push_string(out, &active.text);
+            push_json_string(out, &active.text);
             out.push_str(r#","startedAt":"#);
-            push_string(out, &time::format_rfc3339(active.started_ms));
+            push_json_string(out, &time::format_rfc3339(active.started_ms));
             out.push_str(r#","started":"#);
-            push_time(out, active.started_ms);
+            push_timestamp(out, active.started_ms);
             out.push_str(r#","samples":"#);
             push_unsigned(out, active.samples);
             out.push_str(r#","peakBytes":"#);
@@ -377,8 +407,9 @@ pub(crate) async fn cancel_query(
     let not_found = || ApiError::new(ErrorKind::NotFound, format!("no active query with ID {shown:?}"));
     let id: u64 = id.parse().map_err(|_| not_found())?;
     let tenant = params.tenant();
-    let is_own_query = |q: &query::ActiveQuery| q.id == id && (!state.settings.tenancy || q.tenant == tenant);
-    if !state.frontend.active_queries().iter().any(is_own_query) || !state.frontend.cancel(id) {
+    let is_own_query =
+        |q: &query::ActiveQuery| q.id == id && (!state.settings.tenancy_enabled || q.tenant == tenant);
+    if !state.frontend.active_queries().iter().any(is_own_query) || !state.frontend.cancel_query(id) {
         return Err(not_found());
     }
     Ok(StatusCode::NO_CONTENT.into_response())
@@ -386,7 +417,7 @@ pub(crate) async fn cancel_query(
 
 #[cfg(test)]
 mod tests {
-    use super::unescape_name;
+    use super::unescape_label_name;
 
     #[test]
     fn escaped_names_are_unescaped() {
@@ -399,7 +430,7 @@ mod tests {
             ("U__open_2e", "U__open_2e"),
             ("U__surrogate_d800_", "U__surrogate_d800_"),
         ] {
-            assert_eq!(unescape_name(escaped), name, "{escaped}");
+            assert_eq!(unescape_label_name(escaped), name, "{escaped}");
         }
     }
 }

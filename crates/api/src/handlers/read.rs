@@ -1,8 +1,8 @@
 //! Remote read (`/api/v1/read`): raw samples for other Prometheus servers, as samples in one block or as a stream of
 //! chunks (upstream: `storage/remote/read_handler.go`). Errors are plain text, as readers expect here.
 //!
-//! Series are encoded as they come and sorted by labels before they are sent; the encoded series count
-//! against the query's memory.
+//! Series are encoded as they are read, and sorted by labels before they are sent. The encoded
+//! series count against the query's memory limit.
 
 use std::sync::Arc;
 
@@ -18,24 +18,25 @@ use model::{Labels, MatchOp, Matcher};
 use query::{Frontend, Options, QueryError, RawSelection};
 
 use crate::error::{ApiError, ErrorKind};
-use crate::http::body::{Uncompressed, read_limited};
+use crate::http::body::{Uncompressed, read_body_limited};
 use crate::http::offload::{ComputedBody, run_on_query_thread};
 use crate::http::response_memory::hold_query_memory;
 use crate::params::{Params, request_tenant};
 use crate::state::{ApiState, SharedState};
 
-/// The target size of a streamed body chunk. The frames of several small series share one.
+/// The target size in bytes of one chunk of a streamed remote read response. The frames of several
+/// small series share a chunk.
 const BODY_CHUNK_BYTES: usize = 64 << 10;
 
 pub(crate) async fn remote_read(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    match read_response(&state, &parts, body).await {
+    match build_remote_read_response(&state, &parts, body).await {
         Ok(response) => response,
         Err(error) => error.into_text_response(),
     }
 }
 
-async fn read_response(
+async fn build_remote_read_response(
     state: &Arc<ApiState>,
     parts: &http::request::Parts,
     body: Body,
@@ -46,22 +47,22 @@ async fn read_response(
     let is_from_frontend = region_frontend.is_some();
 
     let limit = settings.max_form_bytes;
-    let compressed = read_limited(body, limit, settings.body_timeout).await?;
+    let compressed = read_body_limited(body, limit, settings.body_timeout).await?;
     let to_api_error = |error: DecodeError| match error {
-        DecodeError::TooLarge { what: "decompressed body in bytes", .. } => ApiError::too_large(limit),
+        DecodeError::TooLarge { what: "decompressed body in bytes", .. } => ApiError::body_too_large(limit),
         _ => ApiError::bad_data(error.to_string()),
     };
     let body = snappy::decompress(&compressed, limit).map_err(to_api_error)?;
     let request = remote_read::decode(&body).map_err(to_api_error)?;
 
-    // A request from a frontend takes no permit: the frontend's own reads, which wait for this one,
-    // may hold all of them.
+    // A remote read from a multi-region frontend takes no permit, to avoid a deadlock: the
+    // frontend's own reads, which wait for this one, may hold all permits.
     let _permit = match is_from_frontend {
         true => None,
         false => Some(
             state
                 .read_permits
-                .acquire(selected_regions(state, &request.queries))
+                .acquire_read_permit(selected_regions(state, &request.queries))
                 .await
                 .map_err(|_| ApiError::shutting_down())?,
         ),
@@ -69,13 +70,13 @@ async fn read_response(
 
     let (frontend, external) = match region_frontend {
         Some(frontend) => (frontend, Labels::empty()),
-        None => (&state.frontend, external_labels(state, &tenant, &request.queries)),
+        None => (&state.frontend, external_labels_for_read(state, &tenant, &request.queries)),
     };
     let plan = ReadPlan::new(request.queries, external);
     let options = Options { for_frontend: is_from_frontend, ..Options::for_tenant(tenant) };
     let response = match request.response {
-        ResponseKind::Samples => samples_response(state, frontend, &options, plan).await?,
-        ResponseKind::Chunks => chunks_response(state, frontend, &options, plan).await?,
+        ResponseKind::Samples => build_samples_response(state, frontend, &options, plan).await?,
+        ResponseKind::Chunks => build_chunks_response(state, frontend, &options, plan).await?,
     };
     hold_query_memory(response, &options.memory)
 }
@@ -94,7 +95,7 @@ fn selected_regions(state: &ApiState, queries: &[ReadQuery]) -> Vec<String> {
 /// Returns the external labels, plus the replica label that `queries` select. A Prometheus selects
 /// its own external labels, and would otherwise not find the series that were stored without the
 /// replica label.
-fn external_labels(state: &ApiState, tenant: &model::TenantId, queries: &[ReadQuery]) -> Labels {
+fn external_labels_for_read(state: &ApiState, tenant: &model::TenantId, queries: &[ReadQuery]) -> Labels {
     let external = (state.external_labels)();
     let Some(ha) = state.ha.as_ref().map(|peers| peers.ha_config(tenant)).filter(|ha| ha.enabled) else {
         return external;
@@ -111,7 +112,8 @@ fn external_labels(state: &ApiState, tenant: &model::TenantId, queries: &[ReadQu
 /// had it.
 struct ReadPlan {
     external: Labels,
-    /// The selections for storage. They cover every series that may match.
+    /// The selector that storage evaluates for each query. It covers every series that may match
+    /// the query.
     selections: Vec<RawSelection>,
     /// For each query, the matchers on external labels, which storage cannot evaluate.
     post_filters: Vec<Vec<Matcher>>,
@@ -129,8 +131,8 @@ impl ReadPlan {
                     None => stored.push(matcher),
                     Some(value) if matcher.matches(value) => post_filter.push(matcher),
                     Some(_) => {
-                        // The external value does not match, so only series that have the label
-                        // themselves can.
+                        // The value of the external label does not match, so only series that are
+                        // stored with this label can match.
                         stored.extend(Matcher::new(matcher.name(), MatchOp::NotEqual, ""));
                         stored.push(matcher);
                     }
@@ -149,7 +151,11 @@ impl ReadPlan {
 
 /// Adds the external labels to the labels of a series. Returns `None` unless the result matches all
 /// of `post_filter`.
-fn with_external_if_matching(labels: &Labels, external: &Labels, post_filter: &[Matcher]) -> Option<Labels> {
+fn add_external_labels_and_filter(
+    labels: &Labels,
+    external: &Labels,
+    post_filter: &[Matcher],
+) -> Option<Labels> {
     if external.is_empty() {
         return Some(labels.clone());
     }
@@ -160,21 +166,21 @@ fn with_external_if_matching(labels: &Labels, external: &Labels, post_filter: &[
         .then_some(merged)
 }
 
-/// Encoded series of each query, by labels.
-type Encoded<T> = Vec<Vec<(Labels, T)>>;
+/// For each remote read query, its encoded series with their labels.
+type EncodedResults<T> = Vec<Vec<(Labels, T)>>;
 
-fn sort_by_labels<T>(mut results: Encoded<T>) -> Encoded<T> {
+fn sort_by_labels<T>(mut results: EncodedResults<T>) -> EncodedResults<T> {
     for series in &mut results {
         series.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     }
     results
 }
 
-fn empty_results<T>(queries: usize) -> Encoded<T> {
+fn empty_results<T>(queries: usize) -> EncodedResults<T> {
     std::iter::repeat_with(Vec::new).take(queries).collect()
 }
 
-async fn samples_response(
+async fn build_samples_response(
     state: &Arc<ApiState>,
     frontend: &Frontend,
     options: &Options,
@@ -183,19 +189,21 @@ async fn samples_response(
     let ReadPlan { external, selections, post_filters } = plan;
     let limit = state.settings.max_read_samples;
     let mut count = 0u64;
-    let initial: Encoded<Vec<u8>> = empty_results(selections.len());
+    let initial: EncodedResults<Vec<u8>> = empty_results(selections.len());
 
-    let visit = move |results: &mut Encoded<Vec<u8>>, index: usize, data: &model::seam::SeriesData| {
-        let Some(labels) = with_external_if_matching(&data.labels, &external, &post_filters[index]) else {
+    let visit = move |results: &mut EncodedResults<Vec<u8>>, index: usize, data: &model::seam::SeriesData| {
+        let Some(labels) = add_external_labels_and_filter(&data.labels, &external, &post_filters[index])
+        else {
             return Ok(0);
         };
         count += data.timestamps.len() as u64;
         if limit > 0 && count > limit {
-            let why = format!("{SAMPLE_LIMIT_EXCEEDED} ({limit}, --storage.remote.read-sample-limit)");
-            return Err(QueryError::Invalid(why));
+            let message = format!("{SAMPLE_LIMIT_EXCEEDED} ({limit}, --storage.remote.read-sample-limit)");
+            return Err(QueryError::Invalid(message));
         }
         let series = remote_read::encode_time_series(data, &external);
-        // The series counts twice, because it is copied into the response.
+        // The series is charged twice to the memory budget, because it is later copied into the
+        // response.
         let retained_bytes = 2 * series.len() + labels.as_bytes().len();
         results[index].push((labels, series));
         Ok(retained_bytes as u64)
@@ -217,24 +225,26 @@ async fn samples_response(
     Ok((headers, compressed).into_response())
 }
 
-async fn chunks_response(
+async fn build_chunks_response(
     state: &Arc<ApiState>,
     frontend: &Frontend,
     options: &Options,
     plan: ReadPlan,
 ) -> Result<Response, ApiError> {
     let ReadPlan { external, selections, post_filters } = plan;
-    let initial: Encoded<Vec<Chunk>> = empty_results(selections.len());
-    let visit = move |results: &mut Encoded<Vec<Chunk>>, index: usize, data: &model::seam::SeriesData| {
-        let Some(labels) = with_external_if_matching(&data.labels, &external, &post_filters[index]) else {
-            return Ok(0);
+    let initial: EncodedResults<Vec<Chunk>> = empty_results(selections.len());
+    let visit =
+        move |results: &mut EncodedResults<Vec<Chunk>>, index: usize, data: &model::seam::SeriesData| {
+            let Some(labels) = add_external_labels_and_filter(&data.labels, &external, &post_filters[index])
+            else {
+                return Ok(0);
+            };
+            let chunks = remote_read::encode_chunks(data);
+            let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len() + size_of::<Chunk>()).sum();
+            let retained_bytes = bytes + labels.as_bytes().len();
+            results[index].push((labels, chunks));
+            Ok(retained_bytes as u64)
         };
-        let chunks = remote_read::encode_chunks(data);
-        let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len() + size_of::<Chunk>()).sum();
-        let retained_bytes = bytes + labels.as_bytes().len();
-        results[index].push((labels, chunks));
-        Ok(retained_bytes as u64)
-    };
     let encoded = frontend.select_raw("remote_read", selections, options, initial, visit).await?;
 
     let frame_bytes = state.settings.max_read_frame_bytes;
@@ -247,7 +257,7 @@ async fn chunks_response(
         while body_chunk.len() < BODY_CHUNK_BYTES {
             let Some((index, labels, chunks)) = series.next() else { break };
             let labels: Vec<(&str, &str)> = labels.iter().collect();
-            remote_read::put_frames(&mut body_chunk, &labels, &chunks, index, frame_bytes);
+            remote_read::write_chunked_frames(&mut body_chunk, &labels, &chunks, index, frame_bytes);
         }
         (!body_chunk.is_empty()).then(|| Ok::<_, std::convert::Infallible>(Bytes::from(body_chunk)))
     });
@@ -267,12 +277,13 @@ mod tests {
     fn series_are_sorted_by_labels_including_external_ones() {
         let labels = |pairs: &[(&str, &str)]| Labels::from_pairs(pairs.iter().copied()).unwrap();
         let external = labels(&[("b", "0")]);
-        // Without the external label, the first series sorts first.
+        // The stored series are in this order only without the external label; adding it swaps
+        // them.
         let stored = [labels(&[("b", "5"), ("n", "x")]), labels(&[("d", "1"), ("n", "x")])];
         assert!(stored[0] < stored[1]);
         let series = stored
             .iter()
-            .map(|stored_labels| (with_external_if_matching(stored_labels, &external, &[]).unwrap(), ()))
+            .map(|stored_labels| (add_external_labels_and_filter(stored_labels, &external, &[]).unwrap(), ()))
             .collect();
         let order: Vec<Labels> =
             sort_by_labels(vec![series]).remove(0).into_iter().map(|(labels, ())| labels).collect();

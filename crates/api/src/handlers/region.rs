@@ -19,12 +19,13 @@ use serde_json::{Value, json};
 pub(crate) use self::handshake::frontend_handshake;
 use crate::encode::push_missing_regions;
 use crate::error::{ApiError, ErrorKind};
-use crate::http::body::{json_response, read_limited, success_response, success_with_warnings};
+use crate::http::body::{json_response, read_body_limited, success_response, success_with_warnings};
 use crate::http::response_memory::hold_query_memory;
 use crate::params::{Params, request_tenant};
 use crate::state::{ApiState, SharedState};
 
-/// The maximum size of a frontend's request, which may contain the small sides of joins.
+/// The maximum size in bytes of a request from a multi-region frontend, which may contain the small
+/// operands of vector joins.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// The response header that lists the regions missing from a partial response.
 const MISSING_REGIONS_HEADER: &str = "x-isobar-missing-regions";
@@ -37,13 +38,13 @@ pub(crate) fn frontend_for_region_request<'s>(
     params: &Params,
 ) -> Result<Option<&'s Frontend>, ApiError> {
     let reject = |reason: String| Err(ApiError::new(ErrorKind::Forbidden, reason));
-    if params.parse_flag("nested")? {
+    if params.parse_bool_flag("nested")? {
         let regions = state.federation.regions();
         if regions.is_empty() {
             return reject("this node was queried as a federation, but has no regions".into());
         }
-        // This rules out request cycles. Also, only the frontend that has the whole query can merge
-        // replica regions.
+        // Rejecting nested federations rules out request cycles. Replica regions are rejected
+        // because only the frontend that has the whole query can merge them.
         if let Some(Region { name, .. }) =
             regions.iter().find(|region| region.is_federation || region.has_replicas)
         {
@@ -54,7 +55,7 @@ pub(crate) fn frontend_for_region_request<'s>(
         return Ok(Some(&state.frontend));
     }
 
-    if !params.parse_flag("own")? {
+    if !params.parse_bool_flag("own")? {
         return Ok(None);
     }
     if state.rules.is_none() && !params.get("region").is_empty() && !state.federation.regions().is_empty() {
@@ -78,12 +79,13 @@ pub(crate) async fn serve_region_query(State(state): SharedState, request: Reque
         let tenant = request_tenant(&parts, &state)?;
         let frontend = frontend_for_region_request(&state, &Params::from_url(&parts.uri)?)?
             .unwrap_or(&state.local_frontend);
-        let body = read_limited(body, MAX_REQUEST_BYTES, state.settings.body_timeout).await?;
+        let body = read_body_limited(body, MAX_REQUEST_BYTES, state.settings.body_timeout).await?;
         Ok::<_, ApiError>(frontend.serve_region_request(tenant, &body, &warnings, memory.clone()).await?)
     };
     match result.await {
         Ok(bytes) => {
-            let warnings = AppendHeaders(warnings.list().into_iter().map(|text| (headers::WARNING, text)));
+            let warnings =
+                AppendHeaders(warnings.sorted_texts().into_iter().map(|text| (headers::WARNING, text)));
             let response =
                 ([(header::CONTENT_TYPE, "application/octet-stream")], warnings, bytes).into_response();
             hold_query_memory(response, &memory).unwrap_or_else(ApiError::into_text_response)
@@ -106,7 +108,7 @@ pub(crate) async fn list_region_names(
     params: Params,
 ) -> Result<Response, ApiError> {
     let names: Value =
-        sources::request_sources(&state, &params)?.into_iter().map(|source| source.name).collect();
+        sources::regions_for_request(&state, &params)?.into_iter().map(|source| source.name).collect();
     Ok(success_response(|out| out.push_str(&names.to_string())))
 }
 
@@ -120,7 +122,10 @@ pub(crate) async fn get_alerting_state(
     let response = match super::alertmanager::tenant_alerting(&state, &params) {
         Some(alerting) => {
             alerting
-                .respond_to_peer(state.settings.default_tenant.clone(), params.get("version").to_owned())
+                .respond_to_region_poll(
+                    state.settings.default_tenant.clone(),
+                    params.get("version").to_owned(),
+                )
                 .await?
         }
         None => alert::PeerResponse::default(),
@@ -134,8 +139,8 @@ pub(crate) async fn get_region_status(State(state): SharedState, params: Params)
     let tenant = params.tenant();
     let lookback_ms = state.frontend.config().lookback_ms;
     let inspections = regions.iter().map(|region| async {
-        // Inspect first, because the inspection can reveal that the endpoints are not replicas of
-        // each other.
+        // Inspect the store's configuration before probing its status, because the inspection can
+        // reveal that its endpoints are not replicas of each other.
         let warnings = region.inspect_store_config(&tenant, lookback_ms).await;
         (region.link.probe_status(&tenant).await, warnings)
     });
@@ -146,7 +151,7 @@ pub(crate) async fn get_region_status(State(state): SharedState, params: Params)
             Ok(time) => json!({"url": url, "seconds": time.as_secs_f64()}),
             Err(error) => json!({"url": url, "error": error}),
         });
-        let digest_age = region.digests.as_ref().and_then(|digests| digests.age(&tenant));
+        let digest_age = region.digests.as_ref().and_then(|digests| digests.digest_age(&tenant));
         json!({
             "name": region.name,
             "kind": link.kind,

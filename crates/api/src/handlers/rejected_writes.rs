@@ -1,5 +1,6 @@
-//! `/api/v1/status/rejections`: the rejected writes and out-of-order warnings of all nodes, for the tenants that the caller
-//! may see. Behind a load balancer a sender's requests go to any node.
+//! `/api/v1/status/rejections`: the rejected writes and out-of-order warnings of all nodes, for the
+//! tenants that the caller may see. All nodes are queried because, behind a load balancer, a
+//! sender's requests can go to any node.
 
 use axum::extract::{Request, State};
 use axum::response::Response;
@@ -10,10 +11,10 @@ use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
 use crate::params::visible_tenants;
 use crate::peer_lists::decode_node_responses;
-use crate::rejections::{Cause, Entry};
+use crate::rejections::{Entry, RejectionKey};
 use crate::state::SharedState;
 
-/// The maximum number of entries in a response.
+/// The maximum number of rejection entries in a response.
 const MAX_SHOWN: usize = 500;
 
 pub(crate) async fn list_rejections(
@@ -22,8 +23,8 @@ pub(crate) async fn list_rejections(
 ) -> Result<Response, ApiError> {
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let nodes = match &state.rejections.peers {
-        Some(peers) => peers.collect_lists().await,
-        None => vec![(String::new(), state.rejections.export_entries(&*state.storage))],
+        Some(peers) => peers.collect_from_all_nodes().await,
+        None => vec![(String::new(), state.rejections.export_rejections(&*state.storage))],
     };
 
     let (lists, mut warnings) = decode_node_responses::<Vec<Entry>>(nodes, "rejections");
@@ -40,7 +41,7 @@ pub(crate) async fn list_rejections(
     }
 
     let shown = rows.iter().take(MAX_SHOWN).map(|(node, entry)| {
-        let Cause { tenant, address, user, user_agent, protocol, reason } = &entry.cause;
+        let RejectionKey { tenant, address, user, user_agent, protocol, reason } = &entry.cause;
         json!({
             "node": node, "tenant": tenant, "address": address, "user": user, "userAgent": user_agent,
             "protocol": protocol, "reason": reason, "requests": entry.requests, "samples": entry.samples,

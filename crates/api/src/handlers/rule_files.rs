@@ -10,11 +10,12 @@ use model::TenantId;
 
 use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, path_param};
 use crate::error::ApiError;
-use crate::http::body::read_limited;
+use crate::http::body::read_body_limited;
 use crate::params::request_tenant;
 use crate::state::{ApiState, Namespaces, RuleStore, SharedState};
 
-/// The maximum length of a namespace or group name in bytes. The name becomes part of a key.
+/// The maximum length in bytes of the name of a rule namespace or rule group, which becomes part of
+/// a storage key.
 const MAX_NAME_BYTES: usize = 1024;
 
 const NAMESPACE: &[Parameter] = &[path_param("namespace", "team")];
@@ -22,7 +23,7 @@ const GROUP: &[Parameter] = &[path_param("namespace", "team"), path_param("group
 
 /// Adds the rule group API routes, both at the root and under `/prometheus`, where `mimirtool`
 /// expects them.
-pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
+pub(crate) fn add_rule_group_routes(table: RouteTable) -> RouteTable {
     ["", "/prometheus"].into_iter().fold(table, |table, prefix| {
         let path = |path: &str| format!("{prefix}/config/v1/rules{path}");
         table
@@ -40,7 +41,7 @@ pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
                 NAMESPACE,
                 ResponseMedia::Yaml,
                 "The rule groups of a namespace; POST stores one group, DELETE removes all",
-                get(get_namespace).post(set_rule_group).delete(remove_namespace),
+                get(get_rule_namespace).post(set_rule_group).delete(remove_rule_namespace),
             )
             .add_route(
                 &path("/{namespace}/{group}"),
@@ -48,7 +49,7 @@ pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
                 GROUP,
                 ResponseMedia::Yaml,
                 "A rule group stored through the API; DELETE removes it",
-                get(get_rule_group).delete(remove_group),
+                get(get_rule_group).delete(remove_rule_group),
             )
     })
 }
@@ -67,7 +68,7 @@ fn yaml_response(text: String) -> Response {
 }
 
 /// Fails if `name` is empty, too long, or could be used for path traversal.
-fn validate_name(kind: &str, name: &str) -> Result<(), ApiError> {
+fn validate_namespace_or_group_name(kind: &str, name: &str) -> Result<(), ApiError> {
     let is_traversal = name.split('/').any(|part| part == "..") || name.starts_with('/');
     if name.is_empty() || is_traversal {
         return Err(ApiError::bad_data(format!("invalid {kind}: path traversal not allowed")));
@@ -97,7 +98,7 @@ fn tenant_rule_groups(state: &ApiState, request: Request) -> Result<Option<Names
     Ok(Some(store.list_groups(&tenant)?))
 }
 
-fn namespaces_response(namespaces: &Namespaces) -> Response {
+fn rule_namespaces_response(namespaces: &Namespaces) -> Response {
     let mut out = String::new();
     for (namespace, groups) in namespaces {
         out.push_str(&ruler::yaml_text(namespace));
@@ -111,17 +112,17 @@ pub(crate) async fn list_rule_groups(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
-    Ok(namespaces_response(&tenant_rule_groups(&state, request)?.unwrap_or_default()))
+    Ok(rule_namespaces_response(&tenant_rule_groups(&state, request)?.unwrap_or_default()))
 }
 
-pub(crate) async fn get_namespace(
+pub(crate) async fn get_rule_namespace(
     State(state): SharedState,
     Path(namespace): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let mut namespaces = tenant_rule_groups(&state, request)?.unwrap_or_default();
     namespaces.retain(|name, _| *name == namespace);
-    Ok(namespaces_response(&namespaces))
+    Ok(rule_namespaces_response(&namespaces))
 }
 
 pub(crate) async fn get_rule_group(
@@ -130,11 +131,11 @@ pub(crate) async fn get_rule_group(
     request: Request,
 ) -> Result<Response, ApiError> {
     let Some(mut namespaces) = tenant_rule_groups(&state, request)? else {
-        return Ok(namespaces_response(&Namespaces::new()));
+        return Ok(rule_namespaces_response(&Namespaces::new()));
     };
     let groups = namespaces.remove(&namespace).unwrap_or_default();
     Ok(match groups.iter().find(|group| group.name == name) {
-        Some(group) => yaml_response(group.to_document()),
+        Some(group) => yaml_response(group.to_yaml_document()),
         None => text_response(StatusCode::NOT_FOUND, "group does not exist"),
     })
 }
@@ -144,26 +145,26 @@ pub(crate) async fn set_rule_group(
     Path(namespace): Path<String>,
     request: Request<Body>,
 ) -> Result<Response, ApiError> {
-    validate_name("namespace", &namespace)?;
+    validate_namespace_or_group_name("namespace", &namespace)?;
     let (parts, body) = request.into_parts();
     let (store, tenant) = rule_store_and_tenant(&state, &parts)?;
 
     let settings = &state.settings;
-    let body = read_limited(body, settings.max_form_bytes, settings.body_timeout).await?;
+    let body = read_body_limited(body, settings.max_form_bytes, settings.body_timeout).await?;
     let Ok(text) = std::str::from_utf8(&body) else {
         return Ok(text_response(StatusCode::BAD_REQUEST, "unable to decode rule group"));
     };
-    let group = match ruler::parse_group(text, &state.frontend.config().parser) {
+    let group = match ruler::parse_rule_group(text, &state.frontend.config().parser) {
         Ok(group) => group,
         Err(errors) => return Ok(text_response(StatusCode::BAD_REQUEST, &errors.join(", "))),
     };
 
-    validate_name("groupname", &group.name)?;
+    validate_namespace_or_group_name("groupname", &group.name)?;
     store.set_group(&tenant, &namespace, group).await?;
     Ok(accepted_response())
 }
 
-async fn remove_rules(
+async fn remove_rule_groups(
     state: &ApiState,
     request: Request,
     namespace: &str,
@@ -177,18 +178,18 @@ async fn remove_rules(
     Ok(text_response(StatusCode::NOT_FOUND, message))
 }
 
-pub(crate) async fn remove_namespace(
+pub(crate) async fn remove_rule_namespace(
     State(state): SharedState,
     Path(namespace): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    remove_rules(&state, request, &namespace, None).await
+    remove_rule_groups(&state, request, &namespace, None).await
 }
 
-pub(crate) async fn remove_group(
+pub(crate) async fn remove_rule_group(
     State(state): SharedState,
     Path((namespace, name)): Path<(String, String)>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    remove_rules(&state, request, &namespace, Some(&name)).await
+    remove_rule_groups(&state, request, &namespace, Some(&name)).await
 }

@@ -12,7 +12,7 @@ use model::text::truncate_for_message;
 use model::{Matcher, number, time};
 use ruler::{AlertView, GroupView, RuleView};
 
-use crate::encode::{push_labels, push_list, push_pairs, push_string, push_unsigned};
+use crate::encode::{push_json_array, push_json_string, push_labels, push_string_pairs, push_unsigned};
 use crate::error::ApiError;
 use crate::http::body::{success_response, success_with_warnings};
 use crate::options::parse_selectors;
@@ -24,7 +24,7 @@ const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// Returns the node's rules, unless tenancy is on and the request is not from the default tenant.
 pub(crate) fn default_tenant_rules<'s>(state: &'s ApiState, params: &Params) -> Option<&'s Rules> {
-    let is_owner = !state.settings.tenancy || params.tenant() == state.settings.default_tenant;
+    let is_owner = !state.settings.tenancy_enabled || params.tenant() == state.settings.default_tenant;
     state.rules.as_ref().filter(|_| is_owner)
 }
 
@@ -34,20 +34,20 @@ async fn collect_rule_groups(state: &ApiState, params: &Params) -> (Vec<GroupVie
     let Some(rules) = &state.rules else { return Default::default() };
     let (mut groups, missing) = rules.rules.cluster_group_views().await;
     let tenant = params.tenant();
-    groups.retain(|group| !state.settings.tenancy || group.tenant == tenant.as_str());
+    groups.retain(|group| !state.settings.tenancy_enabled || group.tenant == tenant.as_str());
     (groups, missing)
 }
 
-fn push_field(out: &mut String, name: &str, value: &str) {
+fn push_string_field(out: &mut String, name: &str, value: &str) {
     out.push(',');
-    push_string(out, name);
+    push_json_string(out, name);
     out.push(':');
-    push_string(out, value);
+    push_json_string(out, value);
 }
 
-fn push_seconds(out: &mut String, name: &str, seconds: f64) {
+fn push_seconds_field(out: &mut String, name: &str, seconds: f64) {
     out.push(',');
-    push_string(out, name);
+    push_json_string(out, name);
     out.push(':');
     number::push_api_float(out, seconds);
 }
@@ -72,12 +72,12 @@ fn push_alert(out: &mut String, alert: &AlertView) {
     push_labels(out, &alert.labels);
     out.push_str(r#","annotations":"#);
     push_labels(out, &alert.annotations);
-    push_field(out, "state", alert.state.as_str());
-    push_field(out, "activeAt", &time::format_rfc3339(alert.active_at));
+    push_string_field(out, "state", alert.state.as_str());
+    push_string_field(out, "activeAt", &time::format_rfc3339(alert.active_at));
     if let Some(since) = alert.keep_firing_since {
-        push_field(out, "keepFiringSince", &time::format_rfc3339(since));
+        push_string_field(out, "keepFiringSince", &time::format_rfc3339(since));
     }
-    push_field(out, "value", &format_scientific(alert.value));
+    push_string_field(out, "value", &format_scientific(alert.value));
     out.push('}');
 }
 
@@ -85,52 +85,52 @@ fn push_rule(out: &mut String, rule: &RuleView, with_alerts: bool) {
     out.push('{');
     if let Some(alerting) = &rule.alerting {
         out.push_str(r#""state":"#);
-        push_string(out, alerting.state.map_or("unknown", |state| state.as_str()));
+        push_json_string(out, alerting.state.map_or("unknown", |state| state.as_str()));
         out.push(',');
     }
 
     out.push_str(r#""name":"#);
-    push_string(out, &rule.name);
-    push_field(out, "query", &rule.query);
+    push_json_string(out, &rule.name);
+    push_string_field(out, "query", &rule.query);
     if let Some(alerting) = &rule.alerting {
-        push_seconds(out, "duration", alerting.duration);
-        push_seconds(out, "keepFiringFor", alerting.keep_firing_for);
+        push_seconds_field(out, "duration", alerting.duration);
+        push_seconds_field(out, "keepFiringFor", alerting.keep_firing_for);
     }
 
     out.push_str(r#","labels":"#);
-    push_pairs(out, rule.labels.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    push_string_pairs(out, rule.labels.iter().map(|(name, value)| (name.as_str(), value.as_str())));
     if let Some(alerting) = &rule.alerting {
         out.push_str(r#","annotations":"#);
         push_labels(out, &alerting.annotations);
         out.push_str(r#","alerts":"#);
         if with_alerts {
-            push_list(out, &alerting.alerts, push_alert);
+            push_json_array(out, &alerting.alerts, push_alert);
         } else {
             out.push_str("null");
         }
     }
 
-    push_field(out, "health", rule.health.as_str());
+    push_string_field(out, "health", rule.health.as_str());
     if !rule.last_error.is_empty() {
-        push_field(out, "lastError", &rule.last_error);
+        push_string_field(out, "lastError", &rule.last_error);
     }
-    push_seconds(out, "evaluationTime", rule.evaluation_time);
-    push_field(out, "lastEvaluation", &format_evaluation_time(rule.last_evaluation));
-    push_field(out, "type", if rule.alerting.is_some() { "alerting" } else { "recording" });
+    push_seconds_field(out, "evaluationTime", rule.evaluation_time);
+    push_string_field(out, "lastEvaluation", &format_evaluation_time(rule.last_evaluation));
+    push_string_field(out, "type", if rule.alerting.is_some() { "alerting" } else { "recording" });
     out.push('}');
 }
 
-fn push_group(out: &mut String, (group, rules): &(&GroupView, Vec<&RuleView>), with_alerts: bool) {
+fn push_rule_group(out: &mut String, (group, rules): &(&GroupView, Vec<&RuleView>), with_alerts: bool) {
     out.push_str(r#"{"name":"#);
-    push_string(out, &group.name);
-    push_field(out, "file", &group.file);
+    push_json_string(out, &group.name);
+    push_string_field(out, "file", &group.file);
     out.push_str(r#","rules":"#);
-    push_list(out, rules, |out, rule| push_rule(out, rule, with_alerts));
-    push_seconds(out, "interval", group.interval);
+    push_json_array(out, rules, |out, rule| push_rule(out, rule, with_alerts));
+    push_seconds_field(out, "interval", group.interval);
     out.push_str(r#","limit":"#);
     push_unsigned(out, group.limit as u64);
-    push_seconds(out, "evaluationTime", group.evaluation_time);
-    push_field(out, "lastEvaluation", &format_evaluation_time(group.last_evaluation));
+    push_seconds_field(out, "evaluationTime", group.evaluation_time);
+    push_string_field(out, "lastEvaluation", &format_evaluation_time(group.last_evaluation));
     out.push('}');
 }
 
@@ -182,7 +182,7 @@ impl<'p> RuleFilter<'p> {
     }
 
     /// Returns whether the repeatable parameter `name` includes `value` or is absent.
-    pub(crate) fn param_allows(&self, name: &str, value: &str) -> bool {
+    pub(crate) fn param_is_absent_or_includes(&self, name: &str, value: &str) -> bool {
         let mut values = self.params.get_all(name).peekable();
         values.peek().is_none() || values.any(|wanted| wanted == value)
     }
@@ -190,19 +190,20 @@ impl<'p> RuleFilter<'p> {
     fn includes_rule(&self, rule: &RuleView) -> bool {
         let has_selected_type = if rule.alerting.is_some() { self.alerting } else { self.recording };
         has_selected_type
-            && self.param_allows("rule_name[]", &rule.name)
+            && self.param_is_absent_or_includes("rule_name[]", &rule.name)
             && self.matches_selectors(|matcher| {
                 matcher.matches(rule.labels.get(matcher.name()).map_or("", String::as_str))
             })
     }
 
-    /// Returns whether `match[]` selects a rule, given which matchers the rule `satisfies`.
+    /// Returns whether any `match[]` selector matches a rule, or there is none. `satisfies` tests
+    /// one matcher against the rule's labels.
     pub(crate) fn matches_selectors(&self, satisfies: impl Fn(&Matcher) -> bool) -> bool {
         self.matchers.is_empty() || self.matchers.iter().any(|selector| selector.iter().all(&satisfies))
     }
 }
 
-pub(crate) fn unknown_token_error(token: &str) -> ApiError {
+pub(crate) fn unknown_page_token_error(token: &str) -> ApiError {
     let reason =
         format!("invalid group_next_token '{}'. were rule groups changed?", truncate_for_message(token));
     ApiError::invalid_parameter("group_next_token", reason)
@@ -239,14 +240,16 @@ pub(crate) async fn list_local_rules(
     let next = params.get("group_next_token");
     let mut rest = groups.as_slice();
     if !next.is_empty() {
-        let from =
-            groups.iter().position(|group| group.token == next).ok_or_else(|| unknown_token_error(next))?;
+        let from = groups
+            .iter()
+            .position(|group| group.token == next)
+            .ok_or_else(|| unknown_page_token_error(next))?;
         rest = &groups[from..];
     }
 
     let mut matching = rest.iter().filter_map(|group| {
-        let is_selected =
-            filter.param_allows("rule_group[]", &group.name) && filter.param_allows("file[]", &group.file);
+        let is_selected = filter.param_is_absent_or_includes("rule_group[]", &group.name)
+            && filter.param_is_absent_or_includes("file[]", &group.file);
         let rules: Vec<&RuleView> =
             group.rules.iter().filter(|rule| is_selected && filter.includes_rule(rule)).collect();
         (!rules.is_empty()).then_some((group, rules))
@@ -257,9 +260,9 @@ pub(crate) async fn list_local_rules(
 
     Ok(success_with_warnings(&missing, |out| {
         out.push_str(r#"{"groups":"#);
-        push_list(out, &page, |out, group| push_group(out, group, filter.with_alerts));
+        push_json_array(out, &page, |out, group| push_rule_group(out, group, filter.with_alerts));
         if let Some((group, _)) = next_group {
-            push_field(out, "groupNextToken", &group.token);
+            push_string_field(out, "groupNextToken", &group.token);
         }
         out.push('}');
     }))
@@ -271,7 +274,7 @@ pub(crate) async fn list_local_alerts(State(state): SharedState, params: Params)
     let alerts = rules.filter_map(|rule| rule.alerting.as_ref()).flat_map(|alerting| &alerting.alerts);
     success_with_warnings(&missing, |out| {
         out.push_str(r#"{"alerts":"#);
-        push_list(out, alerts, push_alert);
+        push_json_array(out, alerts, push_alert);
         out.push('}');
     })
 }
@@ -285,9 +288,9 @@ pub(crate) async fn list_alertmanagers(State(state): SharedState, params: Params
             [(r#"{"activeAlertmanagers":"#, active), (r#","droppedAlertmanagers":"#, dropped)]
         {
             out.push_str(prefix);
-            push_list(out, urls, |out, url| {
+            push_json_array(out, urls, |out, url| {
                 out.push_str(r#"{"url":"#);
-                push_string(out, &url);
+                push_json_string(out, &url);
                 out.push('}');
             });
         }
@@ -323,18 +326,20 @@ pub(crate) async fn get_notification_log(
         (!only_failed || !error.is_empty()) && words.iter().all(|word| text.contains(word))
     };
     let matching = deliveries.iter().filter(is_match).take(if limit == 0 { usize::MAX } else { limit });
-    Ok(success_response(|out| push_list(out, matching, |out, delivery| push_delivery(out, delivery))))
+    Ok(success_response(|out| {
+        push_json_array(out, matching, |out, delivery| push_notification_attempt(out, delivery))
+    }))
 }
 
-fn push_delivery(out: &mut String, delivery: &Delivery) {
+fn push_notification_attempt(out: &mut String, delivery: &Delivery) {
     out.push_str(r#"{"time":"#);
-    push_string(out, &time::format_rfc3339(delivery.at));
-    push_field(out, "receiver", &delivery.key.receiver);
-    push_field(out, "integration", &delivery.key.integration);
-    push_field(out, "groupKey", &delivery.key.group);
+    push_json_string(out, &time::format_rfc3339(delivery.at));
+    push_string_field(out, "receiver", &delivery.key.receiver);
+    push_string_field(out, "integration", &delivery.key.integration);
+    push_string_field(out, "groupKey", &delivery.key.group);
     out.push_str(r#","labels":"#);
     push_labels(out, &delivery.labels);
-    push_field(out, "reason", delivery.reason.as_str());
+    push_string_field(out, "reason", delivery.reason.as_str());
 
     for (name, count) in [
         ("firing", delivery.firing as u64),
@@ -342,12 +347,12 @@ fn push_delivery(out: &mut String, delivery: &Delivery) {
         ("attempts", u64::from(delivery.attempts)),
     ] {
         out.push(',');
-        push_string(out, name);
+        push_json_string(out, name);
         out.push(':');
         push_unsigned(out, count);
     }
 
-    push_field(out, "error", &delivery.error);
-    push_field(out, "insteadOf", &delivery.instead_of);
+    push_string_field(out, "error", &delivery.error);
+    push_string_field(out, "insteadOf", &delivery.instead_of);
     out.push('}');
 }

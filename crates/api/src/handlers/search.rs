@@ -16,7 +16,7 @@ use http::header;
 use model::text::truncate_for_message;
 use model::{MetricMetadata, TimeRange, number};
 
-use crate::encode::{push_list, push_string};
+use crate::encode::{push_json_array, push_json_string};
 use crate::error::ApiError;
 use crate::http::offload::run_on_query_thread;
 use crate::http::response_memory::hold_query_memory;
@@ -27,11 +27,12 @@ use score::{Algorithm, Search};
 
 /// The maximum number of `search[]` terms in a request.
 const MAX_TERMS: usize = 32;
-/// The maximum batch size. A larger `batch_size` is clamped to it.
+/// The maximum number of search results per batch. A larger `batch_size` parameter is clamped to
+/// it.
 const MAX_BATCH: usize = 1_000;
-/// The default of the parameters `limit` and `batch_size`.
+/// The default of the search parameters `limit` and `batch_size`.
 const DEFAULT_COUNT: usize = 100;
-/// The maximum value of the parameter `limit`.
+/// The maximum value of the `limit` parameter of a search.
 const MAX_LIMIT: usize = 10_000;
 
 /// The parameters that all three search endpoints share.
@@ -69,8 +70,8 @@ fn parse_search_request(
     endpoint: &str,
 ) -> Result<SearchRequest, ApiError> {
     let now = state.clock.now_ms();
-    let start = params.time_or("start", now.saturating_sub(3_600_000))?;
-    let end = params.time_or("end", now)?;
+    let start = params.parse_time_or("start", now.saturating_sub(3_600_000))?;
+    let end = params.parse_time_or("end", now)?;
     if end < start {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
     }
@@ -141,11 +142,12 @@ fn parse_search_request(
     })
 }
 
-/// Returns the sorted matches among `candidates`, and whether there are more than the limit.
+/// Scores and sorts the `candidates` that match the search. Returns them up to the limit, and
+/// whether there are more.
 fn rank_matches(request: &SearchRequest, candidates: &model::StringList) -> (Vec<(String, f64)>, bool) {
     let scored = |text: &str| {
         query::yield_if_slice_expired();
-        request.search.best_score(text).map(|score| (text.to_owned(), score))
+        request.search.best_match_score(text).map(|score| (text.to_owned(), score))
     };
     let mut matches: Vec<(String, f64)> = candidates.iter().filter_map(scored).collect();
 
@@ -164,7 +166,7 @@ fn rank_matches(request: &SearchRequest, candidates: &model::StringList) -> (Vec
 
 /// Streams the search results as JSON lines. `key` is the field name of a result's text, and
 /// `push_extra_fields` appends further fields.
-async fn stream_results(
+async fn stream_search_results(
     request: SearchRequest,
     candidates: model::StringList,
     options: &query::Options,
@@ -177,11 +179,11 @@ async fn stream_results(
 
     let encode_batch = move |results: &[(String, f64)]| {
         let mut out = String::from(r#"{"results":"#);
-        push_list(&mut out, results, |out, (text, score)| {
+        push_json_array(&mut out, results, |out, (text, score)| {
             out.push('{');
-            push_string(out, key);
+            push_json_string(out, key);
             out.push(':');
-            push_string(out, text);
+            push_json_string(out, text);
             if include_score {
                 out.push_str(r#","score":"#);
                 number::push_api_float(out, *score);
@@ -202,7 +204,7 @@ async fn stream_results(
     let mut ended = false;
     let chunks = std::iter::from_fn(move || {
         if next < matches.len() || next == 0 {
-            // The first batch is sent even if it is empty.
+            // The first batch of search results is sent even if it is empty.
             let batch = &matches[next..matches.len().min(next + batch_size)];
             next += batch.len().max(1);
             return Some(Ok::<_, Infallible>(Bytes::from(encode_batch(batch))));
@@ -225,25 +227,26 @@ pub(crate) async fn search_metric_names(
 ) -> Result<Response, ApiError> {
     let request = parse_search_request(&state, &params, "metric_names")?;
     let with_metadata = parse_bool_param(&params, "include_metadata", false)?;
-    let sets = parse_selectors(&state, &params)?;
+    let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
-    let names = state.frontend.label_values(model::METRIC_NAME, sets, request.range, 0, &options).await?;
+    let names =
+        state.frontend.label_values(model::METRIC_NAME, selectors, request.range, 0, &options).await?;
 
     let mut metadata: HashMap<String, MetricMetadata> = HashMap::new();
     if with_metadata {
-        for entry in state.frontend.metadata(None, &options).await? {
+        for entry in state.frontend.lookup_metadata(None, &options).await? {
             metadata.entry(entry.family.clone()).or_insert(entry);
         }
     }
 
-    stream_results(request, names, &options, "name", move |out, name| {
+    stream_search_results(request, names, &options, "name", move |out, name| {
         let Some(entry) = metadata.get(name) else { return };
         for (key, text) in [("type", entry.kind.as_str()), ("help", &entry.help), ("unit", &entry.unit)] {
             if !text.is_empty() {
                 out.push(',');
-                push_string(out, key);
+                push_json_string(out, key);
                 out.push(':');
-                push_string(out, text);
+                push_json_string(out, text);
             }
         }
     })
@@ -255,10 +258,10 @@ pub(crate) async fn search_label_names(
     params: Params,
 ) -> Result<Response, ApiError> {
     let request = parse_search_request(&state, &params, "label_names")?;
-    let sets = parse_selectors(&state, &params)?;
+    let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
-    let names = state.frontend.label_names(sets, request.range, 0, &options).await?;
-    stream_results(request, names, &options, "name", |_, _| {}).await
+    let names = state.frontend.label_names(selectors, request.range, 0, &options).await?;
+    stream_search_results(request, names, &options, "name", |_, _| {}).await
 }
 
 pub(crate) async fn search_label_values(
@@ -270,8 +273,8 @@ pub(crate) async fn search_label_values(
     if label.is_empty() {
         return Err(ApiError::bad_data("missing required parameter \"label\""));
     }
-    let sets = parse_selectors(&state, &params)?;
+    let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
-    let values = state.frontend.label_values(label, sets, request.range, 0, &options).await?;
-    stream_results(request, values, &options, "value", |_, _| {}).await
+    let values = state.frontend.label_values(label, selectors, request.range, 0, &options).await?;
+    stream_search_results(request, values, &options, "value", |_, _| {}).await
 }

@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use model::seam::NamedCount;
-use model::text::without_passwords;
+use model::text::mask_url_passwords;
 use model::time;
 
-use crate::encode::{push_list, push_string, push_strings, push_unsigned};
+use crate::encode::{push_json_array, push_json_string, push_json_strings, push_unsigned};
 use crate::error::ApiError;
 use crate::http::access::Caller;
 use crate::http::body::{success_response, success_with_warnings};
@@ -20,15 +20,15 @@ use crate::state::SharedState;
 /// The maximum `limit` of `status/tsdb`.
 const MAX_TSDB_LIMIT: i64 = 10_000;
 
-fn push_object(out: &mut String, fields: &[(&str, &str)]) {
+fn push_string_object(out: &mut String, fields: &[(&str, &str)]) {
     out.push('{');
     for (index, (name, value)) in fields.iter().enumerate() {
         if index > 0 {
             out.push(',');
         }
-        push_string(out, name);
+        push_json_string(out, name);
         out.push(':');
-        push_string(out, value);
+        push_json_string(out, value);
     }
     out.push('}');
 }
@@ -36,7 +36,7 @@ fn push_object(out: &mut String, fields: &[(&str, &str)]) {
 pub(crate) async fn get_build_info(State(state): SharedState) -> Response {
     let build = &state.build;
     success_response(|out| {
-        push_object(
+        push_string_object(
             out,
             &[
                 ("version", &build.prometheus_version),
@@ -66,7 +66,7 @@ pub(crate) async fn get_runtime_info(State(state): SharedState) -> Response {
             ("storageRetention", info.retention),
         ];
         let texts: Vec<(&str, &str)> = texts.iter().map(|(n, v)| (*n, v.as_str())).collect();
-        push_object(out, &texts);
+        push_string_object(out, &texts);
         out.pop();
         out.push_str(&format!(
             r#","reloadConfigSuccess":{},"corruptionCount":{},"goroutineCount":0,"GOMAXPROCS":{},"GOMEMLIMIT":0}}"#,
@@ -77,20 +77,20 @@ pub(crate) async fn get_runtime_info(State(state): SharedState) -> Response {
 
 pub(crate) async fn get_config(State(state): SharedState) -> Response {
     let text = (state.config_text)();
-    success_response(|out| push_object(out, &[("yaml", &text)]))
+    success_response(|out| push_string_object(out, &[("yaml", &text)]))
 }
 
 pub(crate) async fn get_flags(State(state): SharedState) -> Response {
     let flags: Vec<(&str, Cow<'_, str>)> =
-        state.flags.iter().map(|(n, v)| (n.as_str(), without_passwords(v))).collect();
+        state.flags.iter().map(|(n, v)| (n.as_str(), mask_url_passwords(v))).collect();
     let flags: Vec<(&str, &str)> = flags.iter().map(|(name, value)| (*name, &**value)).collect();
-    success_response(|out| push_object(out, &flags))
+    success_response(|out| push_string_object(out, &flags))
 }
 
 /// Lists the configured settings that have no effect in this version.
 pub(crate) async fn list_inactive_settings(State(state): SharedState) -> Response {
     let lines = (state.inactive_settings)();
-    success_response(|out| push_strings(out, lines))
+    success_response(|out| push_json_strings(out, lines))
 }
 
 /// Always reports a finished replay, because the WAL is replayed before the node listens.
@@ -98,13 +98,13 @@ pub(crate) async fn get_wal_replay_status() -> Response {
     success_response(|out| out.push_str(r#"{"min":0,"max":0,"current":0}"#))
 }
 
-fn push_counts(out: &mut String, name: &str, counts: &[NamedCount]) {
+fn push_named_counts(out: &mut String, name: &str, counts: &[NamedCount]) {
     out.push(',');
-    push_string(out, name);
+    push_json_string(out, name);
     out.push(':');
-    push_list(out, counts, |out, (name, value)| {
+    push_json_array(out, counts, |out, (name, value)| {
         out.push_str(r#"{"name":"#);
-        push_string(out, name);
+        push_json_string(out, name);
         out.push_str(r#","value":"#);
         push_unsigned(out, *value);
         out.push('}');
@@ -124,16 +124,16 @@ pub(crate) async fn get_tsdb_status(State(state): SharedState, params: Params) -
         return Err(ApiError::bad_data(format!("limit must not exceed {MAX_TSDB_LIMIT}")));
     }
 
-    let status = state.storage.status(&params.tenant(), limit as usize).await?;
+    let status = state.storage.storage_status(&params.tenant(), limit as usize).await?;
     Ok(success_with_warnings(&status.warnings, |out| {
         out.push_str(&format!(
             r#"{{"headStats":{{"numSeries":{},"numLabelPairs":{},"chunkCount":{},"minTime":{},"maxTime":{}}}"#,
             status.series, status.label_pairs, status.chunks, status.min_time, status.max_time
         ));
-        push_counts(out, "seriesCountByMetricName", &status.series_by_metric);
-        push_counts(out, "labelValueCountByLabelName", &status.values_by_label);
-        push_counts(out, "memoryInBytesByLabelName", &status.memory_by_label);
-        push_counts(out, "seriesCountByLabelValuePair", &status.series_by_pair);
+        push_named_counts(out, "seriesCountByMetricName", &status.series_by_metric);
+        push_named_counts(out, "labelValueCountByLabelName", &status.values_by_label);
+        push_named_counts(out, "memoryInBytesByLabelName", &status.memory_by_label);
+        push_named_counts(out, "seriesCountByLabelValuePair", &status.series_by_pair);
         out.push('}');
     }))
 }
@@ -141,20 +141,20 @@ pub(crate) async fn get_tsdb_status(State(state): SharedState, params: Params) -
 /// Returns the disk usage and ingestion rate of each node.
 pub(crate) async fn get_node_usage(State(state): SharedState) -> Response {
     let nodes = match &state.usage {
-        Some(peers) => peers.collect_lists().await,
+        Some(peers) => peers.collect_from_all_nodes().await,
         None => Vec::new(),
     };
     let (nodes, warnings) = decode_node_responses::<serde_json::Value>(nodes, "usage figures");
     success_with_warnings(&warnings, |out| out.push_str(&serde_json::Value::from_iter(nodes).to_string()))
 }
 
-/// Returns the error of the last reload. It can quote the configuration file, so the caller needs
-/// the role that may reload.
+/// Returns the error of the last configuration reload. It can quote the configuration file, so the
+/// caller needs the admin role, as for reloading.
 pub(crate) async fn get_reload_error(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
     request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
     let error = (state.runtime_info)().reload_error;
-    Ok(success_response(|out| push_object(out, &[("error", &without_passwords(&error))])))
+    Ok(success_response(|out| push_string_object(out, &[("error", &mask_url_passwords(&error))])))
 }

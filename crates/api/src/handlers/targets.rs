@@ -12,7 +12,7 @@ use model::relabel::RelabelConfig;
 use model::seam::{ClusterTargets, TargetStatus};
 use model::{Labels, LabelsBuilder, MetricMetadata, number, time};
 
-use crate::encode::{push_labels, push_list, push_string, push_strings, push_unsigned};
+use crate::encode::{push_json_array, push_json_string, push_json_strings, push_labels, push_unsigned};
 use crate::error::ApiError;
 use crate::http::body::{success_response, success_with_warnings};
 use crate::params::Params;
@@ -21,11 +21,11 @@ use crate::state::{ApiState, SharedState};
 /// Go's zero time, shown for a target that was never scraped.
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
-fn push_field(out: &mut String, name: &str, value: &str) {
+fn push_string_field(out: &mut String, name: &str, value: &str) {
     out.push(',');
-    push_string(out, name);
+    push_json_string(out, name);
     out.push(':');
-    push_string(out, value);
+    push_json_string(out, value);
 }
 
 fn push_active_target(out: &mut String, target: &TargetStatus) {
@@ -33,29 +33,29 @@ fn push_active_target(out: &mut String, target: &TargetStatus) {
     push_labels(out, &target.discovered_labels);
     out.push_str(r#","labels":"#);
     push_labels(out, &target.labels);
-    push_field(out, "scrapePool", &target.scrape_pool);
-    push_field(out, "scrapeUrl", &target.scrape_url);
-    push_field(out, "globalUrl", &target.global_url);
-    push_field(out, "lastError", &target.last_error);
-    // A warning reports data that a successful scrape dropped.
+    push_string_field(out, "scrapePool", &target.scrape_pool);
+    push_string_field(out, "scrapeUrl", &target.scrape_url);
+    push_string_field(out, "globalUrl", &target.global_url);
+    push_string_field(out, "lastError", &target.last_error);
+    // `lastWarning` reports data that an otherwise successful scrape dropped.
     if !target.last_warning.is_empty() {
-        push_field(out, "lastWarning", &target.last_warning);
+        push_string_field(out, "lastWarning", &target.last_warning);
     }
 
     let last = target.last_scrape_ms;
     let last = if last == 0 { NEVER.to_owned() } else { time::format_rfc3339(last) };
-    push_field(out, "lastScrape", &last);
+    push_string_field(out, "lastScrape", &last);
     out.push_str(r#","lastScrapeDuration":"#);
     let duration = if target.last_scrape_duration.is_finite() { target.last_scrape_duration } else { 0.0 };
     number::push_api_float(out, duration);
-    push_field(out, "health", target.health);
-    push_field(out, "scrapeInterval", &time::format_duration(target.interval_ms));
-    push_field(out, "scrapeTimeout", &time::format_duration(target.timeout_ms));
+    push_string_field(out, "health", target.health);
+    push_string_field(out, "scrapeInterval", &time::format_duration(target.interval_ms));
+    push_string_field(out, "scrapeTimeout", &time::format_duration(target.timeout_ms));
 
     // In a cluster of several nodes, name the one that scrapes the target.
     if !target.node.is_empty() {
-        push_field(out, "node", &target.node);
-        push_field(out, "nodeReason", &target.node_reason);
+        push_string_field(out, "node", &target.node);
+        push_string_field(out, "nodeReason", &target.node_reason);
     }
     out.push('}');
 }
@@ -63,20 +63,20 @@ fn push_active_target(out: &mut String, target: &TargetStatus) {
 fn push_dropped_target(out: &mut String, target: &TargetStatus) {
     out.push_str(r#"{"discoveredLabels":"#);
     push_labels(out, &target.discovered_labels);
-    push_field(out, "scrapePool", &target.scrape_pool);
+    push_string_field(out, "scrapePool", &target.scrape_pool);
     out.push('}');
 }
 
 /// Whether the request's tenant is the one that scraped series are written to.
-fn owns_targets(state: &ApiState, params: &Params) -> bool {
-    !state.settings.tenancy || params.tenant() == state.settings.default_tenant
+fn tenant_owns_targets(state: &ApiState, params: &Params) -> bool {
+    !state.settings.tenancy_enabled || params.tenant() == state.settings.default_tenant
 }
 
 pub(crate) async fn list_local_targets(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let is_owner = owns_targets(&state, &params);
+    let is_owner = tenant_owns_targets(&state, &params);
     let requested_state = params.get("state").to_ascii_lowercase();
     let is_any_state = requested_state.is_empty() || requested_state == "any";
     let pool = params.get("scrapePool");
@@ -95,15 +95,15 @@ pub(crate) async fn list_local_targets(
 
     Ok(success_with_warnings(&targets.notes, |out| {
         out.push_str(r#"{"activeTargets":"#);
-        push_list(out, targets.active.iter().filter(|t| in_pool(t)), push_active_target);
+        push_json_array(out, targets.active.iter().filter(|t| in_pool(t)), push_active_target);
         out.push_str(r#","droppedTargets":"#);
-        push_list(out, dropped.iter().filter(|t| in_pool(t)), push_dropped_target);
+        push_json_array(out, dropped.iter().filter(|t| in_pool(t)), push_dropped_target);
         out.push_str(r#","droppedTargetCounts":{"#);
         for (index, (name, count)) in counts.iter().enumerate() {
             if index > 0 {
                 out.push(',');
             }
-            push_string(out, name);
+            push_json_string(out, name);
             out.push(':');
             push_unsigned(out, *count as u64);
         }
@@ -115,59 +115,62 @@ pub(crate) async fn list_local_scrape_pools(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let targets = match owns_targets(&state, &params) {
+    let targets = match tenant_owns_targets(&state, &params) {
         true => state.targets.targets_on_all_nodes().await,
         false => ClusterTargets::default(),
     };
     let pools = targets.pools;
     Ok(success_with_warnings(&targets.notes, |out| {
         out.push_str(r#"{"scrapePools":"#);
-        push_strings(out, pools);
+        push_json_strings(out, pools);
         out.push('}');
     }))
 }
 
-fn pool_not_found(pool: &str) -> ApiError {
+fn scrape_pool_not_found_error(pool: &str) -> ApiError {
     let shown: String = pool.chars().take(100).collect();
     ApiError::bad_data(format!("error retrieving scrape config: scrape pool {shown:?} not found"))
 }
 
 /// Returns the parameter `scrapePool`. Fails if it is missing or the request's tenant owns no
 /// targets.
-fn scrape_pool_param<'p>(state: &ApiState, params: &'p Params) -> Result<&'p str, ApiError> {
+fn require_scrape_pool_param<'p>(state: &ApiState, params: &'p Params) -> Result<&'p str, ApiError> {
     let pool = params.get("scrapePool");
     if pool.is_empty() {
         return Err(ApiError::bad_data("no scrapePool parameter provided"));
     }
-    if !owns_targets(state, params) {
-        return Err(pool_not_found(pool));
+    if !tenant_owns_targets(state, params) {
+        return Err(scrape_pool_not_found_error(pool));
     }
     Ok(pool)
 }
 
-pub(crate) async fn scrape_pool_config(
+pub(crate) async fn get_scrape_pool_config(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let pool = scrape_pool_param(&state, &params)?;
-    let yaml = (state.pool_config)(pool).ok_or_else(|| pool_not_found(pool))?;
+    let pool = require_scrape_pool_param(&state, &params)?;
+    let yaml = (state.pool_config)(pool).ok_or_else(|| scrape_pool_not_found_error(pool))?;
     Ok(success_response(|out| {
         out.push_str(r#"{"yaml":"#);
-        push_string(out, &yaml);
+        push_json_string(out, &yaml);
         out.push('}');
     }))
 }
 
 /// Returns the labels after each relabelling rule of a scrape pool.
-pub(crate) async fn relabel_steps(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let pool = scrape_pool_param(&state, &params)?;
+pub(crate) async fn get_relabel_steps(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let pool = require_scrape_pool_param(&state, &params)?;
     let text = params.get("labels");
     if text.is_empty() {
         return Err(ApiError::bad_data("no labels parameter provided"));
     }
     let labels: BTreeMap<String, String> = serde_json::from_str(text)
         .map_err(|error| ApiError::bad_data(format!("error parsing labels: {error}")))?;
-    let rules = state.targets.relabel_rules(pool).ok_or_else(|| pool_not_found(pool))?;
+    let rules = state.targets.relabel_rules(pool).ok_or_else(|| scrape_pool_not_found_error(pool))?;
 
     let mut builder = LabelsBuilder::new();
     for (name, value) in &labels {
@@ -176,7 +179,7 @@ pub(crate) async fn relabel_steps(State(state): SharedState, params: Params) -> 
 
     let mut keep = true;
     let mut steps = String::new();
-    push_list(&mut steps, &rules, |out, rule| {
+    push_json_array(&mut steps, &rules, |out, rule| {
         keep = keep && rule.apply(&mut builder);
         let labels = if keep { builder.build().unwrap_or_default() } else { Labels::empty() };
         out.push_str(r#"{"rule":"#);
@@ -218,10 +221,13 @@ fn push_relabel_rule(out: &mut String, rule: &RelabelConfig) {
 }
 
 /// Lists the metadata of metric families by the target that exposes them.
-pub(crate) async fn target_metadata(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn list_target_metadata(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let limit = match params.get("limit") {
         "" => usize::MAX,
-        _ => usize::try_from(params.parse_signed("limit")?).unwrap_or(usize::MAX),
+        _ => usize::try_from(params.parse_signed_int("limit")?).unwrap_or(usize::MAX),
     };
     let matchers = match params.get("match_target") {
         "" => Vec::new(),
@@ -233,7 +239,7 @@ pub(crate) async fn target_metadata(State(state): SharedState, params: Params) -
 
     let mut results: Vec<(Labels, Arc<MetricMetadata>)> = Vec::new();
     let mut warnings = Vec::new();
-    if owns_targets(&state, &params) {
+    if tenant_owns_targets(&state, &params) {
         let (by_target, missing) = state.targets.metadata_on_all_nodes().await;
         warnings = missing;
         for (labels, entries) in by_target {
@@ -249,15 +255,15 @@ pub(crate) async fn target_metadata(State(state): SharedState, params: Params) -
     }
 
     Ok(success_with_warnings(&warnings, |out| {
-        push_list(out, results, |out, (labels, entry)| {
+        push_json_array(out, results, |out, (labels, entry)| {
             out.push_str(r#"{"target":"#);
             push_labels(out, &labels);
             if metric.is_empty() {
-                push_field(out, "metric", &entry.family);
+                push_string_field(out, "metric", &entry.family);
             }
-            push_field(out, "type", entry.kind.as_str());
-            push_field(out, "help", &entry.help);
-            push_field(out, "unit", &entry.unit);
+            push_string_field(out, "type", entry.kind.as_str());
+            push_string_field(out, "help", &entry.help);
+            push_string_field(out, "unit", &entry.unit);
             out.push('}');
         });
     }))

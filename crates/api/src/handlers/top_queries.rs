@@ -30,7 +30,7 @@ pub(crate) struct QueryTimer<'s> {
 }
 
 impl<'s> QueryTimer<'s> {
-    pub(crate) fn start(state: &'s ApiState, params: &Params, range_ms: i64) -> Self {
+    pub(crate) fn start_timing(state: &'s ApiState, params: &Params, range_ms: i64) -> Self {
         let query = first_chars(params.get("query"), MAX_QUERY_CHARS).to_owned();
         let key = QueryKey {
             tenant: params.tenant().to_string(),
@@ -77,8 +77,10 @@ pub(crate) async fn list_top_queries(
 
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let nodes = match &state.recent_queries.peers {
-        Some(peers) => peers.collect_lists().await,
-        None => vec![(String::new(), state.recent_queries.export_entries(state.clock.monotonic_time()))],
+        Some(peers) => peers.collect_from_all_nodes().await,
+        None => {
+            vec![(String::new(), state.recent_queries.export_recent_queries(state.clock.monotonic_time()))]
+        }
     };
     let (lists, warnings) = decode_node_responses::<Vec<(QueryKey, QueryCost)>>(nodes, "queries");
 
@@ -88,7 +90,7 @@ pub(crate) async fn list_top_queries(
             .as_ref()
             .is_none_or(|tenants| tenants.iter().map(TenantId::as_str).any(|tenant| tenant == key.tenant))
         {
-            costs.entry(key).or_default().add(cost);
+            costs.entry(key).or_default().add_cost(cost);
         }
     }
 

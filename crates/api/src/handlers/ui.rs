@@ -50,7 +50,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
 
 /// Adds the endpoints that exist only for the web UI.
-pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
+pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
     const UID: &[Parameter] = &[optional_param("uid", "isobar-overview")];
     const MANUAL: &[Parameter] = &[optional_param("page", "README.md")];
     const TENANTS: &[Parameter] = &[optional_param("all_tenants", "true")];
@@ -71,7 +71,7 @@ pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
             MANUAL,
             json,
             "A page of the documentation, as Markdown",
-            get(get_manual_page),
+            get(get_documentation_page),
         )
         .add_route(
             "/api/v1/status/ui",
@@ -110,8 +110,8 @@ pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
 }
 
 /// Returns a documentation page as Markdown, or null if there is no such page.
-async fn get_manual_page(State(state): State<Arc<ApiState>>, params: Params) -> Response {
-    let text = state.ui.as_ref().and_then(|ui| ui.manual_page(params.get("page")));
+async fn get_documentation_page(State(state): State<Arc<ApiState>>, params: Params) -> Response {
+    let text = state.ui.as_ref().and_then(|ui| ui.documentation_page(params.get("page")));
     crate::http::body::success_response(|out| out.push_str(&serde_json::json!(text).to_string()))
 }
 

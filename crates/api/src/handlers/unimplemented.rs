@@ -8,11 +8,11 @@ use http::header;
 use crate::error::ApiError;
 use crate::http::body::success_response;
 
-pub(crate) async fn empty_list() -> Response {
+pub(crate) async fn serve_empty_list() -> Response {
     success_response(|out| out.push_str("[]"))
 }
 
-pub(crate) async fn empty_block_list() -> Response {
+pub(crate) async fn serve_empty_block_list() -> Response {
     success_response(|out| out.push_str(r#"{"blocks":[]}"#))
 }
 
@@ -29,7 +29,8 @@ pub(crate) async fn serve_empty_profile(request: Request) -> Response {
     match name {
         Some("") => "Profiling is not implemented yet.\n".into_response(),
         Some(name) if PROFILES.contains(&name) => {
-            // pprof's `Profile`: a table of two strings, the first empty, and a comment that is the second.
+            // Encode a minimal pprof `Profile` message by hand: a string table with the empty
+            // string and `COMMENT`, and a comment field that refers to the latter.
             let mut profile = vec![6 << 3 | 2, 0, 6 << 3 | 2, COMMENT.len() as u8];
             profile.extend_from_slice(COMMENT.as_bytes());
             profile.extend_from_slice(&[13 << 3, 1]);

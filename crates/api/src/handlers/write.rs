@@ -41,23 +41,23 @@ const WRITTEN_HEADERS: [&str; 3] = [
 pub(crate) async fn receive_remote_write(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::RemoteWrite };
-    let protocol = match check_headers(&parts.headers) {
+    let protocol = match validate_remote_write_headers(&parts.headers) {
         Ok(protocol) => protocol,
         Err(error) => return reject_write(&sender, None, error),
     };
-    match decode_and_store(&state, protocol, &parts, body).await {
+    match decode_and_store_write(&state, protocol, &parts, body).await {
         Ok(report) => {
             sender.record_partial_rejection(&report, std::iter::empty());
-            write_response(&state.metrics, protocol, &report)
+            build_write_response(&state.metrics, protocol, &report)
         }
         Err(error) => reject_write(&sender, Some(protocol), error),
     }
 }
 
-/// Records a failed request and builds its response. Nothing was stored, or with a 5xx status the
-/// outcome is unknown.
+/// Records a failed remote write request and builds its response. With a 4xx status nothing was
+/// stored; with a 5xx status the outcome is unknown.
 fn reject_write(sender: &Sender<'_>, protocol: Option<WriteProtocol>, error: ApiError) -> Response {
-    let status = error.status();
+    let status = error.http_status();
     let reason = error.reason_label();
     sender.state.metrics.write_failures.get_or_create(&ReasonLabel { reason }).inc();
     sender.record_failure(&error);
@@ -75,7 +75,7 @@ fn set_written_headers(response: &mut Response, written: Counts) {
     }
 }
 
-async fn decode_and_store(
+async fn decode_and_store_write(
     state: &ApiState,
     protocol: WriteProtocol,
     parts: &Parts,
@@ -87,7 +87,7 @@ async fn decode_and_store(
 
     let limits = settings.write_limits;
     let type_and_unit_labels = settings.type_and_unit_labels;
-    let declared = snappy_length(&compressed).unwrap_or(0);
+    let declared = snappy_decompressed_length(&compressed).unwrap_or(0);
     if declared > limits.max_bytes as u64 {
         return Err(ApiError::write_too_large(limits));
     }
@@ -95,41 +95,40 @@ async fn decode_and_store(
     let mut reservation =
         state.write_permits.reserve_memory(declared, settings.max_writes_held_bytes, &state.metrics)?;
     let decode = move || decode_write_request(protocol, &compressed, tenant, &limits, type_and_unit_labels);
-    let (DecodedRequest { mut batch, skipped: left_out, bytes }, empty) =
-        if declared as usize > OFFLOAD_DECODE_BYTES {
-            state.write_permits.decode_on_blocking_thread(decode).await?
-        } else {
-            decode()?
-        };
-    reservation.grow(bytes as u64)?;
+    let (DecodedRequest { mut batch, skipped, bytes }, empty) = if declared as usize > OFFLOAD_DECODE_BYTES {
+        state.write_permits.decode_on_blocking_thread(decode).await?
+    } else {
+        decode()?
+    };
+    reservation.reserve_more_bytes(bytes as u64)?;
 
     batch.is_remote_write = true;
     let is_empty = batch.series.is_empty() && batch.metadata.is_empty();
     let mut report = if is_empty { WriteReport::default() } else { state.sink.write(batch).await? };
 
     for (reason, count) in [
-        (RejectReason::InvalidLabels, left_out.samples + empty.count),
-        (RejectReason::ExemplarLabels, left_out.exemplars),
+        (RejectReason::InvalidLabels, skipped.samples + empty.count),
+        (RejectReason::ExemplarLabels, skipped.exemplars),
     ] {
         if count > 0 {
             *report.rejected.entry(reason).or_default() += count;
-            if let Some(example) = left_out.messages.first().or(empty.first.as_ref()) {
+            if let Some(example) = skipped.messages.first().or(empty.first_error.as_ref()) {
                 report.examples.entry(reason).or_insert_with(|| example.clone());
             }
         }
     }
-    report.first_reasons.extend(left_out.messages);
-    report.first_reasons.extend(empty.first);
+    report.first_reasons.extend(skipped.messages);
+    report.first_reasons.extend(empty.first_error);
     Ok(report)
 }
 
-/// The series of a 2.0 request that have no data, which 2.0 forbids. It also forbids series with
-/// only exemplars, but Prometheus 3 sends every exemplar that way, so those are accepted for
-/// existing series.
+/// The series without data in a remote write 2.0 request, which the protocol forbids. It also
+/// forbids series with only exemplars, but Prometheus 3 sends every exemplar that way, so those are
+/// accepted for existing series.
 #[derive(Debug, Default)]
 struct EmptySeries {
     count: u64,
-    first: Option<String>,
+    first_error: Option<String>,
 }
 
 /// Counts the series without samples, histograms and exemplars.
@@ -141,20 +140,20 @@ fn count_empty_series(batch: &WriteBatch) -> EmptySeries {
             continue;
         }
         empty.count += 1;
-        if empty.first.is_none() {
+        if empty.first_error.is_none() {
             let parsed = batch.series_labels(series, &mut builder);
             let name =
                 parsed.map_or_else(|error| error.to_string(), |labels| labels.metric_name().to_owned());
             let shown = truncate_for_message(&name);
             let text = format!("TimeSeries must contain at least one sample or histogram for series {shown}");
-            empty.first = Some(text);
+            empty.first_error = Some(text);
         }
     }
     empty
 }
 
 /// Returns the decompressed length that a snappy block declares in its leading varint.
-fn snappy_length(block: &[u8]) -> Option<u64> {
+fn snappy_decompressed_length(block: &[u8]) -> Option<u64> {
     model::varint::read(&block[..block.len().min(5)]).ok().map(|(length, _)| length)
 }
 
@@ -169,7 +168,7 @@ fn decode_write_request(
     let body = snappy::decompress(compressed, limits.max_bytes).map_err(to_api_error)?;
     match protocol {
         WriteProtocol::V1 => {
-            let decoded = remote_write::decode_v1_limited(body, tenant, limits).map_err(to_api_error)?;
+            let decoded = remote_write::decode_v1_with_limits(body, tenant, limits).map_err(to_api_error)?;
             Ok((decoded, EmptySeries::default()))
         }
         WriteProtocol::V2 => {
@@ -183,39 +182,40 @@ fn decode_write_request(
 
 /// Checks that the content type, protobuf message and encoding are those of remote write, and
 /// returns the protocol version.
-fn check_headers(headers: &HeaderMap) -> Result<WriteProtocol, ApiError> {
+fn validate_remote_write_headers(headers: &HeaderMap) -> Result<WriteProtocol, ApiError> {
     let text = |name: HeaderName| {
         let value = headers.get(&name).map(|v| v.to_str());
         value
             .unwrap_or(Ok(""))
-            .map_err(|_| unsupported_media(format!("header {name} is not printable ASCII")))
+            .map_err(|_| unsupported_media_error(format!("header {name} is not printable ASCII")))
     };
     let protocol = parse_write_protocol(text(header::CONTENT_TYPE)?)
-        .map_err(|error| unsupported_media(error.to_string()))?;
+        .map_err(|error| unsupported_media_error(error.to_string()))?;
     if headers.get_all(header::CONTENT_ENCODING).iter().count() > 1 {
-        return Err(unsupported_media("more than one Content-Encoding".into()));
+        return Err(unsupported_media_error("more than one Content-Encoding".into()));
     }
     let encoding = text(header::CONTENT_ENCODING)?.trim();
     if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") {
         let shown = truncate_for_message(encoding);
-        return Err(unsupported_media(format!(
+        return Err(unsupported_media_error(format!(
             "{shown} encoding (compression) is not accepted by this server; only snappy is acceptable"
         )));
     }
     Ok(protocol)
 }
 
-fn unsupported_media(message: String) -> ApiError {
+fn unsupported_media_error(message: String) -> ApiError {
     ApiError::new(ErrorKind::UnsupportedMedia, message)
 }
 
-/// Returns whether a rejection causes a 400 response. As in Prometheus, rejected exemplars do not
-/// in 1.0: well-behaved senders repeat and reorder them, and would consider the whole request lost.
+/// Returns whether a rejection for `reason` causes a 400 response. As in Prometheus, rejected
+/// exemplars do not in remote write 1.0: well-behaved senders repeat and reorder them, and would
+/// consider the whole request lost.
 fn is_reported_to_sender(protocol: WriteProtocol, reason: RejectReason) -> bool {
     protocol == WriteProtocol::V2 || !reason.is_exemplar_reason()
 }
 
-fn write_response(metrics: &ApiMetrics, protocol: WriteProtocol, report: &WriteReport) -> Response {
+fn build_write_response(metrics: &ApiMetrics, protocol: WriteProtocol, report: &WriteReport) -> Response {
     metrics.write_samples.inc_by(report.written.samples + report.written.histograms);
     for (reason, count) in &report.rejected {
         metrics.write_rejected.get_or_create(&ReasonLabel { reason: reason.as_str() }).inc_by(*count);
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn only_remote_write_in_snappy_is_accepted() {
-        let check = |content_type: &str, encoding: &str, ok: bool| {
+        let assert_accepted = |content_type: &str, encoding: &str, is_accepted: bool| {
             let mut headers = HeaderMap::new();
             for (name, value) in [(header::CONTENT_TYPE, content_type), (header::CONTENT_ENCODING, encoding)]
             {
@@ -256,30 +256,30 @@ mod tests {
                     headers.insert(name, HeaderValue::from_str(value).unwrap());
                 }
             }
-            let result = check_headers(&headers);
-            assert_eq!(result.is_ok(), ok, "{content_type} {encoding}");
+            let result = validate_remote_write_headers(&headers);
+            assert_eq!(result.is_ok(), is_accepted, "{content_type} {encoding}");
             if let Err(error) = result {
-                assert_eq!(error.status(), StatusCode::UNSUPPORTED_MEDIA_TYPE);
+                assert_eq!(error.http_status(), StatusCode::UNSUPPORTED_MEDIA_TYPE);
             }
         };
 
-        check("application/x-protobuf", "snappy", true);
-        check("", "", true);
-        check("application/x-protobuf; proto=prometheus.WriteRequest", "snappy", true);
-        check("application/x-protobuf; proto=io.prometheus.write.v2.Request", "snappy", true);
-        check("application/x-protobuf;proto=io.prometheus.write.v2.Request", "snappy", true);
-        check("application/x-protobuf;proto=io.prometheus.write.v3.Request", "snappy", false);
-        check("application/x-protobuf; proto=something.Else", "snappy", false);
-        check("application/json", "snappy", false);
-        check("application/x-protobuf", "gzip", false);
-        check("application/x-protobuf", "snappy, gzip", false);
+        assert_accepted("application/x-protobuf", "snappy", true);
+        assert_accepted("", "", true);
+        assert_accepted("application/x-protobuf; proto=prometheus.WriteRequest", "snappy", true);
+        assert_accepted("application/x-protobuf; proto=io.prometheus.write.v2.Request", "snappy", true);
+        assert_accepted("application/x-protobuf;proto=io.prometheus.write.v2.Request", "snappy", true);
+        assert_accepted("application/x-protobuf;proto=io.prometheus.write.v3.Request", "snappy", false);
+        assert_accepted("application/x-protobuf; proto=something.Else", "snappy", false);
+        assert_accepted("application/json", "snappy", false);
+        assert_accepted("application/x-protobuf", "gzip", false);
+        assert_accepted("application/x-protobuf", "snappy, gzip", false);
     }
 
     #[test]
     fn snappy_length_reads_the_leading_varint() {
-        assert_eq!(snappy_length(&[5, 1, 2]), Some(5));
-        assert_eq!(snappy_length(&[0xff, 0xff, 0xff, 0xff, 0x0f]), Some(u64::from(u32::MAX)));
-        assert_eq!(snappy_length(&[0xff; 10]), None);
-        assert_eq!(snappy_length(&[]), None);
+        assert_eq!(snappy_decompressed_length(&[5, 1, 2]), Some(5));
+        assert_eq!(snappy_decompressed_length(&[0xff, 0xff, 0xff, 0xff, 0x0f]), Some(u64::from(u32::MAX)));
+        assert_eq!(snappy_decompressed_length(&[0xff; 10]), None);
+        assert_eq!(snappy_decompressed_length(&[]), None);
     }
 }

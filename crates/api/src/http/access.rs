@@ -18,7 +18,7 @@ use model::regex::Regex;
 use model::text::first_chars;
 use parking_lot::Mutex;
 
-use super::alertmanager_conventions::is_proxied_silence;
+use super::alertmanager_conventions::is_proxied_silence_change;
 use super::token_bucket::TokenBucket;
 use super::web::Role;
 use crate::error::{ApiError, ErrorKind};
@@ -30,13 +30,13 @@ const MAX_LOGGED_CHARS: usize = 500;
 /// authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AccessScope {
-    /// Reads the data of one tenant or public information, also by POST.
+    /// The endpoint reads the data of one tenant or public information, even if the method is POST.
     TenantRead,
-    /// Ingests samples or alerts of one tenant.
+    /// The endpoint ingests samples or alerts of one tenant.
     TenantWrite,
-    /// Changes the state of one tenant. GET requests only read it.
+    /// The endpoint changes the state of one tenant, except that GET requests only read it.
     TenantAdmin,
-    /// Shows the whole node, or changes it.
+    /// The endpoint shows or changes the state of the whole node, across tenants.
     Node,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct Caller {
     pub(crate) name: Arc<str>,
     /// The tenants to which the user is restricted; `None` allows all.
     pub(crate) tenants: Option<Arc<[TenantId]>>,
-    /// The roles of the user; all when absent.
+    /// The roles of the user; `None` grants all roles.
     pub(crate) roles: Option<Vec<Role>>,
     /// The client's address and port, and the `X-Forwarded-For` header if there is one.
     pub(crate) client: Arc<str>,
@@ -80,7 +80,14 @@ impl Default for AccessLog {
 
 impl AccessLog {
     /// Logs that a user, or a client that claims to be one, was rejected.
-    pub(crate) fn log_rejection(&self, user: &str, client: &str, method: &Method, path: &str, reason: &str) {
+    pub(crate) fn log_rejected_request(
+        &self,
+        user: &str,
+        client: &str,
+        method: &Method,
+        path: &str,
+        reason: &str,
+    ) {
         if let Some(suppressed) = self.rejections.try_take_token() {
             tracing::warn!(user = %truncate_with_ellipsis(user, 100), client, %method, path = %truncate_with_ellipsis(path, MAX_LOGGED_CHARS), left_out = suppressed, "request rejected: {reason}");
         }
@@ -99,7 +106,7 @@ impl AuditedParams {
                 break;
             }
             let separator = if text.is_empty() { "" } else { " " };
-            // Writing into a String cannot fail.
+            // The result is ignored because writing to a `String` cannot fail.
             let _ = write!(text, "{separator}{name}={value}");
         }
         *self.0.lock() = truncate_with_ellipsis(&text, MAX_LOGGED_CHARS);
@@ -128,8 +135,9 @@ impl Caller {
         )))
     }
 
-    /// Returns the tenant of a request that names `named`, or `default` if it names none. Fails if
-    /// the user may not use that tenant or the choice is ambiguous.
+    /// Returns the tenant of a request: `named` if the request names one, or else the user's only
+    /// tenant or `default`. Fails if the user may not use the named tenant, or has several tenants
+    /// that do not include `default`.
     pub(crate) fn resolve_tenant(
         &self,
         named: Option<TenantId>,
@@ -173,8 +181,8 @@ pub(crate) fn detect_cross_site_origin(
     let is_same_host = |origin: &str| {
         let Some(host) = host_of(origin) else { return false };
         let requested = text(header::HOST).or(authority);
-        // The host that a proxy received. A page cannot make a browser send this header to another
-        // site without a preflight.
+        // `X-Forwarded-Host` is the host that a proxy received. It can be trusted here, because a
+        // page cannot make a browser send this header to another site without a CORS preflight.
         let forwarded = headers.get("x-forwarded-host").and_then(|value| value.to_str().ok());
         let external = external_url.and_then(host_of);
         [requested, forwarded, external.as_deref()]
@@ -215,7 +223,7 @@ pub(crate) async fn authorize_request(scope: AccessScope, mut request: Request, 
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
     let reject = |reason: &str, message: String| {
-        caller.access_log.log_rejection(&caller.name, &caller.client, &method, &path, reason);
+        caller.access_log.log_rejected_request(&caller.name, &caller.client, &method, &path, reason);
         forbidden_error(message).into_response()
     };
 
@@ -238,7 +246,7 @@ pub(crate) async fn authorize_request(scope: AccessScope, mut request: Request, 
         return next.run(request).await;
     }
 
-    if let Some(origin) = caller.cross_site_origin.as_ref().filter(|_| !is_proxied_silence(&request)) {
+    if let Some(origin) = caller.cross_site_origin.as_ref().filter(|_| !is_proxied_silence_change(&request)) {
         let message = format!(
             "rejected a cross-site request for a change from another site ({origin}); --web.cors.origin sets the allowed origins"
         );

@@ -11,7 +11,7 @@ use crate::error::alertmanager::RequestRejection;
 /// A request to Alertmanager's API.
 pub(crate) struct ApiV2Request {
     method: Method,
-    /// The path, if it has no route.
+    /// The request path if it matches no route, for the 404 message.
     unknown_path: Option<String>,
 }
 
@@ -19,7 +19,7 @@ impl ApiV2Request {
     /// Returns `None` if the path of `request` is not part of the Alertmanager API.
     pub(crate) fn from_request(request: &Request, route_prefix: &str) -> Option<Self> {
         let path = request.uri().path();
-        api_v2_resource(path.strip_prefix(route_prefix)?)?;
+        strip_api_v2_prefix(path.strip_prefix(route_prefix)?)?;
         let is_unknown = request.extensions().get::<MatchedPath>().is_none();
         Some(Self {
             method: request.method().clone(),
@@ -28,7 +28,7 @@ impl ApiV2Request {
     }
 
     /// Applies Alertmanager's headers and error format to `response`.
-    pub(crate) fn adapt_response(self, mut response: Response) -> Response {
+    pub(crate) fn apply_alertmanager_conventions(self, mut response: Response) -> Response {
         let message = match (response.status(), self.unknown_path) {
             (StatusCode::NOT_FOUND, Some(path)) => Some(format!("path {path} was not found")),
             (StatusCode::METHOD_NOT_ALLOWED, _) => {
@@ -49,7 +49,8 @@ impl ApiV2Request {
 
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        // A dashboard on an allowed origin expires silences from the browser.
+        // CORS must allow `DELETE`, so that a dashboard on an allowed origin can expire silences
+        // from the browser.
         if let Some(methods) = headers.get_mut(header::ACCESS_CONTROL_ALLOW_METHODS) {
             *methods = HeaderValue::from_static("GET, POST, DELETE, OPTIONS");
         }
@@ -58,17 +59,19 @@ impl ApiV2Request {
 }
 
 /// Returns the part of `path` after `/api/v2/`. `path` must not include the route prefix.
-fn api_v2_resource(path: &str) -> Option<&str> {
+fn strip_api_v2_prefix(path: &str) -> Option<&str> {
     path.strip_prefix("/alertmanager").unwrap_or(path).strip_prefix("/api/v2/")
 }
 
-/// Whether a dashboard's proxy, such as karma's, forwards a change of a silence with the dashboard's `Origin`.
+/// Whether `request` changes a silence and was forwarded by a dashboard's proxy, such as karma's,
+/// which passes on the dashboard's `Origin`.
 ///
-/// Over plain HTTP, browsers send no `Sec-Fetch-Site`, so it looks like a cross-site request. But a page of another site can send
-/// `DELETE` or JSON only after a CORS preflight, which succeeds only for the allowed origins.
-pub(crate) fn is_proxied_silence(request: &Request) -> bool {
+/// Over plain HTTP, browsers send no `Sec-Fetch-Site`, so such a request looks like a cross-site
+/// request. It is safe to accept, because a page of another site can send `DELETE` or JSON only
+/// after a CORS preflight, which succeeds only for the allowed origins.
+pub(crate) fn is_proxied_silence_change(request: &Request) -> bool {
     let headers = request.headers();
-    let needs_preflight = match api_v2_resource(request.uri().path()) {
+    let needs_preflight = match strip_api_v2_prefix(request.uri().path()) {
         Some("silences") => {
             headers.get(header::CONTENT_TYPE).is_some_and(|media| media == "application/json")
         }

@@ -23,19 +23,23 @@ use crate::state::Settings;
 
 /// The target size of the chunks of a streamed response.
 const CHUNK_BYTES: usize = 64 << 10;
-/// The largest response that is encoded on the request's own thread. That takes less time than
-/// decoding a remote write.
+/// The size in bytes of the largest response that is encoded on the request's own thread. Encoding
+/// this much takes less time than decoding a remote write request.
 const MAX_INLINE_BYTES: usize = 256 << 10;
-/// The number of leading bytes from which the size of a response is estimated.
+/// The number of bytes of a response that are encoded first, to estimate its total size.
 const ESTIMATE_BYTES: usize = 8 << 10;
 /// The number of bytes compressed in one step of about 0.1 ms. A response of at most this size is
 /// compressed inline.
 const GZIP_STEP_BYTES: usize = 16 << 10;
 
 /// Reads a whole body: at most `limit` bytes within `timeout`.
-pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration) -> Result<Bytes, ApiError> {
+pub(crate) async fn read_body_limited(
+    mut body: Body,
+    limit: usize,
+    timeout: Duration,
+) -> Result<Bytes, ApiError> {
     if HttpBody::size_hint(&body).lower() > limit as u64 {
-        return Err(ApiError::too_large(limit));
+        return Err(ApiError::body_too_large(limit));
     }
     let read = async {
         let mut first: Option<Bytes> = None;
@@ -45,7 +49,7 @@ pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration
             let Ok(data) = frame.into_data() else { continue };
             let received = buffer.len() + first.as_ref().map_or(0, Bytes::len);
             if received + data.len() > limit {
-                return Err(ApiError::too_large(limit));
+                return Err(ApiError::body_too_large(limit));
             }
             match first.take() {
                 None if buffer.is_empty() => first = Some(data),
@@ -71,7 +75,7 @@ pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration
 
 /// Reads the body of a write request. A slow or aborted body is a retryable error.
 pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Result<Bytes, ApiError> {
-    let read = read_limited(body, settings.write_limits.max_bytes, settings.body_timeout).await;
+    let read = read_body_limited(body, settings.write_limits.max_bytes, settings.body_timeout).await;
     read.map_err(|error| match error.kind {
         ErrorKind::TooLarge => ApiError::write_too_large(settings.write_limits),
         _ => error.into_retryable(),
@@ -79,7 +83,7 @@ pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Resul
 }
 
 /// Builds a JSON response from `encoder`. A small one has a known length; a large one is streamed.
-pub(crate) fn stream_json(mut encoder: impl ChunkedEncoder + Send + Unpin + 'static) -> Response {
+pub(crate) fn stream_json_response(mut encoder: impl ChunkedEncoder + Send + Unpin + 'static) -> Response {
     let mut first = String::with_capacity(1 << 10);
     let total_items = encoder.remaining_items();
     if encoder.fill_chunk(&mut first, ESTIMATE_BYTES) {
@@ -108,7 +112,8 @@ pub(crate) fn success_response(data: impl FnOnce(&mut String)) -> Response {
     success_with_warnings(&[], data)
 }
 
-/// Like [`success_response`], with warnings.
+/// Builds a `{"status":"success","data":…}` response like [`success_response`], and adds
+/// `warnings`.
 pub(crate) fn success_with_warnings(warnings: &[String], data: impl FnOnce(&mut String)) -> Response {
     let mut out = String::from(r#"{"status":"success","data":"#);
     data(&mut out);
@@ -186,6 +191,7 @@ impl HttpBody for GzipBody {
             }
             let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
             let Some(encoder) = &mut self.encoder else { return Poll::Ready(None) };
+
             let compressed = match frame {
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 Some(Ok(frame)) => {
@@ -220,9 +226,9 @@ mod tests {
     use super::*;
     use std::io::Read;
 
-    struct Numbers(u32);
+    struct NumberEncoder(u32);
 
-    impl ChunkedEncoder for Numbers {
+    impl ChunkedEncoder for NumberEncoder {
         fn remaining_items(&self) -> usize {
             self.0 as usize
         }
@@ -245,10 +251,10 @@ mod tests {
 
     #[tokio::test]
     async fn large_responses_stream_and_compress_losslessly() {
-        let plain = body_bytes(stream_json(Numbers(50_000))).await;
+        let plain = body_bytes(stream_json_response(NumberEncoder(50_000))).await;
         assert_eq!(plain.len(), 500_000);
 
-        let compressed = gzip_response(stream_json(Numbers(50_000)));
+        let compressed = gzip_response(stream_json_response(NumberEncoder(50_000)));
         assert_eq!(compressed.headers()[header::CONTENT_ENCODING], "gzip");
         let compressed = body_bytes(compressed).await;
         assert!(compressed.len() < plain.len() / 2);
@@ -256,7 +262,7 @@ mod tests {
         flate2::read::GzDecoder::new(compressed.as_slice()).read_to_end(&mut decompressed).unwrap();
         assert!(decompressed == plain);
 
-        let small = gzip_response(stream_json(Numbers(1)));
+        let small = gzip_response(stream_json_response(NumberEncoder(1)));
         assert!(!small.headers().contains_key(header::CONTENT_ENCODING));
     }
 
@@ -264,23 +270,27 @@ mod tests {
     fn large_encoding_and_compression_are_offloaded() {
         let is_offloaded = |response: Response| response.extensions().get::<ComputedBody>().is_some();
         let both = |count| {
-            [stream_json(Numbers(count)), gzip_response(stream_json(Numbers(count)))].map(is_offloaded)
+            [
+                stream_json_response(NumberEncoder(count)),
+                gzip_response(stream_json_response(NumberEncoder(count))),
+            ]
+            .map(is_offloaded)
         };
         assert_eq!([1_000, 10_000, 50_000].map(both), [[false, false], [false, true], [true, true]]);
     }
 
     #[tokio::test]
     async fn only_the_start_of_a_large_response_is_encoded_inline() {
-        let first = stream_json(Numbers(50_000)).into_body().frame().await.unwrap().unwrap();
+        let first = stream_json_response(NumberEncoder(50_000)).into_body().frame().await.unwrap().unwrap();
         assert_eq!(first.into_data().unwrap().len(), ESTIMATE_BYTES.next_multiple_of(10));
     }
 
     #[tokio::test]
     async fn reading_stops_at_the_size_limit_and_the_timeout() {
         let timeout = Duration::from_secs(1);
-        assert_eq!(read_limited(Body::from("12345"), 5, timeout).await.unwrap(), "12345");
+        assert_eq!(read_body_limited(Body::from("12345"), 5, timeout).await.unwrap(), "12345");
         assert_eq!(
-            read_limited(Body::from("123456"), 5, timeout).await.unwrap_err().kind,
+            read_body_limited(Body::from("123456"), 5, timeout).await.unwrap_err().kind,
             ErrorKind::TooLarge
         );
 
@@ -288,12 +298,12 @@ mod tests {
             let chunk = |_| Ok::<_, std::io::Error>(Bytes::from_static(b"abc"));
             Body::from_stream(futures::stream::iter((0..n).map(chunk)))
         };
-        assert_eq!(read_limited(chunks(3), 9, timeout).await.unwrap(), "abcabcabc");
-        assert_eq!(read_limited(chunks(4), 9, timeout).await.unwrap_err().kind, ErrorKind::TooLarge);
+        assert_eq!(read_body_limited(chunks(3), 9, timeout).await.unwrap(), "abcabcabc");
+        assert_eq!(read_body_limited(chunks(4), 9, timeout).await.unwrap_err().kind, ErrorKind::TooLarge);
 
         let never = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
         assert_eq!(
-            read_limited(never, 9, Duration::from_millis(5)).await.unwrap_err().kind,
+            read_body_limited(never, 9, Duration::from_millis(5)).await.unwrap_err().kind,
             ErrorKind::TooSlow
         );
     }

@@ -22,30 +22,31 @@ use tokio::time::Instant;
 /// The minimum speed at which a client must read a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MinTransferRate {
-    /// The base time allowed for each chunk.
+    /// The minimum time that a client is given to read each chunk of a response.
     pub(crate) base_timeout: Duration,
-    /// A chunk is allowed one more second for each multiple of this many bytes.
+    /// The minimum read rate: the client gets one more second to read a chunk for each multiple of
+    /// this many bytes.
     pub(crate) bytes_per_second: u64,
 }
 
 /// All open connections of this process's listeners.
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
-    open: Mutex<HashMap<u64, Arc<State>>>,
+    open: Mutex<HashMap<u64, Arc<ConnectionState>>>,
     /// A logical clock that advances with each accepted connection and each start and end of a
     /// request.
     sequence: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// The number of requests whose responses have not been sent completely.
+struct ConnectionState {
+    /// The number of requests on the connection whose responses have not been sent completely.
     requests: AtomicUsize,
     /// The sequence number at which the connection was accepted or its last request ended.
     idle_since: AtomicU64,
     close: Notify,
-    /// By request, the deadline for the client to read the latest chunk of the response.
-    due: Mutex<BTreeMap<u64, Instant>>,
+    /// The deadline by which the client must read the latest chunk of each response, by request id.
+    read_deadlines: Mutex<BTreeMap<u64, Instant>>,
 }
 
 /// An open connection, which is unregistered on drop.
@@ -53,14 +54,14 @@ struct State {
 pub(crate) struct Connection {
     connections: Arc<Connections>,
     id: u64,
-    state: Arc<State>,
+    state: Arc<ConnectionState>,
 }
 
 /// A request whose response has not been sent completely.
 #[derive(Debug)]
 pub(crate) struct InFlightRequest {
     connections: Arc<Connections>,
-    state: Arc<State>,
+    state: Arc<ConnectionState>,
     id: u64,
 }
 
@@ -68,23 +69,24 @@ impl Connections {
     /// Registers a newly accepted connection.
     pub(crate) fn register_connection(self: &Arc<Self>) -> Connection {
         let id = self.sequence.fetch_add(1, Ordering::Relaxed);
-        let state = Arc::new(State { idle_since: AtomicU64::new(id), ..State::default() });
+        let state =
+            Arc::new(ConnectionState { idle_since: AtomicU64::new(id), ..ConnectionState::default() });
         self.open.lock().insert(id, Arc::clone(&state));
         Connection { connections: Arc::clone(self), id, state }
     }
 
     /// Signals the longest-idle connection to close, if any is idle.
-    pub(crate) fn close_longest_idle(&self) {
+    pub(crate) fn close_longest_idle_connection(&self) {
         let open = self.open.lock();
         let idle = open.values().filter(|state| state.is_idle());
         if let Some(longest) = idle.min_by_key(|state| state.idle_since.load(Ordering::Relaxed)) {
-            // The notification is stored if no task is waiting for it yet.
+            // `notify_one` stores the signal if the connection's task is not waiting for it yet.
             longest.close.notify_one();
         }
     }
 }
 
-impl State {
+impl ConnectionState {
     fn is_idle(&self) -> bool {
         self.requests.load(Ordering::Acquire) == 0
     }
@@ -104,7 +106,7 @@ impl Connection {
         loop {
             tokio::time::sleep(limit / 4).await;
             let now = Instant::now();
-            if self.state.due.lock().values().any(|deadline| *deadline < now) {
+            if self.state.read_deadlines.lock().values().any(|deadline| *deadline < now) {
                 return;
             }
         }
@@ -114,7 +116,8 @@ impl Connection {
     pub(crate) async fn wait_for_eviction(&self) {
         loop {
             self.state.close.notified().await;
-            // A request may have started since the connection was selected.
+            // Check again, because a request may have started since the connection was selected for
+            // closing.
             if self.state.is_idle() {
                 return;
             }
@@ -129,18 +132,18 @@ impl Drop for Connection {
 }
 
 impl InFlightRequest {
-    /// Sets the deadline for the client to read a chunk of `bytes` bytes.
+    /// Sets the deadline for the client to read a response chunk of `bytes` bytes.
     fn set_read_deadline(&self, bytes: usize, min_rate: MinTransferRate) {
         let deadline = Instant::now()
             + min_rate.base_timeout
             + Duration::from_secs(bytes as u64 / min_rate.bytes_per_second.max(1));
-        self.state.due.lock().insert(self.id, deadline);
+        self.state.read_deadlines.lock().insert(self.id, deadline);
     }
 
-    /// Clears the deadline, because the client has read the chunk or the connection can buffer
-    /// more.
+    /// Clears the deadline for reading the last response chunk, because the client has read it or
+    /// the connection can buffer more.
     fn clear_read_deadline(&self) {
-        self.state.due.lock().remove(&self.id);
+        self.state.read_deadlines.lock().remove(&self.id);
     }
 }
 
@@ -211,7 +214,8 @@ mod tests {
         let slow_request = slow.begin_request();
         let started = Instant::now();
 
-        // A stream that produces nothing for an hour, and is then read slowly but in time.
+        // The response on `slow` produces nothing for an hour and is then read slowly but in time,
+        // so it never times out.
         assert!(
             tokio::time::timeout(Duration::from_secs(3600), slow.wait_for_read_timeout(BASE_TIMEOUT))
                 .await
@@ -242,21 +246,22 @@ mod tests {
         let in_flight = busy.begin_request();
         drop(first.begin_request());
 
-        // The second connection has been idle since before the request of the first one ended.
-        connections.close_longest_idle();
+        // `second` is closed first, because it has been idle since before the request on `first`
+        // ended.
+        connections.close_longest_idle_connection();
         second.wait_for_eviction().await;
         drop(second);
-        connections.close_longest_idle();
+        connections.close_longest_idle_connection();
         first.wait_for_eviction().await;
         drop(first);
 
-        connections.close_longest_idle();
+        connections.close_longest_idle_connection();
         assert!(
             futures::FutureExt::now_or_never(busy.wait_for_eviction()).is_none(),
             "a connection with a request in flight stays open"
         );
         drop(in_flight);
-        connections.close_longest_idle();
+        connections.close_longest_idle_connection();
         busy.wait_for_eviction().await;
     }
 }

@@ -1,9 +1,10 @@
 //! Drains the body of an HTTP/1 request that gets its response before the body is read: one rejected by headers, by size or
 //! during startup.
 //!
-//! By default the library closes the connection without notice. The sender then loses its next request or, through the reset
-//! that unread bytes cause, the response, and endlessly retries a request that was rejected for good. The rest of the body
-//! is therefore read and discarded (RFC 9112, 9.6).
+//! By default, hyper closes such a connection without notice. The sender then loses either its next
+//! request or, through the TCP reset that unread bytes cause, the response, and endlessly retries a
+//! request that was permanently rejected. The rest of the body is therefore read and discarded (RFC
+//! 9112, 9.6).
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -18,14 +19,14 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::sync::oneshot;
 
-/// How long the rest of the body is drained in the background after the response.
+/// How long the unread rest of a request body is drained in the background after the response.
 const LINGER: Duration = Duration::from_secs(5);
 /// The largest unread body after which the connection stays open, as in Go's server. Larger ones
 /// get `Connection: close`.
 const KEEP_ALIVE_BYTES: u64 = 256 << 10;
 
 /// Passes `request` to `handler`, then drains whatever it left unread of the body.
-pub(crate) async fn serve_and_drain<E, F: Future<Output = Result<Response, E>>>(
+pub(crate) async fn serve_and_drain_body<E, F: Future<Output = Result<Response, E>>>(
     request: Request<Incoming>,
     handler: impl FnOnce(Request<Body>) -> F,
 ) -> Result<Response, E> {
@@ -46,7 +47,8 @@ pub(crate) async fn serve_and_drain<E, F: Future<Output = Result<Response, E>>>(
     if has_started || awaits_continue || !is_small {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
-    // Reading would send `100 Continue` and request a body that the client has not started to send.
+    // Do not drain if the client still waits for `100 Continue`: reading would send it, and so
+    // request a body that the client has not started to send.
     if has_started || !awaits_continue {
         let drop_rest = async move { while let Some(Ok(_)) = rest.frame().await {} };
         tokio::spawn(tokio::time::timeout(LINGER, drop_rest));
@@ -90,7 +92,8 @@ impl HttpBody for ReclaimableBody {
 impl Drop for ReclaimableBody {
     fn drop(&mut self) {
         if let Some((body, sender)) = self.rest.take() {
-            // The receiver is gone if the connection has ended.
+            // Sending the unread body back fails only if the connection has ended, so the error is
+            // ignored.
             sender.send((body, self.has_started)).ok();
         }
     }

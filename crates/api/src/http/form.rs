@@ -1,5 +1,5 @@
-//! Names and values that clients send: query strings, forms, and multipart forms (`multipart/form-data`, as
-//! sent by `curl -F` and some desktop clients). Decoded as Go's `net/http` does.
+//! Decodes request parameters from query strings, forms and multipart forms (`multipart/form-data`,
+//! as sent by `curl -F` and some desktop clients), as Go's `net/http` does.
 
 use std::convert::Infallible;
 
@@ -10,9 +10,9 @@ use crate::error::ApiError;
 /// The encoding of the parameters in a request body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
-    /// `a=b&c=d`.
+    /// A URL-encoded form, such as `a=b&c=d`.
     UrlEncoded,
-    /// `multipart/form-data` with this boundary.
+    /// A `multipart/form-data` form, with the boundary that separates its parts.
     Multipart(String),
 }
 
@@ -118,20 +118,20 @@ mod tests {
 
     #[test]
     fn forms_decode_as_in_go() {
-        let check = |text: &str| {
+        let decode = |text: &str| {
             let mut pairs = Vec::new();
             let result = decode_form(text.as_bytes(), &mut pairs);
             result.map(|()| pairs).map_err(|e| e.message)
         };
-        let decoded = check("query=a%2Bb+c&match[]=x&match%5B%5D=%C3%A9&&empty&n=").unwrap();
+        let decoded = decode("query=a%2Bb+c&match[]=x&match%5B%5D=%C3%A9&&empty&n=").unwrap();
         assert_eq!(
             decoded,
             owned_pairs(&[("query", "a+b c"), ("match[]", "x"), ("match[]", "é"), ("empty", ""), ("n", "")])
         );
-        assert!(check("a=%zz").unwrap_err().contains("invalid URL escape \"%zz\""));
-        assert!(check("a=%2").unwrap_err().contains("invalid URL escape"));
-        assert!(check("a=1;b=2").unwrap_err().contains("semicolon"));
-        assert!(check("a=%ff").unwrap_err().contains("UTF-8"));
+        assert!(decode("a=%zz").unwrap_err().contains("invalid URL escape \"%zz\""));
+        assert!(decode("a=%2").unwrap_err().contains("invalid URL escape"));
+        assert!(decode("a=1;b=2").unwrap_err().contains("semicolon"));
+        assert!(decode("a=%ff").unwrap_err().contains("UTF-8"));
     }
 
     async fn parse_multipart(body: &str) -> Result<Pairs, String> {

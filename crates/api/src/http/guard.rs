@@ -11,7 +11,7 @@ use super::access::{AccessLog, Caller, detect_cross_site_origin};
 use super::listen::{ClientAddress, ClientCertificate};
 use super::web::Web;
 use super::web::users::{self, AuthRejection};
-use crate::rejections::sender::record_not_admitted;
+use crate::rejections::sender::record_auth_or_rate_limit_rejection;
 use crate::state::ApiState;
 use crate::write_protocol::Protocol;
 
@@ -25,13 +25,13 @@ pub(crate) struct Guard {
 impl Guard {
     /// Sets up the reporting of web configuration reloads, and warns if users are restricted to
     /// tenants while tenancy is off.
-    pub(crate) fn init_reporting(&self) {
+    pub(crate) fn init_web_config_reporting(&self) {
         let web = self.state.web.load();
         let state = &self.state;
         let notifications = Arc::clone(&state.notifications);
         web.report_reloads_to(state.metrics.web_config.clone(), notifications, Arc::clone(&state.clock));
 
-        if !web.tenants.is_empty() && !self.state.settings.tenancy {
+        if !web.tenants.is_empty() && !self.state.settings.tenancy_enabled {
             let users: Vec<&String> = web.tenants.keys().collect();
             tracing::warn!(
                 ?users,
@@ -44,11 +44,15 @@ impl Guard {
 
 /// Middleware that rejects requests over the rate limit or without valid credentials, attaches the
 /// [`Caller`] for later layers, and adds the configured response headers.
-pub(crate) async fn guard_request(State(guard): State<Guard>, mut request: Request, next: Next) -> Response {
+pub(crate) async fn admission_middleware(
+    State(guard): State<Guard>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let web = guard.state.web.load_full();
     let mut response = match admit_request(&web, &guard, &mut request).await {
         Err(rejection) => {
-            record_not_admitted(&guard.state, request, rejection.status());
+            record_auth_or_rate_limit_rejection(&guard.state, request, rejection.status());
             rejection
         }
         Ok(()) => next.run(request).await,
@@ -60,8 +64,9 @@ pub(crate) async fn guard_request(State(guard): State<Guard>, mut request: Reque
 }
 
 async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Response> {
-    if web.rate.as_ref().is_some_and(|rate| rate.try_take_token().is_none()) {
-        // By default, Prometheus drops samples when the response is 429.
+    if web.rate_limiter.as_ref().is_some_and(|rate| rate.try_take_token().is_none()) {
+        // Rate-limited writes get 503 instead of 429, because by default Prometheus drops the
+        // samples on a 429.
         if Protocol::from_path(request.uri().path()).is_some() {
             let text = "too many requests: rate_limit of the web configuration\n";
             return Err((StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], text).into_response());
@@ -92,7 +97,13 @@ async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Resul
                         if user.is_some() { "wrong user or password" } else { "wrong token or scheme" };
                     let method = request.method();
                     let path = request.uri().path();
-                    guard.access_log.log_rejection(&user.unwrap_or_default(), &client, method, path, reason);
+                    guard.access_log.log_rejected_request(
+                        &user.unwrap_or_default(),
+                        &client,
+                        method,
+                        path,
+                        reason,
+                    );
                 }
                 let headers =
                     [(header::WWW_AUTHENTICATE, if web.users.is_some() { "Basic" } else { "Bearer" })];

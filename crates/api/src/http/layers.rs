@@ -19,7 +19,7 @@ use crate::params::parse_accept_header;
 use crate::state::{ApiState, ReadyState};
 
 /// Counts and times the request by its route, and turns a panic into a 500.
-pub(crate) async fn observe_request(
+pub(crate) async fn record_request_metrics(
     State(state): State<Arc<ApiState>>,
     request: Request,
     next: Next,
@@ -53,7 +53,7 @@ pub(crate) async fn apply_response_headers(
     let wants_gzip = parse_accept_header(request.headers(), header::ACCEPT_ENCODING)
         .iter()
         .any(|(m, _)| m == "gzip" || m == "*");
-    let allowed = allowed_origin(request.headers(), &state);
+    let allowed = allowed_cors_origin(request.headers(), &state);
     let api_v2 = ApiV2Request::from_request(&request, &state.settings.route_prefix);
 
     let mut response = next.run(request).await;
@@ -75,16 +75,16 @@ pub(crate) async fn apply_response_headers(
         }
     }
 
-    // Set even if the origin is not allowed, so that a cache does not serve this response to an
-    // allowed origin.
+    // `Vary: Origin` is set even if the origin is not allowed, so that a cache does not serve this
+    // response to an allowed origin.
     headers.append(header::VARY, HeaderValue::from_static("Origin"));
     match api_v2 {
-        Some(request) => request.adapt_response(response),
+        Some(request) => request.apply_alertmanager_conventions(response),
         None => response,
     }
 }
 
-fn allowed_origin(headers: &HeaderMap, state: &ApiState) -> Option<HeaderValue> {
+fn allowed_cors_origin(headers: &HeaderMap, state: &ApiState) -> Option<HeaderValue> {
     let regex = state.settings.cors_origin.as_ref()?;
     let origin = headers.get(header::ORIGIN)?;
     if regex.matches_all() {
@@ -103,7 +103,7 @@ pub(crate) async fn require_ready(
     if request.method() == Method::OPTIONS {
         return StatusCode::NO_CONTENT.into_response();
     }
-    match response_if_not_ready(state.readiness.get()) {
+    match response_if_not_ready(state.readiness.state()) {
         Some(response) => response,
         None => next.run(request).await,
     }
@@ -111,12 +111,12 @@ pub(crate) async fn require_ready(
 
 /// Returns the 503 response of a node that is not ready, or `None` if it is ready.
 fn response_if_not_ready(state: ReadyState) -> Option<Response> {
-    (state != ReadyState::Ready).then(|| unavailable_response(state, None))
+    (state != ReadyState::Ready).then(|| not_ready_response(state, None))
 }
 
-/// Returns Prometheus's response of a server that is not ready, with an optional `reason`. A header
-/// distinguishes startup from shutdown.
-pub(crate) fn unavailable_response(state: ReadyState, reason: Option<String>) -> Response {
+/// Returns the 503 response that Prometheus gives when it is not ready, with an optional `reason`.
+/// A header distinguishes startup from shutdown.
+pub(crate) fn not_ready_response(state: ReadyState, reason: Option<String>) -> Response {
     let stopping = if state == ReadyState::Stopping { "true" } else { "false" };
     let headers = [("x-prometheus-stopping", stopping), (header::RETRY_AFTER.as_str(), "1")];
     let text =

@@ -46,7 +46,7 @@ pub(crate) struct ClientCertificate(pub(crate) Arc<str>);
 /// The maximum number of headers in a request.
 const MAX_HEADERS: usize = 500;
 
-/// Limits on connections.
+/// The limits and timeouts of the HTTP server's connections.
 #[derive(Clone, Copy, Debug)]
 pub struct ListenLimits {
     /// The maximum number of connections over all listeners. At the limit, a new connection closes
@@ -58,8 +58,8 @@ pub struct ListenLimits {
     /// The time that a client has to read a response chunk (usually 64 KiB), in addition to the
     /// time allowed by `min_response_rate`. Default 30 s.
     pub response_timeout: Duration,
-    /// A client gets one more second for each multiple of this many bytes in a response chunk.
-    /// Default 1 KiB.
+    /// The minimum rate at which a client must read a response, in bytes per second: it gets one
+    /// more second for each multiple of this many bytes in a chunk. Default 1 KiB.
     pub min_response_rate: u64,
     /// The maximum size of the request line and headers in bytes. Default 512 KiB, so that a URL
     /// can name 10,000 pods.
@@ -96,7 +96,7 @@ struct Shared {
 
 /// Listens on `address`. A wildcard address (`0.0.0.0`, `::`) accepts IPv4 and IPv6, as in Go's
 /// servers, or only IPv4 if the machine has no IPv6.
-pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+pub fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
     const LISTEN_BACKLOG: u32 = 1024;
     let listen = |socket: TcpSocket, address: SocketAddr| {
         // Lets a restarted node bind without waiting for the connections of the previous process.
@@ -110,7 +110,7 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
         && SockRef::from(&socket).set_only_v6(false).is_ok()
     {
         match listen(socket, (Ipv6Addr::UNSPECIFIED, address.port()).into()) {
-            // IPv6 is supported but disabled.
+            // IPv6 is supported but disabled on this machine, so fall back to IPv4.
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
             outcome => return outcome,
         }
@@ -125,7 +125,7 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 ///
 /// # Errors
 /// Fails if a listener is permanently broken.
-pub async fn serve(
+pub async fn serve_listeners(
     listeners: Vec<TcpListener>,
     router: Router,
     tls: Option<TlsSource>,
@@ -176,8 +176,8 @@ async fn accept_loop(shared: Arc<Shared>, listener: TcpListener) -> io::Result<(
             }
             Err(error) if is_connection_error(&error) => {}
             Err(error) => {
-                // Most likely the process is out of file descriptors, which resolves as connections
-                // close.
+                // Accepting most likely failed because the process is out of file descriptors,
+                // which resolves as connections close.
                 tracing::warn!(%error, "failed to accept a connection");
                 shared.metrics.connections_refused.get_or_create(&ReasonLabel { reason: "accept" }).inc();
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -193,8 +193,9 @@ async fn acquire_connection_permit(shared: &Shared) -> OwnedSemaphorePermit {
         if let Ok(permit) = Arc::clone(&shared.permits).try_acquire_owned() {
             return permit;
         }
-        shared.connections.close_longest_idle();
-        // If no connection is idle, poll: there is no notification when a request ends.
+        shared.connections.close_longest_idle_connection();
+        // Retry after a timeout, because there is no notification when a request ends and its
+        // connection becomes idle.
         if let Ok(Ok(permit)) =
             tokio::time::timeout(RETRY_INTERVAL, Arc::clone(&shared.permits).acquire_owned()).await
         {
@@ -305,7 +306,8 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let in_flight = tracked.begin_request();
         let router = router.clone();
         async move {
-            let response = drain_body::serve_and_drain(request, |request| router.oneshot(request)).await?;
+            let response =
+                drain_body::serve_and_drain_body(request, |request| router.oneshot(request)).await?;
             Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, in_flight, min_rate)))
         }
     });

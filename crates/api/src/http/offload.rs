@@ -17,13 +17,13 @@ const CHUNKS_PER_BATCH: usize = 8;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ComputedBody;
 
-/// Runs `work` on a query thread. It may take long: the encoding of other responses does not wait
-/// for it.
+/// Runs `work` on a query thread. Unlike an encoding task, `work` may take long, because the
+/// encoding of other responses does not wait for it.
 pub(crate) async fn run_on_query_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let failed = |_| ApiError::new(ErrorKind::Internal, "internal error while encoding the response");
-    query::spawn(work).await.map_err(failed)
+    query::spawn_compute_task(work).await.map_err(failed)
 }
 
 /// If `response` is marked [`ComputedBody`], produces its body on the query threads, one batch
@@ -33,18 +33,19 @@ pub(crate) fn offload_body(response: Response) -> Response {
         return response;
     }
     response.map(|body| {
-        let first = stream::once(query::spawn_encoding(move || produce_batch(body.into_data_stream())));
-        let batches = first.flat_map(|first| stream::try_unfold(Some(first), next_batch));
+        let first =
+            stream::once(query::spawn_encoding_task(move || produce_chunk_batch(body.into_data_stream())));
+        let batches = first.flat_map(|first| stream::try_unfold(Some(first), next_chunk_batch));
         Body::from_stream(batches.map_ok(stream::iter).try_flatten())
     })
 }
 
 type Chunks = Vec<Result<Bytes, axum::Error>>;
 
-/// The chunks of one batch, and the rest of the body unless it has ended.
+/// One batch of encoded chunks of a response body, and the rest of the body unless it has ended.
 type Batch = (Chunks, Option<BodyDataStream>);
 
-fn produce_batch(mut body: BodyDataStream) -> Batch {
+fn produce_chunk_batch(mut body: BodyDataStream) -> Batch {
     let mut chunks = Vec::new();
     while chunks.len() < CHUNKS_PER_BATCH {
         match body.next().now_or_never() {
@@ -60,18 +61,19 @@ fn produce_batch(mut body: BodyDataStream) -> Batch {
     (chunks, Some(body))
 }
 
-async fn next_batch(
+async fn next_chunk_batch(
     pending: Option<JoinHandle<Batch>>,
 ) -> Result<Option<(Chunks, Option<JoinHandle<Batch>>)>, axum::Error> {
     let Some(pending) = pending else { return Ok(None) };
     let (mut chunks, rest) = pending.await.map_err(axum::Error::new)?;
     let Some(mut body) = rest else { return Ok(Some((chunks, None))) };
-    // A body that is not ready is awaited here, so that it blocks no query thread.
+    // If the body had no chunk ready, await it on the async runtime, so that it blocks no query
+    // thread.
     if chunks.is_empty() {
         let Some(chunk) = body.next().await else { return Ok(None) };
         chunks.push(chunk);
     }
-    Ok(Some((chunks, Some(query::spawn_encoding(move || produce_batch(body)).await))))
+    Ok(Some((chunks, Some(query::spawn_encoding_task(move || produce_chunk_batch(body)).await))))
 }
 
 #[cfg(test)]
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn offloaded_body_may_be_pending() {
+    async fn offloaded_body_waits_for_delayed_chunks() {
         let delayed_chunk = |index: usize| async move {
             tokio::time::sleep(std::time::Duration::from_millis(2)).await;
             Ok(index.to_string())

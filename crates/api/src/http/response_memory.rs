@@ -14,13 +14,15 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::ApiError;
 
-/// Responses up to this size are not accounted for, because they fit in the connection's buffer.
+/// Responses up to this size are not charged to the query memory budget, because they fit in the
+/// connection's buffer.
 const SMALL_BYTES: u64 = 256 << 10;
-/// Larger frames are sent as copies of `CHUNK_BYTES` each. Otherwise the connection would retain
-/// the whole frame after an abort.
+/// Body frames larger than this are sent as copies of `CHUNK_BYTES` each. Otherwise the connection
+/// would retain the whole frame after the response is aborted.
 const LARGE_FRAME_BYTES: usize = 128 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
-/// The allowance for chunks buffered between the encoder and the socket.
+/// The bytes that are charged to the query memory budget for the chunks of a response that are
+/// buffered between the encoder and the socket.
 const BUFFER_BYTES: u64 = 2 << 20;
 
 /// Makes `response` hold the `memory` of its query result until the body has been sent or aborted.
@@ -31,39 +33,40 @@ pub(crate) fn hold_query_memory(response: Response, memory: &ResultMemory) -> Re
     }
     let Some(result) = memory.hold_for_response(size, BUFFER_BYTES)? else { return Ok(response) };
     Ok(response.map(|body| {
-        let unsent = Arc::new(Mutex::new(Some(Unsent { body, frame: Bytes::new() })));
-        let guard = AbortOnDropHandle::new(tokio::spawn(drop_on_yield(result, Arc::clone(&unsent))));
+        let unsent = Arc::new(Mutex::new(Some(UnsentBody { body, frame: Bytes::new() })));
+        let guard =
+            AbortOnDropHandle::new(tokio::spawn(drop_body_on_preemption(result, Arc::clone(&unsent))));
         Body::new(HeldBody { unsent, remaining_bytes: size, _guard: guard })
     }))
 }
 
 /// Drops the unsent body when other queries need its memory. Runs as a separate task, because the
 /// body is not polled while its client does not read.
-async fn drop_on_yield(result: HeldResult, unsent: Arc<Mutex<Option<Unsent>>>) {
-    result.wait_for_yield().await;
-    // Drop on a query thread: the lock may be held while a chunk is encoded, and freeing takes time
-    // too.
-    query::spawn(move || {
+async fn drop_body_on_preemption(result: HeldResult, unsent: Arc<Mutex<Option<UnsentBody>>>) {
+    result.wait_for_preemption().await;
+    // Drop the body on a query thread, because its lock may be held while a chunk is encoded, and
+    // freeing its memory takes time too.
+    query::spawn_compute_task(move || {
         drop(unsent.lock().take());
         drop(result);
     });
 }
 
-struct Unsent {
+struct UnsentBody {
     body: Body,
-    /// The rest of a large frame.
+    /// The unsent rest of a large body frame, which is sent in smaller chunks.
     frame: Bytes,
 }
 
 struct HeldBody {
-    /// `None` once the response has been aborted.
-    unsent: Arc<Mutex<Option<Unsent>>>,
-    /// The number of unsent bytes, if known.
+    /// The unsent part of the response body, or `None` once the response has been aborted.
+    unsent: Arc<Mutex<Option<UnsentBody>>>,
+    /// The number of bytes of the response body that have not been sent yet, if its size is known.
     remaining_bytes: Option<u64>,
     _guard: AbortOnDropHandle<()>,
 }
 
-impl Unsent {
+impl UnsentBody {
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if self.frame.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {

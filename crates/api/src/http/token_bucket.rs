@@ -14,9 +14,9 @@ struct State {
     interval: Duration,
     burst: f64,
     tokens: f64,
-    filled: Instant,
-    /// The number of failed attempts since a token was last taken.
-    refused: u64,
+    last_refill: Instant,
+    /// The number of failed attempts to take a token since the last successful one.
+    failed_attempts: u64,
 }
 
 impl TokenBucket {
@@ -24,7 +24,13 @@ impl TokenBucket {
     /// be zero.
     pub(crate) fn new(interval: Duration, burst: u64) -> Self {
         let tokens = burst as f64;
-        Self(Mutex::new(State { interval, burst: tokens, tokens, filled: Instant::now(), refused: 0 }))
+        Self(Mutex::new(State {
+            interval,
+            burst: tokens,
+            tokens,
+            last_refill: Instant::now(),
+            failed_attempts: 0,
+        }))
     }
 
     /// Takes a token and returns the number of failed attempts since the last success. Returns
@@ -32,15 +38,15 @@ impl TokenBucket {
     pub(crate) fn try_take_token(&self) -> Option<u64> {
         let mut state = self.0.lock();
         let now = Instant::now();
-        let elapsed = now.saturating_duration_since(state.filled);
-        state.filled = now;
+        let elapsed = now.saturating_duration_since(state.last_refill);
+        state.last_refill = now;
         state.tokens = (state.tokens + elapsed.as_secs_f64() / state.interval.as_secs_f64()).min(state.burst);
 
         if state.tokens >= 1.0 {
             state.tokens -= 1.0;
-            Some(std::mem::take(&mut state.refused))
+            Some(std::mem::take(&mut state.failed_attempts))
         } else {
-            state.refused += 1;
+            state.failed_attempts += 1;
             None
         }
     }

@@ -2,7 +2,7 @@
 //! authentication, response headers and the request rate limit.
 //!
 //! [`WebSettings`] are plain values, read from the file elsewhere. [`Web`] is built from them and
-//! may be replaced at run time. Submodules: [`users`] (passwords), [`tls`] (handshakes) and
+//! may be replaced at run time. Submodules: [`users`] (passwords), [`tls_config`] (handshakes) and
 //! `replace` (which reloads are allowed).
 
 mod replace;
@@ -25,9 +25,10 @@ use users::{AuthRejection, Users};
 
 pub use replace::apply_reloaded_config;
 pub use tls::{ClientAuth, TlsServerSettings, TlsVersion, is_known_cipher_suite};
-pub use users::check_hash;
+pub use users::validate_bcrypt_hash;
 
-/// Headers that the file may set, with the values allowed for those that have a list; upstream's `extraHTTPHeaders`.
+/// The response headers that the web configuration file may set, each with its allowed values
+/// (empty allows any). Mirrors exporter-toolkit's `extraHTTPHeaders`.
 const HEADERS: [(&str, &[&str]); 5] = [
     ("Strict-Transport-Security", &[]),
     ("X-Content-Type-Options", &["nosniff"]),
@@ -40,38 +41,40 @@ const HEADERS: [(&str, &[&str]); 5] = [
 /// can be reloaded at run time, except whether TLS is enabled.
 #[derive(Clone, PartialEq, Default)]
 pub struct WebSettings {
-    /// TLS; plain HTTP when absent.
+    /// The TLS settings of the server; `None` serves plain HTTP.
     pub tls: Option<TlsServerSettings>,
     /// Disables HTTP/2 over TLS. Default false.
     pub no_http2: bool,
     /// Headers that are added to every response.
     pub headers: Vec<(String, String)>,
-    /// bcrypt hashes by user.
+    /// The bcrypt hash of each user's password, by user name.
     pub users: BTreeMap<String, String>,
-    /// SHA-256 hashes of bearer tokens in lowercase hexadecimal, by the name under which each counts as a user.
+    /// The SHA-256 hashes of bearer tokens in lowercase hexadecimal, by the user name that each
+    /// token authenticates.
     pub tokens: BTreeMap<String, String>,
-    /// Roles by user; a user that is not listed has all.
+    /// The roles of each user. A user that is not listed has all roles.
     pub user_roles: BTreeMap<String, Vec<Role>>,
-    /// The tenants of each user that is restricted to some, at least one each. Other users may use
-    /// all tenants.
+    /// The allowed tenants of each tenant-restricted user; no list may be empty. Users that are not
+    /// listed may use all tenants.
     pub user_tenants: BTreeMap<String, Vec<TenantId>>,
-    /// The interval between requests over all clients, and the burst size. `None` means no limit.
+    /// The request rate limit over all clients, as the interval between requests and the burst
+    /// size. `None` means no limit.
     pub rate_limit: Option<(Duration, u64)>,
 }
 
 /// The permissions of a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Query, and view status, rules and alerts.
+    /// The user may run queries, and view the status, rules and alerts.
     Read,
-    /// Send samples and alerts.
+    /// The user may send samples and alerts.
     Write,
-    /// Use every endpoint, including those that change state.
+    /// The user may use every endpoint, including those that change state.
     Admin,
 }
 
 impl Role {
-    /// All roles.
+    /// Every role that a user can be given in the web configuration.
     pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
 
     /// Returns the name of the role in the web configuration file.
@@ -86,7 +89,7 @@ impl WebSettings {
         !self.users.is_empty() || !self.tokens.is_empty()
     }
 
-    /// Whether `name` has a password or a token.
+    /// Whether the user `name` has a password or a bearer token.
     pub fn has_user(&self, name: &str) -> bool {
         self.users.contains_key(name) || self.tokens.contains_key(name)
     }
@@ -104,7 +107,7 @@ impl fmt::Debug for WebSettings {
 
 /// Checks that the web configuration may set this header and value. The error messages are
 /// exporter-toolkit's.
-pub fn check_header(name: &str, value: &str) -> Result<(), String> {
+pub fn validate_response_header(name: &str, value: &str) -> Result<(), String> {
     let Some((_, allowed)) = HEADERS.iter().find(|(header, _)| *header == name) else {
         return Err(format!("HTTP header {name:?} can not be configured"));
     };
@@ -124,8 +127,9 @@ pub struct Web {
     pub(crate) users: Option<Users>,
     names_by_token: BTreeMap<String, String>,
     pub(crate) tenants: BTreeMap<String, Arc<[TenantId]>>,
-    pub(crate) rate: Option<TokenBucket>,
-    /// Reports the outcome of reloads. It is shared with all earlier configurations.
+    pub(crate) rate_limiter: Option<TokenBucket>,
+    /// Reports the outcome of web configuration reloads. Each reloaded configuration inherits it
+    /// from the previous one.
     reload_reporter: Arc<ReloadReporter>,
 }
 
@@ -141,12 +145,12 @@ impl Web {
     pub fn new(settings: WebSettings) -> Result<Self, String> {
         let tls = match &settings.tls {
             None => None,
-            Some(tls) => Some(Arc::new(tls::server_config(tls, !settings.no_http2)?)),
+            Some(tls) => Some(Arc::new(tls::build_tls_server_config(tls, !settings.no_http2)?)),
         };
 
         let mut headers = Vec::new();
         for (name, value) in &settings.headers {
-            check_header(name, value)?;
+            validate_response_header(name, value)?;
             let bad = |_| format!("header {name} cannot be sent");
             let name =
                 HeaderName::from_bytes(name.as_bytes()).map_err(|_| format!("bad header name {name:?}"))?;
@@ -181,15 +185,16 @@ impl Web {
             users,
             names_by_token,
             tenants,
-            rate,
+            rate_limiter: rate,
             reload_reporter: Arc::default(),
         })
     }
 
     /// Returns the user that the value of an `Authorization` header authenticates.
     pub(crate) async fn authenticate(&self, header: Option<&[u8]>) -> Result<String, AuthRejection> {
-        match (header.and_then(users::token_hash), &self.users) {
-            // Hashes are compared, so the time that it takes reveals nothing about a token.
+        match (header.and_then(users::bearer_token_hash), &self.users) {
+            // The lookup compares hashes rather than tokens, so its timing reveals nothing about a
+            // valid token.
             (Some(hash), _) => self.names_by_token.get(&hash).cloned().ok_or(AuthRejection::Unauthorized),
             (None, Some(users)) => users.verify_credentials(header).await,
             (None, None) => Err(AuthRejection::Unauthorized),
@@ -202,7 +207,7 @@ impl Web {
     }
 
     /// Returns the TLS configuration for the next handshake, if TLS is enabled.
-    pub fn tls(&self) -> Option<Arc<ServerConfig>> {
+    pub fn tls_config(&self) -> Option<Arc<ServerConfig>> {
         self.tls.clone()
     }
 }
@@ -216,13 +221,16 @@ mod tests {
 
     #[test]
     fn only_exporter_toolkit_headers_and_values_are_allowed() {
-        assert!(check_header("X-Frame-Options", "deny").is_ok());
-        let bad = check_header("X-Frame-Options", "allow").unwrap_err();
+        assert!(validate_response_header("X-Frame-Options", "deny").is_ok());
+        let bad = validate_response_header("X-Frame-Options", "allow").unwrap_err();
         assert_eq!(
             bad,
             "invalid value for X-Frame-Options. Expected one of: [\"deny\", \"sameorigin\"], but got: \"allow\""
         );
-        assert_eq!(check_header("Server", "x").unwrap_err(), "HTTP header \"Server\" can not be configured");
-        assert!(check_header("X-XSS-Protection", "a\r\nb: c").is_err());
+        assert_eq!(
+            validate_response_header("Server", "x").unwrap_err(),
+            "HTTP header \"Server\" can not be configured"
+        );
+        assert!(validate_response_header("X-XSS-Protection", "a\r\nb: c").is_err());
     }
 }

@@ -7,7 +7,7 @@ use model::TenantId;
 use model::seam::{RejectReason, WriteReport};
 use model::text::first_chars;
 
-use super::Cause;
+use super::RejectionKey;
 use crate::error::ApiError;
 use crate::http::access::Caller;
 use crate::http::listen::ClientAddress;
@@ -16,20 +16,21 @@ use crate::params::request_tenant;
 use crate::state::ApiState;
 use crate::write_protocol::Protocol;
 
-/// The length to which header values are truncated.
+/// The number of characters to which header values are truncated in the list of rejected writes.
 const MAX_HEADER_CHARS: usize = 100;
-/// The length to which examples are truncated.
+/// The number of characters to which the example message of a rejection is truncated.
 const MAX_EXAMPLE_CHARS: usize = 500;
 
-/// Records a request that authentication or the rate limit stopped, if it is a write.
-pub(crate) fn record_not_admitted(state: &ApiState, request: Request, status: StatusCode) {
+/// Records a write request that was rejected by authentication or by the rate limit. Ignores other
+/// requests.
+pub(crate) fn record_auth_or_rate_limit_rejection(state: &ApiState, request: Request, status: StatusCode) {
     let Some(protocol) = Protocol::from_path(request.uri().path()) else { return };
     let sender = Sender { state, request: &request.into_parts().0, protocol };
     if status == StatusCode::UNAUTHORIZED {
         sender.count_rejected_request();
-        sender.record_and_log("unauthorized", 0, "the user or password is missing or wrong", true);
+        sender.record_and_log_rejection("unauthorized", 0, "the user or password is missing or wrong", true);
     } else {
-        sender.record_and_log(
+        sender.record_and_log_rejection(
             "unavailable",
             0,
             "over the rate limit of the web configuration, or of password checks",
@@ -49,29 +50,35 @@ impl Sender<'_> {
     /// Records that the whole request failed. A retryable failure is listed and logged too, since
     /// it may never succeed, but is not counted as a rejection.
     pub(crate) fn record_failure(&self, error: &ApiError) {
-        let is_final = error.status().is_client_error();
+        let is_final = error.http_status().is_client_error();
         if is_final {
             self.count_rejected_request();
         }
-        self.record_and_log(error.reason_label(), 0, &error.message, is_final);
+        self.record_and_log_rejection(error.reason_label(), 0, &error.message, is_final);
     }
 
-    /// Records the rejections in `report`, and those `left_out` before the write, each given as
-    /// reason, count and example.
+    /// Records the rejections in `report`, and the data that was `skipped` before the write, each
+    /// given as reason, count and example.
     pub(crate) fn record_partial_rejection<'t>(
         &self,
         report: &WriteReport,
-        left_out: impl Iterator<Item = (&'static str, u64, &'t str)>,
+        skipped: impl Iterator<Item = (&'static str, u64, &'t str)>,
     ) {
-        // Well-behaved senders repeat and reorder exemplars, so that must not fire an alert.
+        // Rejected exemplars do not count as a rejected request, which could fire an alert, because
+        // even well-behaved senders repeat and reorder exemplars.
         let mut lost_samples = report.rejected.keys().any(|reason| !reason.is_exemplar_reason());
         let example = |reason: &RejectReason| report.examples.get(reason).or(report.first_reasons.first());
         for (reason, count) in &report.rejected {
-            self.record_and_log(reason.as_str(), *count, example(reason).map_or("", String::as_str), true);
+            self.record_and_log_rejection(
+                reason.as_str(),
+                *count,
+                example(reason).map_or("", String::as_str),
+                true,
+            );
         }
-        for (reason, count, example) in left_out {
+        for (reason, count, example) in skipped {
             lost_samples |= reason != "invalid_exemplar";
-            self.record_and_log(reason, count, example, true);
+            self.record_and_log_rejection(reason, count, example, true);
         }
         if lost_samples {
             self.count_rejected_request();
@@ -86,8 +93,8 @@ impl Sender<'_> {
             .inc();
     }
 
-    fn record_and_log(&self, reason: &str, samples: u64, example: &str, is_final: bool) {
-        let cause = self.build_cause(reason);
+    fn record_and_log_rejection(&self, reason: &str, samples: u64, example: &str, is_final: bool) {
+        let cause = self.build_rejection_key(reason);
         let example = first_chars(example, MAX_EXAMPLE_CHARS);
         let Some(suppressed) =
             self.state.rejections.record_rejection(&cause, samples, example, self.state.clock.now_ms())
@@ -95,7 +102,7 @@ impl Sender<'_> {
             return;
         };
 
-        let Cause { tenant, address: sender, user, user_agent, protocol, .. } = &cause;
+        let RejectionKey { tenant, address: sender, user, user_agent, protocol, .. } = &cause;
         let message = match (is_final, samples) {
             (false, _) => "a write request failed; the sender should retry",
             (true, 0) => "rejected a write request",
@@ -115,7 +122,7 @@ impl Sender<'_> {
         );
     }
 
-    fn build_cause(&self, reason: &str) -> Cause {
+    fn build_rejection_key(&self, reason: &str) -> RejectionKey {
         let Parts { headers, extensions, .. } = self.request;
         let header = |name: &str| {
             let value = String::from_utf8_lossy(headers.get(name)?.as_bytes());
@@ -124,11 +131,11 @@ impl Sender<'_> {
         let peer = extensions
             .get::<ClientAddress>()
             .map_or(String::new(), |address| address.0.ip().to_canonical().to_string());
-        // A request that was not admitted must not get into a tenant's list just by naming the
-        // tenant.
+        // Only an authenticated request is attributed to a tenant. Otherwise anyone could add to a
+        // tenant's list of rejections just by naming the tenant.
         let caller = extensions.get::<Caller>();
         let tenant = caller.and_then(|_| request_tenant(self.request, self.state).ok());
-        Cause {
+        RejectionKey {
             tenant: tenant.as_ref().map_or("", TenantId::as_str).to_owned(),
             address: header("x-forwarded-for").map_or(peer.clone(), |origin| format!("{peer} for {origin}")),
             user: caller.map_or(String::new(), |caller| caller.name.to_string()),

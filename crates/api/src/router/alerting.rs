@@ -9,7 +9,7 @@ use axum::routing::{MethodFilter, MethodRouter, get, on};
 use http::StatusCode;
 use tower::ServiceExt as _;
 
-use super::parameters::{NONE, NOTIFICATION_LOG, ROUTES};
+use super::parameters::{NO_PARAMETERS, NOTIFICATION_LOG, ROUTES};
 use crate::endpoints::{GET, GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_param, path_param};
 use crate::handlers::alertmanager::forward::{Forwarded, can_serve_locally, forward_request};
 use crate::handlers::alertmanager::{post_alerts, silences};
@@ -62,7 +62,7 @@ pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
                 &[],
                 ResponseMedia::Json,
                 "The active Alertmanager configuration",
-                get(alertmanager::get_status),
+                get(alertmanager::get_alertmanager_status),
             )
             .add_route(
                 &path("receivers"),
@@ -78,7 +78,7 @@ pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
                 SILENCES_PARAMS,
                 ResponseMedia::Json,
                 "Silences; POST creates or updates one",
-                on_lease_holder(
+                serve_on_lease_holder(
                     GET_OR_POST_FILTER,
                     get(silences::list_silences).post(silences::post_silence),
                 ),
@@ -90,7 +90,7 @@ pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
                 SILENCE_ID_PARAMS,
                 ResponseMedia::Json,
                 "A silence; DELETE expires it. An unknown ID is not found",
-                on_lease_holder(
+                serve_on_lease_holder(
                     MethodFilter::GET.or(MethodFilter::DELETE),
                     get(silences::get_silence).delete(silences::expire_silence),
                 ),
@@ -101,7 +101,7 @@ pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
                 GROUPS_PARAMS,
                 ResponseMedia::Json,
                 "Alerts by group and receiver",
-                on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
+                serve_on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
             )
             .with_scope(AccessScope::TenantWrite)
             .add_route(
@@ -110,7 +110,7 @@ pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
                 ALERTS_PARAMS,
                 ResponseMedia::Json,
                 "Firing alerts; POST accepts alerts, including those of Prometheus",
-                on_lease_holder(
+                serve_on_lease_holder(
                     GET_OR_POST_FILTER,
                     get(alertmanager::list_alerts).post(post_alerts::post_alerts),
                 ),
@@ -128,7 +128,7 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             ROUTES,
             ResponseMedia::Json,
             "The routing tree, and the routes that match labels",
-            on_lease_holder(MethodFilter::GET, get(alertmanager::routes::get_routing_tree)),
+            serve_on_lease_holder(MethodFilter::GET, get(alertmanager::routes::get_routing_tree)),
         )
         .add_route(
             "/api/v1/notification_log",
@@ -136,23 +136,23 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             NOTIFICATION_LOG,
             ResponseMedia::Json,
             "The notification log, latest first",
-            on_lease_holder(MethodFilter::GET, get(rules::get_notification_log)),
+            serve_on_lease_holder(MethodFilter::GET, get(rules::get_notification_log)),
         )
         .add_route(
             "/api/v1/region/alerting",
             GET,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Internal endpoint for regions that evaluate the same global rules",
-            on_lease_holder(MethodFilter::GET, get(region::get_alerting_state)),
+            serve_on_lease_holder(MethodFilter::GET, get(region::get_alerting_state)),
         )
         .add_route(
             "/api/v1/region/silences",
             GET_OR_POST,
-            NONE,
+            NO_PARAMETERS,
             ResponseMedia::Json,
             "Internal endpoint by which a frontend delivers the changes of silences that a region has missed",
-            on_lease_holder(
+            serve_on_lease_holder(
                 MethodFilter::GET.or(MethodFilter::POST),
                 get(region::stored_silences::list_region_silences)
                     .post(region::stored_silences::store_missed_silences),
@@ -166,7 +166,7 @@ pub(super) fn lease_holder_routes() -> RouteTable {
 }
 
 /// Wraps `handler` so that requests are served by the node that holds the alerting lease.
-fn on_lease_holder(
+fn serve_on_lease_holder(
     methods: MethodFilter,
     handler: MethodRouter<Arc<ApiState>>,
 ) -> MethodRouter<Arc<ApiState>> {

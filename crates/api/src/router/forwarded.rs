@@ -16,7 +16,7 @@ use crate::handlers::alertmanager::forward::{
 };
 use crate::state::ApiState;
 
-/// The maximum size of a response body in bytes.
+/// The maximum size in bytes of the response body to a forwarded request.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Serves Alertmanager requests that other nodes have forwarded.
@@ -31,7 +31,7 @@ impl ForwardedRequestHandler {
 
     /// Serves a request encoded by [`encode_forwarded_request`](crate::encode_forwarded_request)
     /// and returns the encoded response. Fails if this node no longer holds the alerting lease.
-    pub async fn handle_request(&self, frame: &[u8]) -> Result<Vec<u8>, Failure> {
+    pub async fn handle_forwarded_request(&self, frame: &[u8]) -> Result<Vec<u8>, Failure> {
         let (head, body) = decode_frame::<ForwardedRequestHead>(frame)?;
         let request = http::Request::builder()
             .method(head.method.as_str())

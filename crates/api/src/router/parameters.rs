@@ -42,7 +42,7 @@ pub(super) const EXEMPLARS: &[Parameter] = &[
     optional_param("end", "1700000000"),
     optional_param("own", "true"),
 ];
-pub(super) const OWN: &[Parameter] = &[optional_param("own", "true")];
+pub(super) const OWN_REGION_ONLY: &[Parameter] = &[optional_param("own", "true")];
 pub(super) const SERIES: &[Parameter] = &[
     required_param("match[]", "up"),
     optional_param("start", "1699999000"),
@@ -154,4 +154,4 @@ pub(super) const RECOVER: &[Parameter] = &[
     optional_param("allow_empty_shards", "false"),
 ];
 pub(super) const REBALANCE: &[Parameter] = &[optional_param("dry_run", "true")];
-pub(super) const NONE: &[Parameter] = &[];
+pub(super) const NO_PARAMETERS: &[Parameter] = &[];

@@ -5,9 +5,9 @@ use model::seam::{BoxFuture, CardinalityReport, CardinalityRequest};
 use model::{Failure, TenantId, TenantLimits};
 use query::MetricReads;
 
-/// Statistics of this cluster, not of other regions.
+/// A source of cardinality and usage statistics for this cluster. Other regions are not included.
 pub trait CardinalitySource: Send + Sync {
-    /// Counts series over all shards.
+    /// Counts the series that `request` selects, across all shards.
     fn count_series(&self, request: CardinalityRequest) -> BoxFuture<'_, Result<CardinalityReport, Failure>>;
 
     /// Returns the limits of `tenant` on this node.
@@ -16,9 +16,9 @@ pub trait CardinalitySource: Send + Sync {
     /// Returns how much of its series and rate limits `tenant` uses.
     fn limit_usage<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>>;
 
-    /// Returns the metric read counts of `tenant` from all nodes, and a warning for each node that
-    /// is missing.
-    fn metric_reads<'a>(
+    /// Returns how often queries read each metric of `tenant`, collected from all nodes, and a
+    /// warning for each node that is missing from the result.
+    fn metric_read_counts<'a>(
         &'a self,
         tenant: &'a TenantId,
     ) -> BoxFuture<'a, Result<(MetricReads, Vec<String>), Failure>>;

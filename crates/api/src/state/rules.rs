@@ -13,9 +13,9 @@ use ruler::GroupSpec;
 pub struct Rules {
     /// The manager that evaluates the rule groups.
     pub rules: Arc<ruler::Manager>,
-    /// Alerts, silences, notifications.
+    /// The built-in Alertmanager, which manages alerts, silences and notifications.
     pub alerting: Alerting,
-    /// Groups stored over HTTP.
+    /// The store of the rule groups that were created through the HTTP API.
     pub store: Arc<dyn RuleStore>,
     /// The Alertmanager configurations of tenants.
     pub configs: Arc<dyn AlertmanagerConfigStore>,
@@ -26,16 +26,16 @@ pub struct Rules {
     pub lease_holder: Arc<dyn AlertingLeaseHolder>,
 }
 
-/// Groups by namespace.
+/// Rule groups, keyed by namespace.
 pub type Namespaces = BTreeMap<String, Vec<GroupSpec>>;
 
-/// Rule groups that were stored over HTTP.
+/// The store of the rule groups that are managed through the HTTP API.
 pub trait RuleStore: Send + Sync {
     /// Returns all rule groups of `tenant`.
     fn list_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure>;
 
-    /// Stores a group, replacing any with the same name. Fails with [`model::Code::Invalid`] if the
-    /// group is invalid.
+    /// Stores a rule group, replacing any group with the same name. Fails with
+    /// [`model::Code::Invalid`] if the group is invalid.
     fn set_group<'a>(
         &'a self,
         tenant: &'a TenantId,
@@ -43,7 +43,8 @@ pub trait RuleStore: Send + Sync {
         group: GroupSpec,
     ) -> BoxFuture<'a, Result<(), Failure>>;
 
-    /// Removes a group, or with `None` the whole namespace. Returns false if it does not exist.
+    /// Removes a rule group, or the whole namespace if `group` is `None`. Returns false if there is
+    /// nothing to remove.
     fn remove_groups<'a>(
         &'a self,
         tenant: &'a TenantId,

@@ -15,20 +15,21 @@ pub trait UiSource: Send + Sync {
     /// Returns the URL path, media type and text of each script, style sheet and icon. It is called
     /// once, when the router is built.
     fn static_assets(&self) -> &'static [(&'static str, &'static str, &'static str)];
-    /// Returns the mappings of service metrics and the URL template of traces.
+    /// Returns the settings of the web UI as JSON: the mappings of service metrics and the URL
+    /// template for links to traces.
     fn ui_settings(&self) -> Value;
     /// Returns the Markdown of a documentation page, by its path under `docs/`.
-    fn manual_page(&self, page: &str) -> Option<&'static str>;
+    fn documentation_page(&self, page: &str) -> Option<&'static str>;
     /// Returns the current dashboard files.
     fn load_dashboards(&self) -> BoxFuture<'_, Result<Vec<DashboardFile>, Failure>>;
 }
 
-/// A dashboard as JSON.
+/// A file that contains a Grafana dashboard as JSON.
 #[derive(Clone, Debug)]
 pub struct DashboardFile {
-    /// The path of the file, or its ConfigMap and key.
+    /// The origin of the dashboard: the path of its file, or its ConfigMap and key.
     pub source: String,
-    /// The content of the file, or the error from reading it.
+    /// The JSON text of the dashboard, or the error from reading its file.
     pub text: Result<Arc<str>, String>,
 }
 
@@ -44,7 +45,8 @@ pub struct DashboardSummary {
     panels: Option<IgnoredAny>,
     #[serde(skip_serializing)]
     rows: Option<IgnoredAny>,
-    /// Grafana's HTTP API wraps the dashboard.
+    /// The actual dashboard, if the file comes from Grafana's HTTP API, which wraps it in this
+    /// field.
     #[serde(skip_serializing)]
     dashboard: Option<Box<Self>>,
 }

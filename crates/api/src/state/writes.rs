@@ -12,7 +12,7 @@ use crate::metrics::ApiMetrics;
 /// The memory budget and the decoding threads that all write endpoints share.
 #[derive(Clone, Debug)]
 pub struct WritePermits {
-    /// The bytes reserved by in-flight requests.
+    /// The total memory in bytes that in-flight write requests have reserved.
     bytes: Arc<AtomicU64>,
     /// Limits concurrent decoding, because the decoded size of a request is only accounted for
     /// afterwards.
@@ -35,8 +35,8 @@ pub(crate) struct MemoryReservation<'a> {
 }
 
 impl WritePermits {
-    /// Reserves `bytes`. Fails if the total would exceed `limit`, unless this is the only request
-    /// in flight.
+    /// Reserves `bytes` of memory for a write request. Fails if the total would exceed `limit`,
+    /// unless this is the only request in flight.
     pub(crate) fn reserve_memory<'a>(
         &'a self,
         bytes: u64,
@@ -44,7 +44,7 @@ impl WritePermits {
         metrics: &'a ApiMetrics,
     ) -> Result<MemoryReservation<'a>, ApiError> {
         let mut reservation = MemoryReservation { permits: self, metrics, bytes: 0, limit };
-        reservation.grow(bytes)?;
+        reservation.reserve_more_bytes(bytes)?;
         Ok(reservation)
     }
 
@@ -66,9 +66,9 @@ impl WritePermits {
 }
 
 impl MemoryReservation<'_> {
-    /// Reserves `bytes` more. Fails if the total exceeds the limit, unless this is the only request
-    /// in flight.
-    pub(crate) fn grow(&mut self, bytes: u64) -> Result<(), ApiError> {
+    /// Adds `bytes` to this memory reservation. Fails if the total exceeds the limit, unless this
+    /// is the only request in flight.
+    pub(crate) fn reserve_more_bytes(&mut self, bytes: u64) -> Result<(), ApiError> {
         let others = self.permits.bytes.fetch_add(bytes, Ordering::Relaxed) - self.bytes;
         self.metrics.writes_held_bytes.inc_by(bytes as i64);
         self.bytes += bytes;

@@ -1,15 +1,15 @@
-//! Real sockets: keep-alive, slow clients, the limit on connections, orderly shutdown.
+//! Tests over real sockets of keep-alive, slow clients, the connection limit and graceful shutdown.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use api::{ListenLimits, serve};
+use api::{ListenLimits, serve_listeners};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{Server, server_with};
+use crate::support::{Server, server_with_settings};
 
 struct ListeningServer {
     address: SocketAddr,
@@ -20,18 +20,24 @@ struct ListeningServer {
 
 async fn start_listening(limits: ListenLimits) -> ListeningServer {
     let settings = api::Settings { body_timeout: Duration::from_millis(200), ..api::Settings::default() };
-    let server = server_with(settings, Default::default());
+    let server = server_with_settings(settings, Default::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let stop = CancellationToken::new();
-    let served =
-        serve(vec![listener], server.router.clone(), None, limits, server.metrics.clone(), stop.clone());
+    let served = serve_listeners(
+        vec![listener],
+        server.router.clone(),
+        None,
+        limits,
+        server.metrics.clone(),
+        stop.clone(),
+    );
     ListeningServer { address, stop, serving: tokio::spawn(served), inner: server }
 }
 
-const HEALTHY: &[u8] = b"GET /-/healthy HTTP/1.1\r\nhost: x\r\n\r\n";
+const HEALTH_REQUEST: &[u8] = b"GET /-/healthy HTTP/1.1\r\nhost: x\r\n\r\n";
 
-async fn read_until(stream: &mut TcpStream, end: &str) -> String {
+async fn read_until_suffix_or_eof(stream: &mut TcpStream, suffix: &str) -> String {
     let mut received = Vec::new();
     let mut buffer = [0; 4096];
     loop {
@@ -39,7 +45,7 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
             tokio::time::timeout(Duration::from_secs(20), stream.read(&mut buffer)).await.unwrap().unwrap();
         received.extend_from_slice(&buffer[..read]);
         let text = String::from_utf8_lossy(&received).into_owned();
-        if read == 0 || text.ends_with(end) {
+        if read == 0 || text.ends_with(suffix) {
             return text;
         }
     }
@@ -50,11 +56,11 @@ async fn one_connection_serves_many_requests_until_shutdown() {
     let server = start_listening(ListenLimits::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     for _ in 0..3 {
-        stream.write_all(HEALTHY).await.unwrap();
-        assert!(read_until(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+        stream.write_all(HEALTH_REQUEST).await.unwrap();
+        assert!(read_until_suffix_or_eof(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
     }
     server.stop.cancel();
-    assert_eq!(read_until(&mut stream, "never").await, "", "an idle connection is closed");
+    assert_eq!(read_until_suffix_or_eof(&mut stream, "never").await, "", "an idle connection is closed");
     server.serving.await.unwrap().unwrap();
     assert!(TcpStream::connect(server.address).await.is_err());
 }
@@ -70,19 +76,19 @@ async fn slow_headers_close_the_connection_and_slow_writes_get_503() {
     body.write_all(b"POST /api/v1/write HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\nabc")
         .await
         .unwrap();
-    assert!(read_until(&mut body, "limit of 0 s\n").await.starts_with("HTTP/1.1 503 "));
-    let closed = read_until(&mut head, "never").await;
+    assert!(read_until_suffix_or_eof(&mut body, "limit of 0 s\n").await.starts_with("HTTP/1.1 503 "));
+    let closed = read_until_suffix_or_eof(&mut head, "never").await;
     assert!(closed.is_empty() || closed.starts_with("HTTP/1.1 408"), "{closed}");
 }
 
 /// Sends the headers of a write request with a JSON content type, and returns the rejection, which
 /// arrives before any body is sent.
-async fn send_rejected_headers(stream: &mut TcpStream, headers: &str) -> String {
+async fn send_headers_expecting_415(stream: &mut TcpStream, headers: &str) -> String {
     let head = format!(
         "POST /api/v1/write HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n{headers}\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).await.unwrap();
-    let rejection = read_until(stream, "\n").await;
+    let rejection = read_until_suffix_or_eof(stream, "\n").await;
     assert!(rejection.starts_with("HTTP/1.1 415 "), "{rejection}");
     rejection
 }
@@ -91,33 +97,38 @@ async fn send_rejected_headers(stream: &mut TcpStream, headers: &str) -> String 
 async fn small_body_after_early_rejection_keeps_the_connection_open() {
     let server = start_listening(ListenLimits::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
-    assert!(!send_rejected_headers(&mut stream, "content-length: 3").await.contains("connection: close"));
-    stream.write_all(&[b"abc", HEALTHY].concat()).await.unwrap();
-    assert!(read_until(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+    assert!(
+        !send_headers_expecting_415(&mut stream, "content-length: 3").await.contains("connection: close")
+    );
+    stream.write_all(&[b"abc", HEALTH_REQUEST].concat()).await.unwrap();
+    assert!(read_until_suffix_or_eof(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
 }
 
 #[tokio::test]
-async fn other_rejected_bodies_close_the_connection_without_a_reset() {
+async fn rejecting_large_chunked_or_unsent_body_closes_connection_without_reset() {
     let server = start_listening(ListenLimits::default()).await;
     let large = vec![b'x'; 8 << 20];
     for (headers, body) in [
         ("content-length: 8388608", large.clone()),
         ("transfer-encoding: chunked", [&b"800000\r\n"[..], &large, b"\r\n0\r\n\r\n"].concat()),
         ("content-length: 3\r\nexpect: 100-continue", Vec::new()),
-        // A declared body that is never sent.
+        // This request declares a body but never sends it.
         ("content-length: 8388608", Vec::new()),
     ] {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        assert!(send_rejected_headers(&mut stream, headers).await.contains("connection: close"), "{headers}");
+        assert!(
+            send_headers_expecting_415(&mut stream, headers).await.contains("connection: close"),
+            "{headers}"
+        );
         stream.write_all(&body).await.unwrap();
-        assert_eq!(read_until(&mut stream, "never").await, "", "{headers}");
+        assert_eq!(read_until_suffix_or_eof(&mut stream, "never").await, "", "{headers}");
     }
 }
 
 #[tokio::test]
 async fn timed_a_closed_connection_stops_its_query() {
     let server = start_listening(ListenLimits::default()).await;
-    // Without a leader for a shard the query waits.
+    // Make a shard leaderless, so that the query blocks and stays active.
     server.inner.reader.is_down.store(true, std::sync::atomic::Ordering::Relaxed);
 
     let mut stream = TcpStream::connect(server.address).await.unwrap();
@@ -135,9 +146,9 @@ async fn timed_a_closed_connection_stops_its_query() {
 }
 
 #[tokio::test]
-async fn over_the_limit_idle_connections_are_closed_and_busy_ones_waited_for() {
+async fn connection_limit_evicts_idle_connections_and_waits_for_busy_ones() {
     let server = start_listening(ListenLimits { max_connections: 1, ..ListenLimits::default() }).await;
-    // Without a leader for a shard the query waits.
+    // Make a shard leaderless, so that the query blocks and keeps its connection busy.
     server.inner.reader.is_down.store(true, std::sync::atomic::Ordering::Relaxed);
 
     let mut busy = TcpStream::connect(server.address).await.unwrap();
@@ -147,17 +158,17 @@ async fn over_the_limit_idle_connections_are_closed_and_busy_ones_waited_for() {
     }
 
     let mut second = TcpStream::connect(server.address).await.unwrap();
-    second.write_all(HEALTHY).await.unwrap();
+    second.write_all(HEALTH_REQUEST).await.unwrap();
     let mut byte = [0];
     assert!(tokio::time::timeout(Duration::from_millis(300), second.read(&mut byte)).await.is_err());
     drop(busy);
-    assert!(read_until(&mut second, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+    assert!(read_until_suffix_or_eof(&mut second, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
 
     let mut third = TcpStream::connect(server.address).await.unwrap();
-    third.write_all(HEALTHY).await.unwrap();
-    assert!(read_until(&mut third, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+    third.write_all(HEALTH_REQUEST).await.unwrap();
+    assert!(read_until_suffix_or_eof(&mut third, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
     assert_eq!(
-        read_until(&mut second, "never").await,
+        read_until_suffix_or_eof(&mut second, "never").await,
         "",
         "the idle connection is closed to admit the third"
     );
@@ -183,14 +194,14 @@ async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
         ..ListenLimits::default()
     };
     let stop = CancellationToken::new();
-    let serving = tokio::spawn(serve(vec![listener], router, None, limits, metrics, stop.clone()));
+    let serving = tokio::spawn(serve_listeners(vec![listener], router, None, limits, metrics, stop.clone()));
 
     let send_request = async || {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
         stream
     };
-    let mut unread = send_request().await;
+    let mut stalled = send_request().await;
     let mut slow = send_request().await;
 
     // The slow client takes four times the response timeout to read everything.
@@ -207,7 +218,7 @@ async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
     assert!(slow_bytes >= 1_000 * (64 << 10), "the slow client received {slow_bytes} bytes");
 
     let mut stalled_bytes = 0;
-    while let Ok(read @ 1..) = unread.read(&mut buffer).await {
+    while let Ok(read @ 1..) = stalled.read(&mut buffer).await {
         stalled_bytes += read;
     }
     assert!(stalled_bytes < 1_000 * (64 << 10), "the stalled client received the whole response");
@@ -233,7 +244,8 @@ async fn garbage_and_huge_headers_affect_only_their_connection() {
         format!("GET /?{} HTTP/1.1\r\n\r\n", "x".repeat(1 << 20)).into_bytes(),
     ] {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        // The server may close while the rest is still being sent.
+        // Write errors are ignored, because the server may close the connection before the whole
+        // request is sent.
         let _ = stream.write_all(&garbage).await;
         let _ = stream.shutdown().await;
         let mut rest = Vec::new();
@@ -242,22 +254,23 @@ async fn garbage_and_huge_headers_affect_only_their_connection() {
     }
 
     let mut stream = TcpStream::connect(server.address).await.unwrap();
-    stream.write_all(HEALTHY).await.unwrap();
-    assert!(read_until(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+    stream.write_all(HEALTH_REQUEST).await.unwrap();
+    assert!(read_until_suffix_or_eof(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
 }
 
 #[tokio::test]
 async fn unescaped_urls_are_accepted() {
     let server = start_listening(ListenLimits::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
-    // Use one connection, so that the scanner has to skip a body between two URLs.
+    // Send all requests over one connection, so that the server's scanner for unescaped URLs has to
+    // skip a request body between two URLs.
     for request in [
         "GET /api/v1/query?query=up{instance=\"a:1\"}<2 HTTP/1.1\r\nhost: x\r\n\r\n",
         "POST /api/v1/query HTTP/1.1\r\nhost: x\r\ncontent-type: application/x-www-form-urlencoded\r\ncontent-length: 29\r\n\r\nquery=up{instance=\"a:1\"}&x=<>",
         "GET /api/v1/series?match[]=up{instance=~\"a.*\"}&match[]={job=\"none\"} HTTP/1.1\r\nhost: x\r\n\r\n",
     ] {
         stream.write_all(request.as_bytes()).await.unwrap();
-        let response = read_until(&mut stream, "}").await;
+        let response = read_until_suffix_or_eof(&mut stream, "}").await;
         assert!(response.starts_with("HTTP/1.1 200 OK") && response.contains("a:1"), "{request}: {response}");
     }
 }
@@ -268,7 +281,8 @@ async fn unescaped_url_over_http2_is_reset_with_http_1_1_required() {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
 
     let path = b"/api/v1/query?query=up<1\"";
-    // GET, http, and literals for path and authority.
+    // An HPACK header block: `:method GET`, `:scheme http`, and literal values for `:path` and
+    // `:authority`.
     let mut headers = vec![0x82, 0x86, 0x04, path.len() as u8];
     headers.extend_from_slice(path);
     headers.extend_from_slice(b"\x01\x01x");
@@ -277,7 +291,7 @@ async fn unescaped_url_over_http2_is_reset_with_http_1_1_required() {
     request.extend_from_slice(&headers);
     stream.write_all(&request).await.unwrap();
 
-    // The stream is reset with HTTP_1_1_REQUIRED.
+    // Expect an RST_STREAM frame with the error code HTTP_1_1_REQUIRED.
     let reset = [0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 0x0d];
     let mut received = Vec::new();
     let mut buffer = [0; 4096];

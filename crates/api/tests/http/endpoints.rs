@@ -6,11 +6,11 @@ use api::{ParameterLocation, ResponseMedia, all_endpoints, render_markdown_table
 use axum::body::Body;
 use http::Request;
 
-use crate::support::{Server, TestResponse, server_with};
+use crate::support::{Server, TestResponse, server_with_settings};
 
 fn server_with_all_apis() -> Server {
-    let settings = api::Settings { admin: true, lifecycle: true, ..api::Settings::default() };
-    server_with(settings, Default::default())
+    let settings = api::Settings { admin_enabled: true, lifecycle_enabled: true, ..api::Settings::default() };
+    server_with_settings(settings, Default::default())
 }
 
 /// Requests an endpoint with the example values of its parameters.
@@ -35,22 +35,22 @@ async fn request_with_examples(server: &Server, endpoint: &api::Endpoint, method
 
     if path.ends_with("/read") {
         let empty = formats::snappy::compress(&[]).unwrap();
-        return server.send(Request::post(path).body(Body::from(empty)).unwrap()).await;
+        return server.send_request(Request::post(path).body(Body::from(empty)).unwrap()).await;
     }
     if path.ends_with("/region") {
         let names = r#"{"ask":"Names","tenant":"anonymous","shards":[],"epoch":0,"max_staleness_ms":null,"deadline_ms":9000,
             "selectors":[[]],"after":0,"until":9000,"limit":0}"#;
         let body = [&[0xf1], names.as_bytes()].concat();
-        return server.send(Request::post(path).body(Body::from(body)).unwrap()).await;
+        return server.send_request(Request::post(path).body(Body::from(body)).unwrap()).await;
     }
     if path.ends_with("/v1/metrics") {
         let request = Request::post(path).header("content-type", "application/x-protobuf");
-        return server.send(request.body(Body::empty()).unwrap()).await;
+        return server.send_request(request.body(Body::empty()).unwrap()).await;
     }
     let is_import = path.contains("/import/") && method == "POST";
     if is_import || ["/write", "/push", "/receive"].iter().any(|end| path.ends_with(end)) {
         let empty = formats::snappy::compress(&[]).unwrap();
-        return server.send(Request::post(path).body(Body::from(empty)).unwrap()).await;
+        return server.send_request(Request::post(path).body(Body::from(empty)).unwrap()).await;
     }
 
     let separator = if query.is_empty() { "" } else { "?" };
@@ -72,10 +72,10 @@ async fn every_endpoint_responds_as_declared() {
             let code = response.status.as_u16();
             let expected: &[u16] = match endpoint.media {
                 ResponseMedia::Html => &[200, 303],
-                // There is no such query.
+                // The example ID matches no active query, so cancelling it returns 404.
                 _ if endpoint.path.contains("active_queries/") => &[404],
-                // A further method of an endpoint may be a change that this server does not
-                // implement.
+                // An endpoint's methods after the first may be mutations that this server does not
+                // implement (501).
                 _ if index > 0 && endpoint.code == 200 => &[200, 501],
                 ResponseMedia::Protobuf if endpoint.code == 501 => &[501, 400, 415],
                 _ => &[endpoint.code],
@@ -93,7 +93,7 @@ async fn every_endpoint_responds_as_declared() {
             }
         }
 
-        // Any other method is rejected with the list of allowed ones.
+        // An undeclared HTTP method is rejected with 405 and the list of allowed methods.
         for method in ["GET", "POST", "PUT", "DELETE", "PATCH", "TRACE", "BREW"] {
             if endpoint.methods.contains(&method) || endpoint.path.starts_with("/debug") {
                 continue;
@@ -115,7 +115,7 @@ async fn openapi_has_every_path_and_method() {
     let server = server_with_all_apis();
     let response = server.get("/api/v1/openapi.yaml").await;
     assert_eq!(response.header("content-type"), "application/yaml; charset=utf-8");
-    let text = response.text();
+    let text = response.body_text();
     assert!(text.starts_with("openapi: 3.1.0\n"));
 
     for endpoint in all_endpoints() {

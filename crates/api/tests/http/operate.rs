@@ -9,65 +9,79 @@ use http::Request;
 use model::regex::Regex;
 use serde_json::json;
 
-use crate::support::{default_server, server_with};
+use crate::support::{default_server, server_with_settings};
 
 #[tokio::test]
-async fn health_and_readiness_follow_the_node_state() {
+async fn health_and_readiness_endpoints_reflect_the_node_state() {
     let server = default_server();
     for (path, text) in [("/-/healthy", "Isobar is Healthy.\n"), ("/-/ready", "Isobar is Ready.\n")] {
         let response = server.get(path).await;
-        assert_eq!((response.status.as_u16(), response.text()), (200, text));
+        assert_eq!((response.status.as_u16(), response.body_text()), (200, text));
         let head = server.send_without_body("HEAD", path).await;
-        assert_eq!((head.status.as_u16(), head.text()), (200, ""));
+        assert_eq!((head.status.as_u16(), head.body_text()), (200, ""));
     }
 
     // A degraded node reports that it is not ready, but still serves requests.
     *server.not_ready_reason.lock() = Some("its log failed".to_owned());
     let response = server.get("/-/ready").await;
-    assert_eq!((response.status.as_u16(), response.text()), (503, "Service Unavailable: its log failed\n"));
+    assert_eq!(
+        (response.status.as_u16(), response.body_text()),
+        (503, "Service Unavailable: its log failed\n")
+    );
     assert_eq!(server.get("/api/v1/query?query=1").await.status, 200);
     *server.not_ready_reason.lock() = None;
     assert_eq!(server.get("/-/ready").await.status, 200);
 
     for (state, stopping) in [(ReadyState::NotReady, "false"), (ReadyState::Stopping, "true")] {
-        server.readiness.set(state);
+        server.readiness.set_state(state);
         assert_eq!(server.get("/-/healthy").await.status, 200);
         for path in ["/-/ready", "/api/v1/query?query=1", "/api/v1/labels", "/federate"] {
             let response = server.get(path).await;
-            assert_eq!((response.status.as_u16(), response.text()), (503, "Service Unavailable"), "{path}");
+            assert_eq!(
+                (response.status.as_u16(), response.body_text()),
+                (503, "Service Unavailable"),
+                "{path}"
+            );
             assert_eq!(response.header("x-prometheus-stopping"), stopping);
         }
         assert_eq!(server.send_without_body("POST", "/api/v1/write").await.status, 503);
         assert_eq!(server.get("/metrics").await.status, 200);
         assert_eq!(server.get("/api/v1/status/walreplay").await.status, 200);
         *server.not_ready_reason.lock() = Some("waiting for b".to_owned());
-        assert_eq!(server.get("/-/ready").await.text(), "Service Unavailable: waiting for b\n");
+        assert_eq!(server.get("/-/ready").await.body_text(), "Service Unavailable: waiting for b\n");
         *server.not_ready_reason.lock() = None;
     }
 }
 
 #[tokio::test]
 async fn reload_and_quit_need_the_lifecycle_flag_and_post() {
-    let off = default_server();
+    let disabled = default_server();
     for path in ["/-/reload", "/-/quit"] {
         for method in ["POST", "PUT"] {
-            let response = off.send_without_body(method, path).await;
-            assert_eq!((response.status.as_u16(), response.text()), (403, "Lifecycle API is not enabled."));
+            let response = disabled.send_without_body(method, path).await;
+            assert_eq!(
+                (response.status.as_u16(), response.body_text()),
+                (403, "Lifecycle API is not enabled.")
+            );
         }
-        let response = off.get(path).await;
-        assert_eq!((response.status.as_u16(), response.text()), (405, "Only POST or PUT requests allowed"));
+        let response = disabled.get(path).await;
+        assert_eq!(
+            (response.status.as_u16(), response.body_text()),
+            (405, "Only POST or PUT requests allowed")
+        );
     }
 
-    let on = server_with(Settings { lifecycle: true, ..Settings::default() }, Default::default());
-    assert_eq!(on.send_without_body("POST", "/-/reload").await.status, 200);
-    on.reloads.lock().push(Err("prometheus.yml:3:1: unknown field".into()));
-    let failed = on.send_without_body("PUT", "/-/reload").await;
+    let enabled =
+        server_with_settings(Settings { lifecycle_enabled: true, ..Settings::default() }, Default::default());
+    assert_eq!(enabled.send_without_body("POST", "/-/reload").await.status, 200);
+    enabled.reload_results.lock().push(Err("prometheus.yml:3:1: unknown field".into()));
+    let failed = enabled.send_without_body("PUT", "/-/reload").await;
     assert_eq!(failed.status, 500);
-    assert_eq!(failed.text(), "failed to reload config: prometheus.yml:3:1: unknown field\n");
+    assert_eq!(failed.body_text(), "failed to reload config: prometheus.yml:3:1: unknown field\n");
 
-    assert!(!on.quits.load(Ordering::Relaxed));
-    assert_eq!(on.send_without_body("POST", "/-/quit").await.status, 200);
-    assert!(on.quits.load(Ordering::Relaxed));
+    assert!(!enabled.quit_requested.load(Ordering::Relaxed));
+    assert_eq!(enabled.send_without_body("POST", "/-/quit").await.status, 200);
+    assert!(enabled.quit_requested.load(Ordering::Relaxed));
 }
 
 #[tokio::test]
@@ -79,26 +93,30 @@ async fn own_metrics_are_served_in_both_exposition_formats() {
     let text = server.get("/metrics").await;
     assert_eq!(text.header("content-type"), "text/plain; version=0.0.4; charset=utf-8; escaping=allow-utf-8");
     assert!(
-        text.text().contains("prometheus_http_requests_total{handler=\"/api/v1/query\",code=\"200\"} 1\n")
+        text.body_text()
+            .contains("prometheus_http_requests_total{handler=\"/api/v1/query\",code=\"200\"} 1\n")
     );
-    assert!(text.text().contains("handler=\"/api/v1/label/{name}/values\""), "routes, not paths");
-    assert!(text.text().contains("# TYPE prometheus_http_requests_total counter\n"));
-    assert!(text.text().contains("isobar_query_duration_seconds_count{kind=\"instant\"} 1\n"));
+    assert!(
+        text.body_text().contains("handler=\"/api/v1/label/{name}/values\""),
+        "the handler label is the route, not the request path"
+    );
+    assert!(text.body_text().contains("# TYPE prometheus_http_requests_total counter\n"));
+    assert!(text.body_text().contains("isobar_query_duration_seconds_count{kind=\"instant\"} 1\n"));
 
     let request = Request::get("/metrics").header("accept", "application/openmetrics-text;version=1.0.0");
-    let openmetrics = server.send(request.body(Body::empty()).unwrap()).await;
+    let openmetrics = server.send_request(request.body(Body::empty()).unwrap()).await;
     assert!(openmetrics.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"));
-    assert!(openmetrics.text().ends_with("# EOF\n"));
+    assert!(openmetrics.body_text().ends_with("# EOF\n"));
 }
 
 #[tokio::test]
 async fn status_endpoints_describe_the_node() {
     let server = default_server();
-    let build = server.get_data("/api/v1/status/buildinfo").await;
+    let build = server.get_response_data("/api/v1/status/buildinfo").await;
     assert_eq!((&build["version"], &build["isobarVersion"]), (&json!("3.16.0"), &json!("0.1.0")));
     assert!(build.get("features").is_none(), "Grafana treats a server with features as Mimir");
 
-    let runtime = server.get_data("/api/v1/status/runtimeinfo").await;
+    let runtime = server.get_response_data("/api/v1/status/runtimeinfo").await;
     assert_eq!(runtime["startTime"], "2023-11-14T22:13:20Z");
     assert_eq!(
         (&runtime["reloadConfigSuccess"], &runtime["storageRetention"]),
@@ -106,16 +124,19 @@ async fn status_endpoints_describe_the_node() {
     );
 
     assert_eq!(
-        server.get_data("/api/v1/status/config").await,
+        server.get_response_data("/api/v1/status/config").await,
         json!({"yaml": "global:\n  scrape_interval: 15s\n"})
     );
-    assert_eq!(server.get_data("/api/v1/status/flags").await, json!({"config.file": "prometheus.yml"}));
     assert_eq!(
-        server.get_data("/api/v1/status/not_active").await,
+        server.get_response_data("/api/v1/status/flags").await,
+        json!({"config.file": "prometheus.yml"})
+    );
+    assert_eq!(
+        server.get_response_data("/api/v1/status/not_active").await,
         json!(["rule_files: rules are not evaluated yet"])
     );
 
-    let tsdb = server.get_data("/api/v1/status/tsdb").await;
+    let tsdb = server.get_response_data("/api/v1/status/tsdb").await;
     assert_eq!(
         tsdb["headStats"],
         json!({"numSeries": 3, "numLabelPairs": 4, "chunkCount": 5, "minTime": 1, "maxTime": 1_700_000_000_000i64})
@@ -123,19 +144,19 @@ async fn status_endpoints_describe_the_node() {
     assert_eq!(tsdb["seriesCountByMetricName"].as_array().unwrap().len(), 10);
     assert_eq!(tsdb["seriesCountByMetricName"][0], json!({"name": "m0", "value": 20}));
     assert_eq!(
-        server.get_data("/api/v1/status/tsdb?limit=2").await["seriesCountByMetricName"]
+        server.get_response_data("/api/v1/status/tsdb?limit=2").await["seriesCountByMetricName"]
             .as_array()
             .unwrap()
             .len(),
         2
     );
-    assert_eq!(server.get("/version").await.json()["version"], "3.16.0");
+    assert_eq!(server.get("/version").await.body_json()["version"], "3.16.0");
 }
 
 #[tokio::test]
 async fn targets_are_filtered_by_state_and_pool() {
     let server = default_server();
-    let all = server.get_data("/api/v1/targets").await;
+    let all = server.get_response_data("/api/v1/targets").await;
     assert_eq!(all["activeTargets"].as_array().unwrap().len(), 2);
     assert_eq!(
         all["activeTargets"][0],
@@ -153,18 +174,18 @@ async fn targets_are_filtered_by_state_and_pool() {
     );
     assert_eq!(all["droppedTargetCounts"], json!({"x": 1, "y": 0}));
 
-    let active = server.get_data("/api/v1/targets?state=active&scrapePool=y").await;
+    let active = server.get_response_data("/api/v1/targets?state=active&scrapePool=y").await;
     assert_eq!(
         (active["activeTargets"].as_array().unwrap().len(), &active["droppedTargets"]),
         (1, &json!([]))
     );
-    let dropped = server.get_data("/api/v1/targets?state=dropped").await;
+    let dropped = server.get_response_data("/api/v1/targets?state=dropped").await;
     assert_eq!(
         (&dropped["activeTargets"], dropped["droppedTargets"].as_array().unwrap().len()),
         (&json!([]), 1)
     );
 
-    assert_eq!(server.get_data("/api/v1/scrape_pools").await, json!({"scrapePools": ["x", "y"]}));
+    assert_eq!(server.get_response_data("/api/v1/scrape_pools").await, json!({"scrapePools": ["x", "y"]}));
     server
         .assert_get_rejected(
             "/api/v1/scrape_pools/config",
@@ -229,7 +250,7 @@ async fn web_ui_is_served_with_assets_and_a_strict_security_policy() {
         assert_eq!(page.status, 200);
         let policy = page.header("content-security-policy");
         assert!(policy.contains("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
-        assert_eq!(page.text(), "<!doctype html>");
+        assert_eq!(page.body_text(), "<!doctype html>");
     }
 
     for (path, media) in [
@@ -245,10 +266,10 @@ async fn web_ui_is_served_with_assets_and_a_strict_security_policy() {
 }
 
 #[tokio::test]
-async fn everything_works_under_a_prefix() {
+async fn routes_are_served_under_the_route_prefix() {
     let settings =
         Settings { route_prefix: "/mon".into(), external_path: "/out/mon".into(), ..Settings::default() };
-    let server = server_with(settings, Default::default());
+    let server = server_with_settings(settings, Default::default());
     for path in
         ["/mon/-/healthy", "/mon/api/v1/query?query=1", "/mon/graph", "/mon/metrics", "/mon/ui/app.js"]
     {
@@ -262,10 +283,12 @@ async fn everything_works_under_a_prefix() {
 }
 
 #[tokio::test]
-async fn cors_is_closed_unless_an_origin_matches() {
+async fn cors_allows_only_matching_origins() {
     let send_request = async |server: &crate::support::Server, method: &str| {
         let request = Request::builder().method(method).uri("/api/v1/query?query=1");
-        server.send(request.header("origin", "https://good.example").body(Body::empty()).unwrap()).await
+        server
+            .send_request(request.header("origin", "https://good.example").body(Body::empty()).unwrap())
+            .await
     };
 
     let closed = default_server();
@@ -276,8 +299,8 @@ async fn cors_is_closed_unless_an_origin_matches() {
         [("https://good\\.example", "https://good.example"), ("https://other", ""), (".*", "*")]
     {
         let settings =
-            Settings { cors_origin: Some(Regex::anchored(pattern).unwrap()), ..Settings::default() };
-        let server = server_with(settings, Default::default());
+            Settings { cors_origin: Some(Regex::compile_anchored(pattern).unwrap()), ..Settings::default() };
+        let server = server_with_settings(settings, Default::default());
         for method in ["GET", "OPTIONS"] {
             assert_eq!(
                 send_request(&server, method).await.header("access-control-allow-origin"),
@@ -289,7 +312,7 @@ async fn cors_is_closed_unless_an_origin_matches() {
 }
 
 #[tokio::test]
-async fn wrong_methods_are_405() {
+async fn unsupported_methods_return_405() {
     let server = default_server();
     for (method, path) in [
         ("DELETE", "/api/v1/query"),
@@ -307,12 +330,12 @@ async fn wrong_methods_are_405() {
 
 #[tokio::test]
 async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
-    let off = default_server();
-    off.readiness.set(ReadyState::NotReady);
-    let response = off.get("/api/v1/cluster/status").await;
+    let without_admin = default_server();
+    without_admin.readiness.set_state(ReadyState::NotReady);
+    let response = without_admin.get("/api/v1/cluster/status").await;
     assert_eq!(response.status, 200);
 
-    let data = &response.json()["data"];
+    let data = &response.body_json()["data"];
     assert_eq!(data["name"], "eu");
     assert_eq!(data["underReplicatedShards"], 1);
     assert_eq!(data["notes"], json!(["the certificate of n2 runs out"]));
@@ -353,12 +376,20 @@ async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
         ("/api/v1/cluster/recover?lost=n2,", 400),
     ];
 
-    let on = server_with(Settings { admin: true, ..Settings::default() }, query::Config::default());
+    let with_admin = server_with_settings(
+        Settings { admin_enabled: true, ..Settings::default() },
+        query::Config::default(),
+    );
     for (path, status) in changes {
-        assert_eq!(on.send_without_body("POST", path).await.status.as_u16(), status, "{path}");
-        assert_eq!(off.send_without_body("POST", path).await.status.as_u16(), 500, "{path} without the flag");
-        assert_eq!(on.get(path).await.status.as_u16(), 405, "{path}");
+        assert_eq!(with_admin.send_without_body("POST", path).await.status.as_u16(), status, "{path}");
+        assert_eq!(
+            without_admin.send_without_body("POST", path).await.status.as_u16(),
+            500,
+            "{path} without the flag"
+        );
+        assert_eq!(with_admin.get(path).await.status.as_u16(), 405, "{path}");
     }
-    let planned = on.send_without_body("POST", "/api/v1/cluster/rebalance?dry_run=true").await.json();
+    let planned =
+        with_admin.send_without_body("POST", "/api/v1/cluster/rebalance?dry_run=true").await.body_json();
     assert_eq!(planned["data"]["moves"], json!([{"shard": 1, "from": "n1", "to": "n2", "bytes": 7}]));
 }

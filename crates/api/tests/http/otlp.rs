@@ -1,4 +1,4 @@
-//! OTLP over HTTP and gRPC: the responses, and the samples that reach the sink.
+//! Tests of OTLP ingestion over HTTP and gRPC: the responses, and the samples that reach the sink.
 
 use std::io::Write as _;
 
@@ -10,7 +10,7 @@ use model::seam::{RejectReason, WriteReport};
 use model::{Failure, Histogram};
 use tower::ServiceExt as _;
 
-use super::support::{NOW, Server, TestResponse, default_server, server_with};
+use super::support::{NOW, Server, TestResponse, default_server, server_with_settings};
 
 const PATH: &str = "/api/v1/otlp/v1/metrics";
 const JSON: &[(&str, &str)] = &[("content-type", "application/json")];
@@ -20,10 +20,10 @@ async fn post_body(server: &Server, path: &str, headers: &[(&str, &str)], body: 
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    server.send(request.body(Body::from(body)).unwrap()).await
+    server.send_request(request.body(Body::from(body)).unwrap()).await
 }
 
-fn gauge_request(value: f64) -> Vec<u8> {
+fn otlp_gauge_request_json(value: f64) -> Vec<u8> {
     format!(
         r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"service.name","value":{{"stringValue":"shop"}}}}]}},
             "scopeMetrics":[{{"metrics":[{{"name":"room.temp","gauge":{{"dataPoints":[
@@ -32,7 +32,7 @@ fn gauge_request(value: f64) -> Vec<u8> {
     .into_bytes()
 }
 
-fn gzip(body: &[u8]) -> Vec<u8> {
+fn gzip_compress(body: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     encoder.write_all(body).unwrap();
     encoder.finish().unwrap()
@@ -44,11 +44,11 @@ fn take_stored_samples(server: &Server) -> Vec<String> {
     floats.map(|(labels, timestamp, value)| format!("{labels:?} {value} {timestamp}")).collect()
 }
 
-/// Asserts that a valid request is still stored.
+/// Asserts that the server accepts a valid OTLP request and passes its sample to the sink.
 async fn assert_valid_request_is_stored(server: &Server) {
     server.sink.batches.lock().clear();
-    let response = post_body(server, PATH, JSON, gauge_request(1.0)).await;
-    assert_eq!((response.status.as_u16(), response.text()), (200, "{}"));
+    let response = post_body(server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
+    assert_eq!((response.status.as_u16(), response.body_text()), (200, "{}"));
     assert_eq!(
         take_stored_samples(server),
         [format!("{{\"__name__\": \"room_temp\", \"job\": \"shop\"}} 1 {NOW}")]
@@ -60,17 +60,24 @@ async fn json_and_protobuf_are_accepted_at_both_paths() {
     let server = default_server();
     assert_valid_request_is_stored(&server).await;
     let gzip_headers = [JSON, &[("content-encoding", "gzip")]].concat();
-    let response = post_body(&server, "/otlp/v1/metrics", &gzip_headers, gzip(&gauge_request(2.0))).await;
+    let response =
+        post_body(&server, "/otlp/v1/metrics", &gzip_headers, gzip_compress(&otlp_gauge_request_json(2.0)))
+            .await;
     assert_eq!((response.status.as_u16(), response.header("content-type")), (200, "application/json"));
     assert!(take_stored_samples(&server)[0].contains(" 2 "));
 
-    // resource_metrics { scope_metrics { metrics { name: "a" gauge { data_points { as_double: 0 } } } } }
+    // Three hand-encoded protobuf requests for a gauge named "a". The data point is truncated in
+    // the first, has no value in the second, and has `as_double: 0` in the third.
     let binary = b"\x0a\x0c\x12\x0a\x12\x08\x0a\x01a\x2a\x03\x0a\x01\x40".to_vec();
     let response = post_body(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
-    assert_eq!(response.status, 400, "a flag without a value: {}", response.text());
+    assert_eq!(response.status, 400, "a flag without a value: {}", response.body_text());
     let binary = b"\x0a\x0d\x12\x0b\x12\x09\x0a\x01a\x2a\x04\x0a\x02\x40\x00".to_vec();
     let response = post_body(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
-    assert!(response.status == 200 && response.text().contains("has no value"), "{}", response.text());
+    assert!(
+        response.status == 200 && response.body_text().contains("has no value"),
+        "{}",
+        response.body_text()
+    );
     let binary = b"\x0a\x14\x12\x12\x12\x10\x0a\x01a\x2a\x0b\x0a\x09\x21\0\0\0\0\0\0\0\0".to_vec();
     let response = post_body(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
     assert_eq!((response.status.as_u16(), response.body.len()), (200, 0));
@@ -78,54 +85,85 @@ async fn json_and_protobuf_are_accepted_at_both_paths() {
     assert_eq!(take_stored_samples(&server), ["{\"__name__\": \"a\"} 0 0"]);
 
     let empty = post_body(&server, PATH, JSON, b"{}".to_vec()).await;
-    assert_eq!((empty.status.as_u16(), empty.text()), (200, "{}"));
-    assert!(server.sink.batches.lock().is_empty(), "nothing to write is not written");
-    assert!(server.get("/metrics").await.text().contains("isobar_otlp_samples_total 3\n"));
+    assert_eq!((empty.status.as_u16(), empty.body_text()), (200, "{}"));
+    assert!(server.sink.batches.lock().is_empty(), "an empty request does not reach the sink");
+    assert!(server.get("/metrics").await.body_text().contains("isobar_otlp_samples_total 3\n"));
 }
 
 #[tokio::test]
 async fn rejections_include_the_reason() {
     let server = default_server();
-    let check = async |headers: &[(&str, &str)], body: Vec<u8>, code: u16, text: &str| {
+    let assert_post_rejected = async |headers: &[(&str, &str)], body: Vec<u8>, code: u16, text: &str| {
         let response = post_body(&server, PATH, headers, body).await;
         assert_eq!(response.status, code, "{headers:?}: {}", String::from_utf8_lossy(&response.body));
         let shown = String::from_utf8_lossy(&response.body);
         assert!(shown.contains(text), "{headers:?}: {shown}");
     };
 
-    check(&[], gauge_request(1.0), 415, "Only application/x-protobuf and application/json").await;
-    check(&[("content-type", "text/plain")], gauge_request(1.0), 415, "unsupported content type").await;
-    check(
+    assert_post_rejected(
+        &[],
+        otlp_gauge_request_json(1.0),
+        415,
+        "Only application/x-protobuf and application/json",
+    )
+    .await;
+    assert_post_rejected(
+        &[("content-type", "text/plain")],
+        otlp_gauge_request_json(1.0),
+        415,
+        "unsupported content type",
+    )
+    .await;
+    assert_post_rejected(
         &[JSON, &[("content-encoding", "zstd")]].concat(),
-        gauge_request(1.0),
+        otlp_gauge_request_json(1.0),
         415,
         "unsupported compression: zstd",
     )
     .await;
-    check(&[JSON, &[("content-encoding", "gzip")]].concat(), gauge_request(1.0), 400, "gzip: ").await;
-    check(
+    assert_post_rejected(
+        &[JSON, &[("content-encoding", "gzip")]].concat(),
+        otlp_gauge_request_json(1.0),
+        400,
+        "gzip: ",
+    )
+    .await;
+    assert_post_rejected(
         &[JSON, &[("content-encoding", "gzip"), ("content-encoding", "gzip")]].concat(),
-        gauge_request(1.0),
+        otlp_gauge_request_json(1.0),
         415,
         "more than one",
     )
     .await;
-    check(JSON, b"{\"resourceMetrics\":5}".to_vec(), 400, "\"code\":3").await;
-    check(&[("content-type", "application/x-protobuf")], vec![0xff; 20], 400, "protobuf: ").await;
-    check(JSON, vec![b' '; 33 << 20], 413, "33554432").await;
+    assert_post_rejected(JSON, b"{\"resourceMetrics\":5}".to_vec(), 400, "\"code\":3").await;
+    assert_post_rejected(&[("content-type", "application/x-protobuf")], vec![0xff; 20], 400, "protobuf: ")
+        .await;
+    assert_post_rejected(JSON, vec![b' '; 33 << 20], 413, "33554432").await;
 
-    let bomb = gzip(&vec![b' '; 40 << 20]);
+    let bomb = gzip_compress(&vec![b' '; 40 << 20]);
     assert!(bomb.len() < 100_000);
-    check(&[JSON, &[("content-encoding", "gzip")]].concat(), bomb.clone(), 413, "limit of 33554432").await;
-    // The body is also rejected if its gzip trailer declares a smaller size.
+    assert_post_rejected(
+        &[JSON, &[("content-encoding", "gzip")]].concat(),
+        bomb.clone(),
+        413,
+        "limit of 33554432",
+    )
+    .await;
+    // The oversized body is also rejected if its gzip trailer understates the decompressed size.
     let mut understated = bomb;
     let end = understated.len();
     understated[end - 4..].copy_from_slice(&1000u32.to_le_bytes());
-    check(&[JSON, &[("content-encoding", "gzip")]].concat(), understated, 413, "limit of 33554432").await;
+    assert_post_rejected(
+        &[JSON, &[("content-encoding", "gzip")]].concat(),
+        understated,
+        413,
+        "limit of 33554432",
+    )
+    .await;
 
     assert!(server.sink.batches.lock().is_empty());
     assert_valid_request_is_stored(&server).await;
-    let text = server.get("/metrics").await.text().to_owned();
+    let text = server.get("/metrics").await.body_text().to_owned();
     assert!(text.contains("isobar_otlp_failures_total{reason=\"media_type\"} 4\n"), "{text}");
 }
 
@@ -137,7 +175,7 @@ async fn rejected_points_are_reported_as_partial_success() {
         {"name":"g","gauge":{"dataPoints":[{"asInt":1}]}}]}]}]}"#;
     let response = post_body(&server, PATH, JSON, unspecified.to_vec()).await;
     assert_eq!(response.status, 200);
-    let json = response.json();
+    let json = response.body_json();
     assert_eq!(json["partialSuccess"]["rejectedDataPoints"], "2");
     let message = json["partialSuccess"]["errorMessage"].as_str().unwrap();
     assert_eq!(
@@ -150,23 +188,26 @@ async fn rejected_points_are_reported_as_partial_success() {
     report.rejected.insert(RejectReason::OutOfOrder, 1);
     report.first_reasons.push("g at 0: too late".into());
     *server.sink.result.lock() = Some(Ok(report));
-    let response = post_body(&server, PATH, JSON, gauge_request(1.0)).await;
+    let response = post_body(&server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
     assert_eq!(response.status, 200);
-    assert_eq!(response.json()["partialSuccess"]["rejectedDataPoints"], "1");
-    assert!(response.text().contains("1 samples were not stored (1 out_of_order); g at 0: too late"));
+    assert_eq!(response.body_json()["partialSuccess"]["rejectedDataPoints"], "1");
+    assert!(response.body_text().contains("1 samples were not stored (1 out_of_order); g at 0: too late"));
 
     let busy = Failure::unavailable("shard 3 has no leader", std::time::Duration::from_millis(1500));
     *server.sink.result.lock() = Some(Err(busy));
-    let response = post_body(&server, PATH, JSON, gauge_request(1.0)).await;
+    let response = post_body(&server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
     assert_eq!((response.status.as_u16(), response.header("retry-after")), (503, "2"));
-    assert_eq!(response.text(), r#"{"code":14,"message":"shard 3 has no leader"}"#);
+    assert_eq!(response.body_text(), r#"{"code":14,"message":"shard 3 has no leader"}"#);
     *server.sink.result.lock() = None;
     assert_valid_request_is_stored(&server).await;
 }
 
 #[tokio::test]
 async fn histograms_and_tenants_reach_the_sink() {
-    let server = server_with(api::Settings { tenancy: true, ..api::Settings::default() }, Default::default());
+    let server = server_with_settings(
+        api::Settings { tenancy_enabled: true, ..api::Settings::default() },
+        Default::default(),
+    );
     let body = br#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{"name":"e","exponentialHistogram":{
         "aggregationTemporality":2,"dataPoints":[{"startTimeUnixNano":"1000000","timeUnixNano":"2000000","count":"3",
         "scale":2,"positive":{"offset":1,"bucketCounts":["3"]}}]}}]}]}]}"#;
@@ -188,25 +229,30 @@ async fn histograms_and_tenants_reach_the_sink() {
     assert!(*timestamp == 2 && histogram.is_bitwise_equal(&expected), "{histogram:?}");
 
     let bad = [JSON, &[("x-scope-orgid", "../x")]].concat();
-    assert_eq!(post_body(&server, PATH, &bad, gauge_request(1.0)).await.status, 400);
+    assert_eq!(post_body(&server, PATH, &bad, otlp_gauge_request_json(1.0)).await.status, 400);
 }
 
 #[tokio::test]
-async fn gzip_may_have_several_members() {
+async fn multi_member_gzip_body_is_accepted() {
     let server = default_server();
-    let body = [vec![b' '; 100_000], gauge_request(3.0)].concat();
+    let body = [vec![b' '; 100_000], otlp_gauge_request_json(3.0)].concat();
     let (first, last) = body.split_at(body.len() - 10);
     let headers = [JSON, &[("content-encoding", "gzip")]].concat();
-    let response =
-        post_body(&server, "/v1/metrics", &headers, [gzip(first), gzip(last), gzip(b"")].concat()).await;
-    assert_eq!((response.status.as_u16(), response.text()), (200, "{}"));
+    let response = post_body(
+        &server,
+        "/v1/metrics",
+        &headers,
+        [gzip_compress(first), gzip_compress(last), gzip_compress(b"")].concat(),
+    )
+    .await;
+    assert_eq!((response.status.as_u16(), response.body_text()), (200, "{}"));
     assert!(take_stored_samples(&server)[0].contains(" 3 "));
 }
 
 #[tokio::test]
 async fn grpc_has_its_status_in_trailers_and_ignores_the_route_prefix() {
     let settings = api::Settings { route_prefix: "/prefix".into(), ..api::Settings::default() };
-    let server = server_with(settings, Default::default());
+    let server = server_with_settings(settings, Default::default());
     let call = async |flag: u8, encoding: &str, message: &[u8]| {
         let request = Request::post("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export")
             .header("content-type", "application/grpc")
@@ -227,7 +273,7 @@ async fn grpc_has_its_status_in_trailers_and_ignores_the_route_prefix() {
 
     let gauge = b"\x0a\x14\x12\x12\x12\x10\x0a\x01a\x2a\x0b\x0a\x09\x21\0\0\0\0\0\0\0\0";
     for (flag, encoding, message) in
-        [(0, "identity", gauge.to_vec()), (0, "gzip", gauge.to_vec()), (1, "gzip", gzip(gauge))]
+        [(0, "identity", gauge.to_vec()), (0, "gzip", gauge.to_vec()), (1, "gzip", gzip_compress(gauge))]
     {
         assert_eq!(call(flag, encoding, &message).await, ("0 ".into(), vec![0; 5]));
         assert_eq!(take_stored_samples(&server), ["{\"__name__\": \"a\"} 0 0"]);

@@ -4,10 +4,10 @@
 use api::Settings;
 use model::{TenantId, TimeRange};
 
-use crate::support::{assert_rejected, default_server, server_with};
+use crate::support::{assert_rejected, default_server, server_with_settings};
 
 #[tokio::test]
-async fn reads_return_empty_well_formed_responses() {
+async fn read_endpoints_without_data_return_well_formed_responses() {
     let server = default_server();
     for (path, data) in [
         ("rules", r#"{"groups":[]}"#),
@@ -19,11 +19,11 @@ async fn reads_return_empty_well_formed_responses() {
         ("status/walreplay", r#"{"min":0,"max":0,"current":0}"#),
         ("query_exemplars?query=up", "[]"),
     ] {
-        let actual = server.get_data(&format!("/api/v1/{path}")).await;
+        let actual = server.get_response_data(&format!("/api/v1/{path}")).await;
         assert_eq!(actual, serde_json::from_str::<serde_json::Value>(data).unwrap(), "{path}");
     }
 
-    let features = server.get_data("/api/v1/features").await;
+    let features = server.get_response_data("/api/v1/features").await;
     for (category, name, is_enabled) in [
         ("api", "remote_write_receiver", true),
         ("promql", "duration_expr", true),
@@ -53,11 +53,11 @@ async fn reads_return_empty_well_formed_responses() {
         assert_eq!(server.get(path).await.status, 200, "{path}");
     }
     let nothing = server.get("/nothing").await;
-    assert_eq!((nothing.status.as_u16(), nothing.text()), (404, "404 page not found\n"));
+    assert_eq!((nothing.status.as_u16(), nothing.body_text()), (404, "404 page not found\n"));
 }
 
 #[tokio::test]
-async fn unimplemented_changes_return_501() {
+async fn unimplemented_mutating_endpoints_return_501() {
     let server = default_server();
     for (method, path) in [
         ("POST", "/api/v2/alerts"),
@@ -71,18 +71,19 @@ async fn unimplemented_changes_return_501() {
     assert_eq!(server.get("/debug/pprof/trace?seconds=1").await.status, 501);
     let profile = server.get("/debug/pprof/profile?seconds=30").await;
     assert_eq!(profile.status, 200);
-    assert!(profile.text().contains("does not collect profiles yet"), "{}", profile.text());
+    assert!(profile.body_text().contains("does not collect profiles yet"), "{}", profile.body_text());
 }
 
 #[tokio::test]
 async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
-    let off = default_server();
-    let on = server_with(Settings { admin: true, ..Settings::default() }, Default::default());
+    let without_admin = default_server();
+    let with_admin =
+        server_with_settings(Settings { admin_enabled: true, ..Settings::default() }, Default::default());
     for path in ["delete_series?match[]=up", "clean_tombstones", "snapshot"] {
         for method in ["POST", "PUT"] {
             let path = format!("/api/v1/admin/tsdb/{path}");
             assert_rejected(
-                &off.send_without_body(method, &path).await,
+                &without_admin.send_without_body(method, &path).await,
                 500,
                 "unavailable",
                 "admin APIs disabled",
@@ -90,15 +91,30 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
             );
         }
         let path = format!("/api/v1/admin/tsdb/{path}");
-        assert_rejected(&on.get(&path).await, 405, "bad_data", "this path accepts only POST, PUT", &path);
+        assert_rejected(
+            &with_admin.get(&path).await,
+            405,
+            "bad_data",
+            "this path accepts only POST, PUT",
+            &path,
+        );
     }
 
-    assert_eq!(on.send_without_body("POST", "/api/v1/admin/tsdb/clean_tombstones").await.status, 204);
+    assert_eq!(with_admin.send_without_body("POST", "/api/v1/admin/tsdb/clean_tombstones").await.status, 204);
     let snapshot = "/api/v1/admin/tsdb/snapshot";
     let name = r#"{"status":"success","data":{"name":"20260102T030405Z-000000000000002a"}}"#;
-    assert_eq!(on.send_without_body("PUT", &format!("{snapshot}?skip_head=true")).await.text(), name);
+    assert_eq!(
+        with_admin.send_without_body("PUT", &format!("{snapshot}?skip_head=true")).await.body_text(),
+        name
+    );
     let message = "invalid parameter \"skip_head\": unable to parse boolean";
-    assert_rejected(&on.post_form(snapshot, "skip_head=si").await, 400, "bad_data", message, snapshot);
+    assert_rejected(
+        &with_admin.post_form(snapshot, "skip_head=si").await,
+        400,
+        "bad_data",
+        message,
+        snapshot,
+    );
 
     let delete = "/api/v1/admin/tsdb/delete_series";
     for (query, text) in [
@@ -108,18 +124,18 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
         ("?match[]=up%7B", "invalid parameter \"match[]\""),
     ] {
         assert_rejected(
-            &on.send_without_body("POST", &format!("{delete}{query}")).await,
+            &with_admin.send_without_body("POST", &format!("{delete}{query}")).await,
             400,
             "bad_data",
             text,
             query,
         );
     }
-    assert!(on.deleted.lock().is_empty());
+    assert!(with_admin.deleted.lock().is_empty());
 
-    let done = on.post_form(delete, "match[]=up&match[]=down&start=1&end=2").await;
-    assert_eq!((done.status.as_u16(), done.text()), (204, ""));
-    let deleted = on.deleted.lock().clone();
+    let done = with_admin.post_form(delete, "match[]=up&match[]=down&start=1&end=2").await;
+    assert_eq!((done.status.as_u16(), done.body_text()), (204, ""));
+    let deleted = with_admin.deleted.lock().clone();
     assert_eq!(deleted, [(TenantId::anonymous(), 2, TimeRange::closed(1_000, 2_000))]);
 }
 
@@ -127,8 +143,10 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
 async fn doubled_and_trailing_slashes_redirect_to_the_clean_path() {
     let route_prefix = "/inner".to_owned();
     let external_path = "/outer".to_owned();
-    let prefixed =
-        server_with(Settings { route_prefix, external_path, ..Settings::default() }, Default::default());
+    let prefixed = server_with_settings(
+        Settings { route_prefix, external_path, ..Settings::default() },
+        Default::default(),
+    );
     let plain = default_server();
     for (server, method, path, location) in [
         (&plain, "GET", "//api/v1//query?query=a//b", "/api/v1/query?query=a//b"),

@@ -6,43 +6,44 @@ use axum::body::Body;
 use http::Request;
 use serde_json::json;
 
-use crate::support::{NOW, assert_rejected, default_server, server_with};
+use crate::support::{NOW, assert_rejected, default_server, server_with_settings};
 
 #[tokio::test]
 async fn instant_queries_work_by_get_and_form_post() {
     let server = default_server();
     let time = "1700000000";
-    let up = server.get_data(&format!("/api/v1/query?query=up&time={time}")).await;
+    let up = server.get_response_data(&format!("/api/v1/query?query=up&time={time}")).await;
     let value = |instance: &str, value: &str| json!({"metric": {"__name__": "up", "instance": instance, "job": "x"}, "value": [1_700_000_000, value]});
     assert_eq!(up, json!({"resultType": "vector", "result": [value("a:1", "1"), value("b:1", "0")]}));
     let posted = server
         .post_form("/api/v1/query?query=wrong", &format!("query=up%7Binstance%3D%22b%3A1%22%7D&time={time}"))
         .await;
-    assert_eq!(posted.json()["data"]["result"], json!([value("b:1", "0")]));
+    assert_eq!(posted.body_json()["data"]["result"], json!([value("b:1", "0")]));
 
-    let now = server.get_data("/api/v1/query?query=up").await;
+    let now = server.get_response_data("/api/v1/query?query=up").await;
     assert_eq!(now, up, "the time defaults to now");
-    let early = server.get_data("/api/v1/query?query=up&time=2023-11-14T21:00:00Z").await;
+    let early = server.get_response_data("/api/v1/query?query=up&time=2023-11-14T21:00:00Z").await;
     assert_eq!(early["result"], json!([]));
 
     assert_eq!(
-        server.get_data("/api/v1/query?query=1%2B1").await,
+        server.get_response_data("/api/v1/query?query=1%2B1").await,
         json!({"resultType": "scalar", "result": [1_700_000_000, "2"]})
     );
     assert_eq!(
-        server.get_data("/api/v1/query?query=%22a%22&time=1.5").await,
+        server.get_response_data("/api/v1/query?query=%22a%22&time=1.5").await,
         json!({"resultType": "string", "result": [1.5, "a"]})
     );
-    let matrix = server.get_data("/api/v1/query?query=up%7Binstance%3D%22a%3A1%22%7D%5B31s%5D").await;
+    let matrix =
+        server.get_response_data("/api/v1/query?query=up%7Binstance%3D%22a%3A1%22%7D%5B31s%5D").await;
     assert_eq!(matrix["resultType"], "matrix");
     assert_eq!(matrix["result"][0]["values"].as_array().unwrap().len(), 3);
 }
 
 #[tokio::test]
-async fn range_queries_limits_and_stats() {
+async fn range_query_supports_limit_and_stats_parameters() {
     let server = default_server();
     let path = "/api/v1/query_range?query=up&start=1699999940&end=1700000000&step=30";
-    let all = server.get_data(path).await;
+    let all = server.get_response_data(path).await;
     assert_eq!(all["resultType"], "matrix");
     assert_eq!(all["result"].as_array().unwrap().len(), 2);
     assert_eq!(
@@ -50,27 +51,27 @@ async fn range_queries_limits_and_stats() {
         json!([[1_699_999_940, "1"], [1_699_999_970, "1"], [1_700_000_000, "1"]])
     );
 
-    let truncated = server.get(&format!("{path}&limit=1&stats=true")).await.json();
+    let truncated = server.get(&format!("{path}&limit=1&stats=true")).await.body_json();
     assert_eq!(truncated["data"]["result"].as_array().unwrap().len(), 1);
     assert_eq!(truncated["warnings"], json!(["results truncated due to limit"]));
     assert!(truncated["data"]["stats"]["timings"]["execTotalTime"].as_f64().unwrap() > 0.0);
     assert!(truncated["data"]["stats"]["samples"]["totalQueryableSamples"].as_u64().unwrap() > 0);
 
-    let invalid_stats = server.get(&format!("{path}&stats=yes")).await.json();
+    let invalid_stats = server.get(&format!("{path}&stats=yes")).await.body_json();
     assert!(
         invalid_stats["warnings"][0]
             .as_str()
             .unwrap()
             .starts_with("value \"yes\" for parameter \"stats\" is deprecated")
     );
-    assert!(server.get_data(&format!("{path}&limit=2")).await.get("warnings").is_none());
+    assert!(server.get_response_data(&format!("{path}&limit=2")).await.get("warnings").is_none());
 }
 
 #[tokio::test]
 async fn a_query_is_explained_without_being_evaluated() {
     let server = default_server();
     let path = "/api/v1/query_explain?query=sum(up)%20%2F%20scalar(rate(x%5B5m%5D))&start=10&end=40&step=15";
-    let plan = server.get_data(path).await;
+    let plan = server.get_response_data(path).await;
     assert_eq!(plan["root"], "part_0 / scalar(part_1)");
     assert_eq!(plan["parts"][0]["query"], "sum(up)");
     assert_eq!(plan["parts"][0]["kind"], "groups");
@@ -197,7 +198,7 @@ async fn timed_pathological_queries_are_rejected_quickly() {
 }
 
 #[tokio::test]
-async fn execution_errors_are_422_and_missing_shards_503() {
+async fn execution_errors_return_422_and_unavailable_shards_503() {
     let server = default_server();
     server.assert_get_rejected("/api/v1/query?query=label_replace(up,%22job%22,%22y%22,%22instance%22,%22.*%22)%20*%20on(job)%20up", 422, "execution", "many-to-many").await;
     server.reader.is_down.store(true, Ordering::Relaxed);
@@ -212,7 +213,7 @@ async fn execution_errors_are_422_and_missing_shards_503() {
 #[tokio::test]
 async fn a_query_that_needs_too_much_memory_fails() {
     let config = query::Config { max_memory_bytes: 100, ..query::Config::default() };
-    let server = server_with(Default::default(), config);
+    let server = server_with_settings(Default::default(), config);
     server
         .assert_get_rejected(
             "/api/v1/query?query=sum_over_time(up%5B1h%5D)",
@@ -227,63 +228,67 @@ async fn a_query_that_needs_too_much_memory_fails() {
 async fn series_and_label_endpoints_filter_and_limit() {
     let server = default_server();
     let up = |instance: &str| json!({"__name__": "up", "instance": instance, "job": "x"});
-    assert_eq!(server.get_data("/api/v1/series?match[]=up").await, json!([up("a:1"), up("b:1")]));
+    assert_eq!(server.get_response_data("/api/v1/series?match[]=up").await, json!([up("a:1"), up("b:1")]));
     assert_eq!(
-        server.get_data("/api/v1/series?match[]=up&match[]=%7Binstance%3D%22a%3A1%22%7D").await,
+        server.get_response_data("/api/v1/series?match[]=up&match[]=%7Binstance%3D%22a%3A1%22%7D").await,
         json!([up("a:1"), up("b:1")]),
         "each series is listed once"
     );
-    let posted = server.post_form("/api/v1/series", "match[]=up%7Binstance%3D%22b%3A1%22%7D").await.json();
+    let posted =
+        server.post_form("/api/v1/series", "match[]=up%7Binstance%3D%22b%3A1%22%7D").await.body_json();
     assert_eq!(posted["data"], json!([up("b:1")]));
-    let truncated = server.get("/api/v1/series?match[]=up&limit=1").await.json();
+    let truncated = server.get("/api/v1/series?match[]=up&limit=1").await.body_json();
     assert_eq!(
         (&truncated["data"], &truncated["warnings"]),
         (&json!([up("a:1")]), &json!(["results truncated due to limit"]))
     );
-    assert_eq!(server.get_data("/api/v1/series?match[]=up&end=1000").await, json!([]));
+    assert_eq!(server.get_response_data("/api/v1/series?match[]=up&end=1000").await, json!([]));
 
     assert_eq!(
-        server.get_data("/api/v1/labels").await,
+        server.get_response_data("/api/v1/labels").await,
         json!(["__name__", "http.status", "instance", "job", "region"])
     );
-    assert_eq!(server.get_data("/api/v1/labels?match[]=up").await, json!(["__name__", "instance", "job"]));
-    let truncated = server.get("/api/v1/labels?limit=2").await.json();
+    assert_eq!(
+        server.get_response_data("/api/v1/labels?match[]=up").await,
+        json!(["__name__", "instance", "job"])
+    );
+    let truncated = server.get("/api/v1/labels?limit=2").await.body_json();
     assert_eq!(truncated["data"], json!(["__name__", "http.status"]));
     assert_eq!(truncated["warnings"], json!(["results truncated due to limit"]));
     assert_eq!(
-        server.post_form("/api/v1/labels", "match[]=requests_total").await.json()["data"],
+        server.post_form("/api/v1/labels", "match[]=requests_total").await.body_json()["data"],
         json!(["__name__", "http.status"])
     );
 
     assert_eq!(
-        server.get_data("/api/v1/label/__name__/values").await,
+        server.get_response_data("/api/v1/label/__name__/values").await,
         json!(["gone", "late", "latency", "requests_total", "sizes", "up"])
     );
     assert_eq!(
-        server.get_data("/api/v1/label/instance/values?match[]=up&limit=5").await,
+        server.get_response_data("/api/v1/label/instance/values?match[]=up&limit=5").await,
         json!(["a:1", "b:1"])
     );
-    assert_eq!(server.get_data("/api/v1/label/U__http_2e_status/values").await, json!(["200"]));
-    assert_eq!(server.get_data("/api/v1/label/http.status/values").await, json!(["200"]));
-    assert_eq!(server.get_data("/api/v1/label/nothing/values").await, json!([]));
+    assert_eq!(server.get_response_data("/api/v1/label/U__http_2e_status/values").await, json!(["200"]));
+    assert_eq!(server.get_response_data("/api/v1/label/http.status/values").await, json!(["200"]));
+    assert_eq!(server.get_response_data("/api/v1/label/nothing/values").await, json!([]));
 }
 
 #[tokio::test]
 async fn metadata_format_and_parse_endpoints_return_their_data() {
     let server = default_server();
     let entry = json!([{"type": "counter", "unit": "", "help": "Requests \"seen\""}]);
-    assert_eq!(server.get_data("/api/v1/metadata").await, json!({"requests_total": entry}));
-    assert_eq!(server.get_data("/api/v1/metadata?metric=up").await, json!({}));
-    assert_eq!(server.get_data("/api/v1/metadata?limit=0").await, json!({}));
+    assert_eq!(server.get_response_data("/api/v1/metadata").await, json!({"requests_total": entry}));
+    assert_eq!(server.get_response_data("/api/v1/metadata?metric=up").await, json!({}));
+    assert_eq!(server.get_response_data("/api/v1/metadata?limit=0").await, json!({}));
     assert_eq!(
-        server.get_data("/api/v1/format_query?query=sum%20(up)by(job)").await,
+        server.get_response_data("/api/v1/format_query?query=sum%20(up)by(job)").await,
         json!("sum by (job) (up)")
     );
     assert_eq!(
-        server.get_data("/api/v1/parse_query?query=1").await,
+        server.get_response_data("/api/v1/parse_query?query=1").await,
         json!({"type": "numberLiteral", "val": "1"})
     );
-    assert_eq!(server.get_data("/api/v1/query_exemplars?query=up").await, json!([]));
+    assert_eq!(server.get_response_data("/api/v1/query_exemplars?query=up").await, json!([]));
 }
 
 #[tokio::test]
@@ -294,22 +299,22 @@ async fn large_responses_are_gzipped_on_request() {
     assert_eq!(plain.header("content-encoding"), "");
 
     let request = Request::get(path).header("accept-encoding", "gzip, deflate").body(Body::empty()).unwrap();
-    let compressed = server.send(request).await;
+    let compressed = server.send_request(request).await;
     assert_eq!(compressed.header("content-encoding"), "gzip");
     assert_eq!(compressed.header("vary"), "Accept-Encoding");
     let mut text = String::new();
     std::io::Read::read_to_string(&mut flate2::read::GzDecoder::new(compressed.body.as_slice()), &mut text)
         .unwrap();
-    assert_eq!(text, plain.text());
+    assert_eq!(text, plain.body_text());
 
     let no_gzip = Request::get(path).header("accept-encoding", "gzip;q=0").body(Body::empty()).unwrap();
-    assert_eq!(server.send(no_gzip).await.header("content-encoding"), "");
+    assert_eq!(server.send_request(no_gzip).await.header("content-encoding"), "");
 }
 
 #[tokio::test]
 async fn active_queries_are_listed_and_cancelled() {
     let server = default_server();
-    assert_eq!(server.get_data("/api/v1/status/active_queries").await, json!([]));
+    assert_eq!(server.get_response_data("/api/v1/status/active_queries").await, json!([]));
     let missing = server.send_without_body("DELETE", "/api/v1/status/active_queries/12").await;
     assert_rejected(&missing, 404, "not_found", "no active query with ID \"12\"", "delete");
 
@@ -322,7 +327,7 @@ async fn active_queries_are_listed_and_cancelled() {
         }
     });
     let listed = loop {
-        let listed = server.get_data("/api/v1/status/active_queries").await;
+        let listed = server.get_response_data("/api/v1/status/active_queries").await;
         if listed != json!([]) {
             break listed;
         }

@@ -1,4 +1,5 @@
-//! Rejected writes: their list, its visibility and their counter. A retryable failure is never a 4xx.
+//! Tests of how rejected writes are listed and counted, and of which users may see them. A
+//! retryable failure never gets a 4xx status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use model::TenantId;
 use model::seam::{RejectReason, WriteReport};
 use serde_json::{Value, json};
 
-use crate::support::{Server, TestResponse, default_server, server_with};
-use crate::write::{encode_field, snappy_compress};
+use crate::support::{Server, TestResponse, default_server, server_with_settings};
+use crate::write::{encode_protobuf_field, snappy_compress};
 
 const WRITE: &str = "/api/v1/write";
 const OTLP: &str = "/api/v1/otlp/v1/metrics";
@@ -29,10 +30,10 @@ async fn send_request(
 ) -> TestResponse {
     let request = Request::builder().method(method).uri(path);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    server.send(request.body(body).unwrap()).await
+    server.send_request(request.body(body).unwrap()).await
 }
 
-async fn post_for_status(
+async fn post_and_return_status(
     server: &Server,
     path: &str,
     headers: &[(&str, &str)],
@@ -42,8 +43,13 @@ async fn post_for_status(
 }
 
 /// Returns the given `fields` of each listed rejection, sorted.
-async fn listed_rejections(server: &Server, path: &str, headers: &[(&str, &str)], fields: &[&str]) -> Value {
-    let list = send_request(server, "GET", path, headers, Body::empty()).await.json();
+async fn fetch_rejection_fields(
+    server: &Server,
+    path: &str,
+    headers: &[(&str, &str)],
+    fields: &[&str],
+) -> Value {
+    let list = send_request(server, "GET", path, headers, Body::empty()).await.body_json();
     let entries = list["data"].as_array().unwrap().iter();
     let mut rows: Vec<Value> =
         entries.map(|entry| fields.iter().map(|name| entry[name].clone()).collect()).collect();
@@ -51,18 +57,18 @@ async fn listed_rejections(server: &Server, path: &str, headers: &[(&str, &str)]
     rows.into()
 }
 
-async fn assert_counted(server: &Server, remote_write: u64, otlp: u64) {
+async fn assert_rejection_counters(server: &Server, remote_write: u64, otlp: u64) {
     let metrics = server.get("/metrics").await;
     for (protocol, count) in [("remote_write", remote_write), ("otlp", otlp)] {
         let line = format!("isobar_rejected_write_requests_total{{protocol=\"{protocol}\"}} {count}\n");
-        assert!(metrics.text().contains(&line), "{line}");
+        assert!(metrics.body_text().contains(&line), "{line}");
     }
 }
 
 #[tokio::test]
 async fn every_kind_of_rejection_is_listed_and_counted() {
     let server = default_server();
-    assert_counted(&server, 0, 0).await;
+    assert_rejection_counters(&server, 0, 0).await;
     let report = WriteReport {
         rejected: [(RejectReason::TooOld, 2), (RejectReason::OutOfOrder, 1)].into(),
         examples: [(RejectReason::TooOld, "old".into()), (RejectReason::OutOfOrder, "late".into())].into(),
@@ -73,18 +79,18 @@ async fn every_kind_of_rejection_is_listed_and_counted() {
     let sender = [("user-agent", "vmagent"), ("x-forwarded-for", "192.0.2.1")];
     for _ in 0..2 {
         assert_eq!(
-            post_for_status(
+            post_and_return_status(
                 &server,
                 WRITE,
                 &sender,
-                snappy_compress(&encode_field(1, &encode_field(2, b"")))
+                snappy_compress(&encode_protobuf_field(1, &encode_protobuf_field(2, b"")))
             )
             .await,
             400
         );
     }
     assert_eq!(
-        listed_rejections(
+        fetch_rejection_fields(
             &server,
             LIST,
             &[],
@@ -97,16 +103,16 @@ async fn every_kind_of_rejection_is_listed_and_counted() {
         ])
     );
 
-    assert_eq!(post_for_status(&server, WRITE, &[], "not snappy").await, 400);
-    assert_eq!(post_for_status(&server, WRITE, &[], vec![0xff, 0xff, 0xff, 0x7f]).await, 413);
-    assert_eq!(post_for_status(&server, WRITE, &[JSON], "").await, 415);
-    assert_eq!(post_for_status(&server, OTLP, &[], "").await, 415);
+    assert_eq!(post_and_return_status(&server, WRITE, &[], "not snappy").await, 400);
+    assert_eq!(post_and_return_status(&server, WRITE, &[], vec![0xff, 0xff, 0xff, 0x7f]).await, 413);
+    assert_eq!(post_and_return_status(&server, WRITE, &[JSON], "").await, 415);
+    assert_eq!(post_and_return_status(&server, OTLP, &[], "").await, 415);
     let points = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
         {"name":"a","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1},{"asInt":2}]}},
         {"name":"b","gauge":{"dataPoints":[{"asDouble":null}]}}]}]}]}"#;
-    assert_eq!(post_for_status(&server, OTLP, &[JSON], points).await, 200);
+    assert_eq!(post_and_return_status(&server, OTLP, &[JSON], points).await, 200);
     assert_eq!(
-        listed_rejections(&server, LIST, &[], &["protocol", "reason", "samples"]).await,
+        fetch_rejection_fields(&server, LIST, &[], &["protocol", "reason", "samples"]).await,
         json!([
             ["otlp", "media_type", 0],
             ["otlp", "no_value", 1],
@@ -118,12 +124,13 @@ async fn every_kind_of_rejection_is_listed_and_counted() {
             ["remote_write", "too_old", 4]
         ])
     );
-    assert_counted(&server, 5, 2).await;
+    assert_rejection_counters(&server, 5, 2).await;
 }
 
 #[tokio::test]
 async fn a_user_sees_the_rejections_of_their_tenants_only() {
-    let server = server_with(Settings { tenancy: true, ..Settings::default() }, Default::default());
+    let server =
+        server_with_settings(Settings { tenancy_enabled: true, ..Settings::default() }, Default::default());
     let users = ["alice", "admin"].map(|name| (name.to_owned(), bcrypt::hash("secret", 4).unwrap())).into();
     let user_tenants = [("alice".to_owned(), vec![TenantId::new("a").unwrap()])].into();
     server
@@ -140,7 +147,7 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
     let a = ("x-scope-orgid", "a");
     let b = ("x-scope-orgid", "b");
     for (headers, status) in [(&[alice][..], 400), (&[admin, b], 400), (&[alice, b], 403), (&[a], 401)] {
-        assert_eq!(post_for_status(&server, WRITE, headers, "not snappy").await, status);
+        assert_eq!(post_and_return_status(&server, WRITE, headers, "not snappy").await, status);
     }
 
     let all = &format!("{LIST}?all_tenants=true");
@@ -152,7 +159,7 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
         (all, &[admin], json!([["", ""], ["", "alice"], ["a", "alice"], ["b", "admin"]])),
     ] {
         assert_eq!(
-            listed_rejections(&server, path, headers, &["tenant", "user"]).await,
+            fetch_rejection_fields(&server, path, headers, &["tenant", "user"]).await,
             expected,
             "{path} {headers:?}"
         );
@@ -171,34 +178,34 @@ async fn aborted_body_and_rate_limit_are_retryable() {
             let broken = futures::stream::iter([Err::<Vec<u8>, _>(std::io::Error::other("reset"))]);
             let response = send_request(&server, "POST", path, headers, Body::from_stream(broken)).await;
             assert_eq!((response.status.as_u16(), response.header("retry-after")), (503, "1"), "{path}");
-            assert!(response.text().contains(message), "{}", response.text());
+            assert!(response.body_text().contains(message), "{}", response.body_text());
         }
     }
 
     server.web.store(Arc::new(Web::new(WebSettings::default()).unwrap()));
     assert_eq!(
-        listed_rejections(&server, LIST, &[], &["reason"]).await,
+        fetch_rejection_fields(&server, LIST, &[], &["reason"]).await,
         Value::from(vec![json!(["unavailable"]); 4])
     );
-    assert_counted(&server, 0, 0).await;
+    assert_rejection_counters(&server, 0, 0).await;
 }
 
 #[tokio::test]
 async fn oversized_request_error_names_the_flag() {
     let write_limits = formats::RequestLimits { max_bytes: 1_000 };
-    let server = server_with(Settings { write_limits, ..Settings::default() }, Default::default());
+    let server = server_with_settings(Settings { write_limits, ..Settings::default() }, Default::default());
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     std::io::Write::write_all(&mut gzip, &[b' '; 1_001]).unwrap();
 
     for (path, headers, body) in [
         (WRITE, &[][..], vec![0; 1_001]),
         (WRITE, &[], snappy_compress(&[0; 1_001])),
-        (WRITE, &[], snappy_compress(&encode_field(1, &encode_field(4, b"").repeat(400)))),
+        (WRITE, &[], snappy_compress(&encode_protobuf_field(1, &encode_protobuf_field(4, b"").repeat(400)))),
         (OTLP, &[JSON], vec![b' '; 1_001]),
         (OTLP, &[JSON, ("content-encoding", "gzip")], gzip.finish().unwrap()),
     ] {
         let response = send_request(&server, "POST", path, headers, body.into()).await;
-        assert_eq!(response.status, 413, "{}", response.text());
-        assert!(response.text().contains("--web.max-write-request-size"), "{}", response.text());
+        assert_eq!(response.status, 413, "{}", response.body_text());
+        assert!(response.body_text().contains("--web.max-write-request-size"), "{}", response.body_text());
     }
 }

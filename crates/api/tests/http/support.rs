@@ -1,4 +1,4 @@
-//! A router over fakes, and helpers for sending requests to it.
+//! Test support: the API router backed by fake components, and helpers for sending requests to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,12 +33,12 @@ use tower::ServiceExt;
 /// The current time of the manual clock in all tests, in ms.
 pub(crate) const NOW: i64 = 1_700_000_000_000;
 
-pub(crate) fn labels(pairs: &[(&str, &str)]) -> Labels {
+pub(crate) fn labels_from_pairs(pairs: &[(&str, &str)]) -> Labels {
     Labels::from_pairs(pairs.iter().copied()).unwrap()
 }
 
-/// A native histogram with `count` observations in one bucket.
-pub(crate) fn histogram(count: u32) -> Histogram {
+/// Builds a native histogram with `count` observations in one bucket.
+pub(crate) fn single_bucket_histogram(count: u32) -> Histogram {
     Histogram {
         integer: true,
         schema: 1,
@@ -57,29 +57,38 @@ fn build_test_shards() -> Vec<Arc<MemorySource>> {
     let mut second = MemorySource::new();
     for step in 0..=240i64 {
         let timestamp = NOW - 3_600_000 + step * 15_000;
-        first.push(&labels(&[("__name__", "up"), ("instance", "a:1"), ("job", "x")]), timestamp, 1.0);
-        second.push(&labels(&[("__name__", "up"), ("instance", "b:1"), ("job", "x")]), timestamp, 0.0);
         first.push(
-            &labels(&[("__name__", "requests_total"), ("http.status", "200")]),
+            &labels_from_pairs(&[("__name__", "up"), ("instance", "a:1"), ("job", "x")]),
+            timestamp,
+            1.0,
+        );
+        second.push(
+            &labels_from_pairs(&[("__name__", "up"), ("instance", "b:1"), ("job", "x")]),
+            timestamp,
+            0.0,
+        );
+        first.push(
+            &labels_from_pairs(&[("__name__", "requests_total"), ("http.status", "200")]),
             timestamp,
             step as f64,
         );
     }
 
-    // A native histogram, one with custom buckets, a stale series, one whose newest sample is a minute old.
-    let latency = labels(&[("__name__", "latency"), ("job", "x")]);
-    first.push_histogram(&latency, NOW - 30_000, Arc::new(histogram(3)));
-    first.push_histogram(&latency, NOW - 15_000, Arc::new(histogram(5)));
+    // Add the special cases: a native histogram, a histogram with custom buckets, a stale series,
+    // and a series whose newest sample is a minute old.
+    let latency = labels_from_pairs(&[("__name__", "latency"), ("job", "x")]);
+    first.push_histogram(&latency, NOW - 30_000, Arc::new(single_bucket_histogram(3)));
+    first.push_histogram(&latency, NOW - 15_000, Arc::new(single_bucket_histogram(5)));
     let custom = Histogram {
         schema: CUSTOM_BUCKETS_SCHEMA,
         custom_values: Some([1.0, 2.0].as_slice().into()),
-        ..histogram(4)
+        ..single_bucket_histogram(4)
     };
-    second.push_histogram(&labels(&[("__name__", "sizes")]), NOW - 15_000, Arc::new(custom));
-    let gone = labels(&[("__name__", "gone"), ("job", "x")]);
+    second.push_histogram(&labels_from_pairs(&[("__name__", "sizes")]), NOW - 15_000, Arc::new(custom));
+    let gone = labels_from_pairs(&[("__name__", "gone"), ("job", "x")]);
     second.push(&gone, NOW - 30_000, 1.0);
     second.push(&gone, NOW - 15_000, model::stale_nan());
-    second.push(&labels(&[("__name__", "late"), ("region", "own")]), NOW - 60_000, 2.5);
+    second.push(&labels_from_pairs(&[("__name__", "late"), ("region", "own")]), NOW - 60_000, 2.5);
 
     first.push_metadata(MetricMetadata {
         family: "requests_total".into(),
@@ -96,7 +105,7 @@ pub(crate) struct Reader {
 }
 
 impl ShardReader for Reader {
-    fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
+    fn shards_for_selector(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         (0..self.shards.len() as u32).map(ShardId).collect()
     }
 
@@ -125,7 +134,7 @@ impl ShardReader for Reader {
 pub(crate) struct Sink {
     pub(crate) batches: Mutex<Vec<WriteBatch>>,
     pub(crate) result: Mutex<Option<Result<WriteReport, Failure>>>,
-    /// Writes wait until this lock is free.
+    /// A test holds this lock to block writes to the sink.
     pub(crate) gate: tokio::sync::Mutex<()>,
 }
 
@@ -148,8 +157,8 @@ struct Targets;
 impl TargetsView for Targets {
     fn active_targets(&self) -> Vec<TargetStatus> {
         let target = |pool: &str, health: &'static str, error: &str, last: i64| TargetStatus {
-            discovered_labels: labels(&[("__address__", "a:1")]),
-            labels: labels(&[("instance", "a:1"), ("job", pool)]),
+            discovered_labels: labels_from_pairs(&[("__address__", "a:1")]),
+            labels: labels_from_pairs(&[("instance", "a:1"), ("job", pool)]),
             scrape_pool: pool.into(),
             scrape_url: "http://a:1/metrics".into(),
             global_url: "http://a:1/metrics".into(),
@@ -167,7 +176,7 @@ impl TargetsView for Targets {
 
     fn dropped_targets(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
         let target = TargetStatus {
-            discovered_labels: labels(&[("__address__", "c:1")]),
+            discovered_labels: labels_from_pairs(&[("__address__", "c:1")]),
             scrape_pool: "x".into(),
             ..TargetStatus::default()
         };
@@ -188,7 +197,7 @@ impl TargetsView for Targets {
                 unit: String::new(),
             })
         };
-        let target = |job: &str| labels(&[("instance", "a:1"), ("job", job)]);
+        let target = |job: &str| labels_from_pairs(&[("instance", "a:1"), ("job", job)]);
         vec![(target("x"), vec![entry("one"), entry("two")]), (target("y"), vec![entry("one")])]
     }
 
@@ -255,7 +264,7 @@ impl StorageView for Storage {
         Box::pin(async { Ok(()) })
     }
 
-    fn clean_deleted(&self) -> BoxFuture<'_, Result<(), Failure>> {
+    fn purge_deleted_samples(&self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -263,7 +272,7 @@ impl StorageView for Storage {
         Box::pin(async { Ok("20260102T030405Z-000000000000002a".to_owned()) })
     }
 
-    fn status<'a>(
+    fn storage_status<'a>(
         &'a self,
         tenant: &'a TenantId,
         limit: usize,
@@ -289,7 +298,7 @@ impl StorageView for Storage {
 struct Cluster;
 
 impl ClusterView for Cluster {
-    fn status(&self) -> BoxFuture<'_, ClusterStatus> {
+    fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus> {
         let member = |n: u64| MemberStatus {
             node: NodeId(n),
             name: format!("n{n}"),
@@ -399,7 +408,7 @@ impl ClusterView for Cluster {
         Box::pin(std::future::ready(result))
     }
 
-    fn rebalance(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
         let planned = PlannedMove { shard: ShardId(1), from: "n1".into(), to: "n2".into(), bytes: 7 };
         Box::pin(std::future::ready(Ok(if dry_run { vec![planned] } else { Vec::new() })))
     }
@@ -414,15 +423,15 @@ pub(crate) struct Server {
     pub(crate) not_ready_reason: Arc<Mutex<Option<String>>>,
     pub(crate) frontend: query::Frontend,
     pub(crate) metrics: ApiMetrics,
-    pub(crate) reloads: Arc<Mutex<Vec<Result<(), String>>>>,
-    pub(crate) quits: Arc<AtomicBool>,
+    pub(crate) reload_results: Arc<Mutex<Vec<Result<(), String>>>>,
+    pub(crate) quit_requested: Arc<AtomicBool>,
     pub(crate) deleted: Deleted,
     pub(crate) web: WebSource,
     pub(crate) notifications: Arc<Notifications>,
     pub(crate) external_labels: Arc<Mutex<Labels>>,
 }
 
-/// A response with its whole body.
+/// An HTTP response whose body has been read completely.
 pub(crate) struct TestResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
@@ -430,12 +439,12 @@ pub(crate) struct TestResponse {
 }
 
 impl TestResponse {
-    pub(crate) fn text(&self) -> &str {
+    pub(crate) fn body_text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
     }
 
-    pub(crate) fn json(&self) -> serde_json::Value {
-        serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("{e} in {}", self.text()))
+    pub(crate) fn body_json(&self) -> serde_json::Value {
+        serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("{e} in {}", self.body_text()))
     }
 
     pub(crate) fn header(&self, name: &str) -> &str {
@@ -464,7 +473,7 @@ impl UiSource for Ui {
         serde_json::json!({})
     }
 
-    fn manual_page(&self, _: &str) -> Option<&'static str> {
+    fn documentation_page(&self, _: &str) -> Option<&'static str> {
         None
     }
 
@@ -474,10 +483,10 @@ impl UiSource for Ui {
 }
 
 pub(crate) fn default_server() -> Server {
-    server_with(Settings::default(), query::Config::default())
+    server_with_settings(Settings::default(), query::Config::default())
 }
 
-pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
+pub(crate) fn server_with_settings(settings: Settings, config: query::Config) -> Server {
     let mut registry = Registry::default();
     let reader = Arc::new(Reader { shards: build_test_shards(), is_down: AtomicBool::new(false) });
     let clock = Arc::new(ManualClock::new(NOW));
@@ -487,7 +496,7 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
 
     let sink = Arc::new(Sink::default());
     let readiness = Arc::new(Readiness::default());
-    readiness.set(ReadyState::Ready);
+    readiness.set_state(ReadyState::Ready);
     let not_ready_reason: Arc<Mutex<Option<String>>> = Arc::default();
     let shared_reason = Arc::clone(&not_ready_reason);
     let reloads: Arc<Mutex<Vec<Result<(), String>>>> = Arc::default();
@@ -561,8 +570,8 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
         not_ready_reason,
         frontend,
         metrics,
-        reloads,
-        quits,
+        reload_results: reloads,
+        quit_requested: quits,
         deleted,
         web,
         notifications,
@@ -571,7 +580,7 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
 }
 
 impl Server {
-    pub(crate) async fn send(&self, request: Request<Body>) -> TestResponse {
+    pub(crate) async fn send_request(&self, request: Request<Body>) -> TestResponse {
         let response = self.router.clone().oneshot(request).await.unwrap();
         let (parts, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes().to_vec();
@@ -579,7 +588,7 @@ impl Server {
     }
 
     pub(crate) async fn send_without_body(&self, method: &str, path: &str) -> TestResponse {
-        self.send(Request::builder().method(method).uri(path).body(Body::empty()).unwrap()).await
+        self.send_request(Request::builder().method(method).uri(path).body(Body::empty()).unwrap()).await
     }
 
     pub(crate) async fn get(&self, path: &str) -> TestResponse {
@@ -588,15 +597,15 @@ impl Server {
 
     pub(crate) async fn post_form(&self, path: &str, form: &str) -> TestResponse {
         let request = Request::post(path).header("content-type", "application/x-www-form-urlencoded");
-        self.send(request.body(Body::from(form.to_owned())).unwrap()).await
+        self.send_request(request.body(Body::from(form.to_owned())).unwrap()).await
     }
 
     /// Sends a GET request, asserts success, and returns the `data` field.
-    pub(crate) async fn get_data(&self, path: &str) -> serde_json::Value {
+    pub(crate) async fn get_response_data(&self, path: &str) -> serde_json::Value {
         let response = self.get(path).await;
-        assert_eq!(response.status, 200, "{path}: {}", response.text());
+        assert_eq!(response.status, 200, "{path}: {}", response.body_text());
         assert_eq!(response.header("content-type"), "application/json", "{path}");
-        let json = response.json();
+        let json = response.body_json();
         assert_eq!(json["status"], "success");
         json["data"].clone()
     }
@@ -611,8 +620,8 @@ impl Server {
 }
 
 pub(crate) fn assert_rejected(response: &TestResponse, code: u16, kind: &str, text: &str, context: &str) {
-    assert_eq!(response.status, code, "{context}: {}", response.text());
-    let json = response.json();
+    assert_eq!(response.status, code, "{context}: {}", response.body_text());
+    let json = response.body_json();
     assert_eq!((&json["status"], &json["errorType"]), (&"error".into(), &kind.into()), "{context}: {json}");
     let message = json["error"].as_str().unwrap();
     assert!(message.contains(text), "{context}: {message}");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use api::listen::TlsSource;
 use api::web::{ClientAuth, TlsServerSettings, TlsVersion, Web, WebSettings, WebSource};
-use api::{ListenLimits, serve};
+use api::{ListenLimits, serve_listeners};
 use arc_swap::ArcSwap;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -22,7 +22,7 @@ use crate::support::default_server;
 /// A certificate authority and its certificate in PEM.
 struct Authority(Issuer<'static, KeyPair>, String);
 
-/// A certificate with its key, PEM.
+/// A certificate and its private key, both PEM-encoded.
 #[derive(Clone)]
 struct CertifiedKey {
     cert: String,
@@ -58,7 +58,7 @@ impl Drop for ListeningServer {
     }
 }
 
-fn web_with_tls(tls: TlsServerSettings) -> Web {
+fn web_config_with_tls(tls: TlsServerSettings) -> Web {
     Web::new(WebSettings { tls: Some(tls), ..WebSettings::default() }).unwrap()
 }
 
@@ -66,13 +66,13 @@ async fn listen_with_tls(tls: TlsServerSettings) -> ListeningServer {
     let inner = default_server();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let source: WebSource = Arc::new(ArcSwap::from_pointee(web_with_tls(tls)));
+    let source: WebSource = Arc::new(ArcSwap::from_pointee(web_config_with_tls(tls)));
     let shared_source = Arc::clone(&source);
-    let tls: TlsSource = Arc::new(move || shared_source.load().tls().unwrap());
+    let tls: TlsSource = Arc::new(move || shared_source.load().tls_config().unwrap());
 
     let stop = CancellationToken::new();
     let limits = ListenLimits::default();
-    tokio::spawn(serve(
+    tokio::spawn(serve_listeners(
         vec![listener],
         inner.router.clone(),
         Some(tls),
@@ -144,7 +144,7 @@ async fn plain_http_is_not_served_and_new_certificates_apply_immediately() {
     assert!(!response.starts_with(b"HTTP"), "{:?}", String::from_utf8_lossy(&response));
 
     assert!(request_over_tls(&listening, &other, None, BOTH_VERSIONS).await.is_err());
-    listening.web.store(Arc::new(web_with_tls(tls_settings(&other.issue_certificate("localhost")))));
+    listening.web.store(Arc::new(web_config_with_tls(tls_settings(&other.issue_certificate("localhost")))));
     assert!(request_over_tls(&listening, &other, None, BOTH_VERSIONS).await.is_ok());
     assert!(request_over_tls(&listening, &ca, None, BOTH_VERSIONS).await.is_err());
 }
@@ -178,7 +178,7 @@ async fn client_certificates_are_checked_against_the_ca_and_allowed_names() {
 }
 
 #[tokio::test]
-async fn versions_and_suites_apply_and_invalid_settings_are_rejected() {
+async fn tls_versions_and_cipher_suites_apply_and_invalid_settings_are_rejected() {
     let ca = Authority::new();
     let base = tls_settings(&ca.issue_certificate("localhost"));
     let only13 = listen_with_tls(TlsServerSettings { min_version: TlsVersion::Tls13, ..base.clone() }).await;

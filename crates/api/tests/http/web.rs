@@ -11,21 +11,21 @@ use http::Request;
 use model::TenantId;
 use model::regex::Regex;
 
-use crate::support::{Server, TestResponse, assert_rejected, default_server, server_with};
+use crate::support::{Server, TestResponse, assert_rejected, default_server, server_with_settings};
 
 fn set_web_settings(server: &Server, settings: WebSettings) {
     server.web.store(Arc::new(Web::new(settings).unwrap()));
 }
 
 /// Returns settings with the user `alice` and the password `secret`, hashed at the lowest cost.
-fn settings_with_alice() -> WebSettings {
+fn web_settings_with_test_user() -> WebSettings {
     let hash = bcrypt::hash("secret", 4).unwrap();
     WebSettings { users: [("alice".to_owned(), hash)].into(), ..WebSettings::default() }
 }
 
 async fn get_with_authorization(server: &Server, path: &str, authorization: &str) -> TestResponse {
     let request = Request::get(path).header("authorization", authorization);
-    server.send(request.body(Body::empty()).unwrap()).await
+    server.send_request(request.body(Body::empty()).unwrap()).await
 }
 
 /// The authorization headers for `alice:secret` and `alice:wrong`.
@@ -37,12 +37,12 @@ async fn configured_users_make_every_path_require_a_password() {
     let server = default_server();
     assert_eq!(server.get("/api/v1/query?query=1").await.status, 200);
 
-    set_web_settings(&server, settings_with_alice());
+    set_web_settings(&server, web_settings_with_test_user());
     for path in
         ["/", "/-/healthy", "/metrics", "/api/v1/query?query=1", "/federate", "/nothing", "/ui/app.js"]
     {
         for response in [server.get(path).await, get_with_authorization(&server, path, INVALID_AUTH).await] {
-            assert_eq!((response.status.as_u16(), response.text()), (401, "Unauthorized\n"), "{path}");
+            assert_eq!((response.status.as_u16(), response.body_text()), (401, "Unauthorized\n"), "{path}");
             assert_eq!(response.header("www-authenticate"), "Basic");
         }
         assert_ne!(get_with_authorization(&server, path, VALID_AUTH).await.status, 401, "{path}");
@@ -59,7 +59,7 @@ async fn configured_headers_are_added_to_every_response() {
     let server = default_server();
     let headers = [("X-Frame-Options", "deny"), ("Strict-Transport-Security", "max-age=1")];
     let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-    set_web_settings(&server, WebSettings { headers, ..settings_with_alice() });
+    set_web_settings(&server, WebSettings { headers, ..web_settings_with_test_user() });
     for response in [
         server.get("/metrics").await,
         get_with_authorization(&server, "/metrics", VALID_AUTH).await,
@@ -71,7 +71,7 @@ async fn configured_headers_are_added_to_every_response() {
 }
 
 #[tokio::test]
-async fn requests_over_the_rate_get_429() {
+async fn requests_over_the_rate_limit_get_429() {
     let server = default_server();
     let rate_limit = Some((Duration::from_secs(3_600), 2));
     set_web_settings(&server, WebSettings { rate_limit, ..WebSettings::default() });
@@ -85,7 +85,7 @@ async fn requests_over_the_rate_get_429() {
 #[test]
 fn settings_and_errors_show_no_secret() {
     let hash = bcrypt::hash("secret", 4).unwrap();
-    assert!(!format!("{:?}", Web::new(settings_with_alice()).unwrap()).contains("$2"));
+    assert!(!format!("{:?}", Web::new(web_settings_with_test_user()).unwrap()).contains("$2"));
     let short = hash[..50].to_owned();
     let bad = WebSettings { users: [("alice".to_owned(), short.clone())].into(), ..WebSettings::default() };
     let error = Web::new(bad).unwrap_err();
@@ -95,13 +95,13 @@ fn settings_and_errors_show_no_secret() {
 async fn post_with_headers(server: &Server, path: &str, headers: &[(&str, &str)]) -> TestResponse {
     let request =
         headers.iter().fold(Request::post(path), |request, (name, value)| request.header(*name, *value));
-    server.send(request.body(Body::empty()).unwrap()).await
+    server.send_request(request.body(Body::empty()).unwrap()).await
 }
 
 #[tokio::test]
 async fn cross_site_changes_are_rejected() {
-    let settings = Settings { admin: true, lifecycle: true, ..Settings::default() };
-    let server = server_with(settings.clone(), Default::default());
+    let settings = Settings { admin_enabled: true, lifecycle_enabled: true, ..Settings::default() };
+    let server = server_with_settings(settings.clone(), Default::default());
     let changes = [
         "/api/v1/admin/tsdb/delete_series?match[]=up",
         "/api/v1/cluster/remove?node=n2",
@@ -115,7 +115,7 @@ async fn cross_site_changes_are_rejected() {
     let cross_site: [&[(&str, &str)]; 6] = [
         &[HOST, ("sec-fetch-site", "cross-site"), ("origin", "https://evil.example")],
         &[HOST, ("sec-fetch-site", "cross-site")],
-        // Another port of the same machine.
+        // An origin on another port of the same host also counts as cross-site.
         &[HOST, ("sec-fetch-site", "same-site"), ("origin", "http://isobar.example:3000")],
         &[HOST, ("origin", "http://evil.example")],
         &[HOST, ("origin", "null")],
@@ -147,8 +147,8 @@ async fn cross_site_changes_are_rejected() {
     // Queries change nothing, so they are allowed cross-site even by POST.
     assert_eq!(post_with_headers(&server, "/api/v1/query?query=1", cross_site[0]).await.status, 200);
 
-    let cors_origin = Some(Regex::anchored("https://evil\\.example").unwrap());
-    let allowed = server_with(Settings { cors_origin, ..settings }, Default::default());
+    let cors_origin = Some(Regex::compile_anchored("https://evil\\.example").unwrap());
+    let allowed = server_with_settings(Settings { cors_origin, ..settings }, Default::default());
     assert_eq!(post_with_headers(&allowed, changes[0], cross_site[0]).await.status, 204);
     assert_eq!(post_with_headers(&allowed, changes[0], cross_site[3]).await.status, 403);
 }
@@ -159,11 +159,16 @@ fn tenant_ids(names: &[&str]) -> Vec<TenantId> {
 
 #[tokio::test]
 async fn users_are_restricted_to_their_tenants() {
-    let settings = Settings { admin: true, lifecycle: true, tenancy: true, ..Settings::default() };
-    let server = server_with(settings.clone(), Default::default());
+    let settings = Settings {
+        admin_enabled: true,
+        lifecycle_enabled: true,
+        tenancy_enabled: true,
+        ..Settings::default()
+    };
+    let server = server_with_settings(settings.clone(), Default::default());
     let restricted_to = |names: &[&str]| WebSettings {
         user_tenants: [("alice".to_owned(), tenant_ids(names))].into(),
-        ..settings_with_alice()
+        ..web_settings_with_test_user()
     };
     let delete = "/api/v1/admin/tsdb/delete_series?match[]=up";
     let headers_for = |tenant: &'static str| vec![("authorization", VALID_AUTH), ("x-scope-orgid", tenant)];
@@ -176,7 +181,7 @@ async fn users_are_restricted_to_their_tenants() {
         for (tenant, is_rejected) in [("a", false), ("b", true), ("anonymous", true)] {
             let request =
                 Request::post(path).header("authorization", VALID_AUTH).header("x-scope-orgid", tenant);
-            let response = server.send(request.body(Body::from(body.clone())).unwrap()).await;
+            let response = server.send_request(request.body(Body::from(body.clone())).unwrap()).await;
             assert_eq!(
                 response.status == 403,
                 is_rejected,
@@ -194,12 +199,12 @@ async fn users_are_restricted_to_their_tenants() {
         "/api/v1/metadata",
     ] {
         let request = Request::get(path).header("authorization", VALID_AUTH).header("thanos-tenant", "b");
-        let response = server.send(request.body(Body::empty()).unwrap()).await;
+        let response = server.send_request(request.body(Body::empty()).unwrap()).await;
         assert_eq!(response.status, 403, "{path}");
-        assert!(response.text().contains("may not use tenant b"), "{path}: {}", response.text());
+        assert!(response.body_text().contains("may not use tenant b"), "{path}: {}", response.body_text());
     }
 
-    // A request without a tenant uses the user's only tenant.
+    // A request without a tenant header is attributed to the user's only tenant.
     assert_eq!(post_with_headers(&server, delete, &[("authorization", VALID_AUTH)]).await.status, 204);
     assert_eq!(server.deleted.lock().last().unwrap().0, tenant_ids(&["a"])[0]);
 
@@ -231,12 +236,12 @@ async fn users_are_restricted_to_their_tenants() {
         assert_eq!(get_with_authorization(&server, path, VALID_AUTH).await.status, 200, "{path}");
     }
 
-    set_web_settings(&server, settings_with_alice());
+    set_web_settings(&server, web_settings_with_test_user());
     assert_eq!(post_with_headers(&server, delete, &headers_for("c")).await.status, 204);
     assert_eq!(get_with_authorization(&server, "/metrics", VALID_AUTH).await.status, 200);
 
     // Without tenancy there is only the anonymous tenant, which the user must be allowed to use.
-    let off = server_with(Settings { tenancy: false, ..settings }, Default::default());
+    let off = server_with_settings(Settings { tenancy_enabled: false, ..settings }, Default::default());
     set_web_settings(&off, restricted_to(&["a"]));
     assert_eq!(post_with_headers(&off, delete, &headers_for("a")).await.status, 403);
     set_web_settings(&off, restricted_to(&["anonymous"]));
@@ -246,9 +251,9 @@ async fn users_are_restricted_to_their_tenants() {
 #[tokio::test]
 async fn reload_that_removes_authentication_is_rejected_and_reported() {
     let server = default_server();
-    let users = settings_with_alice();
+    let users = web_settings_with_test_user();
     let metric = async || {
-        let text = get_with_authorization(&server, "/metrics", VALID_AUTH).await.text().to_owned();
+        let text = get_with_authorization(&server, "/metrics", VALID_AUTH).await.body_text().to_owned();
         text.lines()
             .find_map(|line| line.strip_prefix("isobar_web_config_last_reload_successful "))
             .unwrap()

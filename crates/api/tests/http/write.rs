@@ -1,4 +1,4 @@
-//! The remote-write receiver.
+//! Tests of the remote write 1.0 receiver.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use model::seam::fake::RecordingSink;
 use model::seam::{RejectReason, WriteReport};
 use model::{Code, Failure};
 
-use crate::support::{Server, TestResponse, default_server, labels, server_with};
+use crate::support::{Server, TestResponse, default_server, labels_from_pairs, server_with_settings};
 
-pub(crate) fn encode_field(number: u8, bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_protobuf_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let mut out = vec![number << 3 | 2];
     let mut length = bytes.len();
     while length >= 0x80 {
@@ -22,18 +22,19 @@ pub(crate) fn encode_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A `prometheus.WriteRequest` with one series of one sample, timestamp 1000.
-fn request_body(pairs: &[(&str, &str)], value: f64) -> Vec<u8> {
+/// Encodes a `prometheus.WriteRequest` with one series that has one sample at timestamp 1000.
+fn encode_write_request(pairs: &[(&str, &str)], value: f64) -> Vec<u8> {
     let mut series = Vec::new();
     for (name, text) in pairs {
-        let label = [encode_field(1, name.as_bytes()), encode_field(2, text.as_bytes())].concat();
-        series.extend(encode_field(1, &label));
+        let label =
+            [encode_protobuf_field(1, name.as_bytes()), encode_protobuf_field(2, text.as_bytes())].concat();
+        series.extend(encode_protobuf_field(1, &label));
     }
     let mut sample = vec![1 << 3 | 1];
     sample.extend(value.to_le_bytes());
     sample.extend([2 << 3, 0xe8, 0x07]);
-    series.extend(encode_field(2, &sample));
-    encode_field(1, &series)
+    series.extend(encode_protobuf_field(2, &sample));
+    encode_protobuf_field(1, &series)
 }
 
 pub(crate) fn snappy_compress(body: &[u8]) -> Vec<u8> {
@@ -45,7 +46,7 @@ async fn post_body(server: &Server, path: &str, headers: &[(&str, &str)], body: 
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    server.send(request.body(Body::from(body)).unwrap()).await
+    server.send_request(request.body(Body::from(body)).unwrap()).await
 }
 
 const V1_HEADERS: &[(&str, &str)] = &[
@@ -54,25 +55,28 @@ const V1_HEADERS: &[(&str, &str)] = &[
     ("x-prometheus-remote-write-version", "0.1.0"),
 ];
 
-fn up_request(value: f64) -> Vec<u8> {
-    snappy_compress(&request_body(&[("__name__", "up"), ("job", "x")], value))
+fn write_request_for_up_metric(value: f64) -> Vec<u8> {
+    snappy_compress(&encode_write_request(&[("__name__", "up"), ("job", "x")], value))
 }
 
 async fn assert_write_succeeds(server: &Server) {
-    assert_eq!(post_body(server, "/api/v1/write", V1_HEADERS, up_request(1.0)).await.status, 204);
+    assert_eq!(
+        post_body(server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await.status,
+        204
+    );
 }
 
 #[tokio::test]
 async fn write_reaches_the_sink_at_all_three_paths() {
     let server = default_server();
     for path in ["/api/v1/write", "/api/v1/push", "/api/v1/receive"] {
-        let response = post_body(&server, path, V1_HEADERS, up_request(2.5)).await;
-        assert_eq!((response.status.as_u16(), response.text()), (204, ""), "{path}");
+        let response = post_body(&server, path, V1_HEADERS, write_request_for_up_metric(2.5)).await;
+        assert_eq!((response.status.as_u16(), response.body_text()), (204, ""), "{path}");
         let batches = std::mem::take(&mut *server.sink.batches.lock());
         assert_eq!(batches.len(), 1);
         assert_eq!(batches[0].tenant.as_str(), "anonymous");
         let floats = RecordingSink::float_samples(&batches[0]);
-        assert_eq!(floats, [(labels(&[("__name__", "up"), ("job", "x")]), 1_000, 2.5)]);
+        assert_eq!(floats, [(labels_from_pairs(&[("__name__", "up"), ("job", "x")]), 1_000, 2.5)]);
     }
     assert_eq!(
         post_body(&server, "/api/v1/write", &[], snappy_compress(b"")).await.status,
@@ -83,7 +87,7 @@ async fn write_reaches_the_sink_at_all_three_paths() {
 }
 
 #[tokio::test]
-async fn wrong_media_types_are_415() {
+async fn unsupported_media_types_return_415() {
     let server = default_server();
     for (headers, text) in [
         (vec![("content-type", "application/json")], "application/x-protobuf"),
@@ -94,9 +98,9 @@ async fn wrong_media_types_are_415() {
             "more than one Content-Encoding",
         ),
     ] {
-        let response = post_body(&server, "/api/v1/write", &headers, up_request(1.0)).await;
+        let response = post_body(&server, "/api/v1/write", &headers, write_request_for_up_metric(1.0)).await;
         assert_eq!(response.status, 415, "{headers:?}");
-        assert!(response.text().contains(text), "{}", response.text());
+        assert!(response.body_text().contains(text), "{}", response.body_text());
     }
 
     assert!(server.sink.batches.lock().is_empty());
@@ -104,10 +108,10 @@ async fn wrong_media_types_are_415() {
 }
 
 #[tokio::test]
-async fn broken_bodies_are_400_and_large_ones_413() {
+async fn malformed_bodies_return_400_and_oversized_bodies_413() {
     let server = default_server();
     let four_gib = [0xff, 0xff, 0xff, 0xff, 0x0f, 0x00];
-    let mut truncated = up_request(1.0);
+    let mut truncated = write_request_for_up_metric(1.0);
     truncated.truncate(truncated.len() - 3);
     for (body, code) in [
         (b"garbage that is no snappy".to_vec(), 400),
@@ -116,14 +120,14 @@ async fn broken_bodies_are_400_and_large_ones_413() {
         (truncated, 400),
         (b"\xff\x06\x00\x00sNaPpY".to_vec(), 400),
         (snappy_compress(b"no protobuf at all"), 400),
-        (snappy_compress(&encode_field(1, &[0x0a, 0x7f])), 400),
+        (snappy_compress(&encode_protobuf_field(1, &[0x0a, 0x7f])), 400),
         (four_gib.to_vec(), 413),
         (snappy_compress(&vec![0; 33 << 20]), 413),
         (vec![0; 33 << 20], 413),
     ] {
         let response = post_body(&server, "/api/v1/write", V1_HEADERS, body.clone()).await;
-        assert_eq!(response.status, code, "{:?}: {}", &body[..body.len().min(12)], response.text());
-        assert!(!response.text().is_empty() && response.body.len() < 500);
+        assert_eq!(response.status, code, "{:?}: {}", &body[..body.len().min(12)], response.body_text());
+        assert!(!response.body_text().is_empty() && response.body.len() < 500);
     }
 
     assert!(server.sink.batches.lock().is_empty());
@@ -133,21 +137,23 @@ async fn broken_bodies_are_400_and_large_ones_413() {
 #[tokio::test]
 async fn sink_results_map_to_status_codes() {
     let server = default_server();
-    let check = async |result: Result<WriteReport, Failure>, code: u16, text: &str, retry: &str| {
-        *server.sink.result.lock() = Some(result);
-        let response = post_body(&server, "/api/v1/write", V1_HEADERS, up_request(1.0)).await;
-        assert_eq!(response.status, code);
-        assert_eq!(response.text(), text);
-        assert_eq!(response.header("retry-after"), retry);
-    };
+    let assert_response_for =
+        async |result: Result<WriteReport, Failure>, code: u16, text: &str, retry: &str| {
+            *server.sink.result.lock() = Some(result);
+            let response =
+                post_body(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await;
+            assert_eq!(response.status, code);
+            assert_eq!(response.body_text(), text);
+            assert_eq!(response.header("retry-after"), retry);
+        };
 
     let mut report = WriteReport::default();
     report.written.samples = 7;
-    check(Ok(report.clone()), 204, "", "").await;
+    assert_response_for(Ok(report.clone()), 204, "", "").await;
     report.rejected.insert(RejectReason::DuplicateTimestamp, 2);
     report.rejected.insert(RejectReason::TooOld, 1);
     report.first_reasons.push("up{job=\"x\"} at 1000: older than the retention".into());
-    check(
+    assert_response_for(
         Ok(report),
         400,
         "3 samples were not stored (1 too_old, 2 duplicate_timestamp), 7 were; up{job=\"x\"} at 1000: older than the retention\n",
@@ -156,16 +162,16 @@ async fn sink_results_map_to_status_codes() {
     .await;
 
     let busy = Failure::unavailable("shard 3 has no leader", Duration::from_millis(2_500));
-    check(Err(busy), 503, "shard 3 has no leader\n", "3").await;
-    check(
+    assert_response_for(Err(busy), 503, "shard 3 has no leader\n", "3").await;
+    assert_response_for(
         Err(Failure::new(Code::TooMany, "rate limit of 5 samples/s")),
         503,
         "rate limit of 5 samples/s\n",
         "1",
     )
     .await;
-    check(Err(Failure::invalid("bad")), 400, "bad\n", "").await;
-    check(Err(Failure::internal("oh")), 500, "oh\n", "").await;
+    assert_response_for(Err(Failure::invalid("bad")), 400, "bad\n", "").await;
+    assert_response_for(Err(Failure::internal("oh")), 500, "oh\n", "").await;
 
     *server.sink.result.lock() = None;
     assert_write_succeeds(&server).await;
@@ -174,49 +180,70 @@ async fn sink_results_map_to_status_codes() {
 #[tokio::test]
 async fn a_panic_fails_only_its_request() {
     let server = default_server();
-    assert_eq!(post_body(&server, "/api/v1/write", V1_HEADERS, up_request(666.0)).await.status, 500);
+    assert_eq!(
+        post_body(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(666.0)).await.status,
+        500
+    );
     assert_write_succeeds(&server).await;
-    assert!(server.get("/metrics").await.text().contains("isobar_http_panics_total 1\n"));
+    assert!(server.get("/metrics").await.body_text().contains("isobar_http_panics_total 1\n"));
 }
 
 #[tokio::test]
 async fn memory_for_requests_is_bounded() {
     let settings = api::Settings { max_writes_held_bytes: 50, ..api::Settings::default() };
-    let server = server_with(settings, Default::default());
+    let server = server_with_settings(settings, Default::default());
 
-    // A single request is admitted regardless of its size; a concurrent one is told to retry.
+    // A single write request is admitted regardless of its size; a concurrent request is rejected
+    // with a retryable 503.
     let held = server.sink.gate.lock().await;
-    let first = post_body(&server, "/api/v1/write", V1_HEADERS, up_request(1.0));
+    let first = post_body(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0));
     let second = async {
         while server.sink.batches.lock().is_empty() {
             tokio::task::yield_now().await;
         }
-        let response = post_body(&server, "/api/v1/write", V1_HEADERS, up_request(2.0)).await;
+        let response =
+            post_body(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(2.0)).await;
         drop(held);
         response
     };
     let (first, second) = tokio::join!(first, second);
 
     assert_eq!((first.status.as_u16(), second.status.as_u16()), (204, 503));
-    assert!(second.text().contains("limit 50 bytes"), "{}", second.text());
+    assert!(second.body_text().contains("limit 50 bytes"), "{}", second.body_text());
     assert_eq!(second.header("retry-after"), "1");
     assert_write_succeeds(&server).await;
 }
 
 #[tokio::test]
-async fn the_tenant_is_named_by_the_header_only_with_tenancy() {
+async fn tenant_header_applies_only_with_tenancy_enabled() {
     let tenant = |response: &TestResponse, server: &Server| {
-        assert_eq!(response.status, 204, "{}", response.text());
+        assert_eq!(response.status, 204, "{}", response.body_text());
         server.sink.batches.lock().pop().unwrap().tenant.as_str().to_owned()
     };
     let named = [V1_HEADERS, &[("x-scope-orgid", "team-a")]].concat();
     let off = default_server();
-    assert_eq!(tenant(&post_body(&off, "/api/v1/write", &named, up_request(1.0)).await, &off), "anonymous");
-    let on = server_with(api::Settings { tenancy: true, ..api::Settings::default() }, Default::default());
-    assert_eq!(tenant(&post_body(&on, "/api/v1/write", &named, up_request(1.0)).await, &on), "team-a");
-    assert_eq!(tenant(&post_body(&on, "/api/v1/write", V1_HEADERS, up_request(1.0)).await, &on), "anonymous");
+    assert_eq!(
+        tenant(&post_body(&off, "/api/v1/write", &named, write_request_for_up_metric(1.0)).await, &off),
+        "anonymous"
+    );
+    let on = server_with_settings(
+        api::Settings { tenancy_enabled: true, ..api::Settings::default() },
+        Default::default(),
+    );
+    assert_eq!(
+        tenant(&post_body(&on, "/api/v1/write", &named, write_request_for_up_metric(1.0)).await, &on),
+        "team-a"
+    );
+    assert_eq!(
+        tenant(&post_body(&on, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await, &on),
+        "anonymous"
+    );
     for bad in ["..", ".", "a/b", "a b", "x%00"] {
         let headers = [V1_HEADERS, &[("x-scope-orgid", bad)]].concat();
-        assert_eq!(post_body(&on, "/api/v1/write", &headers, up_request(1.0)).await.status, 400, "{bad}");
+        assert_eq!(
+            post_body(&on, "/api/v1/write", &headers, write_request_for_up_metric(1.0)).await.status,
+            400,
+            "{bad}"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The `AWS_*` variables that configure S3. Besides those of the AWS SDK, these are the ones of the `object_store` library, which
-//! earlier versions used.
+//! Reads the `AWS_*` environment variables that configure S3: those of the AWS SDK and, for
+//! backward compatibility, those of the `object_store` library.
 
 use http_client::auth::aws::Account;
 use http_client::auth::environment::EnvLookup;
@@ -13,7 +13,8 @@ impl S3Config {
         self.http.proxy = ProxyConfig::from_environment(env);
         self.read_sdk_variables(&variable);
 
-        // A file with its own access keys describes a different account than the environment does.
+        // If the configuration file has its own access keys, it describes a different account than
+        // the environment, so the request and encryption variables do not apply.
         if self.account.keys.is_none() {
             self.read_request_variables(&variable)?;
             self.read_encryption_variables(&variable)?;
@@ -21,7 +22,8 @@ impl S3Config {
         Ok(())
     }
 
-    /// Passes the variables on to the credential chain, under the SDK's names.
+    /// Passes the environment variables on to the AWS credential chain, translating aliases to the
+    /// names that the AWS SDK uses.
     fn read_sdk_variables(&mut self, env: EnvLookup<'_>) {
         let look_up = |name: &str| match name {
             "AWS_SESSION_TOKEN" => {
@@ -31,8 +33,8 @@ impl S3Config {
             "AWS_ENDPOINT_URL_S3" => {
                 env(name).or_else(|| env("AWS_ENDPOINT_URL")).or_else(|| env("AWS_ENDPOINT"))
             }
-            // This variable names the bucket's server, which must not receive the web identity
-            // token meant for STS.
+            // Hide `AWS_ENDPOINT_URL` from the credential chain: it names the bucket's server,
+            // which must not receive the web identity token meant for STS.
             "AWS_ENDPOINT_URL" => None,
             "AWS_ENDPOINT_URL_STS" => self.sts_endpoint.clone().or_else(|| env(name)),
             "AWS_EC2_METADATA_SERVICE_ENDPOINT" => env(name).or_else(|| env("AWS_METADATA_ENDPOINT")),

@@ -1,11 +1,11 @@
-//! Sends requests to a bucket: finds its region, signs, and retries.
+//! Sends signed requests to an S3 bucket, with region discovery and retries.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method};
-use http_client::api::{ApiError, scalar_text};
+use http_client::api::{ApiError, json_scalar_to_string};
 use http_client::auth::aws::{S3Service, S3Signer};
 use http_client::{HttpConfig, OutboundRequest, OutboundResponse, RequestClient, Secret, xml};
 use model::seam::{Clock, SystemClock};
@@ -16,9 +16,11 @@ use tokio::sync::Mutex;
 use super::{endpoint, headers};
 use crate::destination::S3Config;
 
-/// The timeout of each attempt, long enough for four concurrent parts at 2 Mbit/s.
+/// The timeout of each attempt at an S3 request, long enough to transfer four day file parts
+/// concurrently at 2 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// The response size limit, far above the size of a part or of any cluster's manifest.
+/// The size limit of an S3 response, far above the size of a day file part or of any cluster's
+/// manifest.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 /// The default number of retries. With the backoff, it covers an outage of more than a minute.
 const DEFAULT_RETRIES: u64 = 10;
@@ -88,11 +90,11 @@ impl S3Client {
 
     /// Sends a request with retries and returns the response body, or `None` if the object does not
     /// exist.
-    pub(super) async fn send(&self, request: &S3Request) -> Result<Option<Bytes>, String> {
+    pub(super) async fn send_with_retries(&self, request: &S3Request) -> Result<Option<Bytes>, String> {
         let mut backoff = FIRST_BACKOFF;
         let mut retries = 0;
         loop {
-            match Box::pin(self.send_once(request)).await {
+            match Box::pin(self.send_without_retry(request)).await {
                 Ok(body) => return Ok(body),
                 Err(error) if retries >= error.max_retries => return Err(error.message),
                 Err(error) => {
@@ -105,12 +107,12 @@ impl S3Client {
         }
     }
 
-    async fn send_once(&self, request: &S3Request) -> Result<Option<Bytes>, AttemptError> {
-        let location = self.current_location().await?;
+    async fn send_without_retry(&self, request: &S3Request) -> Result<Option<Bytes>, AttemptError> {
+        let location = self.current_bucket_location().await?;
         let mut response = self.sign_and_send(request, &location).await?;
 
         if let Some(region) = self.discover_region(&response, &location).await? {
-            let location = self.location_in_region(region).await?;
+            let location = self.bucket_location_in_region(region).await?;
             *self.location.lock().await = Some(location.clone());
             response = self.sign_and_send(request, &location).await?;
         }
@@ -118,17 +120,18 @@ impl S3Client {
             return Ok(Some(response.body.into()));
         }
 
-        // Use only the code and the message. The other fields echo the request, including its
-        // session token.
+        // Report only the code and the message of an S3 error. Its other fields echo the request,
+        // including the session token.
         let document = parse_xml_body(&response);
-        let code = scalar_text(&document["Code"]);
-        let message = format!("status {} {code} {}", response.status, scalar_text(&document["Message"]));
+        let code = json_scalar_to_string(&document["Code"]);
+        let message =
+            format!("status {} {code} {}", response.status, json_scalar_to_string(&document["Message"]));
         let retries = match (response.status, code.as_str()) {
             (404, "" | "NoSuchKey") => return Ok(None),
             (408 | 429 | 500 | 502..=504, _)
             | (_, "RequestTimeout" | "SlowDown" | "OperationAborted" | "BadDigest") => self.max_retries,
             (_, "ExpiredToken") => {
-                self.signer.forget_credentials().await;
+                self.signer.clear_credentials().await;
                 CREDENTIAL_RETRIES
             }
             _ => 0,
@@ -147,7 +150,7 @@ impl S3Client {
         if !self.config.skip_signature {
             url = self
                 .signer
-                .sign(&request.method, &url, &mut headers, &request.body, &location.region)
+                .sign_request(&request.method, &url, &mut headers, &request.body, &location.region)
                 .await?;
         }
 
@@ -159,11 +162,11 @@ impl S3Client {
             response_limit: MAX_RESPONSE_BYTES,
             timeout: REQUEST_TIMEOUT,
         };
-        let response = self.http.call(signed).await;
+        let response = self.http.send_request(signed).await;
         response.map_err(|error| AttemptError { message: error.to_string(), max_retries: self.max_retries })
     }
 
-    async fn current_location(&self) -> Result<BucketLocation, ApiError> {
+    async fn current_bucket_location(&self) -> Result<BucketLocation, ApiError> {
         let mut location = self.location.lock().await;
         if let Some(cached) = &*location {
             return Ok(cached.clone());
@@ -176,10 +179,10 @@ impl S3Client {
                 self.signer.default_region().await?.unwrap_or_else(|| endpoint::DEFAULT_REGION.to_owned())
             }
         };
-        Ok(location.insert(self.location_in_region(region).await?).clone())
+        Ok(location.insert(self.bucket_location_in_region(region).await?).clone())
     }
 
-    async fn location_in_region(&self, region: String) -> Result<BucketLocation, ApiError> {
+    async fn bucket_location_in_region(&self, region: String) -> Result<BucketLocation, ApiError> {
         let S3Config { bucket, insecure, is_virtual_hosted, .. } = &self.config;
         let scheme = if *insecure { "http" } else { "https" };
         let server = match &self.config.endpoint {
@@ -237,6 +240,7 @@ fn parse_xml_body(response: &OutboundResponse) -> Value {
 
 fn region_from_response(response: &OutboundResponse) -> Option<String> {
     let header = response.headers.get("x-amz-bucket-region").and_then(|value| value.to_str().ok());
-    let region = header.map_or_else(|| scalar_text(&parse_xml_body(response)["Region"]), str::to_owned);
+    let region =
+        header.map_or_else(|| json_scalar_to_string(&parse_xml_body(response)["Region"]), str::to_owned);
     (!region.is_empty()).then_some(region)
 }

@@ -1,5 +1,5 @@
-//! Regions in AWS host names. As in Thanos, `region` need not be configured if the endpoint
-//! includes it.
+//! Parses and builds the region and zone in AWS host names. As in Thanos, `region` need not be
+//! configured if the endpoint includes it.
 
 const GLOBAL_HOST: &str = "s3.amazonaws.com";
 pub(super) const DEFAULT_REGION: &str = "us-east-1";
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_buckets_have_the_endpoint_of_their_zone() {
+    fn directory_buckets_use_zonal_endpoint() {
         let zone = parse_zone("metrics--usw2-az1--x-s3").unwrap();
         assert_eq!(
             zonal_endpoint("https://s3.us-west-2.amazonaws.com", zone).as_deref(),

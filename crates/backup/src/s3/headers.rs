@@ -13,7 +13,11 @@ const CUSTOMER_KEY_BYTES: usize = 32;
 const STANDARD_HEADERS: [&str; 5] =
     ["cache-control", "content-disposition", "content-language", "content-type", "expires"];
 
-pub(super) fn insert(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), String> {
+pub(super) fn insert_sensitive_header(
+    headers: &mut HeaderMap,
+    name: &str,
+    value: &str,
+) -> Result<(), String> {
     let invalid = || format!("the header {name:?} or its value is invalid");
     let mut value = HeaderValue::from_str(value.trim()).map_err(|_| invalid())?;
     value.set_sensitive(true);
@@ -28,13 +32,13 @@ pub(super) fn md5_base64(bytes: &[u8]) -> String {
 pub(super) fn common_headers(config: &S3Config) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     if let (Some(token), Some(_)) = (&config.session_token, &config.account.keys) {
-        insert(&mut headers, "x-amz-security-token", token.expose())?;
+        insert_sensitive_header(&mut headers, "x-amz-security-token", token.expose())?;
     }
     if config.requester_pays {
-        insert(&mut headers, "x-amz-request-payer", "requester")?;
+        insert_sensitive_header(&mut headers, "x-amz-request-payer", "requester")?;
     }
     if config.unsigned_payload {
-        insert(&mut headers, "x-amz-content-sha256", "UNSIGNED-PAYLOAD")?;
+        insert_sensitive_header(&mut headers, "x-amz-content-sha256", "UNSIGNED-PAYLOAD")?;
     }
     Ok(headers)
 }
@@ -46,7 +50,8 @@ fn read_customer_key(config: &S3Config) -> Result<Option<Vec<u8>>, String> {
             (path.display().to_string(), std::fs::read(path).map_err(|error| error.to_string()))
         }
         Some(Encryption::CustomerKeyBase64(text)) => {
-            // The decoder's error would quote a part of the key.
+            // The error of the base64 decoder is discarded, because it would reveal a part of the
+            // encryption key.
             let key = BASE64_STANDARD.decode(text.expose().trim()).map_err(|_| "invalid base64".to_owned());
             ("AWS_SSE_CUSTOMER_KEY_BASE64".to_owned(), key)
         }
@@ -60,47 +65,51 @@ fn read_customer_key(config: &S3Config) -> Result<Option<Vec<u8>>, String> {
     Ok(Some(key))
 }
 
-pub(super) fn for_get_requests(config: &S3Config) -> Result<HeaderMap, String> {
+pub(super) fn build_get_headers(config: &S3Config) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     if let Some(key) = read_customer_key(config)? {
-        insert(&mut headers, &format!("{SSE}-customer-algorithm"), "AES256")?;
-        insert(&mut headers, &format!("{SSE}-customer-key"), &BASE64_STANDARD.encode(&key))?;
-        insert(&mut headers, &format!("{SSE}-customer-key-md5"), &md5_base64(&key))?;
+        insert_sensitive_header(&mut headers, &format!("{SSE}-customer-algorithm"), "AES256")?;
+        insert_sensitive_header(&mut headers, &format!("{SSE}-customer-key"), &BASE64_STANDARD.encode(&key))?;
+        insert_sensitive_header(&mut headers, &format!("{SSE}-customer-key-md5"), &md5_base64(&key))?;
     }
     Ok(headers)
 }
 
-pub(super) fn for_put_requests(config: &S3Config) -> Result<HeaderMap, String> {
-    let mut headers = for_get_requests(config)?;
+pub(super) fn build_put_headers(config: &S3Config) -> Result<HeaderMap, String> {
+    let mut headers = build_get_headers(config)?;
     if let Some(content_type) = &config.default_content_type {
-        insert(&mut headers, "content-type", content_type)?;
+        insert_sensitive_header(&mut headers, "content-type", content_type)?;
     }
     for (name, value) in &config.put_user_metadata {
         let name = name.to_ascii_lowercase();
         let is_header = name.starts_with("x-amz-") || STANDARD_HEADERS.contains(&name.as_str());
-        insert(&mut headers, &if is_header { name } else { format!("x-amz-meta-{name}") }, value)?;
+        insert_sensitive_header(
+            &mut headers,
+            &if is_header { name } else { format!("x-amz-meta-{name}") },
+            value,
+        )?;
     }
 
     match &config.encryption {
-        Some(Encryption::S3) => insert(&mut headers, SSE, "AES256")?,
-        Some(Encryption::Kms) => insert_kms(&mut headers, "aws:kms", config)?,
-        Some(Encryption::DualLayerKms) => insert_kms(&mut headers, "aws:kms:dsse", config)?,
+        Some(Encryption::S3) => insert_sensitive_header(&mut headers, SSE, "AES256")?,
+        Some(Encryption::Kms) => insert_kms_headers(&mut headers, "aws:kms", config)?,
+        Some(Encryption::DualLayerKms) => insert_kms_headers(&mut headers, "aws:kms:dsse", config)?,
         Some(Encryption::CustomerKeyFile(_) | Encryption::CustomerKeyBase64(_)) | None => {}
     }
     Ok(headers)
 }
 
-fn insert_kms(headers: &mut HeaderMap, algorithm: &str, config: &S3Config) -> Result<(), String> {
-    insert(headers, SSE, algorithm)?;
+fn insert_kms_headers(headers: &mut HeaderMap, algorithm: &str, config: &S3Config) -> Result<(), String> {
+    insert_sensitive_header(headers, SSE, algorithm)?;
     if let Some(key_id) = &config.kms_key_id {
-        insert(headers, &format!("{SSE}-aws-kms-key-id"), key_id)?;
+        insert_sensitive_header(headers, &format!("{SSE}-aws-kms-key-id"), key_id)?;
     }
     if let Some(is_enabled) = config.bucket_key_enabled {
-        insert(headers, &format!("{SSE}-bucket-key-enabled"), &is_enabled.to_string())?;
+        insert_sensitive_header(headers, &format!("{SSE}-bucket-key-enabled"), &is_enabled.to_string())?;
     }
     if !config.kms_context.is_empty() {
         let json = serde_json::json!(config.kms_context).to_string();
-        insert(headers, &format!("{SSE}-context"), &BASE64_STANDARD.encode(json))?;
+        insert_sensitive_header(headers, &format!("{SSE}-context"), &BASE64_STANDARD.encode(json))?;
     }
     Ok(())
 }

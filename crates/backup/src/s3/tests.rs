@@ -17,7 +17,8 @@ fn config_with_keys() -> S3Config {
 }
 
 fn open_store(server: &Server, settings: S3Config, variables: &[(&str, &str)]) -> S3Store {
-    let config = S3Config { bucket: "b".into(), endpoint: Some(server.host()), insecure: true, ..settings };
+    let config =
+        S3Config { bucket: "b".into(), endpoint: Some(server.host_and_port()), insecure: true, ..settings };
     let configured = Destination::S3(Box::new(config));
 
     let environment = |name: &str| match name {
@@ -84,7 +85,7 @@ async fn credentials_come_from_the_profile_and_the_endpoint_from_the_config_file
 }
 
 #[tokio::test]
-async fn the_region_is_discovered_once() {
+async fn bucket_region_is_discovered_only_once() {
     for (hint, requests) in [("<Region>eu-west-2</Region>", 3), ("", 4)] {
         let server = Server::start(move |request| match request.header("authorization") {
             _ if request.uri.contains("?location") => {
@@ -103,7 +104,7 @@ async fn the_region_is_discovered_once() {
 }
 
 #[tokio::test]
-async fn a_listing_is_complete_or_fails() {
+async fn truncated_listing_is_continued_or_fails() {
     let server = Server::start(|request| {
         let is_last = request.uri.contains("marker=d%2F1") && request.uri.contains("prefix=d");
         text_response(format!(
@@ -125,7 +126,7 @@ async fn a_listing_is_complete_or_fails() {
 }
 
 #[tokio::test]
-async fn retries_follow_max_retries() {
+async fn retries_are_limited_by_max_retries() {
     for (max_retries, succeeds) in [(1, false), (2, true)] {
         let requests = AtomicUsize::new(0);
         let server = Server::start(move |_| match requests.fetch_add(1, Ordering::SeqCst) {
@@ -210,7 +211,7 @@ async fn legacy_environment_variables_are_honored() {
 }
 
 #[test]
-fn an_unknown_type_of_encryption_is_an_error() {
+fn unknown_encryption_type_is_rejected() {
     let environment = |name: &str| (name == "AWS_SERVER_SIDE_ENCRYPTION").then(|| "kms".to_owned());
     let error = Destination::resolve(Some("s3://b"), None, &environment).unwrap_err();
     assert!(error.contains("AWS_SERVER_SIDE_ENCRYPTION must be"), "{error}");

@@ -11,12 +11,12 @@ use storage::Shard;
 use storage::index::LabelTable;
 
 const MAX_EXAMPLES: usize = 5;
-/// The approximate size of a series in a day's index, in bytes.
+/// The approximate number of bytes that one series takes in the index of a day.
 const INDEX_BYTES: u64 = 16;
 
 /// The counting options of a [`model::seam::CardinalityRequest`].
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct TallyOptions {
+pub(super) struct CountingOptions {
     pub(super) count_by: Vec<String>,
     pub(super) with_labels: bool,
     pub(super) with_bytes: bool,
@@ -24,10 +24,11 @@ pub(super) struct TallyOptions {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Tally {
+pub(super) struct ShardCardinality {
     series: u64,
     by_value: Vec<(String, Vec<(String, u64)>)>,
-    /// For each label, its name, its number of series and the hashes of its values.
+    /// For each label name: the name, the number of series that have the label, and the hashes of
+    /// its values.
     labels: Vec<(String, u64, Vec<u64>)>,
     bytes_by_metric: Vec<(String, u64)>,
     without_focus: Vec<u64>,
@@ -35,8 +36,8 @@ pub(super) struct Tally {
     examples: BTreeSet<String>,
 }
 
-/// Estimates the size of a metric from its 1st, 4th, 16th, … series, because measuring all of them
-/// would read the whole day.
+/// Estimates the disk size of a metric from its 1st, 4th, 16th, … series, because measuring every
+/// series would read all data of the day.
 #[derive(Default)]
 struct SizeEstimate {
     series: u64,
@@ -44,12 +45,12 @@ struct SizeEstimate {
     bytes: u64,
 }
 
-impl Tally {
+impl ShardCardinality {
     /// Counts the series of `shard` that match `selection`. Blocks the calling thread.
     pub(super) fn from_shard(
         shard: &Shard,
         selection: &SelectRequest,
-        options: &TallyOptions,
+        options: &CountingOptions,
     ) -> Result<Self, Failure> {
         let mut tally = Self::default();
         let mut series_by_label = Vec::<u64>::new();
@@ -90,7 +91,7 @@ impl Tally {
             Ok(())
         })?;
 
-        tally.add_labels(&table, series_by_label, options);
+        tally.add_label_counts(&table, series_by_label, options);
         Ok(Self {
             bytes_by_metric: sizes
                 .into_iter()
@@ -102,9 +103,9 @@ impl Tally {
         })
     }
 
-    /// Adds the per-label counts. A value may be added more than once, and [`TallySum`] merges the
-    /// duplicates.
-    fn add_labels(&mut self, table: &LabelTable, series_by_label: Vec<u64>, options: &TallyOptions) {
+    /// Adds the series counts per label name and value. The same label value may be added more than
+    /// once; [`CardinalitySum`] merges the duplicates.
+    fn add_label_counts(&mut self, table: &LabelTable, series_by_label: Vec<u64>, options: &CountingOptions) {
         let mut by_name = vec![Vec::new(); table.names.len()];
         for (label, series) in table.labels.iter().zip(series_by_label).filter(|(_, series)| *series > 0) {
             by_name[label.name].push((label, series));
@@ -133,7 +134,7 @@ fn sort_and_dedup(mut hashes: Vec<u64>) -> Vec<u64> {
 }
 
 #[derive(Default)]
-pub(super) struct TallySum {
+pub(super) struct CardinalitySum {
     report: CardinalityReport,
     by_value: HashMap<String, HashMap<String, u64>>,
     labels: HashMap<String, (u64, Vec<u64>)>,
@@ -142,34 +143,34 @@ pub(super) struct TallySum {
     examples: BTreeSet<String>,
 }
 
-impl TallySum {
-    pub(super) fn add_tally(mut self, tally: Tally) -> Self {
-        self.report.series += tally.series;
-        for (name, values) in tally.by_value {
+impl CardinalitySum {
+    pub(super) fn add_shard(mut self, shard: ShardCardinality) -> Self {
+        self.report.series += shard.series;
+        for (name, values) in shard.by_value {
             let sum = self.by_value.entry(name).or_default();
             sum.reserve(values.len());
             values.into_iter().for_each(|(value, series)| *sum.entry(value).or_default() += series);
         }
 
-        for (name, series, values) in tally.labels {
+        for (name, series, values) in shard.labels {
             let sum = self.labels.entry(name).or_default();
             sum.0 += series;
             sum.1.extend(values);
         }
 
-        for (name, bytes) in tally.bytes_by_metric {
+        for (name, bytes) in shard.bytes_by_metric {
             *self.report.bytes_by_metric.entry(name).or_default() += bytes;
         }
-        for (job, values) in tally.focus_by_job {
+        for (job, values) in shard.focus_by_job {
             self.focus_by_job.entry(job).or_default().extend(values);
         }
 
-        self.without_focus.extend(tally.without_focus);
-        self.examples.extend(tally.examples);
+        self.without_focus.extend(shard.without_focus);
+        self.examples.extend(shard.examples);
         self
     }
 
-    pub(super) fn finish(self) -> CardinalityReport {
+    pub(super) fn into_report(self) -> CardinalityReport {
         let mut report = self.report;
         let count_distinct = |hashes| sort_and_dedup(hashes).len() as u64;
         report.by_value =

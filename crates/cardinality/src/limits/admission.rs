@@ -15,9 +15,9 @@ use super::candidates::{Candidate, ResolvedBatch};
 use super::claims::Scope;
 use super::growth::GrowthSketch;
 
-/// `Some` if a replica is above its memory limit. It holds either the reason for rejecting new
-/// series and metadata, or a retryable failure.
-type Pressure = Option<Result<String, Failure>>;
+/// The memory pressure of a shard: `Some` if one of its replicas is above its memory limit, with
+/// either the reason for rejecting new series and metadata, or a retryable failure.
+type ShardMemoryPressure = Option<Result<String, Failure>>;
 
 /// The rejected series of a batch, and the reason for the first rejection.
 #[derive(Default)]
@@ -36,56 +36,59 @@ impl Limiter {
         batch: &ShardBatch,
     ) -> Result<Exclusions, Failure> {
         let pressure = self.shard_memory_pressure(shard.id());
-        let is_limited = self.checks_known_series(batch);
+        let is_limited = self.must_check_known_series(batch);
         let Some(tenant) = batch.tenant.as_ref().filter(|_| is_limited || pressure.is_some()) else {
             return Ok(Exclusions::default());
         };
 
-        let metadata = self.excess_metadata(shard, tenant, batch, &pressure)?;
+        let metadata = self.find_excess_metadata(shard, tenant, batch, &pressure)?;
         let resolved = ResolvedBatch::new(shard, tenant, batch);
-        let (new_series, mut markers) = resolved.new_series();
-        let mut rejections = self.reject_for_memory(tenant, &new_series, pressure)?;
+        let (new_series, mut marker_only_series) = resolved.find_new_series();
+        let mut rejections = self.reject_series_under_memory_pressure(tenant, &new_series, pressure)?;
 
         if is_limited {
-            let led = self.led_shard(shard.id());
-            resolved.record_origins(&led.known);
+            let led = self.led_shard_state(shard.id());
+            resolved.record_series_origins(&led.known);
             resolved.record_empty_scrape(&led.known);
-            let returning = resolved.returning_series(&led.known, term, self.clock.now_ms() - ACTIVE_MS);
-            // Returning series have priority, because dashboards and alerts rely on their history.
+            let returning =
+                resolved.find_reactivated_series(&led.known, term, self.clock.now_ms() - ACTIVE_MS);
+            // Reactivated series are admitted before new ones, because dashboards and alerts rely
+            // on their history.
             let candidates = returning
                 .iter()
                 .chain(&new_series)
                 .filter(|series| !rejections.positions.contains(&series.position));
             let candidates: Vec<_> = candidates.collect();
             if !candidates.is_empty() {
-                let exceeded = self.reserve_series(&led, shard, term, tenant, candidates).await?;
-                self.reject_for_limits(tenant, exceeded, &mut rejections);
+                let exceeded = self.reserve_series_capacity(&led, shard, term, tenant, candidates).await?;
+                self.reject_series_over_limits(tenant, exceeded, &mut rejections);
             }
         }
 
-        if !markers.is_empty() {
-            // A sender may list the samples of a series and its marker separately.
+        if !marker_only_series.is_empty() {
+            // A sender may list a series twice, once with its samples and once with its staleness
+            // marker. Keep the marker if the series is created.
             let created = new_series.iter().filter(|series| !rejections.positions.contains(&series.position));
             let created: HashSet<_> = created.map(|series| &series.labels).collect();
-            markers.retain(|series| !created.contains(&series.labels));
-            self.lone_markers.inc_by(markers.len() as u64);
+            marker_only_series.retain(|series| !created.contains(&series.labels));
+            self.lone_staleness_markers.inc_by(marker_only_series.len() as u64);
         }
-        let lone_markers = markers.iter().map(|series| series.position).collect();
+        let lone_markers = marker_only_series.iter().map(|series| series.position).collect();
         Ok(Exclusions {
             rejected: self.explain_rejections(tenant, &new_series, rejections),
-            lone_markers,
+            stale_marker_only_series: lone_markers,
             metadata,
         })
     }
 
-    fn reject_for_memory(
+    fn reject_series_under_memory_pressure(
         &self,
         tenant: &TenantId,
         new_series: &[Candidate],
-        pressure: Pressure,
+        pressure: ShardMemoryPressure,
     ) -> Result<Rejections, Failure> {
         let Some(reason) = pressure else { return Ok(Rejections::default()) };
-        let mut allowance = self.allowance.lock();
+        let mut allowance = self.pressure_allowance.lock();
         let mut is_allowed = |series: &Candidate| {
             series.assigned_reserve().is_some_and(|reserve| {
                 allowance.try_admit(self.memory_limit, tenant, reserve, &series.labels)
@@ -98,24 +101,24 @@ impl Limiter {
         }
 
         let reason = Some(reason?);
-        self.count_rejected(tenant.as_str(), "memory", positions.len());
+        self.record_rejections(tenant.as_str(), "memory", positions.len());
         Ok(Rejections { positions, reason, metric: None })
     }
 
-    fn reject_for_limits(
+    fn reject_series_over_limits(
         &self,
         tenant: &TenantId,
         exceeded: Vec<(usize, Scope, u64)>,
         rejections: &mut Rejections,
     ) {
         for same_scope in exceeded.chunk_by(|a, b| a.1 == b.1) {
-            self.count_rejected(tenant.as_str(), same_scope[0].1.config_key(), same_scope.len());
+            self.record_rejections(tenant.as_str(), same_scope[0].1.config_key(), same_scope.len());
         }
         rejections.positions.extend(exceeded.iter().map(|(position, ..)| *position));
 
         if let Some((_, scope, limit)) = exceeded.into_iter().next().filter(|_| rejections.reason.is_none()) {
             let key = scope.config_key();
-            let name = scope.name();
+            let name = scope.display_name();
             let separator = if name.is_empty() { "" } else { " for " };
             rejections.reason =
                 Some(format!("tenant {tenant} has reached {key} of {limit}{separator}{name}"));
@@ -123,8 +126,8 @@ impl Limiter {
         }
     }
 
-    /// Records the tenant's new series in its growth sketch. If series were rejected, returns them
-    /// with a reason that names the label causing the growth.
+    /// Records the tenant's new series in its [`GrowthSketch`]. If series were rejected, returns
+    /// them with a reason that names the label causing the growth in cardinality.
     fn explain_rejections(
         &self,
         tenant: &TenantId,
@@ -136,7 +139,7 @@ impl Limiter {
             return None;
         }
 
-        let mut sketches = self.growth.lock();
+        let mut sketches = self.growth_sketches.lock();
         let sketch =
             sketches.entry(tenant.clone()).or_insert_with(|| GrowthSketch::new(self.clock.monotonic_time()));
         new_series
@@ -150,20 +153,20 @@ impl Limiter {
         Some(RejectedSeries { positions, reason: reason + &cause.unwrap_or_default() })
     }
 
-    /// Returns the positions of the metadata entries that exceed a limit. Families are distributed
-    /// over the shards by hash, so each shard enforces an equal share of the limit without the
-    /// ledger.
-    fn excess_metadata(
+    /// Returns the positions in the batch of the metadata entries that exceed a limit. Metric
+    /// families are distributed over the shards by hash, so each shard enforces an equal share of
+    /// the limit without consulting the usage ledger.
+    fn find_excess_metadata(
         &self,
         shard: &Shard,
         tenant: &TenantId,
         batch: &ShardBatch,
-        pressure: &Pressure,
+        pressure: &ShardMemoryPressure,
     ) -> Result<Vec<usize>, Failure> {
         if batch.metadata.is_empty() {
             return Ok(Vec::new());
         }
-        let mut excess = shard.unknown_metadata(tenant, &batch.metadata);
+        let mut excess = shard.find_unstored_metadata(tenant, &batch.metadata);
         if excess.is_empty() {
             return Ok(excess);
         }
@@ -185,9 +188,10 @@ impl Limiter {
         });
 
         if let Some(first) = excess.first() {
-            self.count_rejected(tenant.as_str(), key, excess.len());
-            if let Some(entries) =
-                self.metadata_log.record_and_take_if_due(excess.len(), tokio::time::Instant::now().into_std())
+            self.record_rejections(tenant.as_str(), key, excess.len());
+            if let Some(entries) = self
+                .metadata_log
+                .count_events_and_take_if_log_due(excess.len(), tokio::time::Instant::now().into_std())
             {
                 let family = model::text::truncate_for_message(&batch.metadata[*first].family);
                 tracing::warn!(%tenant, limit = key, family, entries, "dropped metric metadata beyond a limit");
@@ -198,14 +202,14 @@ impl Limiter {
 }
 
 impl SeriesAdmission for Limiter {
-    fn checks_known_series(&self, batch: &ShardBatch) -> bool {
+    fn must_check_known_series(&self, batch: &ShardBatch) -> bool {
         batch
             .tenant
             .as_ref()
             .is_some_and(|tenant| self.limits.load().for_tenant(tenant.as_str()).has_series_limits())
     }
 
-    fn admit<'a>(
+    fn check_admission<'a>(
         &'a self,
         shard: &'a Arc<Shard>,
         term: u64,

@@ -1,5 +1,5 @@
-//! Finds the series of a batch that need admission: new series, and inactive series that it would
-//! reactivate.
+//! Finds the series of a batch that must be checked against the limits: new series, and inactive
+//! series that the batch would reactivate.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use storage::Shard;
 use super::origins::SeriesOrigins;
 use super::reserves::Reserve;
 
-/// A new or returning series that needs admission.
+/// A series that must be checked against the limits, because a batch would create or reactivate it.
 #[derive(Debug)]
 pub(super) struct Candidate {
     /// The position of the series in the batch.
@@ -23,14 +23,15 @@ pub(super) struct Candidate {
     /// A grouping key shared by all series of one classic histogram or summary.
     pub(super) key: u64,
     pub(super) origin: WriteOrigin,
-    /// The previous state of a returning series, or `None` for a new series.
-    pub(super) returning: Option<Returning>,
+    /// The previous state of an inactive series that the batch would reactivate, or `None` for a
+    /// new series.
+    pub(super) reactivated: Option<ReactivatedSeries>,
 }
 
 /// An inactive series that is still in memory.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Returning {
-    pub(super) reference: u64,
+pub(super) struct ReactivatedSeries {
+    pub(super) series_ref: u64,
     /// The timestamp of the series' newest sample.
     pub(super) last_ms: i64,
 }
@@ -41,20 +42,20 @@ impl Candidate {
     }
 }
 
-/// The shard state that every write of a limited tenant reads. Unlike the shard's account, it is
-/// never locked during a request to the ledger.
+/// The per-shard series state that every write of a tenant with limits reads. Unlike the shard's
+/// series counts (`ShardAccount`), it is never locked during a request to the usage ledger.
 #[derive(Debug, Default)]
 pub(super) struct KnownSeries {
-    /// The term of the last recount.
+    /// The shard leader's Raft term at the last recount of the shard's active series.
     pub(super) term: u64,
-    /// The series that the last recount found inactive.
+    /// The refs of the series that were inactive at the last recount of the shard's active series.
     pub(super) inactive: RoaringTreemap,
     pub(super) origins: SeriesOrigins,
-    /// The timestamps of recent scrapes that sent this shard at most a scrape report, as failed
-    /// scrapes do.
+    /// The timestamps of recent scrapes that sent this shard no more than the report series (`up`,
+    /// `scrape_*`), as failed scrapes do.
     pub(super) empty_scrapes: BTreeSet<i64>,
-    /// Tenants whose rules have filled their reserve. Existing series that those rules write to
-    /// keep counting against the tenant's limits.
+    /// The tenants whose rules have used up the capacity reserved for rule output. Existing series
+    /// that those rules write to keep counting against the tenant's limits.
     pub(super) full_reserves: HashSet<TenantId>,
 }
 
@@ -80,9 +81,10 @@ impl<'a> ResolvedBatch<'a> {
         Self { shard, tenant, batch, refs: refs.collect() }
     }
 
-    /// Returns the origin of the series at `position`. The scraper appends its report last, so an
-    /// `up` earlier in the batch was exposed by the target.
-    fn origin_at(&self, position: usize) -> WriteOrigin {
+    /// Returns the write origin of the series at `position` in the batch. The scraper appends its
+    /// report series last, so an `up` series earlier in the batch was exposed by the target and
+    /// counts as external.
+    fn series_origin_at(&self, position: usize) -> WriteOrigin {
         match self.batch.origin {
             WriteOrigin::Scrape if position + SCRAPE_REPORT_NAMES.len() < self.refs.len() => {
                 WriteOrigin::External
@@ -112,7 +114,7 @@ impl<'a> ResolvedBatch<'a> {
 
     /// Returns the series that the batch would create, as two lists: those with values, and those
     /// with only staleness markers.
-    pub(super) fn new_series(&self) -> (Vec<Candidate>, Vec<Candidate>) {
+    pub(super) fn find_new_series(&self) -> (Vec<Candidate>, Vec<Candidate>) {
         let mut with_samples = Vec::new();
         let mut with_markers = Vec::new();
         if self.refs.iter().all(Option::is_some) {
@@ -130,11 +132,11 @@ impl<'a> ResolvedBatch<'a> {
                 continue;
             };
 
-            let origin = self.origin_at(position);
+            let origin = self.series_origin_at(position);
             // Imports are verified sample by sample, so their staleness markers must be stored.
             let is_lone_marker = only_markers && origin != WriteOrigin::Import;
             let list = if is_lone_marker { &mut with_markers } else { &mut with_samples };
-            list.push(Candidate { position, labels: labels.clone(), key: *key, origin, returning: None });
+            list.push(Candidate { position, labels: labels.clone(), key: *key, origin, reactivated: None });
         }
         (with_samples, with_markers)
     }
@@ -145,9 +147,9 @@ impl<'a> ResolvedBatch<'a> {
         }
     }
 
-    /// Records the origins of the batch's existing series, which may predate this leader or the
-    /// tenant's limits.
-    pub(super) fn record_origins(&self, known: &Mutex<KnownSeries>) {
+    /// Records that the batch's existing series are written by a rule or by the scraper. Such
+    /// series may have been created before this node became leader or before the tenant had limits.
+    pub(super) fn record_series_origins(&self, known: &Mutex<KnownSeries>) {
         if !matches!(self.batch.origin, WriteOrigin::Rule | WriteOrigin::Scrape) {
             return;
         }
@@ -157,16 +159,16 @@ impl<'a> ResolvedBatch<'a> {
         }
 
         for (position, reference) in self.existing_series() {
-            let origin = self.origin_at(position);
+            let origin = self.series_origin_at(position);
             if origin != WriteOrigin::External {
-                known.origins.set(reference, origin);
+                known.origins.set_series_origin(reference, origin);
             }
         }
     }
 
     /// Returns the inactive series that the batch would reactivate. Samples at or before `since`
     /// (milliseconds) do not keep a series active.
-    pub(super) fn returning_series(
+    pub(super) fn find_reactivated_series(
         &self,
         known: &Mutex<KnownSeries>,
         term: u64,
@@ -186,8 +188,8 @@ impl<'a> ResolvedBatch<'a> {
                 .accepted_samples(position, last_ms.saturating_add(1))
                 .find(|(_, is_marker)| !is_marker)?;
 
-            // Backlog from an outage or a lagging sender that continues the series without a gap
-            // shows that it was never inactive.
+            // Delayed samples (from an outage or a lagging sender) that continue the series without
+            // a gap show that it was never inactive.
             let has_ended =
                 || self.shard.inactive_series(self.tenant, &[reference], i64::MIN).pop().flatten().is_some();
             if next_ms.saturating_sub(last_ms) <= ACTIVE_MS && !has_ended() {
@@ -196,8 +198,14 @@ impl<'a> ResolvedBatch<'a> {
 
             let key = labels.filter_by_name(|name| ![METRIC_NAME, "le", "quantile"].contains(&name)).hash128()
                 as u64;
-            let returning = Some(Returning { reference, last_ms });
-            Some(Candidate { position, labels, key, origin: self.origin_at(position), returning })
+            let returning = Some(ReactivatedSeries { series_ref: reference, last_ms });
+            Some(Candidate {
+                position,
+                labels,
+                key,
+                origin: self.series_origin_at(position),
+                reactivated: returning,
+            })
         };
 
         positions.into_iter().zip(refs).zip(inactive).filter_map(to_candidate).collect()

@@ -1,5 +1,5 @@
-//! Determines which limits a series counts against, and which candidates fit within the remaining
-//! headroom.
+//! Determines which limits a series counts against, and which new or reactivated series fit within
+//! the remaining capacity (headroom) of these limits.
 
 use hashbrown::HashMap;
 use model::text::truncate_for_message;
@@ -7,7 +7,7 @@ use model::{Labels, TenantLimits};
 use serde::{Deserialize, Serialize};
 
 use super::candidates::Candidate;
-use super::reserves::{Reserve, ReserveScope, share_key};
+use super::reserves::{Reserve, ReserveScope, per_metric_cap_key};
 
 /// The subset of a tenant's series or metadata that one limit counts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ impl Scope {
         Self::LabelSet(format!("{{{}}}", pairs.join(", ")))
     }
 
-    /// Returns the configuration key of the limit.
+    /// Returns the configuration key of the limit that applies to this scope, such as `max_series`.
     pub(super) fn config_key(&self) -> &'static str {
         match self {
             Self::All => "max_series",
@@ -39,9 +39,9 @@ impl Scope {
         }
     }
 
-    /// Returns the name of the metric, label set or reserve. It is empty for limits that have a
-    /// single scope.
-    pub(super) fn name(&self) -> String {
+    /// Returns the name of the metric, label set or reserved category that the limit applies to.
+    /// Returns an empty string for tenant-wide limits.
+    pub(super) fn display_name(&self) -> String {
         match self {
             Self::All | Self::CreatedToday | Self::Metadata => String::new(),
             Self::Metric(name) => truncate_for_message(name).to_owned(),
@@ -54,7 +54,7 @@ impl Scope {
         }
     }
 
-    /// Returns the metric name if the scope covers a single metric.
+    /// Returns the metric name if the limit counts only the series of one metric.
     pub(super) fn metric_name(&self) -> Option<&str> {
         match self {
             Self::Metric(metric) | Self::Reserve(ReserveScope { metric, .. }) if !metric.is_empty() => {
@@ -64,15 +64,15 @@ impl Scope {
         }
     }
 
-    /// Returns whether the scope counts the series created today instead of the active ones.
+    /// Returns whether the limit counts the series created today instead of the active series.
     pub(super) fn is_daily(&self) -> bool {
         matches!(self, Self::CreatedToday | Self::Reserve(ReserveScope { is_daily: true, .. }))
     }
 }
 
-/// The wire form of [`Scope`], limited to the variants that older nodes support. Their ledger sums
-/// any label set, so newer scopes are encoded as label sets. A real label set is recognizable by
-/// its opening brace.
+/// The wire form of [`Scope`], restricted to the variants that nodes of older versions support.
+/// Their usage ledger sums the counts of any label set, so newer scopes are encoded as label sets.
+/// A real label set is recognizable by its opening brace.
 #[derive(Serialize, Deserialize)]
 enum WireScope {
     All,
@@ -104,28 +104,30 @@ impl From<WireScope> for Scope {
             WireScope::All => Self::All,
             WireScope::Metric(name) => Self::Metric(name),
             WireScope::LabelSet(text) if text == METADATA => Self::Metadata,
-            WireScope::LabelSet(text) => parse_reserve(&text).map_or(Self::LabelSet(text), Self::Reserve),
+            WireScope::LabelSet(text) => {
+                parse_reserve_scope(&text).map_or(Self::LabelSet(text), Self::Reserve)
+            }
             WireScope::CreatedToday => Self::CreatedToday,
         }
     }
 }
 
-fn parse_reserve(text: &str) -> Option<ReserveScope> {
+fn parse_reserve_scope(text: &str) -> Option<ReserveScope> {
     let (name, rest) = text.split_once('/')?;
     let (is_daily, metric) = rest.split_once('/')?;
     let reserve = Reserve::ALL.into_iter().find(|reserve| reserve.name() == name)?;
     Some(ReserveScope { reserve, metric: metric.to_owned(), is_daily: is_daily.parse().ok()? })
 }
 
-/// Returns the scopes that a series counts against, with their limits. A series in a `reserve`
-/// counts only against that reserve.
+/// Returns the scope and value of each limit that a series counts against. A series with a
+/// `reserve` counts only against that reserved capacity, and not against the tenant's limits.
 pub(super) fn scopes_for_series(
     limits: &TenantLimits,
     labels: &Labels,
     reserve: Option<Reserve>,
 ) -> Vec<(Scope, u64)> {
     if let Some(reserve) = reserve {
-        let scopes = ReserveScope::all_for_metric(reserve, &share_key(labels))
+        let scopes = ReserveScope::all_for_metric(reserve, &per_metric_cap_key(labels))
             .map(|scope| (scope.series_limit(limits), scope));
         let limited = scopes.into_iter().filter(|(limit, _)| *limit > 0);
         return limited.map(|(limit, scope)| (Scope::Reserve(scope), limit)).collect();
@@ -149,18 +151,20 @@ pub(super) fn scopes_for_series(
     scopes
 }
 
-/// The capacity that the candidates of a batch request in each scope.
+/// The capacity that the new and reactivated series of a batch request under each limit.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Claims {
-    /// The claimed scopes, with their limits.
+    /// The scope and value of each limit under which capacity is requested.
     pub(super) scopes: Vec<(Scope, u64)>,
-    /// One entry per unit, a set of series that is admitted or rejected together. Each entry lists
-    /// an index into `scopes` for every scope of every series in the unit.
+    /// One entry per admission unit: a set of series, such as those of a classic histogram, that is
+    /// admitted or rejected together. Each entry lists an index into `scopes` for every scope of
+    /// every series in the unit.
     pub(super) units: Vec<Vec<usize>>,
 }
 
 impl Claims {
-    /// Builds the claims for `series`, and returns them with the unit index of each series.
+    /// Builds the capacity claims for `series`. Also returns, for each series, the index of the
+    /// admission unit that it belongs to.
     pub(super) fn from_candidates(limits: &TenantLimits, series: &[&Candidate]) -> (Self, Vec<usize>) {
         let mut claims = Self::default();
         let mut scopes = HashMap::new();
@@ -169,7 +173,7 @@ impl Claims {
         let mut units = Vec::with_capacity(series.len());
 
         for candidate in series {
-            let Candidate { labels, key, returning, .. } = *candidate;
+            let Candidate { labels, key, reactivated: returning, .. } = *candidate;
             units.push(*seen.entry(labels).or_insert_with(|| {
                 let name = labels.metric_name();
                 let family =
@@ -193,25 +197,27 @@ impl Claims {
         (claims, units)
     }
 
-    /// Admits units in order if they fit within `headroom`, which has one entry per scope. The
-    /// ledger and the shard's leader both run this computation, so only the headroom is sent.
-    pub(super) fn allot_headroom(&self, headroom: &[u64]) -> Allotment {
+    /// Admits each unit of series, in order, if it fits within `headroom`, the remaining capacity
+    /// of each limit. The usage ledger and the shard's leader both run this computation, so only
+    /// the headroom is sent between them.
+    pub(super) fn admit_within_headroom(&self, headroom: &[u64]) -> AdmissionDecision {
         let mut granted = vec![0; self.scopes.len()];
         let try_admit = |unit: &Vec<usize>| {
             unit.iter().for_each(|scope| granted[*scope] += 1);
-            let full = *unit.iter().find(|scope| granted[**scope] > headroom[**scope])?;
+            let exceeded_scope = *unit.iter().find(|scope| granted[**scope] > headroom[**scope])?;
             unit.iter().for_each(|scope| granted[*scope] -= 1);
-            Some(full)
+            Some(exceeded_scope)
         };
-        Allotment { exceeded_scopes: self.units.iter().map(try_admit).collect(), granted }
+        AdmissionDecision { exceeded_scopes: self.units.iter().map(try_admit).collect(), granted }
     }
 }
 
 /// The admission decision for a set of [`Claims`].
-pub(super) struct Allotment {
-    /// For each unit, the index of a scope that it would exceed, or `None` if it is admitted.
+pub(super) struct AdmissionDecision {
+    /// For each unit of series that are admitted together, the index of a limit scope that it would
+    /// exceed, or `None` if it is admitted.
     pub(super) exceeded_scopes: Vec<Option<usize>>,
-    /// The number of admitted series in each scope.
+    /// The number of admitted series under each limit, in the order of [`Claims::scopes`].
     pub(super) granted: Vec<u64>,
 }
 
@@ -220,30 +226,34 @@ mod tests {
     use model::seam::WriteOrigin;
 
     use super::*;
-    use crate::limits::candidates::Returning;
+    use crate::limits::candidates::ReactivatedSeries;
 
     fn new_candidate(&(name, le, key): &(&str, &str, u64)) -> Candidate {
         let labels = Labels::empty().with_label("__name__", name).with_label("le", le);
-        Candidate { position: 0, labels, key, origin: WriteOrigin::External, returning: None }
+        Candidate { position: 0, labels, key, origin: WriteOrigin::External, reactivated: None }
     }
 
     /// For each series, returns the key of the limit that rejects it in an empty cluster, or an
     /// empty string.
-    fn rejecting_limits(limits: &TenantLimits, series: &[Candidate]) -> Vec<&'static str> {
+    fn exceeded_limit_keys(limits: &TenantLimits, series: &[Candidate]) -> Vec<&'static str> {
         let (claims, units) = Claims::from_candidates(limits, &Vec::from_iter(series));
         let full = claims
-            .allot_headroom(&claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>())
+            .admit_within_headroom(&claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>())
             .exceeded_scopes;
         units.iter().map(|unit| full[*unit].map_or("", |scope| claims.scopes[scope].0.config_key())).collect()
     }
 
-    /// Like `rejecting_limits`, for new external series described by name, `le` and placement key.
-    fn rejecting_limits_for_new(limits: &TenantLimits, series: &[(&str, &str, u64)]) -> Vec<&'static str> {
-        rejecting_limits(limits, &series.iter().map(new_candidate).collect::<Vec<_>>())
+    /// Builds new external series from (metric name, `le`, placement key) triples, and returns for
+    /// each the key of the limit that rejects it, or an empty string.
+    fn exceeded_limit_keys_for_new_series(
+        limits: &TenantLimits,
+        series: &[(&str, &str, u64)],
+    ) -> Vec<&'static str> {
+        exceeded_limit_keys(limits, &series.iter().map(new_candidate).collect::<Vec<_>>())
     }
 
     #[test]
-    fn runaway_rule_does_not_affect_other_rules_reserves_or_limits() {
+    fn runaway_rule_does_not_block_other_rules_alerts_or_external_series() {
         let limits = TenantLimits {
             max_series: 1,
             max_series_per_metric: 1,
@@ -264,7 +274,7 @@ mod tests {
         ]);
 
         assert_eq!(
-            rejecting_limits(&limits, &series),
+            exceeded_limit_keys(&limits, &series),
             ["", "", "reserved_series", "", "", "reserved_series", "", "", ""]
         );
     }
@@ -284,22 +294,22 @@ mod tests {
         let series =
             Vec::from_iter((0..).zip([pair("Noisy"), pair("Noisy"), pair("Down")].concat()).map(state));
         assert_eq!(
-            rejecting_limits(&limits, &series),
+            exceeded_limit_keys(&limits, &series),
             ["", "", "reserved_series", "reserved_series", "", ""]
         );
     }
 
     #[test]
-    fn returning_series_counts_as_active_but_not_as_new() {
+    fn reactivated_series_counts_as_active_but_not_as_new() {
         let limits = TenantLimits { max_series: 2, max_new_series_per_day: 1, ..TenantLimits::default() };
-        let returning = Some(Returning { reference: 1, last_ms: 0 });
+        let returning = Some(ReactivatedSeries { series_ref: 1, last_ms: 0 });
         let series = [("a", "", 1), ("b", "", 2), ("c", "", 3)]
-            .map(|series| Candidate { returning, ..new_candidate(&series) });
-        assert_eq!(rejecting_limits(&limits, &series), ["", "", "max_series"]);
+            .map(|series| Candidate { reactivated: returning, ..new_candidate(&series) });
+        assert_eq!(exceeded_limit_keys(&limits, &series), ["", "", "max_series"]);
     }
 
     #[test]
-    fn an_older_ledger_decodes_every_scope() {
+    fn every_limit_scope_has_backward_compatible_encoding() {
         let reserves = ReserveScope::all_for_metric(Reserve::Rules, "a/b").map(Scope::Reserve);
         let label_set = Scope::from_label_set(&Labels::empty().with_label("a", "/true/"));
         for scope in reserves.into_iter().chain([Scope::Metadata, label_set]) {
@@ -310,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_is_admitted_whole_and_a_repeated_series_counts_once() {
+    fn histogram_is_admitted_atomically_and_duplicate_series_counts_once() {
         let limits = TenantLimits { max_series: 3, ..TenantLimits::default() };
         let series = [
             ("a", "", 1),
@@ -322,7 +332,7 @@ mod tests {
             ("c", "", 1),
         ];
         assert_eq!(
-            rejecting_limits_for_new(&limits, &series),
+            exceeded_limit_keys_for_new_series(&limits, &series),
             ["", "", "max_series", "", "max_series", "max_series", ""]
         );
     }
@@ -333,7 +343,7 @@ mod tests {
             TenantLimits { max_series_per_metric: 1, max_new_series_per_day: 2, ..TenantLimits::default() };
         let series = [("a", "1", 1), ("a", "2", 2), ("b", "", 3), ("c", "", 4)];
         assert_eq!(
-            rejecting_limits_for_new(&limits, &series),
+            exceeded_limit_keys_for_new_series(&limits, &series),
             ["", "max_series_per_metric", "", "max_new_series_per_day"]
         );
     }
@@ -343,6 +353,9 @@ mod tests {
         let limits_per_label_set = vec![(Labels::empty(), 1), (Labels::empty().with_label("le", "1"), 0)];
         let limits = TenantLimits { limits_per_label_set, ..TenantLimits::default() };
         let series = [("a", "1", 1), ("b", "1", 2), ("c", "2", 3), ("d", "", 4)];
-        assert_eq!(rejecting_limits_for_new(&limits, &series), ["", "", "", "limits_per_label_set"]);
+        assert_eq!(
+            exceeded_limit_keys_for_new_series(&limits, &series),
+            ["", "", "", "limits_per_label_set"]
+        );
     }
 }

@@ -9,16 +9,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The maximum number of tracked metrics, and of tracked labels per metric.
 const MAX_NAMES: usize = 32;
-/// Counting stops for a metric when one of its labels has this many values.
+/// Counting distinct label values stops for a metric when one of its labels has this many values.
 const MAX_VALUES: usize = 1000;
-/// The age at which a sketch is discarded and counting restarts.
+/// The age at which a tenant's [`GrowthSketch`] is discarded and counting of label values restarts.
 const WINDOW: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 struct MetricGrowth {
-    /// The hashes of the values seen, by label name.
+    /// The hashes of the label values seen in the metric's new series, by label name.
     values: HashMap<String, HashSet<u64>>,
-    /// The size of the largest set in `values`.
+    /// The highest number of distinct values that any label of the metric has.
     max_distinct_values: usize,
     is_rejected: bool,
 }
@@ -56,7 +56,8 @@ impl GrowthSketch {
 
         let metric = self.metrics.entry_ref(name).or_default();
         if is_rejected && !metric.is_rejected && metric.max_distinct_values >= MAX_VALUES {
-            // The values counted so far may have been legitimate, such as the pods of a rollout.
+            // Restart counting at the first rejection: the label values counted so far may have
+            // been legitimate, such as the pods of a rollout.
             *metric = MetricGrowth::default();
         }
         metric.is_rejected |= is_rejected;
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exploding_label_is_found_after_a_rollout_and_among_other_metrics() {
+    fn high_cardinality_label_is_identified_despite_rollout_and_other_metrics() {
         let mut sketch = GrowthSketch::default();
         (0..100_000).for_each(|i| sketch.add_series(&series_labels(&format!("m{}", i / 2000), i, 0), false));
         for i in 0..5000 {

@@ -1,5 +1,5 @@
-//! Accounting at a shard's leader: reports the shard's active series to the ledger, and reserves
-//! capacity there for new ones.
+//! Limit accounting at a shard's leader: reports the shard's active series to the cluster-wide
+//! usage ledger, and reserves capacity there for new series.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,14 +17,15 @@ use super::claims::{Claims, Scope};
 use super::ledger::Reservation;
 use super::origins::SeriesOrigins;
 use super::reserves::{Reserve, ReserveScope};
-use super::usage::{Admitted, FAILOVER_PERIOD, Recount, TenantUsage};
+use super::usage::{AdmittedSeries, FAILOVER_PERIOD, Recount, TenantUsage};
 use super::{Limiter, REQUEST_TIMEOUT, Request};
 use crate::{RETRY_AFTER, run_blocking, upgrade_if_running};
 
-/// The minimum interval between saves of a shard's series origins.
+/// The minimum interval between saves of the record of which series in a shard are written by rules
+/// or by the scraper.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// The minimum and maximum interval between recounts. Within these bounds, the interval is chosen
-/// so that recounts use 1 % of a core.
+/// The minimum and maximum interval between recounts of a shard's active series. Within these
+/// bounds, the interval is chosen so that recounts use 1 % of a core.
 const RECOUNT_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 
 /// The limiter's state for a shard that this node leads.
@@ -34,20 +35,22 @@ pub(super) struct LedShard {
     pub(super) known: Arc<Mutex<KnownSeries>>,
 }
 
-/// The series counts of a shard. Its lock is held during requests to the ledger, so that they
-/// arrive in order.
+/// The series counts of a shard, by tenant. Their lock is held during requests to the usage ledger,
+/// so that the requests arrive in order.
 #[derive(Debug, Default)]
 pub(super) struct ShardAccount {
     term: u64,
-    /// The limits that applied at the last recount.
+    /// The tenant limits that were in effect when the shard's series were last recounted.
     limits: Arc<LimitTable>,
     tenants: HashMap<TenantId, TenantUsage>,
     next_recount: Duration,
-    /// The node and term of the ledger that has received the current counts.
+    /// The node and Raft term of the meta group leader whose usage ledger has received the current
+    /// series counts.
     reported_to: Option<(NodeId, u64)>,
-    /// The time at which the ledger became unavailable, and the last failure.
+    /// Set while the usage ledger is unavailable: the time at which the outage began, and the last
+    /// failure.
     outage: Option<(Duration, Failure)>,
-    /// The origins last saved in the coordination store.
+    /// The write origins of the shard's series, as last saved in the coordination store.
     saved_origins: SeriesOrigins,
     next_save: Duration,
 }
@@ -65,10 +68,10 @@ impl ShardAccount {
         }
         tenants.retain(|tenant, _| limits.for_tenant(tenant.as_str()).has_series_limits());
 
-        // Read `next_ref` before recording the origins, so that the origin of every series below it
-        // is known.
+        // Read `next_ref` before recording the origins of admitted series, so that the origin of
+        // every series with a lower ref is known.
         let next_ref = shard.next_ref();
-        tenants.iter().for_each(|(tenant, usage)| usage.record_origins(shard, tenant, known));
+        tenants.iter().for_each(|(tenant, usage)| usage.record_admitted_series_origins(shard, tenant, known));
         let (origins, empty_scrapes) = {
             let mut known = known.lock();
             known.empty_scrapes = known.empty_scrapes.split_off(&(now_ms - ACTIVE_MS));
@@ -84,14 +87,15 @@ impl ShardAccount {
         for (tenant, usage) in tenants {
             let limits = limits.for_tenant(tenant.as_str());
             usage.recount_series(&mut recount, tenant, limits);
-            full_reserves
-                .extend((usage.scope_count(&rules_scope) >= limits.reserve_size()).then(|| tenant.clone()));
+            full_reserves.extend(
+                (usage.series_count_in_scope(&rules_scope) >= limits.reserve_size()).then(|| tenant.clone()),
+            );
         }
 
-        // A series created during the recount is still in `admitted`, from which its origin is
-        // restored.
+        // Forget the origins of series that are no longer in memory. A series created during the
+        // recount is still in `admitted`, from which its origin is restored.
         let mut known = known.lock();
-        known.origins.remove_all(&recount.missing);
+        known.origins.remove_origins(&recount.missing);
         (known.term, known.inactive, known.full_reserves) = (*term, recount.inactive, full_reserves);
     }
 }
@@ -113,8 +117,8 @@ impl Limiter {
         }
 
         if account.term < term {
-            let saved_origins = self.load_origins(shard.id());
-            known.lock().origins.merge(&saved_origins);
+            let saved_origins = self.load_series_origins(shard.id());
+            known.lock().origins.merge_origins(&saved_origins);
             *account = ShardAccount { term, saved_origins, ..ShardAccount::default() };
         }
 
@@ -134,9 +138,9 @@ impl Limiter {
         .await
     }
 
-    fn load_origins(&self, shard: ShardId) -> SeriesOrigins {
+    fn load_series_origins(&self, shard: ShardId) -> SeriesOrigins {
         let record = upgrade_if_running(&self.replication)
-            .and_then(|node| node.coordinator().get(&SeriesOrigins::store_key(shard)));
+            .and_then(|node| node.coordinator().get(&SeriesOrigins::coordination_store_key(shard)));
         let origins = record.and_then(|record| record.as_deref().map(SeriesOrigins::decode).transpose());
         let log_failure = |error: &Failure| {
             tracing::warn!(%shard, %error, "failed to read the origins of series; rule output counts against the limits until it is written again");
@@ -144,9 +148,9 @@ impl Limiter {
         origins.inspect_err(log_failure).ok().flatten().unwrap_or_default()
     }
 
-    /// Saves the origins of a shard's series if they have changed and the save interval has
-    /// elapsed.
-    pub(super) async fn save_origins(&self, led: &LedShard, shard: ShardId) -> Result<(), Failure> {
+    /// Saves the record of which series in a shard are written by rules or by the scraper, if it
+    /// has changed and the save interval has elapsed.
+    pub(super) async fn save_series_origins(&self, led: &LedShard, shard: ShardId) -> Result<(), Failure> {
         let origins = {
             let Ok(mut account) = led.account.try_lock() else { return Ok(()) };
             let known = led.known.lock();
@@ -158,7 +162,7 @@ impl Limiter {
             known.origins.clone()
         };
 
-        let write = (SeriesOrigins::store_key(shard), Some(origins.clone().encode()?));
+        let write = (SeriesOrigins::coordination_store_key(shard), Some(origins.clone().encode()?));
         let store = upgrade_if_running(&self.replication)?.coordinator();
         let timed_out = |_| Failure::unavailable("the coordination store does not respond", RETRY_AFTER);
         tokio::time::timeout(REQUEST_TIMEOUT, store.compare_and_set(Vec::new(), vec![write]))
@@ -168,9 +172,9 @@ impl Limiter {
         Ok(())
     }
 
-    /// Recounts a shard's series if necessary, and reports the counts to the ledger unless it
+    /// Recounts a shard's series if necessary, and reports the counts to the usage ledger unless it
     /// already has them.
-    pub(super) async fn report_usage(
+    pub(super) async fn report_shard_usage(
         &self,
         account: OwnedMutexGuard<ShardAccount>,
         known: &Arc<Mutex<KnownSeries>>,
@@ -196,7 +200,7 @@ impl Limiter {
 
     /// Reserves capacity for `series`. Returns the position of each rejected series, with the
     /// exceeded scope and its limit.
-    pub(super) async fn reserve_series(
+    pub(super) async fn reserve_series_capacity(
         &self,
         led: &LedShard,
         shard: &Arc<Shard>,
@@ -206,9 +210,9 @@ impl Limiter {
     ) -> Result<Vec<(usize, Scope, u64)>, Failure> {
         let account = Arc::clone(&led.account).lock_owned().await;
         let mut account = self.recount_if_due(account, &led.known, shard, term).await?;
-        // While waiting for the lock, a series may have been stored, counted and removed from
-        // `admitted`.
-        retain_uncounted(shard, tenant, &led.known, &mut series);
+        // While this task waited for the lock, a series may have been stored, counted and removed
+        // from `admitted`. Such a series must not be counted again.
+        remove_already_counted_series(shard, tenant, &led.known, &mut series);
         let limits = Arc::clone(&account.limits);
         let usage = account.tenants.entry(tenant.clone()).or_default();
         series.retain(|candidate| !usage.admitted.contains_key(&candidate.labels));
@@ -218,10 +222,10 @@ impl Limiter {
             return Ok(Vec::new());
         }
 
-        let counts = claims.scopes.iter().map(|(scope, _)| usage.scope_count(scope)).collect();
+        let counts = claims.scopes.iter().map(|(scope, _)| usage.series_count_in_scope(scope)).collect();
         let mut headroom = Vec::new();
-        // After a failure, only the next report retries the ledger. Otherwise every waiting batch
-        // would time out in turn.
+        // After a failure, only the next periodic usage report retries the usage ledger. Otherwise
+        // every waiting batch would time out in turn.
         if account.outage.is_none() {
             let request = Reservation {
                 from: (shard.id().0, term),
@@ -239,15 +243,15 @@ impl Limiter {
         let now = self.clock.monotonic_time();
         let usage = tenants.entry(tenant.clone()).or_default();
         if let Some((since, error)) = outage {
-            self.record_fallback(error);
+            self.record_local_fallback(error);
             headroom =
                 usage.fallback_headroom(&claims, self.shard_count()? as u64, now.saturating_sub(*since));
         }
 
-        let allotment = claims.allot_headroom(&headroom);
+        let decision = claims.admit_within_headroom(&headroom);
         if let Some((since, error)) = outage
             && now.saturating_sub(*since) < FAILOVER_PERIOD
-            && allotment.exceeded_scopes.iter().any(Option::is_some)
+            && decision.exceeded_scopes.iter().any(Option::is_some)
         {
             return Err(Failure::unavailable(
                 format!("failed to check the series limits: {error}"),
@@ -255,23 +259,26 @@ impl Limiter {
             ));
         }
 
-        usage.record_granted(&claims, &allotment.granted, outage.is_none().then_some(&headroom));
+        usage.record_admitted_counts(&claims, &decision.granted, outage.is_none().then_some(&headroom));
         let mut exceeded = Vec::new();
-        for (Candidate { position, labels, origin, returning, .. }, unit) in series.into_iter().zip(units) {
-            if let Some(full) = allotment.exceeded_scopes[unit] {
-                let (scope, limit) = claims.scopes[full].clone();
+        for (Candidate { position, labels, origin, reactivated: returning, .. }, unit) in
+            series.into_iter().zip(units)
+        {
+            if let Some(exceeded_scope) = decision.exceeded_scopes[unit] {
+                let (scope, limit) = claims.scopes[exceeded_scope].clone();
                 exceeded.push((*position, scope, limit));
             } else {
-                usage
-                    .admitted
-                    .insert(labels.clone(), Admitted { since: now, origin: *origin, returning: *returning });
+                usage.admitted.insert(
+                    labels.clone(),
+                    AdmittedSeries { since: now, origin: *origin, reactivated: *returning },
+                );
             }
         }
         Ok(exceeded)
     }
 }
 
-fn retain_uncounted(
+fn remove_already_counted_series(
     shard: &Shard,
     tenant: &TenantId,
     known: &Mutex<KnownSeries>,

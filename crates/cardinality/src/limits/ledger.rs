@@ -1,4 +1,5 @@
-//! The ledger: the cluster-wide usage of all tenants, kept by the meta group's leader for one term.
+//! The usage ledger: the cluster-wide limit usage of all tenants, kept by the meta group's leader
+//! for one Raft term.
 //!
 //! Shard leaders send absolute counts, so a lost or repeated message is corrected by the next one.
 
@@ -14,11 +15,11 @@ use super::rate::TokenBucket;
 use super::reserves::Reserve;
 use crate::RETRY_AFTER;
 
-/// The time that a new ledger waits for the counts of all shards. A shard without a quorum never
-/// reports.
+/// How long a new usage ledger waits for all shards to report their series counts. The wait is
+/// limited because a shard without a quorum never reports.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A shard's number of active series, by tenant and scope.
+/// A shard's number of active series, by tenant and by the limit that they count against.
 pub(super) type ShardCounts = Vec<(String, Vec<(Scope, u64)>)>;
 
 /// A shard id and the term of the shard's leader.
@@ -30,12 +31,12 @@ pub(super) struct Reservation {
     pub(super) from: ShardTerm,
     pub(super) tenant: String,
     pub(super) claims: Claims,
-    /// The shard's current number of series in each claimed scope.
+    /// The shard's current number of series under each limit in `claims`.
     pub(super) counts: Vec<u64>,
 }
 
-/// The number of series that a tenant created on one day. Shards cannot recount it, so it is
-/// persisted.
+/// The number of series that a tenant created on one day. Shards cannot recompute this number from
+/// memory, so it is persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DailyCount {
     pub(super) day: i64,
@@ -63,7 +64,7 @@ impl Ledger {
         Self { term, started_at: now, ..Self::default() }
     }
 
-    fn check_term(&mut self, (shard, term): ShardTerm) -> Result<(), Failure> {
+    fn check_shard_leader_term(&mut self, (shard, term): ShardTerm) -> Result<(), Failure> {
         let latest_term = self.shard_terms.entry(shard).or_default();
         *latest_term = term.max(*latest_term);
         if term < *latest_term {
@@ -73,13 +74,14 @@ impl Ledger {
         }
     }
 
-    /// Replaces all counts of a shard.
+    /// Replaces the series counts of a shard for all tenants. Fails if the sender is no longer the
+    /// shard's leader.
     pub(super) fn replace_shard_counts(
         &mut self,
         from: ShardTerm,
         counts: ShardCounts,
     ) -> Result<(), Failure> {
-        self.check_term(from)?;
+        self.check_shard_leader_term(from)?;
         self.tenants.values_mut().for_each(|account| drop(account.shards.remove(&from.0)));
         for (tenant, counts) in counts {
             self.tenants.entry(tenant).or_default().shards.insert(from.0, counts.into_iter().collect());
@@ -87,7 +89,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Records the claims that fit. Returns the headroom that each claimed scope had before.
+    /// Reserves capacity for the requested series that fit within their limits. Returns the
+    /// remaining capacity that each requested limit had before the reservation.
     pub(super) fn reserve_capacity(
         &mut self,
         reservation: &Reservation,
@@ -95,12 +98,12 @@ impl Ledger {
         now: Duration,
     ) -> Result<Vec<u64>, Failure> {
         let Reservation { from, tenant, claims, counts } = reservation;
-        let is_gathering =
+        let is_waiting_for_shards =
             self.shard_terms.len() < shard_count && now.saturating_sub(self.started_at) < GATHER_TIMEOUT;
-        if is_gathering || !self.shard_terms.contains_key(&from.0) {
+        if is_waiting_for_shards || !self.shard_terms.contains_key(&from.0) {
             return Err(Failure::unavailable("not all shards have reported their series yet", RETRY_AFTER));
         }
-        self.check_term(*from)?;
+        self.check_shard_leader_term(*from)?;
 
         let account = self.tenants.entry_ref(tenant.as_str()).or_default();
         let mut shard_counts = account.shards.remove(&from.0).unwrap_or_default();
@@ -113,7 +116,7 @@ impl Ledger {
         let headroom: Vec<u64> = claims.scopes.iter().zip(counts).map(scope_headroom).collect();
 
         for (((scope, _), count), granted) in
-            claims.scopes.iter().zip(counts).zip(claims.allot_headroom(&headroom).granted)
+            claims.scopes.iter().zip(counts).zip(claims.admit_within_headroom(&headroom).granted)
         {
             if *scope == Scope::CreatedToday {
                 account.created.series += granted;
@@ -128,8 +131,8 @@ impl Ledger {
 }
 
 impl TenantAccount {
-    /// Returns the usage of each configured limit. For the per-metric limit and for each reserve,
-    /// only the fullest scope is reported.
+    /// Returns the usage of each configured limit. For the per-metric limit and for each category
+    /// of reserved series, only the count that is closest to its limit is reported.
     pub(super) fn limit_usage(&self, limits: &TenantLimits, now: Duration) -> Vec<LimitUsage> {
         let mut totals: HashMap<&Scope, u64> = HashMap::from([(&Scope::CreatedToday, self.created.series)]);
         self.shards.values().flatten().for_each(|(scope, count)| *totals.entry(scope).or_default() += count);
@@ -165,7 +168,7 @@ impl TenantAccount {
         }
 
         let usage = scopes.iter().map(|(scope, limit)| {
-            (scope.config_key(), scope.name(), totals.get(scope).copied().unwrap_or(0), *limit)
+            (scope.config_key(), scope.display_name(), totals.get(scope).copied().unwrap_or(0), *limit)
         });
         let rate = (
             "max_samples_per_second",
@@ -186,8 +189,9 @@ impl TenantAccount {
 mod tests {
     use super::*;
 
-    /// Reserves `wanted` series for a shard that has `count`, with two shards and a limit of 100.
-    /// Returns the headroom, or `None` if the request fails.
+    /// Reserves `wanted` series for a shard that already has `count` series, in a cluster with two
+    /// shards and a limit of 100. Returns the remaining capacity before the reservation, or `None`
+    /// if the request fails.
     fn reserve_series(
         ledger: &mut Ledger,
         from: ShardTerm,

@@ -11,13 +11,13 @@ use model::{Failure, NodeId, ShardId, size};
 use replication::Replication;
 
 use super::{Limiter, Request, TOPIC};
-use crate::{RETRY_AFTER, encode, upgrade_if_running};
+use crate::{RETRY_AFTER, encode_json_message, upgrade_if_running};
 
 /// A memory pressure notification expires after this long unless it is repeated.
 const PRESSURE_TTL: Duration = Duration::from_secs(3);
-/// For this long, writes with new series fail with a retryable error instead of being rejected,
-/// since a flush or compaction may be about to end. The period is short because the other samples
-/// of such a write are delayed too.
+/// How long after a node exceeds its memory limit writes with new series fail with a retryable
+/// error instead of being rejected, since a flush or compaction may be about to end. The period is
+/// short because the other samples of such a write are delayed too.
 const GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// A function that returns the process's memory usage due to queries, in bytes.
@@ -41,7 +41,7 @@ fn anonymous_rss_bytes() -> Option<u64> {
 impl Limiter {
     /// Compares this node's memory usage with its limit, and notifies all nodes while it is
     /// exceeded.
-    pub(super) fn check_memory(&self, replication: &Arc<Replication>) -> Result<(), Failure> {
+    pub(super) fn check_memory_limit(&self, replication: &Arc<Replication>) -> Result<(), Failure> {
         let used = anonymous_rss_bytes().unwrap_or(0).saturating_sub((self.query_footprint)());
         let is_over = used > self.memory_limit && replication.is_storage_node(replication.node_id());
         let was_over = self.is_over_memory.set(is_over.into()) == 1;
@@ -63,12 +63,12 @@ impl Limiter {
             tracing::warn!("{description}; its shards accept no new series");
         }
 
-        let notification = encode(&Request::Memory(replication.node_id().0, description))?;
+        let notification = encode_json_message(&Request::Memory(replication.node_id().0, description))?;
         for (node, _) in replication.member_names() {
             let coordinator = replication.coordinator();
             let notification = notification.clone();
-            // Ignore failures: the notification is repeated, and a node that is down leads no
-            // shards.
+            // Ignore failures to send the memory pressure notification: it is repeated, and a node
+            // that is down leads no shards.
             tokio::spawn(async move { drop(coordinator.request_node(node, TOPIC, notification).await) });
         }
         Ok(())
@@ -76,7 +76,7 @@ impl Limiter {
 
     pub(super) fn record_memory_pressure(&self, node: NodeId, description: String) {
         let now = self.clock.monotonic_time();
-        let mut by_node = self.pressure.lock();
+        let mut by_node = self.memory_pressure.lock();
         let ongoing =
             by_node.get(&node).filter(|pressure| now.saturating_sub(pressure.renewed_at) < PRESSURE_TTL);
         let since = ongoing.map_or(now, |pressure| pressure.since);
@@ -87,7 +87,7 @@ impl Limiter {
     /// the grace period, and afterwards the reason for rejecting new series.
     pub(super) fn shard_memory_pressure(&self, shard: ShardId) -> Option<Result<String, Failure>> {
         let now = self.clock.monotonic_time();
-        let mut by_node = self.pressure.lock();
+        let mut by_node = self.memory_pressure.lock();
         by_node.retain(|_, pressure| now.saturating_sub(pressure.renewed_at) < PRESSURE_TTL);
         if by_node.is_empty() {
             return None;

@@ -1,4 +1,5 @@
-//! Exports tenant limits and their usage as metrics, on the node that keeps the ledger.
+//! Exports tenant limits and their usage as metrics, on the meta group's leader, which keeps the
+//! usage ledger.
 
 use std::sync::Weak;
 
@@ -14,7 +15,8 @@ pub(super) struct UsageCollector(pub(super) Weak<Limiter>);
 
 impl Collector for UsageCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        let usage = self.0.upgrade().and_then(|limiter| limiter.collect_usage(None).ok()).unwrap_or_default();
+        let usage =
+            self.0.upgrade().and_then(|limiter| limiter.collect_limit_usage(None).ok()).unwrap_or_default();
         let families = [
             ("isobar_tenant_limit_usage", "A tenant's usage of a limit in the whole cluster"),
             ("isobar_tenant_limit", "A limit of a tenant"),

@@ -1,14 +1,16 @@
 //! Tracks which series of a shard were written by rules or by the scraper.
 //!
-//! A shard does not store origins. Its leader derives them from writes and saves them in the
-//! coordination store, so that the next leader does not count rule output against the tenant's
-//! limits. An origin missing from the saved record is restored by the next write.
+//! A shard does not store the origin (rule, scrape or external write) of its series. Its leader
+//! derives the origins from writes and saves them in the coordination store, so that the next
+//! leader does not count rule output against the tenant's limits. An origin missing from the saved
+//! record is restored by the next write.
 
 use model::seam::WriteOrigin;
 use model::{Failure, ShardId};
 use roaring::RoaringTreemap;
 
-/// The refs of the series written by rules and by the scraper. All other series are external.
+/// The refs of the series written by rules and by the scraper. All other series count as written by
+/// external senders.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct SeriesOrigins {
     rules: RoaringTreemap,
@@ -16,39 +18,40 @@ pub(super) struct SeriesOrigins {
 }
 
 impl SeriesOrigins {
-    /// Returns the key of the shard's record in the coordination store.
-    pub(super) fn store_key(shard: ShardId) -> Vec<u8> {
+    /// Returns the key under which the series origins of `shard` are saved in the coordination
+    /// store.
+    pub(super) fn coordination_store_key(shard: ShardId) -> Vec<u8> {
         format!("limits/origins/{}", shard.0).into_bytes()
     }
 
-    pub(super) fn get(&self, reference: u64) -> WriteOrigin {
-        if self.rules.contains(reference) {
+    pub(super) fn origin_of_series(&self, series_ref: u64) -> WriteOrigin {
+        if self.rules.contains(series_ref) {
             WriteOrigin::Rule
-        } else if self.scrapes.contains(reference) {
+        } else if self.scrapes.contains(series_ref) {
             WriteOrigin::Scrape
         } else {
             WriteOrigin::External
         }
     }
 
-    pub(super) fn set(&mut self, reference: u64, origin: WriteOrigin) {
+    pub(super) fn set_series_origin(&mut self, series_ref: u64, origin: WriteOrigin) {
         for (refs, refs_origin) in
             [(&mut self.rules, WriteOrigin::Rule), (&mut self.scrapes, WriteOrigin::Scrape)]
         {
             if origin == refs_origin {
-                refs.insert(reference);
+                refs.insert(series_ref);
             } else {
-                refs.remove(reference);
+                refs.remove(series_ref);
             }
         }
     }
 
-    pub(super) fn merge(&mut self, other: &Self) {
+    pub(super) fn merge_origins(&mut self, other: &Self) {
         self.rules |= &other.rules;
         self.scrapes |= &other.scrapes;
     }
 
-    pub(super) fn remove_all(&mut self, other: &Self) {
+    pub(super) fn remove_origins(&mut self, other: &Self) {
         self.rules -= &other.rules;
         self.scrapes -= &other.scrapes;
     }
@@ -76,17 +79,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_is_small_and_restores_the_last_origin_of_each_series() {
+    fn encoded_origins_are_compact_and_keep_latest_origin_per_series() {
         let mut origins = SeriesOrigins::default();
-        (1..100_000).for_each(|reference| origins.set(reference, WriteOrigin::Rule));
-        origins.set(2, WriteOrigin::Scrape);
-        origins.set(3, WriteOrigin::External);
+        (1..100_000).for_each(|reference| origins.set_series_origin(reference, WriteOrigin::Rule));
+        origins.set_series_origin(2, WriteOrigin::Scrape);
+        origins.set_series_origin(3, WriteOrigin::External);
 
         let record = origins.encode().unwrap();
         assert!(record.len() < 200, "{} bytes", record.len());
         let restored = SeriesOrigins::decode(&record).unwrap();
         let expected = [WriteOrigin::Rule, WriteOrigin::Scrape, WriteOrigin::External];
-        assert_eq!([1, 2, 3].map(|reference| restored.get(reference)), expected);
+        assert_eq!([1, 2, 3].map(|reference| restored.origin_of_series(reference)), expected);
         assert!(SeriesOrigins::decode(&record[..20]).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! The limit on samples per second: one token bucket per tenant, in the ledger.
+//! Enforces the limit on samples per second, with one token bucket per tenant in the cluster-wide
+//! usage ledger.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +32,10 @@ pub(super) struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Takes tokens for the claim, or returns the number of seconds until enough are available. A
-    /// request larger than the burst size is accepted when the bucket is full, and later requests
-    /// wait off the excess. Otherwise it could never succeed.
+    /// Takes one token per sample of `claim` and returns `None`, or returns the number of seconds
+    /// until enough tokens are available. A request larger than the burst size is accepted when the
+    /// bucket is full, since it could otherwise never succeed; later requests then wait until the
+    /// excess is refilled.
     pub(super) fn take_tokens(&mut self, claim: SampleClaim, now: Duration) -> Option<u64> {
         self.spent =
             (self.spent - now.saturating_sub(self.updated_at).as_secs_f64() * claim.per_second).max(0.0);
@@ -61,7 +63,7 @@ impl Limiter {
         Arc::new(RateLimitedSink(Arc::clone(self), sink))
     }
 
-    async fn admit_samples(&self, batch: &WriteBatch) -> Result<(), Failure> {
+    async fn check_sample_rate_limit(&self, batch: &WriteBatch) -> Result<(), Failure> {
         let table = self.limits.load_full();
         let tenant = batch.tenant.as_str();
         let rate = table.for_tenant(tenant).max_samples_per_second;
@@ -76,7 +78,7 @@ impl Limiter {
         let wait = match self.send_to_ledger(Request::Samples(tenant.to_owned(), claim)).await {
             Ok(wait) => wait.first().copied(),
             Err(error) => {
-                self.record_fallback(&error);
+                self.record_local_fallback(&error);
                 let nodes = upgrade_if_running(&self.replication)?.member_names().len().max(1) as f64;
                 let share = SampleClaim { samples: claim.samples * nodes, ..claim };
                 self.local_buckets
@@ -88,11 +90,11 @@ impl Limiter {
         };
 
         let Some(seconds) = wait else { return Ok(()) };
-        self.count_rejected(tenant, "max_samples_per_second", samples);
+        self.record_rejections(tenant, "max_samples_per_second", samples);
         let message = format!(
             "tenant {tenant} has reached max_samples_per_second of {rate} with max_samples_burst of {burst}"
         );
-        // Cap the retry delay, since the limit may be raised in the meantime.
+        // Cap the retry delay, since the rate limit may be raised in the meantime.
         Err(Failure::unavailable(message, Duration::from_secs(seconds.min(BURST_SECONDS))))
     }
 }
@@ -102,7 +104,7 @@ struct RateLimitedSink(Arc<Limiter>, Arc<dyn SampleSink>);
 impl SampleSink for RateLimitedSink {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         Box::pin(async move {
-            self.0.admit_samples(&batch).await?;
+            self.0.check_sample_rate_limit(&batch).await?;
             self.1.write(batch).await
         })
     }

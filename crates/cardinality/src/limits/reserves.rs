@@ -1,27 +1,29 @@
-//! Reserves: bounded capacity outside a tenant's limits, for the series that alerting depends on.
+//! Reserved capacity ("reserves"): a bounded number of series outside a tenant's limits, for the
+//! series that alerting depends on.
 
 use std::time::Duration;
 
 use hashbrown::{HashMap, HashSet};
-use model::limits::{ALERT_STATE_NAMES, is_report_name};
+use model::limits::{ALERT_STATE_NAMES, is_scrape_report_or_alert_state_name};
 use model::seam::WriteOrigin;
 use model::{Labels, SCRAPE_REPORT_NAMES, TenantId, TenantLimits};
 
-/// The interval at which a [`PressureAllowance`] is renewed, since alerts and targets keep changing
-/// under memory pressure.
+/// The interval at which the counts of a [`PressureAllowance`] are reset, since alerts and targets
+/// keep changing under memory pressure.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
-/// A [`PressureAllowance`] admits one series per reserve for this many bytes of the memory limit,
-/// which costs less than 1 % of the limit.
+/// Under memory pressure, each category of reserved series may add one series per this many bytes
+/// of the memory limit (see [`PressureAllowance`]), which costs less than 1 % of the limit.
 const BYTES_PER_SERIES: u64 = 128 << 10;
-/// The minimum number of series per reserve in a [`PressureAllowance`].
+/// The minimum number of new series that each category of reserved series may add under memory
+/// pressure (see [`PressureAllowance`]).
 const MIN_ALLOWANCE: u64 = 20_000;
 
 /// The label that identifies the alerting rule of an alert state series.
 pub(super) const ALERT_NAME: &str = "alertname";
 
-/// Returns the key under which a series' share of a reserve is capped: its metric name, or its
-/// alerting rule for alert state.
-pub(super) fn share_key(labels: &Labels) -> String {
+/// Returns the key by which the per-metric cap on reserved series groups a series: its metric name,
+/// or `ALERTS/` and the alert name for an alert state series.
+pub(super) fn per_metric_cap_key(labels: &Labels) -> String {
     match labels.get(ALERT_NAME).filter(|_| ALERT_STATE_NAMES.contains(&labels.metric_name())) {
         Some(alert) => format!("ALERTS/{alert}"),
         None => labels.metric_name().to_owned(),
@@ -34,24 +36,26 @@ pub(super) fn share_key(labels: &Labels) -> String {
 pub(super) enum Reserve {
     /// The output of recording rules, SLOs and aggregations.
     Rules,
-    /// The state of this cluster's alerts.
+    /// The alert state series (`ALERTS`, `ALERTS_FOR_STATE`) that this cluster's rules write.
     Alerts,
-    /// The reports of this cluster's scrapes.
+    /// The report series (`up`, `scrape_*`) of this cluster's own scrapes.
     Scrapes,
-    /// Alert state and scrape reports sent by other servers, identified only by their metric names.
+    /// Alert state and scrape report series sent by other servers, identified only by their metric
+    /// names.
     Senders,
 }
 
 impl Reserve {
     pub(super) const ALL: [Self; 4] = [Self::Rules, Self::Alerts, Self::Scrapes, Self::Senders];
 
-    /// Returns the reserve of a series, or `None` if it counts against the tenant's limits.
+    /// Returns the category of reserved capacity that a series counts against, or `None` if it
+    /// counts against the tenant's limits.
     pub(super) fn for_series(origin: WriteOrigin, metric: &str) -> Option<Self> {
         match origin {
             WriteOrigin::Rule if ALERT_STATE_NAMES.contains(&metric) => Some(Self::Alerts),
             WriteOrigin::Rule => Some(Self::Rules),
             WriteOrigin::Scrape if SCRAPE_REPORT_NAMES.contains(&metric) => Some(Self::Scrapes),
-            _ => is_report_name(metric).then_some(Self::Senders),
+            _ => is_scrape_report_or_alert_state_name(metric).then_some(Self::Senders),
         }
     }
 
@@ -65,18 +69,20 @@ impl Reserve {
     }
 }
 
-/// The subset of a reserve's series that one of its limits counts.
+/// The subset of the reserved series of one category that one limit counts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ReserveScope {
     pub(super) reserve: Reserve,
-    /// The result of [`share_key`], or empty for the whole reserve.
+    /// The metric that the limit applies to, as returned by [`per_metric_cap_key`], or empty for
+    /// the whole category of reserved series.
     pub(super) metric: String,
-    /// Whether the scope counts the series created today instead of the active ones.
+    /// Whether the limit counts the series created today instead of the active series.
     pub(super) is_daily: bool,
 }
 
 impl ReserveScope {
-    /// Returns all scopes that a series of `metric` in `reserve` counts against.
+    /// Returns the four limit scopes that a series of `metric` in `reserve` counts against: per
+    /// metric and in total, each for active series and for series created today.
     pub(super) fn all_for_metric(reserve: Reserve, metric: &str) -> [Self; 4] {
         [(metric, false), ("", false), (metric, true), ("", true)].map(|(metric, is_daily)| Self {
             reserve,
@@ -85,8 +91,8 @@ impl ReserveScope {
         })
     }
 
-    /// Returns the limit of this scope, or 0 if it is unlimited. One metric gets half of the
-    /// reserve, so that a runaway rule cannot starve the others.
+    /// Returns the maximum number of series in this scope, or 0 if it is unlimited. One metric gets
+    /// half of the reserved capacity, so that a runaway rule cannot starve the others.
     pub(super) fn series_limit(&self, limits: &TenantLimits) -> u64 {
         let reserve_limit = match limits.max_new_series_per_day {
             _ if !self.is_daily => limits.reserve_size(),
@@ -97,15 +103,15 @@ impl ReserveScope {
     }
 }
 
-/// Counts the reserved series that this node's shard leaders have admitted while a replica is above
-/// its memory limit.
+/// Counts the series with reserved capacity that this node's shard leaders have admitted while a
+/// replica is above its memory limit.
 #[derive(Debug, Default)]
 pub(super) struct PressureAllowance {
     started_at: Duration,
     /// The label hashes of the admitted series, so that a retry is not counted twice.
     admitted: HashSet<(TenantId, u128)>,
-    /// Admitted series by (reserve, tenant, metric). `None` stands for the total over all tenants
-    /// or metrics.
+    /// The number of admitted series by (reserved category, tenant, metric). `None` stands for the
+    /// total over all tenants or metrics.
     counts: HashMap<(Reserve, Option<TenantId>, Option<String>), u64>,
 }
 
@@ -116,8 +122,9 @@ impl PressureAllowance {
         }
     }
 
-    /// Admits a series if the allowance permits, and returns whether it did. One tenant gets half
-    /// of a reserve, and one of its metrics a quarter.
+    /// Admits a reserved series under memory pressure if the allowance is not used up, and returns
+    /// whether it did. One tenant gets half of a category's allowance, and one of its metrics a
+    /// quarter.
     pub(super) fn try_admit(
         &mut self,
         memory_limit: u64,
@@ -134,7 +141,7 @@ impl PressureAllowance {
         let bounds = [
             ((reserve, None, None), size),
             ((reserve, Some(tenant.clone()), None), size / 2),
-            ((reserve, Some(tenant.clone()), Some(share_key(labels))), size / 4),
+            ((reserve, Some(tenant.clone()), Some(per_metric_cap_key(labels))), size / 4),
         ];
         if bounds.iter().any(|(key, limit)| self.counts.get(key).is_some_and(|count| count >= limit)) {
             return false;
@@ -151,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserve_follows_origin_and_falls_back_to_exact_metric_names() {
+    fn reserved_category_is_chosen_by_write_origin_then_exact_metric_name() {
         let reserves_for = |origin| {
             ["ALERTS", "up", "scrape_pages_total", "ALERTS_total"]
                 .map(|name| Reserve::for_series(origin, name))
@@ -166,23 +173,23 @@ mod tests {
     #[test]
     fn runaway_rule_does_not_starve_others_under_memory_pressure() {
         let mut allowance = PressureAllowance::default();
-        let mut admitted = |tenant, reserve, metric, count| {
+        let mut count_admitted = |tenant, reserve, metric, count| {
             let tenant = TenantId::new(tenant).unwrap();
             let labels =
                 |id: u32| Labels::empty().with_label("__name__", metric).with_label("id", &id.to_string());
             (0..count).filter(|id| allowance.try_admit(0, &tenant, reserve, &labels(*id))).count()
         };
 
-        assert_eq!(admitted("a", Reserve::Rules, "runaway", 6000), 5000);
+        assert_eq!(count_admitted("a", Reserve::Rules, "runaway", 6000), 5000);
         assert_eq!(
-            admitted("a", Reserve::Rules, "runaway", 6000),
+            count_admitted("a", Reserve::Rules, "runaway", 6000),
             5000,
             "a retry of the same series is admitted again"
         );
-        assert_eq!(admitted("a", Reserve::Rules, "second", 6000), 5000);
-        assert_eq!(admitted("a", Reserve::Rules, "third", 10), 0);
-        assert_eq!(admitted("a", Reserve::Alerts, "ALERTS", 10), 10);
-        assert_eq!(admitted("b", Reserve::Rules, "third", 10), 10);
+        assert_eq!(count_admitted("a", Reserve::Rules, "second", 6000), 5000);
+        assert_eq!(count_admitted("a", Reserve::Rules, "third", 10), 0);
+        assert_eq!(count_admitted("a", Reserve::Alerts, "ALERTS", 10), 10);
+        assert_eq!(count_admitted("b", Reserve::Rules, "third", 10), 10);
 
         allowance.renew_if_due(RENEWAL_INTERVAL);
         assert!(allowance.counts.is_empty());

@@ -1,4 +1,4 @@
-//! Provides a tenant's limits and its usage of them on any node.
+//! Lets any node report a tenant's limits and the tenant's current usage of them.
 
 use std::sync::Weak;
 
@@ -8,7 +8,7 @@ use model::{Failure, TenantId, TenantLimits};
 use replication::coordination::Responder;
 
 use super::{Limiter, REQUEST_TIMEOUT};
-use crate::{RETRY_AFTER, decode, encode, upgrade_if_running};
+use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_if_running};
 
 pub(super) const TOPIC: &str = "limit-usage";
 
@@ -21,7 +21,7 @@ impl Limiter {
         self.limits.load().for_tenant(tenant.as_str()).clone()
     }
 
-    /// Requests the usage of `tenant` from the ledger.
+    /// Requests the cluster-wide limit usage of `tenant` from the meta group's leader.
     pub async fn fetch_tenant_usage(&self, tenant: &TenantId) -> Result<Vec<LimitUsage>, Failure> {
         let replication = upgrade_if_running(&self.replication)?;
         let (node, _) = replication
@@ -30,9 +30,11 @@ impl Limiter {
 
         let store = replication.coordinator();
         let timed_out = |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
-        let response =
-            tokio::time::timeout(REQUEST_TIMEOUT, store.request_node(node, TOPIC, encode(&tenant.as_str())?));
-        let usage: Vec<WireUsage> = decode(&response.await.map_err(timed_out)??)?;
+        let response = tokio::time::timeout(
+            REQUEST_TIMEOUT,
+            store.request_node(node, TOPIC, encode_json_message(&tenant.as_str())?),
+        );
+        let usage: Vec<WireUsage> = decode_json_message(&response.await.map_err(timed_out)??)?;
         Ok(usage
             .into_iter()
             .map(|(key, scope, used, limit)| LimitUsage { key, scope, used, limit })
@@ -45,11 +47,11 @@ pub(super) struct UsageResponder(pub(super) Weak<Limiter>);
 impl Responder for UsageResponder {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            let tenant: String = decode(&request)?;
-            let usage = upgrade_if_running(&self.0)?.collect_usage(Some(&tenant))?.into_iter();
+            let tenant: String = decode_json_message(&request)?;
+            let usage = upgrade_if_running(&self.0)?.collect_limit_usage(Some(&tenant))?.into_iter();
             let usage: Vec<WireUsage> =
                 usage.map(|(_, entry)| (entry.key, entry.scope, entry.used, entry.limit)).collect();
-            encode(&usage)
+            encode_json_message(&usage)
         })
     }
 }

@@ -1,4 +1,5 @@
-//! A shard leader's count of one tenant's series, maintained between recounts.
+//! A shard leader's count of one tenant's series, updated on each admission between the periodic
+//! full recounts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,28 +13,29 @@ use roaring::RoaringTreemap;
 use storage::Shard;
 use storage::head::DAY_MS;
 
-use super::candidates::{KnownSeries, Returning};
+use super::candidates::{KnownSeries, ReactivatedSeries};
 use super::claims::{Claims, Scope, scopes_for_series};
 use super::origins::SeriesOrigins;
 use super::reserves::{ALERT_NAME, Reserve};
 
-/// An admitted series that is not stored within this time never will be, because its samples were
-/// invalid or its write failed.
+/// How long an admitted series may take to be stored. After this time it never will be, because its
+/// samples were invalid or its write failed.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(30);
-/// A ledger outage is treated as a leader failover for this long.
+/// How long an outage of the usage ledger is treated as a failover of the meta group's leader.
 pub(super) const FAILOVER_PERIOD: Duration = Duration::from_secs(30);
-/// During a failover, all shards together admit at most a limit divided by this number.
+/// During a failover of the usage ledger, all shards together admit at most
+/// `limit / TOLERANCE_DIVISOR` new series under each limit.
 pub(super) const TOLERANCE_DIVISOR: u64 = 250;
 
-/// A series that was admitted but has not yet been seen active by a recount.
+/// A series that was admitted, but that no periodic recount has found active yet.
 #[derive(Debug)]
-pub(super) struct Admitted {
+pub(super) struct AdmittedSeries {
     pub(super) since: Duration,
     pub(super) origin: WriteOrigin,
-    pub(super) returning: Option<Returning>,
+    pub(super) reactivated: Option<ReactivatedSeries>,
 }
 
-/// The state of one recount of a shard, across all its tenants.
+/// The state of one recount of a shard's active series, across all its tenants.
 pub(super) struct Recount<'a> {
     pub(super) shard: &'a Shard,
     pub(super) now_ms: i64,
@@ -41,9 +43,10 @@ pub(super) struct Recount<'a> {
     /// Series with this ref or a higher one were created after the recount began.
     pub(super) next_ref: u64,
     pub(super) origins: SeriesOrigins,
-    /// See [`KnownSeries::empty_scrapes`].
+    /// The timestamps of recent scrapes that delivered no more than their report series. See
+    /// [`KnownSeries::empty_scrapes`].
     pub(super) empty_scrapes: BTreeSet<i64>,
-    /// The origins of the series that have not been found in memory so far.
+    /// The recorded write origins of the series that the recount has not found in memory so far.
     pub(super) missing: SeriesOrigins,
     /// The series that were found inactive and therefore not counted.
     pub(super) inactive: RoaringTreemap,
@@ -51,24 +54,30 @@ pub(super) struct Recount<'a> {
 
 #[derive(Debug, Default)]
 pub(super) struct TenantUsage {
-    /// The number of active and admitted series per scope. The daily scopes of reserves count the
-    /// series that this leader created on `day`.
+    /// The number of active and admitted series under each limit. The daily limits of reserved
+    /// series count the series that this leader created on `day`.
     pub(super) counts: HashMap<Scope, u64>,
     day: Option<i64>,
-    pub(super) admitted: HashMap<Labels, Admitted>,
-    /// For each scope, the headroom that the ledger last reported, and the number of series
-    /// admitted locally since then.
+    pub(super) admitted: HashMap<Labels, AdmittedSeries>,
+    /// For each limit, the remaining capacity that the usage ledger last reported, and the number
+    /// of series admitted locally since then.
     headroom: HashMap<Scope, (u64, u64)>,
 }
 
 impl TenantUsage {
-    /// Records the origins of the admitted series that have been stored.
-    pub(super) fn record_origins(&self, shard: &Shard, tenant: &TenantId, known: &Mutex<KnownSeries>) {
+    /// Records the write origin (rule, scrape or external) of each admitted series that has been
+    /// stored.
+    pub(super) fn record_admitted_series_origins(
+        &self,
+        shard: &Shard,
+        tenant: &TenantId,
+        known: &Mutex<KnownSeries>,
+    ) {
         let refs = shard.lookup_refs(tenant, &self.admitted.keys().collect::<Vec<_>>());
         let mut known = known.lock();
         for (admitted, reference) in self.admitted.values().zip(refs) {
             if let Some(reference) = reference {
-                known.origins.set(reference, admitted.origin);
+                known.origins.set_series_origin(reference, admitted.origin);
             }
         }
     }
@@ -89,15 +98,15 @@ impl TenantUsage {
         let Recount { shard, now_ms, next_ref, origins, empty_scrapes, missing, inactive, .. } =
             &mut *recount;
         let was_failed_scrape = |time: i64| empty_scrapes.contains(&time);
-        shard.visit_activity(
+        shard.visit_series_activity(
             tenant,
             (*now_ms - ACTIVE_MS, *next_ref),
             &names,
             &was_failed_scrape,
             &mut |reference, labels| {
-                let origin = origins.get(reference);
+                let origin = origins.origin_of_series(reference);
                 if origin != WriteOrigin::External {
-                    missing.set(reference, WriteOrigin::External);
+                    missing.set_series_origin(reference, WriteOrigin::External);
                 }
                 match labels {
                     Some(labels) => *group_counts.entry((labels, origin)).or_default() += 1,
@@ -106,7 +115,7 @@ impl TenantUsage {
             },
         );
 
-        self.retain_uncounted(recount, tenant);
+        self.retain_in_flight_series(recount, tenant);
         for (labels, admitted) in &self.admitted {
             *group_counts.entry((labels.clone(), admitted.origin)).or_default() += 1;
         }
@@ -127,19 +136,19 @@ impl TenantUsage {
 
     /// Keeps only the admitted series that the recount missed because their write was still in
     /// flight.
-    fn retain_uncounted(&mut self, recount: &Recount<'_>, tenant: &TenantId) {
+    fn retain_in_flight_series(&mut self, recount: &Recount<'_>, tenant: &TenantId) {
         let Recount { shard, now_ms, now, next_ref, inactive, .. } = recount;
         let admitted: Vec<_> = std::mem::take(&mut self.admitted).into_iter().collect();
         let refs = shard.lookup_refs(tenant, &admitted.iter().map(|(labels, _)| labels).collect::<Vec<_>>());
-        let has_ended_again = |previous: Returning| {
+        let has_ended_again = |previous: ReactivatedSeries| {
             let state =
-                shard.inactive_series(tenant, &[previous.reference], now_ms - ACTIVE_MS).pop().flatten();
+                shard.inactive_series(tenant, &[previous.series_ref], now_ms - ACTIVE_MS).pop().flatten();
             state.is_some_and(|(_, last_ms)| last_ms > previous.last_ms)
         };
 
         for ((labels, admitted), reference) in admitted.into_iter().zip(refs) {
             let is_recent = now.saturating_sub(admitted.since) < IN_FLIGHT_TIMEOUT;
-            let is_uncounted = match (reference, admitted.returning) {
+            let is_uncounted = match (reference, admitted.reactivated) {
                 (None, _) => is_recent,
                 (Some(reference), None) => reference >= *next_ref,
                 (Some(reference), Some(previous)) => {
@@ -152,17 +161,21 @@ impl TenantUsage {
         }
     }
 
-    pub(super) fn scope_count(&self, scope: &Scope) -> u64 {
+    pub(super) fn series_count_in_scope(&self, scope: &Scope) -> u64 {
         self.counts.get(scope).copied().unwrap_or(0)
     }
 
     fn last_known_headroom(&self, (scope, limit): &(Scope, u64)) -> (u64, u64) {
-        self.headroom.get(scope).copied().unwrap_or((limit.saturating_sub(self.scope_count(scope)), 0))
+        self.headroom
+            .get(scope)
+            .copied()
+            .unwrap_or((limit.saturating_sub(self.series_count_in_scope(scope)), 0))
     }
 
-    /// Returns the headroom of each claimed scope while the ledger is unavailable: this shard's
-    /// equal share of the last known headroom, capped to the tolerance during a failover. Reserves
-    /// get their full share immediately, since alerts must not wait for the failover.
+    /// Returns the remaining capacity under each claimed limit while the usage ledger is
+    /// unavailable: this shard's equal share of the last known capacity, which is capped to
+    /// `limit / TOLERANCE_DIVISOR` during a failover. Reserved series get their full share
+    /// immediately, since alerts must not wait for the failover.
     pub(super) fn fallback_headroom(&self, claims: &Claims, shard_count: u64, outage: Duration) -> Vec<u64> {
         let scope_headroom = |scope: &(Scope, u64)| {
             let (remaining, admitted_locally) = self.last_known_headroom(scope);
@@ -173,9 +186,10 @@ impl TenantUsage {
         claims.scopes.iter().map(scope_headroom).collect()
     }
 
-    /// Counts the series that were `granted` in each scope. `ledger_headroom` is `None` if they
-    /// were admitted without the ledger.
-    pub(super) fn record_granted(
+    /// Adds the number of series `granted` under each claimed limit to the counts.
+    /// `ledger_headroom` is the remaining capacity that the usage ledger reported, or `None` if the
+    /// series were admitted without the ledger.
+    pub(super) fn record_admitted_counts(
         &mut self,
         claims: &Claims,
         granted: &[u64],
@@ -201,15 +215,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_ledger_a_shard_admits_the_tolerance_and_later_its_share() {
+    fn during_ledger_outage_shard_admits_few_series_at_first_then_its_equal_share() {
         let claims = Claims { scopes: vec![(Scope::All, 100_000)], units: Vec::new() };
         let mut usage = TenantUsage::default();
 
-        usage.record_granted(&claims, &[1000], Some(&[9000]));
+        usage.record_admitted_counts(&claims, &[1000], Some(&[9000]));
         assert_eq!(usage.fallback_headroom(&claims, 8, Duration::ZERO), [50]);
-        usage.record_granted(&claims, &[50], None);
+        usage.record_admitted_counts(&claims, &[50], None);
         assert_eq!(usage.fallback_headroom(&claims, 8, FAILOVER_PERIOD / 2), [0]);
         assert_eq!(usage.fallback_headroom(&claims, 8, FAILOVER_PERIOD), [950]);
-        assert_eq!(usage.scope_count(&Scope::All), 1050);
+        assert_eq!(usage.series_count_in_scope(&Scope::All), 1050);
     }
 }

@@ -1,4 +1,4 @@
-//! Requests to Alertmanager's API.
+//! The HTTP client with which `isobar alert` calls the Alertmanager API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,36 +52,37 @@ impl Client {
     }
 
     /// Sends a GET request and returns the JSON response.
-    pub(super) async fn get(&self, path: &str) -> Result<Value, String> {
-        Ok(self.send(Method::GET, path, None).await?)
+    pub(super) async fn get_json(&self, path: &str) -> Result<Value, String> {
+        Ok(self.send_json_request(Method::GET, path, None).await?)
     }
 
-    /// Sends a request with an optional JSON body. Returns the JSON response, or `Null` if it is
-    /// empty.
+    /// Sends a request with an optional JSON body. Returns the JSON response, or `Null` if the
+    /// response body is empty.
     #[allow(clippy::print_stderr, reason = "this is the command line")]
-    pub(super) async fn send(
+    pub(super) async fn send_json_request(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, RequestFailure> {
-        let json = (CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let content_type = (CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let request = OutboundRequest {
             method,
             url: &Secret::new(format!("{}{path}", self.base_url)),
-            headers: body.map(|_| json).into_iter().collect(),
+            headers: body.map(|_| content_type).into_iter().collect(),
             body: body.map_or_else(Bytes::new, |body| body.to_string().into()),
             response_limit: usize::MAX,
             timeout: self.timeout,
         };
 
         let no_response = |message: String| RequestFailure { status: 0, message };
-        let reply = self.http.call(request).await.map_err(|error| no_response(error.to_string()))?;
+        let reply = self.http.send_request(request).await.map_err(|error| no_response(error.to_string()))?;
         let text = String::from_utf8_lossy(&reply.body);
         let response: Option<Value> = serde_json::from_slice(&reply.body).ok();
 
         if reply.status != 200 {
-            // The error is a JSON string or an object with a message.
+            // The body of an error response is a JSON string, or an object with a `message` or
+            // `error` field.
             let detail = response.as_ref().and_then(|detail| {
                 detail.as_str().or_else(|| detail["message"].as_str()).or_else(|| detail["error"].as_str())
             });

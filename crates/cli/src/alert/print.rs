@@ -1,4 +1,4 @@
-//! Prints alerts and silences in amtool's columns.
+//! Prints alerts and silences as tables with the same columns as amtool.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use model::{MatchOp, Matcher};
 use promql::quote::escape_for_terminal;
 use serde_json::Value;
 
-use super::{CommonFlags, Output, timestamp_ms};
+use super::{CommonFlags, Output, parse_api_timestamp_ms};
 
 /// Writes `rows` as a table. Each column is as wide as its widest cell plus two spaces.
 fn write_table(out: &mut String, rows: &[Vec<String>]) {
@@ -28,64 +28,71 @@ fn write_table(out: &mut String, rows: &[Vec<String>]) {
     }
 }
 
-fn table_row<const N: usize>(cells: [&str; N]) -> Vec<String> {
+fn build_table_row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(str::to_owned).to_vec()
 }
 
-fn string_or_empty(value: &Value) -> String {
+fn json_string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn into_array(value: Value) -> Vec<Value> {
+fn into_json_array(value: Value) -> Vec<Value> {
     if let Value::Array(items) = value { items } else { Vec::new() }
 }
 
-fn write_json(out: &mut String, value: &Value) {
+fn write_json_line(out: &mut String, value: &Value) {
     out.push_str(&value.to_string());
     out.push('\n');
 }
 
 pub(super) fn write_alerts(out: &mut String, common: &CommonFlags, alerts: Value) -> Result<(), String> {
-    let mut alerts = into_array(alerts);
+    let mut alerts = into_json_array(alerts);
     if common.output == Output::Json {
-        write_json(out, &Value::Array(alerts));
+        write_json_line(out, &Value::Array(alerts));
         return Ok(());
     }
 
-    alerts.sort_by_key(|alert| timestamp_ms(&alert["startsAt"]));
+    alerts.sort_by_key(|alert| parse_api_timestamp_ms(&alert["startsAt"]));
     let format_pairs = |set: &Value| {
         let pairs = set.as_object().into_iter().flatten();
         let mut pairs: Vec<String> =
-            pairs.map(|(name, value)| format!("{name}=\"{}\"", string_or_empty(value))).collect();
+            pairs.map(|(name, value)| format!("{name}=\"{}\"", json_string_or_empty(value))).collect();
         pairs.sort();
         pairs.join(" ")
     };
 
     let mut rows = Vec::new();
     if common.output == Output::Simple {
-        rows.push(table_row(["Alertname", "Starts At", "Summary", "State"]));
+        rows.push(build_table_row(["Alertname", "Starts At", "Summary", "State"]));
     } else {
-        rows.push(table_row(["Labels", "Annotations", "Starts At", "Ends At", "Generator URL", "State"]));
+        rows.push(build_table_row([
+            "Labels",
+            "Annotations",
+            "Starts At",
+            "Ends At",
+            "Generator URL",
+            "State",
+        ]));
     }
 
     for alert in &alerts {
-        let starts = common.format_date(&alert["startsAt"]);
-        let state = string_or_empty(&alert["status"]["state"]);
+        let starts_at = common.format_api_timestamp(&alert["startsAt"]);
+        let state = json_string_or_empty(&alert["status"]["state"]);
         rows.push(match common.output {
             Output::Simple => {
                 vec![
-                    string_or_empty(&alert["labels"]["alertname"]),
-                    starts,
-                    string_or_empty(&alert["annotations"]["summary"]),
+                    json_string_or_empty(&alert["labels"]["alertname"]),
+                    starts_at,
+                    json_string_or_empty(&alert["annotations"]["summary"]),
                     state,
                 ]
             }
             _ => vec![
                 format_pairs(&alert["labels"]),
                 format_pairs(&alert["annotations"]),
-                starts,
-                common.format_date(&alert["endsAt"]),
-                string_or_empty(&alert["generatorURL"]),
+                starts_at,
+                common.format_api_timestamp(&alert["endsAt"]),
+                json_string_or_empty(&alert["generatorURL"]),
                 state,
             ],
         });
@@ -96,18 +103,17 @@ pub(super) fn write_alerts(out: &mut String, common: &CommonFlags, alerts: Value
 }
 
 /// Parses the matchers of a silence, skipping invalid ones.
-fn silence_matchers(silence: &Value) -> Vec<Matcher> {
-    let parse_matcher = |parse_matcher: &Value| {
-        let is_regex = parse_matcher["isRegex"].as_bool().unwrap_or(false);
-        let is_equal = parse_matcher["isEqual"].as_bool().unwrap_or(true);
+fn parse_silence_matchers(silence: &Value) -> Vec<Matcher> {
+    let parse_matcher = |matcher: &Value| {
+        let is_regex = matcher["isRegex"].as_bool().unwrap_or(false);
+        let is_equal = matcher["isEqual"].as_bool().unwrap_or(true);
         let op = match (is_equal, is_regex) {
             (true, false) => MatchOp::Equal,
             (false, false) => MatchOp::NotEqual,
             (true, true) => MatchOp::Regex,
             (false, true) => MatchOp::NotRegex,
         };
-        Matcher::new(string_or_empty(&parse_matcher["name"]), op, string_or_empty(&parse_matcher["value"]))
-            .ok()
+        Matcher::new(json_string_or_empty(&matcher["name"]), op, json_string_or_empty(&matcher["value"])).ok()
     };
     silence["matchers"].as_array().into_iter().flatten().filter_map(parse_matcher).collect()
 }
@@ -118,11 +124,15 @@ fn format_time_intervals(intervals: &Value) -> String {
         let part = |key: &str| match &interval[key] {
             Value::Array(items) => {
                 let time = |item: &Value| {
-                    format!("{}-{}", string_or_empty(&item["start_time"]), string_or_empty(&item["end_time"]))
+                    format!(
+                        "{}-{}",
+                        json_string_or_empty(&item["start_time"]),
+                        json_string_or_empty(&item["end_time"])
+                    )
                 };
                 items.iter().map(|item| item.as_str().map_or_else(|| time(item), str::to_owned)).collect()
             }
-            other => vec![string_or_empty(other)],
+            other => vec![json_string_or_empty(other)],
         };
         let parts = ["years", "months", "days_of_month", "weekdays", "times", "location"]
             .map(|key| part(key).join(","));
@@ -133,15 +143,15 @@ fn format_time_intervals(intervals: &Value) -> String {
 
 pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silences: Vec<Value>) {
     if common.output == Output::Json {
-        return write_json(out, &Value::Array(silences));
+        return write_json_line(out, &Value::Array(silences));
     }
 
-    silences.sort_by_key(|silence| timestamp_ms(&silence["endsAt"]));
+    silences.sort_by_key(|silence| parse_api_timestamp_ms(&silence["endsAt"]));
     let mut rows = Vec::new();
     if common.output == Output::Simple {
-        rows.push(table_row(["ID", "Matchers", "Ends At", "Created By", "Comment"]));
+        rows.push(build_table_row(["ID", "Matchers", "Ends At", "Created By", "Comment"]));
     } else {
-        rows.push(table_row([
+        rows.push(build_table_row([
             "ID",
             "Matchers",
             "Starts At",
@@ -153,24 +163,24 @@ pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silence
     }
 
     for silence in &silences {
-        let id = string_or_empty(&silence["id"]);
-        let matchers = silence_matchers(silence);
-        let author = string_or_empty(&silence["createdBy"]);
-        let mut comment = string_or_empty(&silence["comment"]);
+        let id = json_string_or_empty(&silence["id"]);
+        let matchers = parse_silence_matchers(silence);
+        let author = json_string_or_empty(&silence["createdBy"]);
+        let mut comment = json_string_or_empty(&silence["comment"]);
         if !silence["timeIntervals"].is_null() {
             // Writing into a String cannot fail.
             let _ = write!(comment, " (only {})", format_time_intervals(&silence["timeIntervals"]));
         }
-        let ends = common.format_date(&silence["endsAt"]);
+        let ends_at = common.format_api_timestamp(&silence["endsAt"]);
         rows.push(match common.output {
             Output::Simple => {
-                let matchers: Vec<String> = matchers.iter().map(alert::matcher_text).collect();
-                vec![id, matchers.join(" "), ends, author, comment]
+                let matchers: Vec<String> = matchers.iter().map(alert::format_matcher).collect();
+                vec![id, matchers.join(" "), ends_at, author, comment]
             }
             _ => {
-                let starts = common.format_date(&silence["startsAt"]);
-                let updated = common.format_date(&silence["updatedAt"]);
-                vec![id, alert::matchers_text(&matchers), starts, ends, updated, author, comment]
+                let starts_at = common.format_api_timestamp(&silence["startsAt"]);
+                let updated_at = common.format_api_timestamp(&silence["updatedAt"]);
+                vec![id, alert::format_matchers(&matchers), starts_at, ends_at, updated_at, author, comment]
             }
         });
     }
@@ -178,37 +188,39 @@ pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silence
     write_table(out, &rows);
 }
 
-pub(super) fn write_config(out: &mut String, output: Output, status: &Value) {
+pub(super) fn write_alertmanager_config(out: &mut String, output: Output, status: &Value) {
     if output == Output::Json {
-        return write_json(out, status);
+        return write_json_line(out, status);
     }
-    out.push_str(&string_or_empty(&status["config"]["original"]));
+
+    out.push_str(&json_string_or_empty(&status["config"]["original"]));
     out.push('\n');
     if output == Output::Extended {
         for name in ["buildUser", "goVersion", "revision", "version", "branch", "buildDate"] {
-            let _ = writeln!(out, "{name} {}", string_or_empty(&status["versionInfo"][name]));
+            let _ = writeln!(out, "{name} {}", json_string_or_empty(&status["versionInfo"][name]));
         }
-        let _ = writeln!(out, "uptime {}", string_or_empty(&status["uptime"]));
+        let _ = writeln!(out, "uptime {}", json_string_or_empty(&status["uptime"]));
     }
 }
 
 /// Writes the notification log, one row per delivery attempt.
 pub(super) fn write_notification_log(out: &mut String, common: &CommonFlags, log: &Value) {
     if common.output == Output::Json {
-        return write_json(out, log);
+        return write_json_line(out, log);
     }
 
-    let mut rows = vec![table_row(["Time", "Receiver", "Integration", "Group", "Why", "Alerts", "Outcome"])];
+    let mut rows =
+        vec![build_table_row(["Time", "Receiver", "Integration", "Group", "Why", "Alerts", "Outcome"])];
     for delivery in log.as_array().into_iter().flatten() {
-        let instead = string_or_empty(&delivery["insteadOf"]);
-        let error = string_or_empty(&delivery["error"]);
-        let receiver = string_or_empty(&delivery["receiver"]);
+        let instead_of = json_string_or_empty(&delivery["insteadOf"]);
+        let error = json_string_or_empty(&delivery["error"]);
+        let receiver = json_string_or_empty(&delivery["receiver"]);
         rows.push(vec![
-            common.format_date(&delivery["time"]),
-            if instead.is_empty() { receiver } else { format!("{receiver} (instead of {instead})") },
-            string_or_empty(&delivery["integration"]),
-            string_or_empty(&delivery["groupKey"]),
-            string_or_empty(&delivery["reason"]),
+            common.format_api_timestamp(&delivery["time"]),
+            if instead_of.is_empty() { receiver } else { format!("{receiver} (instead of {instead_of})") },
+            json_string_or_empty(&delivery["integration"]),
+            json_string_or_empty(&delivery["groupKey"]),
+            json_string_or_empty(&delivery["reason"]),
             format!("{} firing, {} resolved", delivery["firing"], delivery["resolved"]),
             if error.is_empty() { "delivered".into() } else { error },
         ]);

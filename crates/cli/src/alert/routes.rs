@@ -9,7 +9,7 @@ use config::alertmanager;
 use model::Labels;
 
 use super::client::Client;
-use super::parse_pairs;
+use super::parse_key_value_pairs;
 
 #[derive(Args, Debug)]
 pub(super) struct Routes {
@@ -37,11 +37,15 @@ enum RoutesSubcommand {
     },
 }
 
-pub(super) async fn run(routes: Routes, client: &Client, out: &mut String) -> Result<(), String> {
+pub(super) async fn run_routes_command(
+    routes: Routes,
+    client: &Client,
+    out: &mut String,
+) -> Result<(), String> {
     let config = match &routes.file {
-        Some(file) => Config::load(file).map_err(|error| error.to_string())?,
+        Some(file) => Config::load_file(file).map_err(|error| error.to_string())?,
         None => {
-            let status = client.get("/api/v2/status").await?;
+            let status = client.get_json("/api/v2/status").await?;
             let text = status["config"]["original"].as_str().unwrap_or_default();
             Config::parse(text, Path::new("")).map_err(|error| error.to_string())?
         }
@@ -57,27 +61,27 @@ pub(super) async fn run(routes: Routes, client: &Client, out: &mut String) -> Re
             Ok(())
         }
         RoutesSubcommand::Test { verify, tree, labels } => {
-            let labels = parse_pairs(labels, "Labels")?;
+            let labels = parse_key_value_pairs(labels, "Labels")?;
             let labels = labels.iter().map(|(name, value)| (name, value.as_str().unwrap_or_default()));
             let labels = Labels::from_pairs(labels).map_err(|error| error.to_string())?;
 
             if tree {
                 out.push_str("Matching routes:\n.\n");
                 write_route_tree(out, "", true, &config.route, &|route| {
-                    let children = matching_children(route, &labels);
+                    let children = matching_child_routes(route, &labels);
                     (describe_route(route, false, children.is_empty()), children)
                 });
                 out.push_str("\n\n");
             }
 
-            let found: Vec<&str> =
+            let receivers: Vec<&str> =
                 config.route.matching_routes(&labels).iter().map(|route| route.receiver.as_str()).collect();
-            let found = found.join(",");
-            out.push_str(&format!("{found}\n"));
+            let receivers = receivers.join(",");
+            out.push_str(&format!("{receivers}\n"));
             match verify {
-                Some(expected) if expected != found => {
+                Some(expected) if expected != receivers => {
                     out.push_str("WARNING: Expected receivers did not match resolved receivers.\n");
-                    Err(format!("the receivers are {found}, not {expected}"))
+                    Err(format!("the receivers are {receivers}, not {expected}"))
                 }
                 _ => Ok(()),
             }
@@ -86,22 +90,22 @@ pub(super) async fn run(routes: Routes, client: &Client, out: &mut String) -> Re
 }
 
 /// Returns the direct children of `route` that an alert with `labels` is routed through.
-fn matching_children<'r>(route: &'r Route, labels: &Labels) -> Vec<&'r Route> {
-    let mut found = Vec::new();
+fn matching_child_routes<'r>(route: &'r Route, labels: &Labels) -> Vec<&'r Route> {
+    let mut children = Vec::new();
     for child in route.routes.iter().filter(|child| !child.matching_routes(labels).is_empty()) {
-        found.push(child);
+        children.push(child);
         if !child.continue_matching {
             break;
         }
     }
-    found
+    children
 }
 
 fn describe_route(route: &Route, show_continue: bool, show_receiver: bool) -> String {
     let mut text = if route.matchers.is_empty() {
         "default-route".into()
     } else {
-        alert::matchers_text(&route.matchers)
+        alert::format_matchers(&route.matchers)
     };
     if show_continue && route.continue_matching {
         text.push_str("  continue: true");
@@ -113,7 +117,7 @@ fn describe_route(route: &Route, show_continue: bool, show_receiver: bool) -> St
     text
 }
 
-/// The text of a route in the tree, and the children to show below it.
+/// A node of the printed routing tree: the text of a route, and the child routes to show below it.
 type TreeNode<'r> = (String, Vec<&'r Route>);
 
 /// Writes `route` and its descendants as a tree, one route per line.
@@ -122,24 +126,24 @@ fn write_route_tree<'r>(
     indent: &str,
     is_last: bool,
     route: &'r Route,
-    show: &dyn Fn(&'r Route) -> TreeNode<'r>,
+    describe_node: &dyn Fn(&'r Route) -> TreeNode<'r>,
 ) {
-    let (text, children) = show(route);
+    let (text, children) = describe_node(route);
     out.push_str(&format!("{indent}{} {text}\n", if is_last { "└──" } else { "├──" }));
     let indent = format!("{indent}{}", if is_last { "    " } else { "│   " });
     for (index, route) in children.iter().enumerate() {
-        write_route_tree(out, &indent, index + 1 == children.len(), route, show);
+        write_route_tree(out, &indent, index + 1 == children.len(), route, describe_node);
     }
 }
 
 /// Validates Alertmanager configuration files and their templates.
 pub(super) fn check_config_files(files: &[PathBuf], out: &mut String) -> Result<(), String> {
-    let mut failed = 0;
+    let mut failed_count = 0;
     for file in files {
         out.push_str(&format!("Checking '{}'", file.display()));
         match alertmanager::load_config(Some(file), &[]) {
             Err(error) => {
-                failed += 1;
+                failed_count += 1;
                 out.push_str(&format!("  FAILED: {error}\n"));
             }
             Ok((config, _)) => {
@@ -163,5 +167,5 @@ pub(super) fn check_config_files(files: &[PathBuf], out: &mut String) -> Result<
         out.push('\n');
     }
 
-    if failed > 0 { Err(format!("failed to validate {failed} file(s)")) } else { Ok(()) }
+    if failed_count > 0 { Err(format!("failed to validate {failed_count} file(s)")) } else { Ok(()) }
 }

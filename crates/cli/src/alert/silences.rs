@@ -1,4 +1,4 @@
-//! `isobar alert silence`.
+//! `isobar alert silence`: adds, queries, expires, updates and imports silences.
 
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,7 +11,10 @@ use model::time::{format_rfc3339, parse_duration, parse_rfc3339};
 use serde_json::{Map, Value, json};
 
 use super::client::Client;
-use super::{CommonFlags, append_filter_params, expand_alert_name, now_ms, parse_pairs, print, timestamp_ms};
+use super::{
+    CommonFlags, append_filter_params, expand_alert_name, now_ms, parse_api_timestamp_ms,
+    parse_key_value_pairs, print,
+};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum SilenceCommand {
@@ -122,13 +125,13 @@ impl RecurringHours {
     /// Converts the flags into the API's `timeIntervals`. Returns `None` if no flag is set.
     fn to_time_intervals(&self) -> Result<Option<Value>, String> {
         let mut interval = Map::new();
-        let time = |text: &String| {
+        let parse_time_range = |text: &String| {
             let (from, to) = text
                 .split_once('-')
                 .ok_or_else(|| format!("--times: {text:?} is not of the form 02:00-04:00"))?;
             Ok(json!({"start_time": from, "end_time": to}))
         };
-        let times = self.times.iter().map(time).collect::<Result<Vec<Value>, String>>()?;
+        let times = self.times.iter().map(parse_time_range).collect::<Result<Vec<Value>, String>>()?;
 
         for (key, value) in [
             ("times", json!(times)),
@@ -154,14 +157,14 @@ impl RecurringHours {
 
 /// Returns the end of a silence in milliseconds: `end` if set, else `start` plus `duration`, else
 /// `default_end`.
-fn resolve_end_time(
+fn resolve_silence_end_time(
     start: i64,
     end: Option<&str>,
     duration: Option<&str>,
     default_end: i64,
 ) -> Result<i64, String> {
     let end = match (end, duration) {
-        (Some(end), _) => parse_time(end)?,
+        (Some(end), _) => parse_rfc3339_flag(end)?,
         (None, Some(duration)) => match parse_duration(duration).map_err(|error| error.to_string())? {
             0 => return Err("silence duration must be greater than 0".into()),
             ms => start + ms,
@@ -171,27 +174,27 @@ fn resolve_end_time(
     if start > end { Err("silence cannot start after it ends".into()) } else { Ok(end) }
 }
 
-fn parse_time(text: &str) -> Result<i64, String> {
+fn parse_rfc3339_flag(text: &str) -> Result<i64, String> {
     parse_rfc3339(text).ok_or_else(|| format!("cannot parse {text:?} as an RFC 3339 time"))
 }
 
 /// Returns the current user's name from the environment. Falls back to `/etc/passwd`, because cron
 /// and containers may leave the variables empty.
 #[allow(clippy::disallowed_methods, reason = "the command line reads the environment")]
-fn current_user() -> String {
+fn current_user_name() -> String {
     let mut names = ["USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
-    names.find(|name| !name.is_empty()).or_else(user_from_passwd).unwrap_or_default()
+    names.find(|name| !name.is_empty()).or_else(user_name_from_passwd).unwrap_or_default()
 }
 
 /// Looks up the owner of this process in `/etc/passwd`.
-fn user_from_passwd() -> Option<String> {
+fn user_name_from_passwd() -> Option<String> {
     let id = std::fs::metadata("/proc/self").ok()?.uid().to_string();
     let accounts = std::fs::read_to_string("/etc/passwd").ok()?;
     let mut accounts = accounts.lines().map(|line| line.split(':').collect::<Vec<_>>());
     accounts.find(|fields| fields.get(2) == Some(&id.as_str())).map(|fields| fields[0].to_owned())
 }
 
-pub(super) async fn run(
+pub(super) async fn run_silence_command(
     command: SilenceCommand,
     client: &Client,
     common: &CommonFlags,
@@ -213,8 +216,8 @@ pub(super) async fn run(
                 return Err("comment required by config".into());
             }
 
-            let start = start.map_or(Ok(now_ms()), |start| parse_time(&start))?;
-            let end = resolve_end_time(start, end.as_deref(), Some(&duration), 0)?;
+            let start = start.map_or(Ok(now_ms()), |start| parse_rfc3339_flag(&start))?;
+            let end = resolve_silence_end_time(start, end.as_deref(), Some(&duration), 0)?;
             let matchers = expand_alert_name(matchers)
                 .iter()
                 .map(|text| parse_api_matcher(text))
@@ -223,9 +226,9 @@ pub(super) async fn run(
                 "matchers": matchers,
                 "startsAt": format_rfc3339(start),
                 "endsAt": format_rfc3339(end),
-                "createdBy": author.unwrap_or_else(current_user),
+                "createdBy": author.unwrap_or_else(current_user_name),
                 "comment": comment,
-                "annotations": parse_pairs(annotation, "annotations")?,
+                "annotations": parse_key_value_pairs(annotation, "annotations")?,
             });
             if let Some(hours) = hours.to_time_intervals()? {
                 silence["timeIntervals"] = hours;
@@ -242,38 +245,40 @@ pub(super) async fn run(
             let now = now_ms();
             let within = within.transpose()?.unwrap_or(i64::MAX / 2);
 
-            let mut found = client.get(&path).await?.as_array().cloned().unwrap_or_default();
+            let mut silences = client.get_json(&path).await?.as_array().cloned().unwrap_or_default();
             let matches_flag = |value: &Value, wanted: &Option<String>| {
                 wanted.as_deref().is_none_or(|wanted| value.as_str() == Some(wanted))
             };
-            found.retain(|silence| {
-                let ends = timestamp_ms(&silence["endsAt"]);
-                (ends <= now) == expired
-                    && (ends - now).abs() <= within
+            silences.retain(|silence| {
+                let ends_at = parse_api_timestamp_ms(&silence["endsAt"]);
+                (ends_at <= now) == expired
+                    && (ends_at - now).abs() <= within
                     && matches_flag(&silence["createdBy"], &created_by)
                     && matches_flag(&silence["id"], &id)
             });
 
-            show_silences(found, quiet, common, out);
+            show_silences(silences, quiet, common, out);
         }
         SilenceCommand::Expire { ids } => {
             for id in ids {
-                client.send(Method::DELETE, &silence_path(&id), None).await?;
+                client.send_json_request(Method::DELETE, &silence_api_path(&id), None).await?;
             }
         }
         SilenceCommand::Update { quiet, duration, start, end, comment, ids } => {
             let mut changed = Vec::new();
             for id in ids {
-                let mut silence = client.get(&silence_path(&id)).await?;
-                let starts = start.as_deref().map_or(Ok(timestamp_ms(&silence["startsAt"])), parse_time)?;
-                let ends = resolve_end_time(
-                    starts,
+                let mut silence = client.get_json(&silence_api_path(&id)).await?;
+                let starts_at = start
+                    .as_deref()
+                    .map_or(Ok(parse_api_timestamp_ms(&silence["startsAt"])), parse_rfc3339_flag)?;
+                let ends_at = resolve_silence_end_time(
+                    starts_at,
                     end.as_deref(),
                     duration.as_deref(),
-                    timestamp_ms(&silence["endsAt"]),
+                    parse_api_timestamp_ms(&silence["endsAt"]),
                 )?;
-                silence["startsAt"] = format_rfc3339(starts).into();
-                silence["endsAt"] = format_rfc3339(ends).into();
+                silence["startsAt"] = format_rfc3339(starts_at).into();
+                silence["endsAt"] = format_rfc3339(ends_at).into();
                 if let Some(comment) = &comment {
                     silence["comment"] = comment.as_str().into();
                 }
@@ -288,11 +293,11 @@ pub(super) async fn run(
     Ok(())
 }
 
-fn silence_path(id: &str) -> String {
+fn silence_api_path(id: &str) -> String {
     format!("/api/v2/silence/{}", super::percent_encode(id))
 }
 
-/// Parses a matcher into the JSON form of the API.
+/// Parses a label matcher and converts it to the JSON form of the Alertmanager API.
 fn parse_api_matcher(text: &str) -> Result<Value, String> {
     let matcher = alert::parse_matcher(text)?;
     Ok(json!({
@@ -314,7 +319,7 @@ fn show_silences(silences: Vec<Value>, quiet: bool, common: &CommonFlags, out: &
 }
 
 async fn post_silence(client: &Client, silence: &Value) -> Result<String, super::client::RequestFailure> {
-    let response = client.send(Method::POST, "/api/v2/silences", Some(silence)).await?;
+    let response = client.send_json_request(Method::POST, "/api/v2/silences", Some(silence)).await?;
     Ok(response["silenceID"].as_str().unwrap_or_default().to_owned())
 }
 
@@ -383,7 +388,7 @@ mod tests {
                 .to_time_intervals()
                 .is_err()
         );
-        assert_eq!(resolve_end_time(5, None, Some("1s"), 0), Ok(1005));
-        assert!(resolve_end_time(5, None, None, 4).is_err());
+        assert_eq!(resolve_silence_end_time(5, None, Some("1s"), 0), Ok(1005));
+        assert!(resolve_silence_end_time(5, None, None, 4).is_err());
     }
 }

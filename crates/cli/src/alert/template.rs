@@ -21,8 +21,8 @@ pub(super) enum TemplateCommand {
         #[arg(long = "template.text", value_name = "TEMPLATE")]
         text: String,
         /// Template type; html escapes values.
-        #[arg(long = "template.type", value_enum, default_value_t = Kind::Text)]
-        kind: Kind,
+        #[arg(long = "template.type", value_enum, default_value_t = TemplateKind::Text)]
+        kind: TemplateKind,
         /// File with the template data, in the JSON format of a webhook. Defaults to one firing alert.
         #[arg(long = "template.data", value_name = "FILE")]
         data: Option<PathBuf>,
@@ -30,16 +30,20 @@ pub(super) enum TemplateCommand {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Kind {
+pub(super) enum TemplateKind {
     Text,
     Html,
 }
 
-pub(super) fn run(command: TemplateCommand, now: i64, out: &mut String) -> Result<(), String> {
+pub(super) fn run_template_command(
+    command: TemplateCommand,
+    now: i64,
+    out: &mut String,
+) -> Result<(), String> {
     let TemplateCommand::Render { files, text, kind, data } = command;
     let patterns: Vec<String> = files.iter().map(|file| file.to_string_lossy().into_owned()).collect();
     let templates = alertmanager::load_templates(&config::ConfigSources::default(), &patterns)?;
-    let data = data.as_deref().map_or_else(|| Ok(example_data()), read_template_data)?;
+    let data = data.as_deref().map_or_else(|| Ok(example_template_data()), read_template_data)?;
     out.push_str(&render_template(&templates, &text, kind, &data, now)?);
     out.push('\n');
     Ok(())
@@ -51,7 +55,7 @@ fn read_template_data(file: &Path) -> Result<Value, String> {
     serde_json::from_str(&text).map_err(|error| with_file_name(error.to_string()))
 }
 
-fn example_data() -> Value {
+fn example_template_data() -> Value {
     let labels =
         json!({"alertname": "InstanceDown", "instance": "web-1:9100", "job": "node", "severity": "page"});
     json!({
@@ -65,25 +69,29 @@ fn example_data() -> Value {
 fn render_template(
     templates: &NotificationTemplates,
     text: &str,
-    kind: Kind,
+    kind: TemplateKind,
     data: &Value,
     now: i64,
 ) -> Result<String, String> {
     let text_of = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let labels = |value: &Value| {
+    let parse_labels = |value: &Value| {
         let pairs = value.as_object().into_iter().flatten();
         Labels::from_pairs(pairs.map(|(name, value)| (name, text_of(value))))
             .map_err(|error| error.to_string())
     };
-    let time = |value: &Value| value.as_str().and_then(parse_rfc3339);
+    let parse_time = |value: &Value| value.as_str().and_then(parse_rfc3339);
 
     let parse_alert = |fields: &Value| {
-        let resolved = fields["status"] == "resolved";
+        let is_resolved = fields["status"] == "resolved";
         Ok(Alert {
-            labels: labels(&fields["labels"])?,
-            annotations: labels(&fields["annotations"])?,
-            starts_at: time(&fields["startsAt"]).unwrap_or(now),
-            ends_at: if resolved { time(&fields["endsAt"]).unwrap_or(now).min(now) } else { i64::MAX },
+            labels: parse_labels(&fields["labels"])?,
+            annotations: parse_labels(&fields["annotations"])?,
+            starts_at: parse_time(&fields["startsAt"]).unwrap_or(now),
+            ends_at: if is_resolved {
+                parse_time(&fields["endsAt"]).unwrap_or(now).min(now)
+            } else {
+                i64::MAX
+            },
             updated_at: now,
             timeout: false,
             expiry: alert::Expiry::Unknown,
@@ -96,12 +104,12 @@ fn render_template(
     let alerts: Vec<Alert> = alerts.collect::<Result<_, String>>()?;
 
     let route_labels: BTreeMap<String, String> =
-        labels(&data["routeLabels"])?.iter().map(|(name, value)| (name.into(), value.into())).collect();
+        parse_labels(&data["routeLabels"])?.iter().map(|(name, value)| (name.into(), value.into())).collect();
     let receiver = text_of(&data["receiver"]);
     let external_url = text_of(&data["externalURL"]);
     let template_data = TemplateData {
         receiver: &receiver,
-        group_labels: &labels(&data["groupLabels"])?,
+        group_labels: &parse_labels(&data["groupLabels"])?,
         route_labels: &route_labels,
         reason: data["notification_reason"].as_str().unwrap_or("first notification"),
         external_url: &external_url,
@@ -110,7 +118,7 @@ fn render_template(
         since: now,
         previous_message_id: "",
     };
-    templates.render_payload(text, kind == Kind::Html, &template_data, data)
+    templates.render_with_webhook_payload(text, kind == TemplateKind::Html, &template_data, data)
 }
 
 #[cfg(test)]
@@ -128,18 +136,22 @@ mod tests {
             |text, kind, data: &Value| render_template(&templates, text, kind, data, 1_700_000_000_000);
 
         assert_eq!(
-            render("{{ template \"slack.default.title\" . }}", Kind::Text, &example_data()).unwrap(),
+            render("{{ template \"slack.default.title\" . }}", TemplateKind::Text, &example_template_data())
+                .unwrap(),
             "[FIRING:1] InstanceDown (web-1:9100 node page)"
         );
 
         let data =
             json!({"alerts": [{"labels": {"job": "<a>"}, "status": "resolved"}, {"labels": {"job": "<a>"}}]});
-        assert_eq!(render("{{ template \"mine\" . }}", Kind::Text, &data).unwrap(), "<a> 1");
-        assert_eq!(render("{{ template \"mine\" . }}", Kind::Html, &data).unwrap(), "&lt;a&gt; 1");
+        assert_eq!(render("{{ template \"mine\" . }}", TemplateKind::Text, &data).unwrap(), "<a> 1");
+        assert_eq!(render("{{ template \"mine\" . }}", TemplateKind::Html, &data).unwrap(), "&lt;a&gt; 1");
 
         let payload = json!({"commonLabels": {"job": "given"}, "alerts": [{"startsAt": "2026-01-05T01:30:15.25+09:00"}]});
         let text = "{{ .CommonLabels.job }} {{ (index .Alerts 0).StartsAt }}";
-        assert_eq!(render(text, Kind::Text, &payload).unwrap(), "given 2026-01-05 01:30:15.25 +0900 +0900");
-        assert!(render("{{ nope }}", Kind::Text, &data).unwrap_err().contains("nope"));
+        assert_eq!(
+            render(text, TemplateKind::Text, &payload).unwrap(),
+            "given 2026-01-05 01:30:15.25 +0900 +0900"
+        );
+        assert!(render("{{ nope }}", TemplateKind::Text, &data).unwrap_err().contains("nope"));
     }
 }

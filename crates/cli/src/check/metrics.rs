@@ -11,7 +11,8 @@ use model::MetricKind;
 use super::LINT_EXIT_CODE;
 use super::families::{self, Family};
 
-/// Each base unit, followed by the units that it should replace.
+/// The units known to the metric name linter. Each entry is a base unit, followed by the units that
+/// it should replace.
 const UNITS: [&str; 10] = [
     "amperes",
     "bytes bits",
@@ -41,8 +42,8 @@ struct Options {
 }
 
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub(super) fn run(args: Vec<String>) -> ExitCode {
-    let options: Options = match crate::parse("isobar check metrics", args, 2) {
+pub(super) fn run_check_metrics(args: Vec<String>) -> ExitCode {
+    let options: Options = match crate::parse_command_args("isobar check metrics", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
@@ -55,7 +56,7 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
 
     let mut text = Vec::new();
     let read = std::io::stdin().read_to_end(&mut text).map_err(|error| error.to_string());
-    let families = match read.and_then(|_| families::parse_families(&text)) {
+    let families = match read.and_then(|_| families::parse_metric_families(&text)) {
         Ok(families) => families,
         Err(error) => {
             eprintln!(
@@ -78,84 +79,87 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
 fn lint_families(families: &BTreeMap<String, Family>) -> String {
     let mut report = String::new();
     for (name, family) in families {
-        let mut problems = find_problems(name, family);
+        let mut problems = find_lint_problems(name, family);
         problems.sort();
         report.extend(problems.iter().map(|problem| format!("{name} {problem}\n")));
     }
     report
 }
 
-fn find_problems(name: &str, family: &Family) -> Vec<String> {
+fn find_lint_problems(name: &str, family: &Family) -> Vec<String> {
     let kind = family.kind.unwrap_or_default();
     let is_typed = kind != MetricKind::Unknown;
-    let [counter, histogram, summary] =
+    let [is_counter, is_histogram, is_summary] =
         [MetricKind::Counter, MetricKind::Histogram, MetricKind::Summary].map(|candidate| kind == candidate);
     let lowercase = name.to_lowercase();
     let has_word = |word: &str| lowercase.split('_').skip(1).any(|part| part == word);
-    let mut found = Vec::new();
-    let mut check = |is_problem: bool, text: &str| found.extend(is_problem.then(|| text.to_owned()));
+    let mut problems = Vec::new();
+    let mut report_if = |is_problem: bool, text: &str| problems.extend(is_problem.then(|| text.to_owned()));
 
-    check(!family.has_help, "no help text");
-    check(name.contains(':'), "metric names should not contain ':'");
-    check(is_camel_case(name), "metric names should be written in 'snake_case' not 'camelCase'");
-    check(
+    report_if(!family.has_help, "no help text");
+    report_if(name.contains(':'), "metric names should not contain ':'");
+    report_if(is_camel_case(name), "metric names should be written in 'snake_case' not 'camelCase'");
+    report_if(
         is_typed && has_word(kind.as_str()),
         &format!("metric name should not include type '{}'", kind.as_str()),
     );
-    check(counter && !name.ends_with("_total"), "counter metrics should have \"_total\" suffix");
+    report_if(is_counter && !name.ends_with("_total"), "counter metrics should have \"_total\" suffix");
 
-    for (suffix, is_allowed, others) in [
-        ("_total", counter, "non-counter"),
-        ("_bucket", histogram, "non-histogram"),
-        ("_count", histogram || summary, "non-histogram and non-summary"),
-        ("_sum", histogram || summary, "non-histogram and non-summary"),
+    for (suffix, is_allowed, other_types) in [
+        ("_total", is_counter, "non-counter"),
+        ("_bucket", is_histogram, "non-histogram"),
+        ("_count", is_histogram || is_summary, "non-histogram and non-summary"),
+        ("_sum", is_histogram || is_summary, "non-histogram and non-summary"),
     ] {
-        check(
+        report_if(
             is_typed && !is_allowed && name.ends_with(suffix),
-            &format!("{others} metrics should not have {suffix:?} suffix"),
+            &format!("{other_types} metrics should not have {suffix:?} suffix"),
         );
     }
 
-    if let Some((unit, base)) = name.split('_').find_map(|word| Some((word, base_unit(word)?))) {
-        check(unit != base, &format!("use base unit {base:?} instead of {unit:?}"));
+    if let Some((unit, base)) = name.split('_').find_map(|word| Some((word, find_base_unit(word)?))) {
+        report_if(unit != base, &format!("use base unit {base:?} instead of {unit:?}"));
     }
     for abbreviation in UNIT_ABBREVIATIONS.split(' ') {
-        check(has_word(abbreviation), "metric names should not contain abbreviated units");
+        report_if(has_word(abbreviation), "metric names should not contain abbreviated units");
     }
 
-    for (labels, count) in &family.metrics {
+    for (labels, count) in &family.label_set_counts {
         for repetition in 0..*count {
-            check(repetition > 0, "metric not unique");
+            report_if(repetition > 0, "metric not unique");
             for (label, _) in labels {
-                check(is_camel_case(label), "label names should be written in 'snake_case' not 'camelCase'");
-                check(is_typed && label == "le", "non-histogram metrics should not have \"le\" label");
-                check(
+                report_if(
+                    is_camel_case(label),
+                    "label names should be written in 'snake_case' not 'camelCase'",
+                );
+                report_if(is_typed && label == "le", "non-histogram metrics should not have \"le\" label");
+                report_if(
                     is_typed && label == "quantile",
                     "non-summary metrics should not have \"quantile\" label",
                 );
             }
         }
     }
-    found
+    problems
 }
 
 fn is_camel_case(name: &str) -> bool {
     name.as_bytes().windows(2).any(|pair| pair[0].is_ascii_lowercase() && pair[1].is_ascii_uppercase())
 }
 
-fn base_unit(word: &str) -> Option<&'static str> {
+fn find_base_unit(word: &str) -> Option<&'static str> {
     let unit = UNIT_PREFIXES.split(' ').find_map(|prefix| word.strip_prefix(prefix)).unwrap_or(word);
     UNITS.iter().find(|units| units.split(' ').any(|known| known == unit))?.split(' ').next()
 }
 
 /// Renders the cardinality table of `--extended`, largest family first.
 fn render_cardinality_table(families: &BTreeMap<String, Family>) -> String {
-    let total: usize = families.values().map(|family| family.series).sum();
+    let total: usize = families.values().map(|family| family.sample_count).sum();
     let mut sorted: Vec<_> = families.iter().collect();
-    sorted.sort_by_key(|(_, family)| std::cmp::Reverse(family.series));
+    sorted.sort_by_key(|(_, family)| std::cmp::Reverse(family.sample_count));
 
     let mut rows = vec![["Metric", "Cardinality", "Percentage"].map(String::from)];
-    for (name, Family { series, .. }) in sorted {
+    for (name, Family { sample_count: series, .. }) in sorted {
         rows.push([
             name.clone(),
             series.to_string(),
@@ -185,7 +189,7 @@ mod tests {
         let text = "# HELP a_seconds A.\n# TYPE a_seconds histogram\na_seconds_bucket{le=\"1\"} 1\n\
             a_seconds_bucket{le=\"+Inf\"} 1\na_seconds_sum 1\na_seconds_count 1\n\
             # HELP b B.\n# TYPE b summary\nb{quantile=\"0.5\"} 1\n# TYPE without_samples counter\n";
-        let families = families::parse_families(text.as_bytes()).unwrap();
+        let families = families::parse_metric_families(text.as_bytes()).unwrap();
         assert_eq!(lint_families(&families), "");
         let table = render_cardinality_table(&families);
         let rows: Vec<&str> = table.lines().map(str::trim_end).collect();
@@ -200,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_are_sorted_by_metric_and_text() {
+    fn lint_problems_are_sorted_by_metric_name_and_message() {
         let text = "# TYPE z_counter_ms counter\nz_counter_ms{podName=\"a\",le=\"1\"} 1\n# HELP a_kilobits A.\na_kilobits 1\na_kilobits 2\n";
         let expected = "a_kilobits metric not unique\n\
             a_kilobits use base unit \"bytes\" instead of \"kilobits\"\n\
@@ -210,12 +214,12 @@ mod tests {
             z_counter_ms metric names should not contain abbreviated units\n\
             z_counter_ms no help text\n\
             z_counter_ms non-histogram metrics should not have \"le\" label\n";
-        assert_eq!(lint_families(&families::parse_families(text.as_bytes()).unwrap()), expected);
+        assert_eq!(lint_families(&families::parse_metric_families(text.as_bytes()).unwrap()), expected);
     }
 
     #[test]
-    fn errors_name_the_line() {
-        for (text, error) in [
+    fn parse_errors_include_line_number() {
+        for (text, expected) in [
             ("a 1\n# TYPE a gauge\n", "line 2: second TYPE line"),
             ("# HELP a b\n\n# HELP a c\n", "line 3: second HELP line"),
             ("# TYPE a histogram\na_bucket{le=\"x\"} 1\n", "line 2: expected float as value for 'le' label"),
@@ -223,8 +227,8 @@ mod tests {
             ("a 1\nb x\n", "line 2: "),
             ("a 1\nb 1", "line 2: unexpected end of input stream"),
         ] {
-            let found = families::parse_families(text.as_bytes()).unwrap_err();
-            assert!(found.contains(error), "{text:?}: {found}");
+            let error = families::parse_metric_families(text.as_bytes()).unwrap_err();
+            assert!(error.contains(expected), "{text:?}: {error}");
         }
     }
 }

@@ -24,20 +24,20 @@ struct Options {
 }
 
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub(super) fn run(args: Vec<String>) -> ExitCode {
-    let options: Options = match crate::parse("isobar check slos", args, 2) {
+pub(super) fn run_check_slos(args: Vec<String>) -> ExitCode {
+    let options: Options = match crate::parse_command_args("isobar check slos", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
 
-    let (enabled, warnings) = config::features::parse_feature_names(&options.enable_feature);
+    let (enabled_features, warnings) = config::features::parse_feature_names(&options.enable_feature);
     warnings.iter().for_each(|warning| eprintln!("isobar: {warning}"));
 
     let mut defined_in = BTreeMap::new();
     let mut rules = String::new();
     let mut is_valid = true;
     for file in &options.files {
-        match expand_slo_file(file, &mut defined_in, &enabled.parser) {
+        match slo_file_to_rule_groups(file, &mut defined_in, &enabled_features.parser) {
             Ok(groups) if options.print_rules => rules.extend(groups.iter().map(|group| group.to_yaml(0))),
             Ok(groups) => println!(
                 "{} SUCCESS: {} SLO{}",
@@ -59,7 +59,7 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn expand_slo_file<'p>(
+fn slo_file_to_rule_groups<'p>(
     file: &'p Path,
     defined_in: &mut BTreeMap<String, &'p Path>,
     parser: &ParseOptions,

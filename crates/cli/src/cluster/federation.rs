@@ -6,8 +6,8 @@ use clap::Parser;
 use http::Method;
 use serde_json::Value;
 
-use super::render::{array_field, format_bytes, render_table, str_field};
-use super::{ServerFlags, parse_and_run, request_data};
+use super::render::{format_bytes, json_array_field, json_str_field, render_table};
+use super::{ServerFlags, parse_and_run_command, request_api_data};
 
 #[derive(Parser, Debug)]
 #[command(
@@ -26,15 +26,19 @@ enum Command {
     },
 }
 
-/// Runs `isobar federation` with the arguments after it.
-pub fn run(args: Vec<String>) -> ExitCode {
-    parse_and_run("isobar federation", args, async |Command::Status { at: server, json }| {
-        let status = request_data(&server, &Method::GET, "federation/status", "").await?;
-        Ok(if json { format!("{status:#}\n") } else { render_regions(array_field(&status, "regions")) })
+/// Runs `isobar federation` with the arguments that follow the command name.
+pub fn run_federation_command(args: Vec<String>) -> ExitCode {
+    parse_and_run_command("isobar federation", args, async |Command::Status { at: server, json }| {
+        let status = request_api_data(&server, &Method::GET, "federation/status", "").await?;
+        Ok(if json {
+            format!("{status:#}\n")
+        } else {
+            render_region_status(json_array_field(&status, "regions"))
+        })
     })
 }
 
-fn render_regions(regions: &[Value]) -> String {
+fn render_region_status(regions: &[Value]) -> String {
     if regions.is_empty() {
         return "this node serves only its own cluster: its configuration has no isobar.federation\n"
             .to_owned();
@@ -44,14 +48,14 @@ fn render_regions(regions: &[Value]) -> String {
     let mut endpoints = Vec::new();
     let mut warnings = String::new();
     for region in regions {
-        let name = str_field(region, "name").to_owned();
+        let name = json_str_field(region, "name").to_owned();
         let bytes = |key: &str| format_bytes(region[key].as_u64().unwrap_or(0));
         let replica_of =
             region["copiesOf"].as_str().map(|primary| format!(", replica of {primary}")).unwrap_or_default();
         rows.push(vec![
             name.clone(),
             if region["available"] == true { "available" } else { "UNAVAILABLE" }.to_owned(),
-            format!("{}{replica_of}", str_field(region, "kind")),
+            format!("{}{replica_of}", json_str_field(region, "kind")),
             if region["required"] == true { "yes" } else { "no" }.to_owned(),
             region["requests"].to_string(),
             region["failures"].to_string(),
@@ -60,16 +64,19 @@ fn render_regions(regions: &[Value]) -> String {
             region["digestAgeSeconds"].as_f64().map_or("-".to_owned(), |age| format!("{age:.0} s old")),
         ]);
 
-        for warning in array_field(region, "warnings").iter().filter_map(Value::as_str) {
+        for warning in json_array_field(region, "warnings").iter().filter_map(Value::as_str) {
             warnings.push_str(&format!("warning: region {name}: {warning}\n"));
         }
-        for endpoint in array_field(region, "endpoints") {
+        for endpoint in json_array_field(region, "endpoints") {
             let outcome = match endpoint["seconds"].as_f64() {
                 Some(seconds) => format!("responded in {:.1} ms", seconds * 1e3),
-                // The error may contain text from the remote server.
-                None => format!("FAILED: {}", str_field(endpoint, "error").replace(char::is_control, " ")),
+                // Control characters are replaced, because the error may contain text from the
+                // remote server.
+                None => {
+                    format!("FAILED: {}", json_str_field(endpoint, "error").replace(char::is_control, " "))
+                }
             };
-            endpoints.push(vec![name.clone(), str_field(endpoint, "url").to_owned(), outcome]);
+            endpoints.push(vec![name.clone(), json_str_field(endpoint, "url").to_owned(), outcome]);
         }
     }
 

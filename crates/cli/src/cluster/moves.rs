@@ -1,5 +1,5 @@
-//! `isobar cluster move|drain|rebalance`: starts replica moves and waits for them. They continue without the client, and
-//! repeating a request is harmless.
+//! `isobar cluster move|drain|rebalance`: starts replica moves and waits for them. The moves
+//! continue if the client exits, and repeating a request is harmless.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use model::message_markers::{UNSENT_SAMPLES, WAITING_FOR_SPACE};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 
-use super::render::{array_field, format_bytes, render_table, str_field};
-use super::{ServerFlags, request_data};
+use super::render::{format_bytes, json_array_field, json_str_field, render_table};
+use super::{ServerFlags, request_api_data};
 
 /// The interval between two polls of the cluster status.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long moves may make no progress before a warning is printed.
+/// How long replica moves may make no progress before a warning is printed.
 const STALL_WARNING_AFTER: Duration = Duration::from_secs(60);
 
 /// How long a remote write queue may make no progress before `drain_node` fails.
@@ -28,7 +28,7 @@ pub(super) async fn move_replica(
     to: &str,
 ) -> Result<String, String> {
     let form = format!("shard={shard}&from={}&to={}", percent_encode(from), percent_encode(to));
-    request_data(server, &Method::POST, "cluster/move", &form).await?;
+    request_api_data(server, &Method::POST, "cluster/move", &form).await?;
     let pending_moves = |status: &Value| {
         let replicas = replicas_on_node(status, from).into_iter().filter(|(id, _)| *id == u64::from(shard));
         replicas.map(|(shard, _)| format!("shard {shard}")).collect()
@@ -66,7 +66,7 @@ pub(super) async fn drain_node(
         previous_samples = samples;
     }
 
-    let caveat = unchecked_queue_warning(server, node).await?;
+    let caveat = remote_write_warning_if_unreachable(server, node).await?;
     Ok(format!(
         "{node} has no replicas any more, and gets no new ones. To remove it: isobar cluster remove {node}; to use it again: \
          isobar cluster undrain {node}\n{caveat}"
@@ -76,7 +76,7 @@ pub(super) async fn drain_node(
 /// Requests a drain. If the node's remote write queue is still not empty after the server has
 /// waited a few seconds, returns the number of queued samples and the server's message.
 async fn request_drain(server: &ServerFlags, form: &str) -> Result<Option<(u64, String)>, String> {
-    let Err(message) = request_data(server, &Method::POST, "cluster/drain", form).await else {
+    let Err(message) = request_api_data(server, &Method::POST, "cluster/drain", form).await else {
         return Ok(None);
     };
     let before = message.split_once(UNSENT_SAMPLES).map(|(before, _)| before);
@@ -88,16 +88,17 @@ async fn request_drain(server: &ServerFlags, form: &str) -> Result<Option<(u64, 
 
 /// Permanently removes a node from the cluster.
 pub(super) async fn remove_node(server: &ServerFlags, node: &str) -> Result<String, String> {
-    let caveat = unchecked_queue_warning(server, node).await?;
-    request_data(server, &Method::POST, "cluster/remove", &format!("node={}", percent_encode(node))).await?;
+    let caveat = remote_write_warning_if_unreachable(server, node).await?;
+    request_api_data(server, &Method::POST, "cluster/remove", &format!("node={}", percent_encode(node)))
+        .await?;
     Ok(format!("{node} is permanently removed\n{caveat}"))
 }
 
-/// Returns a warning if the node is unreachable, so that its remote write queue cannot be checked.
-/// Otherwise returns an empty string.
-async fn unchecked_queue_warning(server: &ServerFlags, node: &str) -> Result<String, String> {
-    let status = request_data(server, &Method::GET, "cluster/status", "").await?;
-    Ok(match find_member(&status, node).is_some_and(|member| member["answers"] == false) {
+/// Returns a warning that the node's remote write queue could not be checked, if the node is
+/// unreachable. Otherwise returns an empty string.
+async fn remote_write_warning_if_unreachable(server: &ServerFlags, node: &str) -> Result<String, String> {
+    let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
+    Ok(match find_cluster_member(&status, node).is_some_and(|member| member["answers"] == false) {
         true => format!(
             "{node} does not respond: samples in its remote write queue, if it has any, have not been sent\n"
         ),
@@ -106,31 +107,31 @@ async fn unchecked_queue_warning(server: &ServerFlags, node: &str) -> Result<Str
 }
 
 /// Finds a cluster member by name or ID.
-fn find_member<'s>(status: &'s Value, node: &str) -> Option<&'s Value> {
-    array_field(status, "members")
+fn find_cluster_member<'s>(status: &'s Value, node: &str) -> Option<&'s Value> {
+    json_array_field(status, "members")
         .iter()
-        .find(|m| str_field(m, "name") == node || str_field(m, "node") == node)
+        .find(|m| json_str_field(m, "name") == node || json_str_field(m, "node") == node)
 }
 
 /// Rebalances replicas and waits for the moves. With `dry_run`, only returns the planned moves.
 pub(super) async fn rebalance_replicas(server: &ServerFlags, dry_run: bool) -> Result<String, String> {
     if dry_run {
-        let response = request_data(server, &Method::POST, "cluster/rebalance", "dry_run=true").await?;
-        return Ok(render_planned_moves(array_field(&response, "moves")));
+        let response = request_api_data(server, &Method::POST, "cluster/rebalance", "dry_run=true").await?;
+        return Ok(render_planned_moves(json_array_field(&response, "moves")));
     }
 
     loop {
-        let response = request_data(server, &Method::POST, "cluster/rebalance", "").await?;
-        print_progress(&render_move_lines(array_field(&response, "moves")));
+        let response = request_api_data(server, &Method::POST, "cluster/rebalance", "").await?;
+        print_progress(&render_replica_move_lines(json_array_field(&response, "moves")));
 
         let moving_shards = |status: &Value| {
-            let shards = array_field(status, "shards").iter().filter(|shard| has_leaving_replica(shard));
+            let shards = json_array_field(status, "shards").iter().filter(|shard| has_leaving_replica(shard));
             shards.map(|shard| format!("shard {}", shard["shard"])).collect()
         };
-        let status = request_data(server, &Method::GET, "cluster/status", "").await?;
+        let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
         let moving: Vec<String> = moving_shards(&status);
-        if array_field(&response, "moves").is_empty() && moving.is_empty() {
-            return match waiting_for_space_note(&status) {
+        if json_array_field(&response, "moves").is_empty() && moving.is_empty() {
+            return match find_disk_space_note(&status) {
                 Some(note) => Err(note.to_owned()),
                 None => Ok("load is balanced\n".to_owned()),
             };
@@ -140,38 +141,39 @@ pub(super) async fn rebalance_replicas(server: &ServerFlags, dry_run: bool) -> R
 }
 
 /// Returns the note in the cluster status about shards that are waiting for disk space, if any.
-fn waiting_for_space_note(status: &Value) -> Option<&str> {
-    array_field(status, "notes")
+fn find_disk_space_note(status: &Value) -> Option<&str> {
+    json_array_field(status, "notes")
         .iter()
         .filter_map(Value::as_str)
         .find(|note| note.contains(WAITING_FOR_SPACE))
 }
 
 fn has_leaving_replica(shard: &Value) -> bool {
-    array_field(shard, "replicas").iter().any(|replica| replica["leaving"] == true)
+    json_array_field(shard, "replicas").iter().any(|replica| replica["leaving"] == true)
 }
 
 /// Returns the shards with a replica on `node` (a name or ID), and whether each of these replicas
 /// is leaving.
 fn replicas_on_node(status: &Value, node: &str) -> Vec<(u64, bool)> {
-    let id = find_member(status, node).map_or("", |member| str_field(member, "node"));
-    let shards = array_field(status, "shards").iter().filter_map(|shard| {
-        let replica =
-            array_field(shard, "replicas").iter().find(|replica| str_field(replica, "node") == id)?;
+    let id = find_cluster_member(status, node).map_or("", |member| json_str_field(member, "node"));
+    let shards = json_array_field(status, "shards").iter().filter_map(|shard| {
+        let replica = json_array_field(shard, "replicas")
+            .iter()
+            .find(|replica| json_str_field(replica, "node") == id)?;
         Some((shard["shard"].as_u64()?, replica["leaving"] == true))
     });
     shards.collect()
 }
 
-fn render_move_lines(moves: &[Value]) -> String {
+fn render_replica_move_lines(moves: &[Value]) -> String {
     let name_or =
         |name: &str, fallback: &str| if name.is_empty() { fallback.to_owned() } else { name.to_owned() };
     let line = |m: &Value| {
         format!(
             "shard {}: {} -> {}\n",
             m["shard"],
-            name_or(str_field(m, "from"), "(new)"),
-            name_or(str_field(m, "to"), "(deleted)")
+            name_or(json_str_field(m, "from"), "(new)"),
+            name_or(json_str_field(m, "to"), "(deleted)")
         )
     };
     moves.iter().map(line).collect()
@@ -181,16 +183,18 @@ fn render_planned_moves(moves: &[Value]) -> String {
     if moves.is_empty() {
         return "load is balanced: nothing would move\n".to_owned();
     }
+
     let name_or_dash = |name: &str| if name.is_empty() { "-".to_owned() } else { name.to_owned() };
     let bytes = |m: &Value| m["bytes"].as_u64().unwrap_or(0);
     let row = |m: &Value| {
         vec![
             m["shard"].to_string(),
-            name_or_dash(str_field(m, "from")),
-            name_or_dash(str_field(m, "to")),
+            name_or_dash(json_str_field(m, "from")),
+            name_or_dash(json_str_field(m, "to")),
             format_bytes(bytes(m)),
         ]
     };
+
     let rows: Vec<Vec<String>> = moves.iter().map(row).collect();
     let total_size = format_bytes(moves.iter().map(bytes).sum());
     format!(
@@ -205,8 +209,8 @@ pub(super) fn print_progress(text: &str) {
     eprint!("{text}");
 }
 
-/// Polls the cluster status until `pending_moves` returns nothing, and prints the progress whenever
-/// it changes.
+/// Polls the cluster status until `pending_moves` returns an empty list, and prints the progress
+/// whenever it changes.
 async fn wait_for_moves(
     server: &ServerFlags,
     subject: &str,
@@ -221,7 +225,7 @@ async fn wait_for_moves(
     loop {
         // Keep polling after an error: the node may respond again later, and the moves continue in
         // the meantime.
-        let status = request_data(server, &Method::GET, "cluster/status", "").await;
+        let status = request_api_data(server, &Method::GET, "cluster/status", "").await;
         let now = clock.monotonic_time();
         match status {
             Err(message) => print_progress(&format!("{message}; retrying\n")),
@@ -231,7 +235,7 @@ async fn wait_for_moves(
                     return Ok(());
                 }
 
-                if let Some(note) = waiting_for_space_note(&status).filter(|note| *note != last_note) {
+                if let Some(note) = find_disk_space_note(&status).filter(|note| *note != last_note) {
                     print_progress(&format!("{note}\n"));
                     last_note = note.to_owned();
                 }
@@ -259,8 +263,8 @@ async fn wait_for_moves(
     }
 }
 
-/// Formats the estimated remaining time at the rate so far. Returns an empty string until a move
-/// has finished.
+/// Formats the estimated time until all replica moves are done, at the rate so far. Returns an
+/// empty string until a move has finished.
 fn format_time_remaining(elapsed: Duration, done: usize, left: usize) -> String {
     if done == 0 {
         return String::new();
@@ -287,7 +291,7 @@ mod tests {
         assert_eq!(replicas_on_node(&status, "0b"), [(1, false), (2, false)]);
         assert_eq!(replicas_on_node(&status, "c"), []);
         assert_eq!(
-            array_field(&status, "shards").iter().filter(|shard| has_leaving_replica(shard)).count(),
+            json_array_field(&status, "shards").iter().filter(|shard| has_leaving_replica(shard)).count(),
             1
         );
 
@@ -300,7 +304,7 @@ mod tests {
         assert!(rendered.ends_with("2 replicas would move, 1024 KiB\n"), "{rendered}");
         assert_eq!(render_planned_moves(&[]), "load is balanced: nothing would move\n");
         assert_eq!(
-            render_move_lines(planned.as_array().unwrap()),
+            render_replica_move_lines(planned.as_array().unwrap()),
             "shard 1: a -> c\nshard 2: b -> (deleted)\n"
         );
     }

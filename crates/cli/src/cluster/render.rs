@@ -5,15 +5,15 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-pub(super) fn str_field<'a>(value: &'a Value, key: &str) -> &'a str {
+pub(super) fn json_str_field<'a>(value: &'a Value, key: &str) -> &'a str {
     value[key].as_str().unwrap_or("")
 }
 
-fn u64_field(value: &Value, key: &str) -> u64 {
+fn json_u64_field(value: &Value, key: &str) -> u64 {
     value[key].as_u64().unwrap_or(0)
 }
 
-pub(super) fn array_field<'a>(value: &'a Value, key: &str) -> &'a [Value] {
+pub(super) fn json_array_field<'a>(value: &'a Value, key: &str) -> &'a [Value] {
     value[key].as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -53,33 +53,33 @@ pub(super) fn format_bytes(bytes: u64) -> String {
 }
 
 /// Renders the notes in the cluster status, one per line.
-fn render_notes(status: &Value) -> String {
-    let notes = array_field(status, "notes").iter().filter_map(Value::as_str);
+fn render_status_notes(status: &Value) -> String {
+    let notes = json_array_field(status, "notes").iter().filter_map(Value::as_str);
     notes.map(|note| format!("NOTE: {note}\n")).collect()
 }
 
 /// Renders the cluster settings, one per line.
 pub(super) fn render_settings(status: &Value) -> String {
-    let mut out = format!("version {}\n", u64_field(status, "settingsVersion"));
+    let mut out = format!("version {}\n", json_u64_field(status, "settingsVersion"));
     for (key, value) in status["settings"].as_object().into_iter().flatten() {
         out += &format!("{key}={}\n", value.as_str().unwrap_or(""));
     }
-    out + &render_notes(status)
+    out + &render_status_notes(status)
 }
 
-fn member_row(member: &Value) -> Vec<String> {
-    let meta = match (&member["metaLeader"], &member["metaVoter"]) {
+fn build_member_row(member: &Value) -> Vec<String> {
+    let meta_group_role = match (&member["metaLeader"], &member["metaVoter"]) {
         (Value::Bool(true), _) => "leader",
         (_, Value::Bool(true)) => "voter",
         _ => "learner",
     };
     vec![
-        str_field(member, "name").to_owned(),
-        str_field(member, "zone").to_owned(),
-        str_field(member, "address").to_owned(),
+        json_str_field(member, "name").to_owned(),
+        json_str_field(member, "zone").to_owned(),
+        json_str_field(member, "address").to_owned(),
         match (&member["answers"], &member["diskFull"]) {
             (Value::Bool(true), Value::Bool(true)) => "DISK FULL",
-            (Value::Bool(true), _) if member["drained"] == true && u64_field(member, "replicas") > 0 => {
+            (Value::Bool(true), _) if member["drained"] == true && json_u64_field(member, "replicas") > 0 => {
                 "draining"
             }
             (Value::Bool(true), _) if member["drained"] == true => "drained",
@@ -87,27 +87,31 @@ fn member_row(member: &Value) -> Vec<String> {
             _ => "UNREACHABLE",
         }
         .to_owned(),
-        meta.to_owned(),
+        meta_group_role.to_owned(),
         // If the server's version does not report `stores`, every node stores data.
-        if member["stores"] == false { "-".to_owned() } else { u64_field(member, "replicas").to_string() },
-        u64_field(member, "leads").to_string(),
+        if member["stores"] == false {
+            "-".to_owned()
+        } else {
+            json_u64_field(member, "replicas").to_string()
+        },
+        json_u64_field(member, "leads").to_string(),
     ]
 }
 
-fn move_row(m: &Value) -> Vec<String> {
+fn build_replica_move_row(replica_move: &Value) -> Vec<String> {
     let name_or_dash = |name: &str| if name.is_empty() { "-".to_owned() } else { name.to_owned() };
-    let bytes = u64_field(m, "bytes");
-    let total = u64_field(m, "total");
+    let bytes = json_u64_field(replica_move, "bytes");
+    let total = json_u64_field(replica_move, "total");
     let transferred = if total == 0 {
         "-".to_owned()
     } else {
         format!("{} of {}", format_bytes(bytes), format_bytes(total))
     };
-    let time_left = m["secondsLeft"].as_i64().map(|s| model::time::format_duration(s * 1000));
+    let time_left = replica_move["secondsLeft"].as_i64().map(|s| model::time::format_duration(s * 1000));
     vec![
-        u64_field(m, "shard").to_string(),
-        name_or_dash(str_field(m, "from")),
-        name_or_dash(str_field(m, "to")),
+        json_u64_field(replica_move, "shard").to_string(),
+        name_or_dash(json_str_field(replica_move, "from")),
+        name_or_dash(json_str_field(replica_move, "to")),
         transferred,
         time_left.unwrap_or_else(|| "-".to_owned()),
     ]
@@ -115,47 +119,48 @@ fn move_row(m: &Value) -> Vec<String> {
 
 /// Renders the output of `isobar cluster status`.
 pub(super) fn render_status(status: &Value) -> String {
-    let waits_for = str_field(status, "waitsFor");
-    if !waits_for.is_empty() {
-        return format!("node {} is not in its cluster: {waits_for}\n", str_field(status, "node"));
+    let waiting_reason = json_str_field(status, "waitsFor");
+    if !waiting_reason.is_empty() {
+        return format!("node {} is not in its cluster: {waiting_reason}\n", json_str_field(status, "node"));
     }
 
-    let members = array_field(status, "members");
-    let shards = array_field(status, "shards");
+    let members = json_array_field(status, "members");
+    let shards = json_array_field(status, "shards");
     let names: BTreeMap<&str, &str> =
-        members.iter().map(|m| (str_field(m, "node"), str_field(m, "name"))).collect();
-    let name = |node: &str| names.get(node).map_or_else(|| node.to_owned(), |name| (*name).to_owned());
+        members.iter().map(|m| (json_str_field(m, "node"), json_str_field(m, "name"))).collect();
+    let node_name =
+        |node: &str| names.get(node).map_or_else(|| node.to_owned(), |node_name| (*node_name).to_owned());
 
-    let leaderless = u64_field(status, "shardsWithoutLeader");
-    let under_replicated = u64_field(status, "underReplicatedShards");
+    let leaderless = json_u64_field(status, "shardsWithoutLeader");
+    let under_replicated = json_u64_field(status, "underReplicatedShards");
     let unreachable = members.iter().filter(|m| m["answers"] != true).count();
     let health =
         if leaderless == 0 && under_replicated == 0 && unreachable == 0 { "healthy" } else { "NOT HEALTHY" };
     let mut out = format!(
         "cluster {} ({health}): {} nodes, {unreachable} unreachable; {} shards, {leaderless} without leader, {under_replicated} under-replicated\n\n",
-        str_field(status, "name"),
+        json_str_field(status, "name"),
         members.len(),
         shards.len()
     );
 
-    let rows: Vec<_> = members.iter().map(member_row).collect();
+    let rows: Vec<_> = members.iter().map(build_member_row).collect();
     out += &render_table(&["NODE", "ZONE", "ADDRESS", "STATE", "META", "REPLICAS", "LEADS"], &rows);
     out.push('\n');
 
     let rows: Vec<Vec<String>> = shards
         .iter()
         .map(|shard| {
-            let replicas = array_field(shard, "replicas").iter().map(|replica| {
-                let state = str_field(replica, "state");
-                let lag = u64_field(replica, "lag");
-                let behind = if lag > 0 { format!(" -{lag}") } else { String::new() };
-                let leaves = if replica["leaving"] == true { " leaving" } else { "" };
-                format!("{}:{state}{behind}{leaves}", name(str_field(replica, "node")))
+            let replicas = json_array_field(shard, "replicas").iter().map(|replica| {
+                let state = json_str_field(replica, "state");
+                let lag = json_u64_field(replica, "lag");
+                let lag_suffix = if lag > 0 { format!(" -{lag}") } else { String::new() };
+                let leaving_suffix = if replica["leaving"] == true { " leaving" } else { "" };
+                format!("{}:{state}{lag_suffix}{leaving_suffix}", node_name(json_str_field(replica, "node")))
             });
-            let leader = shard["leader"].as_str().map_or_else(|| "NONE".to_owned(), name);
-            let missing = u64_field(shard, "missing");
+            let leader = shard["leader"].as_str().map_or_else(|| "NONE".to_owned(), node_name);
+            let missing = json_u64_field(shard, "missing");
             vec![
-                u64_field(shard, "shard").to_string(),
+                json_u64_field(shard, "shard").to_string(),
                 leader,
                 if missing == 0 { "ok".to_owned() } else { format!("{missing} MISSING") },
                 replicas.collect::<Vec<_>>().join("  "),
@@ -165,38 +170,38 @@ pub(super) fn render_status(status: &Value) -> String {
     out += &render_table(&["SHARD", "LEADER", "REPLICATION", "REPLICAS (entries behind)"], &rows);
     out.push('\n');
 
-    let moves = array_field(status, "moves");
+    let moves = json_array_field(status, "moves");
     if !moves.is_empty() {
         out += &render_table(
             &["MOVES", "FROM", "TO", "TRANSFERRED", "LEFT"],
-            &moves.iter().map(move_row).collect::<Vec<_>>(),
+            &moves.iter().map(build_replica_move_row).collect::<Vec<_>>(),
         );
         out.push('\n');
     }
 
-    out += &format!("settings version {}:", u64_field(status, "settingsVersion"));
+    out += &format!("settings version {}:", json_u64_field(status, "settingsVersion"));
     for (key, value) in status["settings"].as_object().into_iter().flatten() {
         out += &format!(" {key}={}", value.as_str().unwrap_or(""));
     }
     out.push('\n');
 
-    let scrub = str_field(status, "scrub");
+    let scrub = json_str_field(status, "scrub");
     if !scrub.is_empty() {
-        out += &format!("stored data of {}: {scrub}\n", name(str_field(status, "node")));
+        out += &format!("stored data of {}: {scrub}\n", node_name(json_str_field(status, "node")));
     }
     for member in members {
-        for drift in array_field(member, "drift") {
+        for drift in json_array_field(member, "drift") {
             out += &format!(
                 "DRIFT: {} has {}={}, the cluster {}\n",
-                str_field(member, "name"),
-                str_field(drift, "setting"),
-                str_field(drift, "node"),
-                str_field(drift, "cluster")
+                json_str_field(member, "name"),
+                json_str_field(drift, "setting"),
+                json_str_field(drift, "node"),
+                json_str_field(drift, "cluster")
             );
         }
     }
 
-    out + &render_notes(status)
+    out + &render_status_notes(status)
 }
 
 #[cfg(test)]
@@ -206,9 +211,9 @@ mod tests {
 
     #[test]
     fn renders_nodes_shards_moves_and_problems() {
-        let member = |node: &str, name: &str, up: bool, leads: u64| {
-            json!({"node": node, "name": name, "zone": "z", "address": "h:1", "answers": up, "metaVoter": true,
-                   "metaLeader": leads > 0, "replicas": 1, "leads": leads,
+        let member = |node: &str, name: &str, is_reachable: bool, led_shards: u64| {
+            json!({"node": node, "name": name, "zone": "z", "address": "h:1", "answers": is_reachable, "metaVoter": true,
+                   "metaLeader": led_shards > 0, "replicas": 1, "leads": led_shards,
                    "drift": [{"setting": "retention", "node": "30d", "cluster": "15d"}]})
         };
         let replica = |node: &str, state: &str, lag: u64| json!({"replica": 4, "node": node, "state": state, "applied": 9, "lag": lag});

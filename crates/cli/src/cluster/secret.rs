@@ -1,6 +1,7 @@
 //! `isobar cluster create-secret`: generates the peer credentials of a cluster as a Kubernetes Secret, once.
 //!
-//! The chart cannot do this in a template: without access to the cluster, each rendering would generate new ones.
+//! The Helm chart cannot generate the credentials in a template: without access to the Kubernetes
+//! cluster, each rendering would generate new ones.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use serde_json::{Value, json};
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// The annotation that records the cluster name in the certificate.
+/// The annotation of the Secret that records for which cluster name its certificate was issued.
 const CLUSTER_NAME_ANNOTATION: &str = "isobar/cluster-name";
 
 #[derive(clap::Args, Debug)]
@@ -29,7 +30,7 @@ pub(super) struct SecretOptions {
     #[arg(long = "cluster.name", value_name = "NAME", default_value = "isobar")]
     cluster: String,
     /// Label of the Secret; may be repeated.
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::parse_assignment)]
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::parse_key_value_argument)]
     labels: Vec<(String, String)>,
     /// Kubeconfig file; defaults to the pod's service account.
     #[arg(long, value_name = "FILE")]
@@ -53,7 +54,7 @@ pub(super) async fn create_secret(options: &SecretOptions) -> anyhow::Result<Str
 
     let client = ApiClient::from_environment(kubeconfig.as_deref())?;
     let path = format!("/api/v1/namespaces/{}/secrets", percent_encode(namespace));
-    if client.create(&path, &secret).await? {
+    if client.create_object(&path, &secret).await? {
         return Ok(format!("created Secret {namespace}/{name}\n"));
     }
 

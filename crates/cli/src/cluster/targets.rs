@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use super::render::{array_field, render_table, str_field};
+use super::render::{json_array_field, json_str_field, render_table};
 
 /// Returns the sort order of a target by health: 0 down, 1 up with a warning, 2 unknown, 3 up.
 fn health_rank(target: &Value) -> u8 {
-    match (str_field(target, "health"), str_field(target, "lastWarning")) {
+    match (json_str_field(target, "health"), json_str_field(target, "lastWarning")) {
         ("down", _) => 0,
         ("up", "") => 3,
         ("up", _) => 1,
@@ -19,33 +19,38 @@ fn health_rank(target: &Value) -> u8 {
 
 /// Renders a response of `/api/v1/targets`.
 pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
-    let targets = array_field(&response["data"], "activeTargets");
-    let up = targets.iter().filter(|target| health_rank(target) == 3).count();
-    let mut out = format!("{} targets, {up} up", targets.len());
+    let targets = json_array_field(&response["data"], "activeTargets");
+    let up_count = targets.iter().filter(|target| health_rank(target) == 3).count();
+    let mut out = format!("{} targets, {up_count} up", targets.len());
 
-    let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut targets_per_node: BTreeMap<&str, usize> = BTreeMap::new();
     for target in targets {
-        *nodes.entry(str_field(target, "node")).or_default() += 1;
+        *targets_per_node.entry(json_str_field(target, "node")).or_default() += 1;
     }
-    let has_assignments = nodes.keys().any(|node| !node.is_empty());
+    let has_assignments = targets_per_node.keys().any(|node| !node.is_empty());
     if has_assignments {
         let format_count = |(node, count): (&&str, &usize)| match *node {
             "" => format!("unassigned {count}"),
             node => format!("{node} {count}"),
         };
-        // Writing to a string does not fail, here and below.
-        let _ = write!(out, "; by node: {}", nodes.iter().map(format_count).collect::<Vec<_>>().join(", "));
+        // Writing to a `String` cannot fail, so this function ignores the results of `write!` and
+        // `writeln!`.
+        let _ = write!(
+            out,
+            "; by node: {}",
+            targets_per_node.iter().map(format_count).collect::<Vec<_>>().join(", ")
+        );
     }
     out.push('\n');
 
-    for note in array_field(response, "warnings").iter().filter_map(Value::as_str) {
+    for note in json_array_field(response, "warnings").iter().filter_map(Value::as_str) {
         let _ = writeln!(out, "NOTE: {note}");
     }
 
     let mut shown: Vec<&Value> =
         targets.iter().filter(|target| !only_unhealthy || health_rank(target) < 3).collect();
     shown.sort_by_key(|target| {
-        (health_rank(target), str_field(target, "scrapePool"), str_field(target, "scrapeUrl"))
+        (health_rank(target), json_str_field(target, "scrapePool"), json_str_field(target, "scrapeUrl"))
     });
     if shown.is_empty() {
         return out;
@@ -54,16 +59,18 @@ pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
     let rows: Vec<Vec<String>> = shown
         .into_iter()
         .map(|target| {
-            let problem = [str_field(target, "lastError"), str_field(target, "lastWarning")];
+            let problem = [json_str_field(target, "lastError"), json_str_field(target, "lastWarning")];
             let problem = problem.into_iter().find(|text| !text.is_empty());
             let cells = [
-                str_field(target, "health"),
-                str_field(target, "scrapePool"),
-                str_field(target, "scrapeUrl"),
+                json_str_field(target, "health"),
+                json_str_field(target, "scrapePool"),
+                json_str_field(target, "scrapeUrl"),
             ];
             let mut row: Vec<String> = cells.map(str::to_owned).into();
             if has_assignments {
-                row.extend([str_field(target, "node"), str_field(target, "nodeReason")].map(str::to_owned));
+                row.extend(
+                    [json_str_field(target, "node"), json_str_field(target, "nodeReason")].map(str::to_owned),
+                );
             }
             row.push(problem.unwrap_or("").to_owned());
             row

@@ -1,6 +1,8 @@
-//! Writes samples as OpenMetrics that promtool reads back exactly, and counts those for which that is impossible.
+//! Writes samples as OpenMetrics text that promtool reads back exactly, and counts the samples that
+//! cannot be written exactly.
 //!
-//! There are no `TYPE` lines: with them promtool would rewrite the values of the labels `le` and `quantile`.
+//! The dump has no `TYPE` lines, because they would make promtool rewrite the values of the labels
+//! `le` and `quantile`.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -10,25 +12,26 @@ use formats::text::write::TextWriter;
 use formats::{NORMAL_NAN, format_float};
 use model::{Histogram, Labels, METRIC_NAME, Sample, is_stale};
 
-/// The maximum number of metrics that the report lists for each kind of loss.
+/// The maximum number of metric names that the dump report lists for each kind of omitted or
+/// altered sample.
 const MAX_LISTED_METRICS: usize = 10;
 
-/// Samples of one kind that the dump cannot carry.
+/// The number and the metric names of the samples that the dump omits or alters for one reason.
 #[derive(Default)]
-struct Loss {
+struct LostSamples {
     samples: u64,
     metrics: BTreeSet<String>,
 }
 
-impl Loss {
-    fn add(&mut self, metric: &str) {
+impl LostSamples {
+    fn record_lost_sample(&mut self, metric: &str) {
         self.samples += 1;
         if !self.metrics.contains(metric) {
             self.metrics.insert(metric.to_owned());
         }
     }
 
-    fn report_line(&self, description: &str) -> Option<String> {
+    fn format_report_line(&self, description: &str) -> Option<String> {
         let mut names: Vec<&str> = self.metrics.iter().take(MAX_LISTED_METRICS).map(String::as_str).collect();
         let more = format!("and {} more", self.metrics.len().saturating_sub(MAX_LISTED_METRICS));
         if self.metrics.len() > MAX_LISTED_METRICS {
@@ -39,22 +42,22 @@ impl Loss {
 }
 
 /// Writes one dump, and counts the samples that it omits or alters.
-pub(super) struct Writer<W> {
+pub(super) struct DumpWriter<W> {
     out: W,
     samples: u64,
-    stale_markers: Loss,
-    histograms: Loss,
-    before_epoch: Loss,
-    nan_payloads: Loss,
+    stale_markers: LostSamples,
+    histograms: LostSamples,
+    before_epoch: LostSamples,
+    nan_payloads: LostSamples,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> DumpWriter<W> {
     pub(super) fn new(out: W) -> Self {
-        let [markers, histograms, before_epoch, nan_payloads] = Default::default();
-        Self { out, samples: 0, stale_markers: markers, histograms, before_epoch, nan_payloads }
+        let [stale_markers, histograms, before_epoch, nan_payloads] = Default::default();
+        Self { out, samples: 0, stale_markers, histograms, before_epoch, nan_payloads }
     }
 
-    /// Returns the number of samples written.
+    /// Returns the number of samples written to the dump so far, excluding omitted ones.
     pub(super) fn samples_written(&self) -> u64 {
         self.samples
     }
@@ -68,24 +71,25 @@ impl<W: Write> Writer<W> {
     ) -> io::Result<()> {
         let name = labels.metric_name();
         for (_, histogram) in histograms {
-            if histogram.is_stale() { &mut self.stale_markers } else { &mut self.histograms }.add(name);
+            if histogram.is_stale() { &mut self.stale_markers } else { &mut self.histograms }
+                .record_lost_sample(name);
         }
 
-        // OpenMetrics and the Prometheus text format spell a series alike, so cut it from a line in
-        // the Prometheus format.
+        // OpenMetrics and the Prometheus text format use the same syntax for a metric name and its
+        // labels, so take that text from a line in the Prometheus format.
         let mut line = TextWriter::new();
         line.write_sample(name, labels.iter().filter(|(label, _)| *label != METRIC_NAME), 0.0, None);
-        let line = line.finish();
+        let line = line.into_text();
         let series = line.rsplit_once(' ').map_or(&*line, |(series, _)| series);
 
         for &Sample { timestamp, value } in samples {
             if is_stale(value) {
-                self.stale_markers.add(name);
+                self.stale_markers.record_lost_sample(name);
             } else if timestamp < 0 {
-                self.before_epoch.add(name);
+                self.before_epoch.record_lost_sample(name);
             } else {
                 if value.is_nan() && value.to_bits() != NORMAL_NAN.to_bits() {
-                    self.nan_payloads.add(name);
+                    self.nan_payloads.record_lost_sample(name);
                 }
                 let seconds = timestamp / 1000;
                 let ms = timestamp % 1000;
@@ -97,8 +101,9 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Ends the dump and returns the lines of its report. promtool rejects a dump that was not ended.
-    pub(super) fn finish(mut self) -> io::Result<Vec<String>> {
+    /// Writes the closing `# EOF` line, without which promtool rejects the dump. Returns the lines
+    /// of the report on written and lost samples.
+    pub(super) fn finish_dump(mut self) -> io::Result<Vec<String>> {
         self.out.write_all(b"# EOF\n")?;
         self.out.flush()?;
         let lines = [
@@ -106,10 +111,12 @@ impl<W: Write> Writer<W> {
                 "wrote {} samples; a dump has no exemplars, metadata or start timestamps",
                 self.samples
             )),
-            self.stale_markers.report_line("omitted staleness markers, which OpenMetrics cannot carry"),
-            self.histograms.report_line("omitted native histogram samples, which OpenMetrics cannot carry"),
-            self.before_epoch.report_line("omitted samples before 1970, which promtool would drop"),
-            self.nan_payloads.report_line("NaN values written without their payload bits"),
+            self.stale_markers
+                .format_report_line("omitted staleness markers, which OpenMetrics cannot carry"),
+            self.histograms
+                .format_report_line("omitted native histogram samples, which OpenMetrics cannot carry"),
+            self.before_epoch.format_report_line("omitted samples before 1970, which promtool would drop"),
+            self.nan_payloads.format_report_line("NaN values written without their payload bits"),
         ];
         Ok(lines.into_iter().flatten().collect())
     }
@@ -143,9 +150,12 @@ mod tests {
 
     #[test]
     fn loss_report_lists_only_the_first_metrics() {
-        let mut loss = Loss::default();
-        assert_eq!(loss.report_line("lost"), None);
-        ('a'..='l').chain(['a']).for_each(|name| loss.add(&name.to_string()));
-        assert_eq!(loss.report_line("lost").unwrap(), "lost: 13 (a, b, c, d, e, f, g, h, i, j, and 2 more)");
+        let mut loss = LostSamples::default();
+        assert_eq!(loss.format_report_line("lost"), None);
+        ('a'..='l').chain(['a']).for_each(|name| loss.record_lost_sample(&name.to_string()));
+        assert_eq!(
+            loss.format_report_line("lost").unwrap(),
+            "lost: 13 (a, b, c, d, e, f, g, h, i, j, and 2 more)"
+        );
     }
 }

@@ -11,7 +11,7 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 use http_client::api::percent_encode;
 use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret};
 use model::seam::SystemClock;
-use model::text::without_passwords;
+use model::text::mask_url_passwords;
 use serde_json::Value;
 
 use super::Server;
@@ -19,12 +19,12 @@ use super::Server;
 /// The request timeout, the same as promtool's.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Percent-encoded parameters.
+/// The percent-encoded parameters of an API request, for a query string or a form body.
 #[derive(Default)]
 pub(crate) struct Form(pub(super) String);
 
 impl Form {
-    pub(crate) fn add(&mut self, name: &str, value: &str) {
+    pub(crate) fn add_param(&mut self, name: &str, value: &str) {
         if !self.0.is_empty() {
             self.0.push('&');
         }
@@ -39,7 +39,7 @@ impl Form {
 pub(crate) struct ApiError {
     /// The error message, in promtool's wording.
     pub(crate) message: String,
-    /// The server rejected the query itself, so a retry would fail too.
+    /// Whether the server rejected the query itself, so that a retry would fail too.
     pub(crate) is_rejection: bool,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Fails on an invalid header or HTTP configuration file.
+    /// Creates an API client for `server`. Fails on an invalid header or HTTP configuration file.
     pub(crate) fn new(server: &Server) -> Result<Self, String> {
         let base = server.server.trim_end_matches('/');
         let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
@@ -88,12 +88,13 @@ impl Client {
     pub(crate) async fn call_api(&self, method: Method, path: &str, form: &Form) -> Result<Value, ApiError> {
         let url = self.api_url(path);
         let (mut status, mut body) = self.send_form(&method, &url, &form.0).await?;
-        let unsupported = matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
-        if unsupported && method == Method::POST {
+        let is_method_unsupported =
+            matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
+        if is_method_unsupported && method == Method::POST {
             (status, body) = self.send_form(&Method::GET, &url, &form.0).await?;
         }
 
-        let detail = |kind: &str| {
+        let format_error = |kind: &str| {
             let text = String::from_utf8_lossy(&body).trim().to_owned();
             let kind = format!("{kind}_error: {kind} error: {}", status.as_u16());
             if text.is_empty() {
@@ -103,10 +104,10 @@ impl Client {
             }
         };
         if status.is_client_error() && !matches!(status.as_u16(), 400 | 422) {
-            return Err(detail("client").into());
+            return Err(format_error("client").into());
         }
         if status.is_server_error() {
-            return Err(detail("server").into());
+            return Err(format_error("server").into());
         }
 
         let response: Value = serde_json::from_slice(&body)
@@ -119,7 +120,8 @@ impl Client {
         Ok(response)
     }
 
-    /// Sends a form and returns the status and the body.
+    /// Sends URL-encoded parameters, as the body of a POST request or else as the query string.
+    /// Returns the HTTP status and the response body.
     pub(super) async fn send_form(
         &self,
         method: &Method,
@@ -127,7 +129,7 @@ impl Client {
         form: &str,
     ) -> Result<(StatusCode, Bytes), String> {
         let is_post = *method == Method::POST;
-        let sent = if is_post {
+        let result = if is_post {
             let form_type = (CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
             self.send_request(
                 method,
@@ -141,11 +143,12 @@ impl Client {
             let target = if form.is_empty() { url.to_owned() } else { format!("{url}?{form}") };
             self.send_request(method, &target, Vec::new(), Bytes::new(), usize::MAX).await
         };
-        let name = if is_post { "Post" } else { "Get" };
-        sent.map_err(|error| format!("query error: {name} {:?}: {error}", without_passwords(url)))
+        let method_name = if is_post { "Post" } else { "Get" };
+        result.map_err(|error| format!("query error: {method_name} {:?}: {error}", mask_url_passwords(url)))
     }
 
-    /// Sends any request and returns the status and the body, which is cut after `limit` bytes.
+    /// Sends an HTTP request and returns the status and the response body, which is truncated after
+    /// `limit` bytes.
     pub(crate) async fn send_request(
         &self,
         method: &Method,
@@ -165,7 +168,7 @@ impl Client {
             timeout: TIMEOUT,
         };
 
-        let response = self.http.call(request).await.map_err(|error| error.reason)?;
+        let response = self.http.send_request(request).await.map_err(|error| error.reason)?;
         let status = StatusCode::from_u16(response.status).map_err(|error| error.to_string())?;
         Ok((status, response.body.into()))
     }

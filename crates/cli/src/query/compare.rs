@@ -3,10 +3,10 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `inputs` | files to expressions |
-//! | `variables` | Grafana's variables |
-//! | `results` | results of range queries, and their differences within tolerances |
-//! | `report` | the output |
+//! | `inputs` | reads the expressions from the files |
+//! | `variables` | substitutes Grafana's dashboard variables |
+//! | `results` | parses range query results, and finds differences beyond the tolerances |
+//! | `report` | prints the outcomes |
 
 mod inputs;
 mod report;
@@ -26,16 +26,17 @@ use promql::quote::escape_for_terminal;
 use promql::{Expr, ExprKind, ParseOptions};
 
 use super::client::{ApiError, Client, Form};
-use super::{Server, format_seconds};
+use super::{Server, format_ms_as_seconds};
 use crate::backfill::{parse_interval_flag, parse_timestamp_flag};
-use report::{Outcome, Report, Subject};
-use results::{IgnoredLabel, Results, Tolerance};
+use report::{ComparisonKind, Outcome, Report};
+use results::{IgnoredLabel, RangeResults, Tolerance};
 
-/// The number of steps per expression, unless `--step` is set.
+/// The number of steps in the range query of each expression, unless `--step` is set.
 const DEFAULT_STEPS: i64 = 60;
-/// The number of steps in a history comparison: hourly for the default of `--history`.
+/// The number of steps in a range query that compares past series counts: one per hour for the
+/// default `--history` of 15 days.
 const HISTORY_STEPS: i64 = 360;
-/// The maximum number of steps that servers accept.
+/// The maximum number of steps in a range query that servers accept.
 const MAX_STEPS: i64 = 11_000;
 
 #[derive(Args, Debug)]
@@ -125,23 +126,25 @@ fn parse_variable_flag(text: &str) -> Result<(String, String), String> {
 
 /// The evaluation times of a range query, in milliseconds.
 #[derive(Clone, Copy, Debug)]
-struct Grid {
+struct EvalGrid {
     start: i64,
     end: i64,
     step: i64,
 }
 
-impl Grid {
-    /// Returns a grid of about `steps` steps of whole seconds, the last of them at `end`.
-    fn ending_at(end: i64, length: i64, steps: i64) -> Self {
+impl EvalGrid {
+    /// Returns the evaluation times that divide `length` milliseconds into about `steps` steps of
+    /// whole seconds. The last evaluation time is `end`.
+    fn with_steps_ending_at(end: i64, length: i64, steps: i64) -> Self {
         let step = (length / steps / 1000).max(1) * 1000;
         Self { start: end - length / step * step, end, step }
     }
 }
 
-/// Runs the command. It succeeds if nothing differs or fails, and at least one expression has equal, non-empty results.
+/// Runs `isobar query compare`. The command succeeds if no result differs, no query fails, and at
+/// least one expression has equal, non-empty results.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-pub(super) fn run(command: &Compare, http_config: Option<&Path>, json: bool) -> ExitCode {
+pub(super) fn run_compare_command(command: &Compare, http_config: Option<&Path>, json: bool) -> ExitCode {
     match crate::block_on(compare_servers(command, http_config, json)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -155,21 +158,21 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
     let grid = command.evaluation_grid(SystemClock::new().now_ms())?;
     let mut inputs = Vec::new();
     for file in &command.files {
-        let read = inputs::read_expressions(file, &command.variables, grid);
-        inputs.extend(read.map_err(|error| format!("{}: {error}", file.display()))?);
+        let expressions = inputs::read_expressions(file, &command.variables, grid);
+        inputs.extend(expressions.map_err(|error| format!("{}: {error}", file.display()))?);
     }
 
-    let servers = ServerPair::connect(command, http_config).await?;
+    let servers = ServerPair::connect_to_servers(command, http_config).await?;
     let mut report = Report::new(json);
-    let mut compared = BTreeSet::new();
-    let mut selectors = BTreeSet::new();
-    let mut metrics = Vec::new();
+    let mut compared_expressions = BTreeSet::new();
+    let mut seen_selectors = BTreeSet::new();
+    let mut history_selectors = Vec::new();
 
     for input in &inputs {
         match &input.expr {
             Err(reason) => {
                 report.record_outcome(
-                    Subject::Expression,
+                    ComparisonKind::Expression,
                     &input.origin,
                     &input.text,
                     Outcome::Skipped(reason.clone()),
@@ -177,9 +180,9 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
             }
             Ok(expr) => {
                 let text = expr.to_string();
-                if compared.insert(text.clone()) {
+                if compared_expressions.insert(text.clone()) {
                     report.record_outcome(
-                        Subject::Expression,
+                        ComparisonKind::Expression,
                         &input.origin,
                         &text,
                         servers.compare_expression(expr, grid).await,
@@ -188,30 +191,34 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
             }
         }
 
-        let unseen = input.selectors().into_iter().filter(|selector| selectors.insert(selector.clone()));
-        metrics.extend(unseen.map(|selector| (&input.origin, selector)));
+        let unseen = input
+            .read_and_recorded_selectors()
+            .into_iter()
+            .filter(|selector| seen_selectors.insert(selector.clone()));
+        history_selectors.extend(unseen.map(|selector| (&input.origin, selector)));
     }
 
     if command.history > 0 {
         // Compare the series counts too: an alert that fires on neither server hides a missing
         // metric, and a recent range hides missing history.
-        let history_grid = Grid::ending_at(grid.end, command.history, HISTORY_STEPS);
-        for (origin, selector) in metrics {
+        let history_grid = EvalGrid::with_steps_ending_at(grid.end, command.history, HISTORY_STEPS);
+        for (origin, selector) in history_selectors {
             let text = format!("count by (__name__) ({selector})");
             let outcome = match inputs::parse_range_expression(&text) {
                 Ok(expr) => servers.compare_expression(&expr, history_grid).await,
                 Err(reason) => Outcome::Skipped(reason),
             };
-            report.record_outcome(Subject::History, origin, &text, outcome)?;
+            report.record_outcome(ComparisonKind::History, origin, &text, outcome)?;
         }
     }
 
-    report.finish()
+    report.print_totals_and_check()
 }
 
 impl Compare {
-    fn evaluation_grid(&self, now: i64) -> Result<Grid, String> {
-        // The newest samples may still be on their way through remote write.
+    fn evaluation_grid(&self, now: i64) -> Result<EvalGrid, String> {
+        // The default end time lies in the past, because the newest samples may still be in transit
+        // through remote write.
         let end = self.end.unwrap_or((now - 60_000 - self.time_tolerance) / 1000 * 1000);
         let start = self.start.unwrap_or(end - 3_600_000);
         if start > end {
@@ -223,8 +230,8 @@ impl Compare {
             Some(step) if length / step > MAX_STEPS => {
                 Err(format!("more than {MAX_STEPS} steps; increase --step"))
             }
-            Some(step) => Ok(Grid { start, end, step }),
-            None => Ok(Grid::ending_at(end, length, DEFAULT_STEPS)),
+            Some(step) => Ok(EvalGrid { start, end, step }),
+            None => Ok(EvalGrid::with_steps_ending_at(end, length, DEFAULT_STEPS)),
         }
     }
 }
@@ -237,28 +244,29 @@ struct ComparedServer {
 }
 
 impl ComparedServer {
-    /// Evaluates `expr` at the times of `grid` plus `shift`; the points have the times of `grid`.
+    /// Runs a range query for `expr` at the times of `grid` plus `shift`. The returned points are
+    /// shifted back to the times of `grid`.
     async fn query_range(
         &self,
         expr: &Expr,
-        grid: Grid,
+        grid: EvalGrid,
         shift: i64,
         ignored: &[IgnoredLabel],
-    ) -> Result<Results, ApiError> {
+    ) -> Result<RangeResults, ApiError> {
         let mut expr = expr.clone();
         for_each_selector_mut(&mut expr, &mut |selector| {
             selector.matchers.extend(self.matchers.iter().cloned())
         });
 
         let mut form = Form::default();
-        form.add("query", &expr.to_string());
-        form.add("start", &format_seconds(grid.start + shift));
-        form.add("end", &format_seconds(grid.end + shift));
-        form.add("step", &format_seconds(grid.step));
+        form.add_param("query", &expr.to_string());
+        form.add_param("start", &format_ms_as_seconds(grid.start + shift));
+        form.add_param("end", &format_ms_as_seconds(grid.end + shift));
+        form.add_param("step", &format_ms_as_seconds(grid.step));
 
         let response = self.client.call_api(Method::POST, "query_range", &form).await;
         let results = response.and_then(|response| {
-            Results::parse(&response["data"], shift, ignored)
+            RangeResults::parse(&response["data"], shift, ignored)
                 .ok_or_else(|| "the response is not a matrix".to_owned().into())
         });
         results.map_err(|error| ApiError {
@@ -278,13 +286,14 @@ struct ServerPair {
 }
 
 impl ServerPair {
-    /// Fails unless both servers respond to a query.
-    async fn connect(command: &Compare, http_config: Option<&Path>) -> Result<Self, String> {
-        let side = |name,
-                    url: &str,
-                    file: Option<&Path>,
-                    headers: &[String],
-                    added: Option<&AddedMatchers>| {
+    /// Creates the clients for the old and the new server. Fails unless both servers respond to a
+    /// test query.
+    async fn connect_to_servers(command: &Compare, http_config: Option<&Path>) -> Result<Self, String> {
+        let build_server = |name,
+                            url: &str,
+                            file: Option<&Path>,
+                            headers: &[String],
+                            added: Option<&AddedMatchers>| {
             let http_config = file.or(http_config).map(Path::to_owned);
             let server =
                 Server { http_config, server: url.to_owned(), headers: [&command.headers, headers].concat() };
@@ -292,14 +301,14 @@ impl ServerPair {
             Ok::<_, String>(ComparedServer { name, client, matchers: added.cloned().unwrap_or_default().0 })
         };
 
-        let old = side(
+        let old = build_server(
             "old",
             &command.old,
             command.old_http_config.as_deref(),
             &command.old_headers,
             command.old_matchers.as_ref(),
         )?;
-        let new = side(
+        let new = build_server(
             "new",
             &command.new,
             command.new_http_config.as_deref(),
@@ -310,7 +319,7 @@ impl ServerPair {
         let probe = inputs::parse_range_expression("vector(1)")?;
         let mut ignored = command.ignored.clone();
         for side in [&old, &new] {
-            side.query_range(&probe, Grid { start: 0, end: 0, step: 1000 }, 0, &[])
+            side.query_range(&probe, EvalGrid { start: 0, end: 0, step: 1000 }, 0, &[])
                 .await
                 .map_err(|error| error.message)?;
             let selected = side.matchers.iter().filter(|matcher| matcher.op() == MatchOp::Equal);
@@ -321,7 +330,12 @@ impl ServerPair {
         Ok(Self { old, new, ignored, tolerance, time_tolerance: command.time_tolerance })
     }
 
-    async fn query_both(&self, expr: &Expr, grid: Grid, shift: i64) -> Result<(Results, Results), Outcome> {
+    async fn query_both_servers(
+        &self,
+        expr: &Expr,
+        grid: EvalGrid,
+        shift: i64,
+    ) -> Result<(RangeResults, RangeResults), Outcome> {
         let (old, new) = tokio::join!(
             self.old.query_range(expr, grid, shift, &self.ignored),
             self.new.query_range(expr, grid, shift, &self.ignored)
@@ -336,9 +350,9 @@ impl ServerPair {
         }
     }
 
-    async fn compare_expression(&self, expr: &Expr, grid: Grid) -> Outcome {
+    async fn compare_expression(&self, expr: &Expr, grid: EvalGrid) -> Outcome {
         let compared = async {
-            let (mut old, mut new) = self.query_both(expr, grid, 0).await?;
+            let (mut old, mut new) = self.query_both_servers(expr, grid, 0).await?;
             if old.is_empty() && new.is_empty() {
                 return Ok(Outcome::Empty);
             }
@@ -346,16 +360,16 @@ impl ServerPair {
             let mut differences = results::find_differences(&old, &new, self.tolerance);
             if !differences.is_empty() && self.time_tolerance > 0 {
                 for shift in [-self.time_tolerance, self.time_tolerance] {
-                    let (near_old, near_new) = self.query_both(expr, grid, shift).await?;
-                    old.add_nearby(near_old);
-                    new.add_nearby(near_new);
+                    let (near_old, near_new) = self.query_both_servers(expr, grid, shift).await?;
+                    old.add_nearby_points(near_old);
+                    new.add_nearby_points(near_new);
                 }
                 differences = results::find_differences(&old, &new, self.tolerance);
             }
 
             Ok(match differences.is_empty() {
-                // Series at the edge of the range are tolerated, but they are no evidence that the
-                // servers agree.
+                // A series that only one server has at the edge of the time range is tolerated, but
+                // it is no evidence that the servers agree.
                 true if old.is_empty() || new.is_empty() => Outcome::Empty,
                 true => Outcome::Equal,
                 false => Outcome::Different(differences),

@@ -1,5 +1,6 @@
-//! Prints the results of `isobar query` as promtool does, in PromQL notation or as one line of JSON. The content of a series
-//! cannot control the terminal.
+//! Prints the results of `isobar query` as promtool does, in PromQL notation or as one line of
+//! JSON. Control characters are escaped, so that series data cannot inject terminal escape
+//! sequences.
 
 use std::fmt::Write as _;
 
@@ -13,15 +14,20 @@ pub(super) fn render_query_result(data: &Value, json: bool) -> String {
     if json {
         return render_json_line(result);
     }
+
     let mut out = match data["resultType"].as_str() {
         Some("scalar") => {
-            format!("scalar: {} @[{}]", printable_str(&result[1]), format_timestamp(&result[0]))
+            format!(
+                "scalar: {} @[{}]",
+                escape_json_str_for_terminal(&result[1]),
+                format_timestamp(&result[0])
+            )
         }
-        Some("string") => escape_for_terminal(str_or_empty(&result[1])),
-        Some("vector") => join_lines(array_or_empty(result).iter().map(format_vector_sample)),
+        Some("string") => escape_for_terminal(json_str_or_empty(&result[1])),
+        Some("vector") => join_lines(json_array_or_empty(result).iter().map(format_vector_sample)),
         _ => {
-            let mut series_list: Vec<&Value> = array_or_empty(result).iter().collect();
-            series_list.sort_by_cached_key(|item| label_pairs(&item["metric"]));
+            let mut series_list: Vec<&Value> = json_array_or_empty(result).iter().collect();
+            series_list.sort_by_cached_key(|item| parse_label_pairs(&item["metric"]));
             join_lines(series_list.into_iter().map(format_matrix_series))
         }
     };
@@ -34,8 +40,8 @@ pub(super) fn render_label_sets(data: &Value, json: bool) -> String {
     if json {
         return render_json_line(data);
     }
-    let format_set = |labels: &Value| format!("{{{}}}\n", format_labels(label_pairs(labels).iter()));
-    array_or_empty(data).iter().map(format_set).collect()
+    let format_set = |labels: &Value| format!("{{{}}}\n", format_labels(parse_label_pairs(labels).iter()));
+    json_array_or_empty(data).iter().map(format_set).collect()
 }
 
 /// Renders a list of label values.
@@ -43,20 +49,20 @@ pub(super) fn render_label_values(data: &Value, json: bool) -> String {
     if json {
         return render_json_line(data);
     }
-    array_or_empty(data).iter().map(|item| format!("{}\n", printable_str(item))).collect()
+    json_array_or_empty(data).iter().map(|item| format!("{}\n", escape_json_str_for_terminal(item))).collect()
 }
 
-fn array_or_empty(value: &Value) -> &[Value] {
+fn json_array_or_empty(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn str_or_empty(value: &Value) -> &str {
+fn json_str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or("")
 }
 
 /// Returns a JSON string with its unprintable characters escaped.
-fn printable_str(value: &Value) -> String {
-    escape_for_terminal(str_or_empty(value))
+fn escape_json_str_for_terminal(value: &Value) -> String {
+    escape_for_terminal(json_str_or_empty(value))
 }
 
 /// Renders `value` as one line of JSON. Escapes all unprintable characters, which is more than JSON
@@ -85,10 +91,10 @@ fn join_lines(lines: impl Iterator<Item = String>) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-fn label_pairs(metric: &Value) -> Vec<(String, String)> {
+fn parse_label_pairs(metric: &Value) -> Vec<(String, String)> {
     let empty = Map::new();
     let map = metric.as_object().unwrap_or(&empty);
-    map.iter().map(|(name, value)| (name.clone(), str_or_empty(value).to_owned())).collect()
+    map.iter().map(|(name, value)| (name.clone(), json_str_or_empty(value).to_owned())).collect()
 }
 
 fn format_labels<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> String {
@@ -99,7 +105,7 @@ fn format_labels<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> Strin
 }
 
 fn format_metric(value: &Value) -> String {
-    let pairs = label_pairs(value);
+    let pairs = parse_label_pairs(value);
     let name = pairs.iter().find(|(name, _)| name == "__name__").map_or("", |(_, value)| value);
     let labels = format_labels(pairs.iter().filter(|(name, _)| name != "__name__"));
     match (name, labels.as_str()) {
@@ -118,31 +124,31 @@ fn format_vector_sample(sample: &Value) -> String {
 }
 
 fn format_matrix_series(series: &Value) -> String {
-    let floats = array_or_empty(&series["values"]).iter().map(format_float_point);
-    let histograms = array_or_empty(&series["histograms"]).iter().map(format_histogram_point);
+    let floats = json_array_or_empty(&series["values"]).iter().map(format_float_point);
+    let histograms = json_array_or_empty(&series["histograms"]).iter().map(format_histogram_point);
     format!("{} =>\n{}", format_metric(&series["metric"]), join_lines(floats.chain(histograms)))
 }
 
 fn format_float_point(pair: &Value) -> String {
-    format!("{} @[{}]", printable_str(&pair[1]), format_timestamp(&pair[0]))
+    format!("{} @[{}]", escape_json_str_for_terminal(&pair[1]), format_timestamp(&pair[0]))
 }
 
 fn format_histogram_point(pair: &Value) -> String {
     let histogram = &pair[1];
-    let float = |value: &Value| model::number::parse_float(str_or_empty(value)).unwrap_or(f64::NAN);
+    let float = |value: &Value| model::number::parse_float(json_str_or_empty(value)).unwrap_or(f64::NAN);
     let format_bucket = |bucket: &Value| {
         let bounds = bucket[0].as_u64().unwrap_or(0);
         let open = if bounds == 1 || bounds == 3 { '[' } else { '(' };
         let close = if bounds == 0 || bounds == 3 { ']' } else { ')' };
         format!(
             "{open}{},{}{close}:{}",
-            printable_str(&bucket[1]),
-            printable_str(&bucket[2]),
-            printable_str(&bucket[3])
+            escape_json_str_for_terminal(&bucket[1]),
+            escape_json_str_for_terminal(&bucket[2]),
+            escape_json_str_for_terminal(&bucket[3])
         )
     };
 
-    let buckets: Vec<String> = array_or_empty(&histogram["buckets"]).iter().map(format_bucket).collect();
+    let buckets: Vec<String> = json_array_or_empty(&histogram["buckets"]).iter().map(format_bucket).collect();
     format!(
         "Count: {}, Sum: {}, Buckets: [{}] @[{}]",
         model::number::format_fixed(float(&histogram["count"]), 6),

@@ -1,4 +1,5 @@
-//! `isobar tsdb analyze`: the cardinality explorer as text. Exit codes: 0 success, 1 failure, 2 usage error.
+//! `isobar tsdb analyze`: prints the report of the cardinality explorer as text. Exit codes: 0
+//! success, 1 failure, 2 usage error.
 #![allow(clippy::print_stderr, reason = "this is the command line")]
 
 use std::io::{ErrorKind, Write as _};
@@ -47,8 +48,8 @@ struct AnalyzeCommand {
     limit: u16,
 }
 
-pub(super) fn run(args: Vec<String>) -> ExitCode {
-    match crate::parse("isobar tsdb analyze", args, 2)
+pub(super) fn run_analyze_command(args: Vec<String>) -> ExitCode {
+    match crate::parse_command_args("isobar tsdb analyze", args, 2)
         .map(|command| crate::block_on(analyze_cardinality(command)))
     {
         Ok(Ok(())) => ExitCode::SUCCESS,
@@ -72,44 +73,52 @@ async fn analyze_cardinality(command: AnalyzeCommand) -> Result<(), String> {
         ("sort", Some(sort)),
         ("limit", Some(limit.to_string())),
     ] {
-        form.add(name, &value.unwrap_or_default());
+        form.add_param(name, &value.unwrap_or_default());
     }
 
     let response =
         client.call_api(Method::GET, "status/cardinality", &form).await.map_err(|error| error.message)?;
-    array_items(&response["warnings"]).for_each(|warning| eprintln!("warning: {}", display_value(warning)));
-    match std::io::stdout().write_all(render_report(&response["data"], label.as_deref()).as_bytes()) {
+    json_array_items(&response["warnings"])
+        .for_each(|warning| eprintln!("warning: {}", format_json_value(warning)));
+    match std::io::stdout()
+        .write_all(render_cardinality_report(&response["data"], label.as_deref()).as_bytes())
+    {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.to_string()),
         _ => Ok(()),
     }
 }
 
-fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
+fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn display_value(value: &Value) -> String {
+fn format_json_value(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), escape_for_terminal)
 }
 
-fn render_report(data: &Value, label: Option<&str>) -> String {
+fn render_cardinality_report(data: &Value, label: Option<&str>) -> String {
     let number = |value: &Value| value.as_f64().unwrap_or(0.0);
-    let change = |row: &Value, key: &str| format!("{:+}", number(&row[key]) - number(&row["previous"]));
+    let format_change =
+        |row: &Value, key: &str| format!("{:+}", number(&row[key]) - number(&row["previous"]));
     let share =
         |row: &Value, key: &str| format!("{:.1}%", 100.0 * number(&row[key]) / number(&data[key]).max(1.0));
-    let disk = |row: &Value| format!("{:.2}MiB", number(&row["bytes"]) / f64::from(1 << 20));
+    let format_disk_size = |row: &Value| format!("{:.2}MiB", number(&row["bytes"]) / f64::from(1 << 20));
 
-    let series = |row: &Value| {
+    let series_cells = |row: &Value| {
         vec![
-            display_value(&row["name"]),
-            display_value(&row["series"]),
-            change(row, "series"),
+            format_json_value(&row["name"]),
+            format_json_value(&row["series"]),
+            format_change(row, "series"),
             share(row, "series"),
         ]
     };
-    let metrics = |list: &Value| {
-        let rows = array_items(list).map(|row| {
-            [series(row), vec![disk(row), share(row, "bytes"), display_value(&row["reads"])]].concat()
+    let render_metrics_table = |list: &Value| {
+        let rows = json_array_items(list).map(|row| {
+            [
+                series_cells(row),
+                vec![format_disk_size(row), share(row, "bytes"), format_json_value(&row["reads"])],
+            ]
+            .concat()
         });
         render_table(
             &["METRIC", "SERIES", "CHANGE", "SHARE", "DISK", "DISK SHARE", "READS"],
@@ -117,53 +126,53 @@ fn render_report(data: &Value, label: Option<&str>) -> String {
         )
     };
 
-    let labels = array_items(&data["labels"]).map(|row| {
+    let labels = json_array_items(&data["labels"]).map(|row| {
         vec![
-            display_value(&row["name"]),
-            display_value(&row["values"]),
-            change(row, "values"),
-            display_value(&row["series"]),
+            format_json_value(&row["name"]),
+            format_json_value(&row["values"]),
+            format_change(row, "values"),
+            format_json_value(&row["series"]),
         ]
     });
-    let jobs = array_items(&data["jobs"]).map(|row| {
-        series(row).into_iter().chain(label.map(|_| display_value(&row["labelValues"]))).collect()
+    let jobs = json_array_items(&data["jobs"]).map(|row| {
+        series_cells(row).into_iter().chain(label.map(|_| format_json_value(&row["labelValues"]))).collect()
     });
     let label_column = label.map(|label| format!("VALUES OF {label}"));
     let job_header =
         Vec::from_iter(["JOB", "SERIES", "CHANGE", "SHARE"].into_iter().chain(label_column.as_deref()));
 
-    let date = display_value(&data["date"]);
+    let date = format_json_value(&data["date"]);
     let unread = &data["unread"];
     let mut parts = vec![
         format!(
             "{} series on {date}, {} since the day before. About {} per replica on disk.\n",
             data["series"],
-            change(data, "series"),
-            disk(data)
+            format_change(data, "series"),
+            format_disk_size(data)
         ),
-        metrics(&data["metrics"]),
+        render_metrics_table(&data["metrics"]),
         render_table(&["LABEL", "VALUES", "CHANGE", "SERIES"], &Vec::from_iter(labels)),
         render_table(&job_header, &Vec::from_iter(jobs)),
     ];
 
-    if unread["count"] != 0 && array_items(&data["metrics"]).count() > 1 {
-        let since = display_value(&unread["since"]);
+    if unread["count"] != 0 && json_array_items(&data["metrics"]).count() > 1 {
+        let since = format_json_value(&unread["since"]);
         let share = share(unread, "series");
         parts.push(format!(
             "Metrics not read since {since}: {}, with {share} of the series.\n{}",
             unread["count"],
-            metrics(&unread["metrics"])
+            render_metrics_table(&unread["metrics"])
         ));
     }
 
-    parts.extend(array_items(&data["suggestions"]).map(|rule| {
+    parts.extend(json_array_items(&data["suggestions"]).map(|rule| {
         let lines = rule["yaml"].as_str().unwrap_or_default().lines();
         let yaml: String = lines.map(|line| format!("{}\n", escape_for_terminal(line))).collect();
         format!(
             "# {}: saves {} series.\n# {}\n{yaml}",
-            display_value(&rule["title"]),
+            format_json_value(&rule["title"]),
             rule["seriesSaved"],
-            display_value(&rule["note"])
+            format_json_value(&rule["note"])
         )
     }));
     parts.join("\n")

@@ -72,7 +72,7 @@ struct RestoreCommand {
     #[arg(long, value_name = "K/N", requires = "backup")]
     part: Option<RestorePart>,
     /// For an init container: restore the part of this StatefulSet pod, unless its directory is in use.
-    #[arg(long, value_name = "NAME", requires_all = ["pods", "backup"], conflicts_with = "part", value_parser = pod_ordinal)]
+    #[arg(long, value_name = "NAME", requires_all = ["pods", "backup"], conflicts_with = "part", value_parser = parse_pod_ordinal)]
     pod: Option<u32>,
     /// The number of parts, with --pod. Further pods restore nothing.
     #[arg(long, value_name = "N", requires = "pod", value_parser = clap::value_parser!(u32).range(1..))]
@@ -87,36 +87,37 @@ struct RestoreCommand {
     source: LocationArgs,
 }
 
-fn pod_ordinal(name: &str) -> Result<u32, &'static str> {
+fn parse_pod_ordinal(name: &str) -> Result<u32, &'static str> {
     name.rsplit_once('-')
         .and_then(|(_, ordinal)| ordinal.parse().ok())
         .ok_or("expected a pod's name, such as isobar-0")
 }
 
 pub(super) fn run_backup(args: Vec<String>) -> ExitCode {
-    let command: BackupCommand = match crate::parse("isobar tsdb backup", args, 2) {
+    let command: BackupCommand = match crate::parse_command_args("isobar tsdb backup", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
 
-    run_with_location(&command.destination, async |destination| {
+    run_with_backup_location(&command.destination, async |destination| {
         let server =
             client::BackupClient::new(&command.server, command.http_config.as_deref(), &command.headers)?;
-        let repository = Repository::create(destination)?;
-        let verify_share = if command.verify { 1.0 } else { 0.0 };
+        let repository = Repository::open_or_create(destination)?;
+        let verify_fraction = if command.verify { 1.0 } else { 0.0 };
         let now_ms = SystemClock::new().now_ms();
 
         let result =
-            backup::back_up(&server, &repository, now_ms, verify_share, &mut progress_printer()).await?;
+            backup::back_up(&server, &repository, now_ms, verify_fraction, &mut new_progress_printer())
+                .await?;
         println!("backup {} is complete: {}", result.progress.name, result.progress);
         server.record_manual_backup().await?;
 
-        for name in repository.prune(&result.progress.name, command.keep).await? {
+        for name in repository.prune_backups(&result.progress.name, command.keep).await? {
             println!("deleted backup {}", escape_for_terminal(&name));
         }
 
         if command.verify {
-            let problems = result.verify_other_backups(&repository, &mut progress_printer()).await?;
+            let problems = result.verify_other_backups(&repository, &mut new_progress_printer()).await?;
             if !problems.is_empty() {
                 let problems = problems.join("; ");
                 return Err(Failure::internal(format!(
@@ -130,7 +131,7 @@ pub(super) fn run_backup(args: Vec<String>) -> ExitCode {
 }
 
 pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
-    let command: RestoreCommand = match crate::parse("isobar tsdb restore", args, 2) {
+    let command: RestoreCommand = match crate::parse_command_args("isobar tsdb restore", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
@@ -143,7 +144,7 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    run_with_location(&command.source, async |source| {
+    run_with_backup_location(&command.source, async |source| {
         let repository = Repository::open(source)?;
         let Some(dir) = &command.data_dir else {
             repository
@@ -165,7 +166,7 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
             part,
             mode,
         };
-        let result = backup::restore(&repository, options, dir, &mut progress_printer()).await?;
+        let result = backup::restore_backup(&repository, options, dir, &mut new_progress_printer()).await?;
 
         let extent = if result.skipped.is_empty() { "" } else { " IN PART" };
         println!("backup {} is restored{extent}: {result}", escape_for_terminal(&result.name));
@@ -173,20 +174,20 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
             println!("skipped in {skipped}");
         }
         println!("retention-size, if it is set, deletes nothing until every node is within it");
-        let join = if part.count() > 1 {
+        let join_hint = if part.part_count() > 1 {
             "with --cluster.join of the other parts"
         } else {
             "without --cluster.join"
         };
         println!(
-            "start one node with --storage.tsdb.path={} and the cluster's configuration, {join}",
+            "start one node with --storage.tsdb.path={} and the cluster's configuration, {join_hint}",
             dir.display()
         );
         Ok(())
     })
 }
 
-fn run_with_location(
+fn run_with_backup_location(
     location: &LocationArgs,
     command: impl AsyncFnOnce(&Destination) -> Result<(), Failure>,
 ) -> ExitCode {
@@ -204,7 +205,7 @@ fn run_with_location(
         eprintln!("warning: these keys of --objstore.config-file have no effect: {}", ignored.join(", "));
     }
 
-    crate::logging::init("warn", "logfmt");
+    crate::logging::init_logging("warn", "logfmt");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     match runtime.map(|runtime| runtime.block_on(command(&destination))) {
         Ok(Ok(())) => ExitCode::SUCCESS,
@@ -213,7 +214,7 @@ fn run_with_location(
     }
 }
 
-fn progress_printer() -> impl FnMut(&BackupProgress) + Send {
+fn new_progress_printer() -> impl FnMut(&BackupProgress) + Send {
     let clock = SystemClock::new();
     let mut last_printed = clock.monotonic_time();
     move |progress| {

@@ -5,8 +5,8 @@
 //! samples of a series arrive in order, and one timestamp is enough to resume. `dry_run`, `send`
 //! and `verify` all read the source this way.
 //!
-//! Beforehand, a survey rejects label `collisions` and samples that the `retention` would drop, and
-//! a check of the samples rejects corrupt ones.
+//! Before anything is written, a planning pass rejects label `collisions` and samples that the
+//! `retention` would drop, and a second pass rejects corrupt samples.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 
@@ -44,7 +44,7 @@ use promql::quote::escape_for_terminal;
 use tokio::runtime::Runtime;
 
 use crate::backfill::parse_timestamp_flag;
-use batches::Pipeline;
+use batches::BatchPipeline;
 use checkpoint::Checkpoint;
 use client::{Client, Endpoint, Limits};
 use label_policy::LabelPolicy;
@@ -146,11 +146,11 @@ fn parse_duration_flag(text: &str) -> Result<Duration, String> {
 }
 
 impl Import {
-    fn is_remote(&self) -> bool {
+    fn is_remote_read_source(&self) -> bool {
         self.source.starts_with("http://") || self.source.starts_with("https://")
     }
 
-    fn label_policy(&self, server: Option<&Limits>) -> LabelPolicy {
+    fn build_label_policy(&self, server: Option<&Limits>) -> LabelPolicy {
         LabelPolicy {
             replica_labels: self.replica_labels.clone(),
             server_replica_labels: server.map(|limits| limits.replica_labels.clone()).unwrap_or_default(),
@@ -160,7 +160,7 @@ impl Import {
         }
     }
 
-    fn verification_scope(&self, omissions: Vec<String>) -> VerificationScope {
+    fn build_verification_scope(&self, omissions: Vec<String>) -> VerificationScope {
         let flags = [
             self.start.map(|_| "--start"),
             self.end.map(|_| "--end"),
@@ -174,12 +174,13 @@ impl Import {
         }
     }
 
-    /// Builds the selection from the flags. Fails if they contradict each other.
+    /// Builds the selection of series and time range to import from the command-line flags. Fails
+    /// if the flags contradict each other.
     fn build_selection(&self) -> Result<Selection, String> {
-        if self.is_remote() && (self.start.is_none() || self.end.is_none()) {
+        if self.is_remote_read_source() && (self.start.is_none() || self.end.is_none()) {
             return Err("a remote read source requires --start and --end".to_owned());
         }
-        if self.is_remote() && self.source_tenant.is_some() {
+        if self.is_remote_read_source() && self.source_tenant.is_some() {
             return Err("--source.tenant selects blocks; for remote read, use --source.header".to_owned());
         }
         let start = self.start.unwrap_or(i64::MIN);
@@ -199,9 +200,9 @@ impl Import {
     }
 }
 
-/// Runs the command with the arguments after `tsdb import`.
-pub(super) fn run(args: Vec<String>) -> ExitCode {
-    let command: Import = match crate::parse("isobar tsdb import", args, 2) {
+/// Runs `isobar tsdb import` with the arguments that follow the command name.
+pub(super) fn run_import_command(args: Vec<String>) -> ExitCode {
+    let command: Import = match crate::parse_command_args("isobar tsdb import", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
@@ -222,37 +223,40 @@ fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| format!("starting: {error}"))?;
     if command.dry_run {
-        let (mut source, _) = open_source(command, selection, &command.label_policy(None), &runtime)?;
-        let plan = source.survey(&mut RetentionCheck::default())?;
+        let (mut source, _) =
+            open_import_source(command, selection, &command.build_label_policy(None), &runtime)?;
+        let plan = source.plan_windows(&mut RetentionCheck::default())?;
         source.check_samples(Purpose::Read)?;
-        return dry_run::run(&mut *source, &plan).map(|()| Verdict::Equal);
+        return dry_run::run_dry_run(&mut *source, &plan).map(|()| Verdict::Equal);
     }
 
     let endpoint = Endpoint::new(command.http_config.as_deref(), &command.headers, command.retry_timeout)?;
     let client = Arc::new(Client::new(endpoint, &command.server));
-    let limits = runtime.block_on(client.fetch_limits_once())?;
-    let pipeline = Pipeline::new(&runtime, command.concurrency.into(), limits.max_request_bytes);
+    let limits = runtime.block_on(client.fetch_limits_without_retry())?;
+    let pipeline = BatchPipeline::new(&runtime, command.concurrency.into(), limits.max_request_bytes);
 
-    let policy = command.label_policy(Some(&limits));
+    let policy = command.build_label_policy(Some(&limits));
     let identity = format!(
         "{} {:?} {} {} {}",
         command.server,
         command.headers,
         command.skip_expired,
-        selection.identity(),
-        policy.identity()
+        selection.checkpoint_identity(),
+        policy.checkpoint_identity()
     );
-    let (mut source, omissions) = open_source(command, selection, &policy, &runtime)?;
-    let scope = command.verification_scope(omissions);
+    let (mut source, omissions) = open_import_source(command, selection, &policy, &runtime)?;
+    let scope = command.build_verification_scope(omissions);
     if command.verify_only {
-        let plan = source.survey(&mut RetentionCheck::default())?;
+        let plan = source.plan_windows(&mut RetentionCheck::default())?;
         source.check_samples(Purpose::Read)?;
-        return verify::run(&mut *source, &plan, &pipeline, &client, scope);
+        return verify::verify_import(&mut *source, &plan, &pipeline, &client, scope);
     }
 
-    let checkpoint =
-        Checkpoint::new(command.progress_file.clone(), &format!("{identity} {}", source.identity()));
-    let imported_until = checkpoint.load()?;
+    let checkpoint = Checkpoint::new(
+        command.progress_file.clone(),
+        &format!("{identity} {}", source.checkpoint_identity()),
+    );
+    let imported_until = checkpoint.load_imported_until()?;
     if let Some(imported_until) = imported_until {
         eprintln!("resuming after {}, as recorded in {checkpoint}", format_rfc3339(imported_until));
     }
@@ -262,8 +266,8 @@ fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, 
     } else {
         RetentionCheck::new(limits.retention.clone(), imported_until)
     };
-    let plan = source.survey(&mut retention_check)?;
-    retention_check.finish()?;
+    let plan = source.plan_windows(&mut retention_check)?;
+    retention_check.fail_if_violated()?;
     source.check_samples(Purpose::Write).map_err(|error| {
         format!(
             "{}. Nothing was written. --match, --start and --end can leave out a part of the source",
@@ -273,24 +277,26 @@ fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, 
 
     let remaining_plan =
         imported_until.map_or_else(|| plan.clone(), |imported_until| plan.remaining_after(imported_until));
-    send::run(&mut *source, &remaining_plan, &pipeline, &client, &limits.retention, &checkpoint)?;
-    let verdict = verify::run(&mut *source, &plan, &pipeline, &client, scope)?;
-    // Keep the checkpoint if a rerun with --live-since only has to verify. After missing samples, a
-    // rerun has to send again.
+    send::send_windows(&mut *source, &remaining_plan, &pipeline, &client, &limits.retention, &checkpoint)?;
+    let verdict = verify::verify_import(&mut *source, &plan, &pipeline, &client, scope)?;
+    // Keep the progress file if the server has another sender's samples, so that a rerun
+    // with --live-since only has to verify. If samples are missing, remove it, because a rerun has
+    // to send them again.
     if verdict != Verdict::OtherSender {
-        checkpoint.remove()?;
+        checkpoint.remove_progress_file()?;
     }
     Ok(verdict)
 }
 
-/// Opens the source. Also returns descriptions of its data that will not be imported.
-fn open_source(
+/// Opens the import source: TSDB blocks or a remote read endpoint. Also returns descriptions of the
+/// source data that will not be imported.
+fn open_import_source(
     command: &Import,
     selection: Selection,
     policy: &LabelPolicy,
     runtime: &Runtime,
 ) -> Result<(Box<dyn Source>, Vec<String>), String> {
-    if command.is_remote() {
+    if command.is_remote_read_source() {
         let config = command.source_http_config.as_deref();
         let endpoint = Endpoint::new(config, &command.source_headers, command.retry_timeout)?;
         let replica_labels = policy.configured_replica_labels();
@@ -311,5 +317,5 @@ fn open_source(
     for omission in &source_catalog.omissions {
         eprintln!("warning: {}", escape_for_terminal(omission));
     }
-    Ok((Box::new(blocks::Blocks::new(source_catalog.blocks, selection)), source_catalog.omissions))
+    Ok((Box::new(blocks::BlockSource::new(source_catalog.blocks, selection)), source_catalog.omissions))
 }

@@ -1,7 +1,7 @@
 //! Merges `keep_input_for` into the retention rules.
 //!
-//! `keep_input_for` shortens the default retention and tenant-wide retention. A rule with a `match`
-//! and a longer time takes precedence over it.
+//! `keep_input_for` shortens the default and tenant-wide retention of a stream aggregation's input
+//! series. A retention rule with a `match` and a longer time takes precedence over it.
 
 use model::{Matcher, TenantId};
 use ruler::Aggregation;
@@ -23,10 +23,10 @@ pub(crate) fn merge_retention_rules(
     let mut inputs = Vec::new();
     for entry in entries.iter().filter(|entry| entry.keep_input_for > 0) {
         let tenant = tenant_of(entry);
-        for matchers in entry.expiring_inputs() {
+        for matchers in entry.expiring_input_selectors() {
             let readers = entries
                 .iter()
-                .filter(|reader| tenant_of(reader) == tenant && reader.may_read_or_write(&matchers));
+                .filter(|reader| tenant_of(reader) == tenant && reader.may_read_or_write_series(&matchers));
             let waits_for = readers.map(|reader| reader.watermark_key(&tenant)).collect();
             inputs.push(RetentionRule {
                 tenant: Some(tenant.clone()),
@@ -53,7 +53,8 @@ pub(crate) fn merge_retention_rules(
     merged
 }
 
-/// Returns a warning if the `keep_input_for` of `entry` would delete nothing.
+/// Returns a warning if the `keep_input_for` setting of the stream aggregation `entry` would delete
+/// no series.
 pub(super) fn ineffective_retention_warning(entry: &Aggregation, rules: &[RetentionRule]) -> Option<String> {
     let is_kept = |input: &Vec<Matcher>| {
         rules.iter().any(|rule| {
@@ -62,7 +63,7 @@ pub(super) fn ineffective_retention_warning(entry: &Aggregation, rules: &[Retent
                 && rule.matchers.iter().all(|matcher| input.contains(matcher))
         })
     };
-    (entry.keep_input_for > 0 && entry.expiring_inputs().iter().all(is_kept)).then(|| {
+    (entry.keep_input_for > 0 && entry.expiring_input_selectors().iter().all(is_kept)).then(|| {
         "keep_input_for has no effect: it never applies to scrape reports, the output of rules, or series with a longer rule in \
          isobar.retention"
             .to_owned()
@@ -78,7 +79,7 @@ mod tests {
     const DAY: i64 = 86_400_000;
 
     #[test]
-    fn only_plain_inputs_without_a_longer_rule_get_keep_input_for() {
+    fn keep_input_for_skips_generated_series_and_longer_retention_rules() {
         let text = r#"
 isobar:
   retention:

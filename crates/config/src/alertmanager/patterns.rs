@@ -3,7 +3,7 @@
 use std::iter::Peekable;
 use std::str::CharIndices;
 
-/// Rejects a malformed pattern. As in Go, a syntax error after a `*` counts only if some file
+/// Rejects a malformed glob pattern. As in Go, a syntax error after a `*` counts only if some file
 /// matches the pattern up to that point.
 pub(super) fn check_glob_pattern(pattern: &str) -> Result<(), String> {
     let Some(error_offset) = first_error_offset(pattern) else { return Ok(()) };

@@ -5,14 +5,15 @@ use std::path::Path;
 use alert::{Config, NotificationTemplates};
 use golang::yaml::{self, Kind, Node};
 
-/// Integration keys whose nested keys are user-defined.
+/// The keys of a receiver integration that hold user-defined keys, which are not checked for
+/// references to the node's files.
 const FREE_FORM_KEYS: [&str; 7] =
     ["attributes", "custom_fields", "details", "fields", "headers", "metadata", "payload"];
 
 /// Loads a tenant's configuration from a document of Mimir's API. All its `template_files` are
 /// loaded, regardless of `templates`.
 pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplates), String> {
-    let parts = crate::load_block(document, "request", Path::new(""), &|_| None, |top| {
+    let parts = crate::load_standalone_section(document, "request", Path::new(""), &|_| None, |top| {
         (top.read_text("alertmanager_config"), top.read_text_map("template_files"))
     });
     let (text, files) = parts.map_err(|error| error.to_string())?;
@@ -21,21 +22,22 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
     let root = yaml::parse(&text).map_err(|error| error.to_string())?;
     for (key, value) in map_entries(&root) {
         match key {
-            "global" => reject_node_resources(value, &[])?,
+            "global" => reject_file_and_environment_references(value, &[])?,
             "receivers" => list_items(value).flat_map(map_entries).try_for_each(|(kind, integrations)| {
-                list_items(integrations).try_for_each(|integration| check_integration(kind, integration))
+                list_items(integrations)
+                    .try_for_each(|integration| check_tenant_integration(kind, integration))
             })?,
             _ => {}
         }
     }
 
     let config = Config::parse(&text, Path::new("")).map_err(|error| error.to_string())?;
-    // HTTP client settings are parsed again from separate YAML text. Check that text too, in case a
-    // value has turned into a key there.
-    for text in
-        super::http_configs(&config).flat_map(|(_, http)| [http.yaml(), http.sigv4().unwrap_or_default()])
+    // HTTP client settings are parsed again from separate YAML text. Check that text for references
+    // to the node's files too, in case a value of the original document parses as a key there.
+    for text in super::http_configs(&config)
+        .flat_map(|(_, http)| [http.http_config_yaml(), http.sigv4_yaml().unwrap_or_default()])
     {
-        reject_node_resources(&yaml::parse(text).map_err(|error| error.to_string())?, &[])?;
+        reject_file_and_environment_references(&yaml::parse(text).map_err(|error| error.to_string())?, &[])?;
     }
     super::check_http_configs(&config)?;
 
@@ -46,30 +48,33 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
 
 fn map_entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
     let pairs = if let Kind::Map(pairs) = &node.kind { &pairs[..] } else { &[] };
-    pairs.iter().map(|(key, value)| (key.text().unwrap_or_default(), value))
+    pairs.iter().map(|(key, value)| (key.scalar_text().unwrap_or_default(), value))
 }
 
 fn list_items(node: &Node) -> impl Iterator<Item = &Node> {
     if let Kind::List(items) = &node.kind { items.iter() } else { [].iter() }
 }
 
-fn is_set(node: &Node) -> bool {
-    node.kind != Kind::Null && node.text() != Some("")
+fn has_non_empty_value(node: &Node) -> bool {
+    node.kind != Kind::Null && node.scalar_text() != Some("")
 }
 
-fn check_integration(kind: &str, integration: &Node) -> Result<(), String> {
-    let has = |key: &&str| integration.get("sigv4").and_then(|sigv4| sigv4.get(key)).is_some_and(is_set);
+fn check_tenant_integration(kind: &str, integration: &Node) -> Result<(), String> {
+    let has = |key: &&str| {
+        integration.get("sigv4").and_then(|sigv4| sigv4.get(key)).is_some_and(has_non_empty_value)
+    };
     if kind == "sns_configs" && !["region", "access_key", "secret_key"].iter().all(has) {
         let Node { line, column, .. } = integration;
         return Err(format!(
             "{line}:{column}: sns_configs of a tenant require sigv4 with region, access_key and secret_key"
         ));
     }
-    reject_node_resources(integration, &FREE_FORM_KEYS)
+    reject_file_and_environment_references(integration, &FREE_FORM_KEYS)
 }
 
-fn reject_node_resources(node: &Node, skipped_keys: &[&str]) -> Result<(), String> {
-    for (key, value) in map_entries(node).filter(|(key, value)| !skipped_keys.contains(key) && is_set(value))
+fn reject_file_and_environment_references(node: &Node, skipped_keys: &[&str]) -> Result<(), String> {
+    for (key, value) in
+        map_entries(node).filter(|(key, value)| !skipped_keys.contains(key) && has_non_empty_value(value))
     {
         if ["_file", "_path", "_ref"].iter().any(|suffix| key.ends_with(suffix))
             || matches!(key, "files" | "profile")
@@ -80,14 +85,14 @@ fn reject_node_resources(node: &Node, skipped_keys: &[&str]) -> Result<(), Strin
                 "{line}:{column}: {key} is not allowed: a tenant cannot use the node's files or environment"
             ));
         }
-        reject_node_resources(value, &[])?;
+        reject_file_and_environment_references(value, &[])?;
     }
-    list_items(node).try_for_each(|item| reject_node_resources(item, &[]))
+    list_items(node).try_for_each(|item| reject_file_and_environment_references(item, &[]))
 }
 
 #[cfg(test)]
 mod tests {
-    fn load_tenant(global: &str, integrations: &str) -> Result<(), String> {
+    fn load_test_tenant_config(global: &str, integrations: &str) -> Result<(), String> {
         let text = format!(
             "{{global: {{{global}}}, route: {{receiver: a}}, receivers: [{{name: a, {integrations}}}]}}"
         );
@@ -105,23 +110,26 @@ mod tests {
         ] {
             let client = format!("http_config: {{{client}}}");
             for result in [
-                load_tenant(&client, ""),
-                load_tenant("", &format!("webhook_configs: [{{url: 'http://a', {client}}}]")),
+                load_test_tenant_config(&client, ""),
+                load_test_tenant_config("", &format!("webhook_configs: [{{url: 'http://a', {client}}}]")),
             ] {
                 assert!(result.unwrap_err().contains("is not allowed"), "{client}");
             }
         }
 
         assert!(
-            load_tenant("", "webhook_configs: [{url_file: x}]")
+            load_test_tenant_config("", "webhook_configs: [{url_file: x}]")
                 .unwrap_err()
                 .contains("url_file is not allowed")
         );
         assert!(
-            load_tenant("", "sns_configs: [{topic_arn: a, sigv4: {region: b}}]")
+            load_test_tenant_config("", "sns_configs: [{topic_arn: a, sigv4: {region: b}}]")
                 .unwrap_err()
                 .contains("require sigv4")
         );
-        assert_eq!(load_tenant("", "pagerduty_configs: [{routing_key: a, details: {log_file: b}}]"), Ok(()));
+        assert_eq!(
+            load_test_tenant_config("", "pagerduty_configs: [{routing_key: a, details: {log_file: b}}]"),
+            Ok(())
+        );
     }
 }

@@ -59,9 +59,9 @@ pub(super) fn load_objstore_file(
     };
 
     config.finish();
-    ignore_keys(&mut top, &["hedging_config"]);
+    accept_inactive_keys(&mut top, &["hedging_config"]);
     top.finish();
-    let (problems, ignored, _) = reader.finish();
+    let (problems, ignored, _) = reader.into_diagnostics_and_files();
     if problems.is_empty() { Ok((destination, ignored)) } else { Err(ConfigError { file, problems }) }
 }
 
@@ -90,15 +90,16 @@ fn expand_variables(text: &str, env: EnvLookup<'_>) -> Result<String, String> {
     Ok(expanded)
 }
 
-fn ignore_keys(section: &mut Section<'_>, keys: &[&str]) {
+fn accept_inactive_keys(section: &mut Section<'_>, keys: &[&str]) {
     for key in keys {
-        section.mark_inactive(key);
+        section.mark_key_inactive(key);
         section.get(key);
     }
 }
 
 fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
-    // A value from a Kubernetes Secret often ends in a newline, which no header may have.
+    // Trim the values, because one from a Kubernetes Secret often ends in a newline, which is
+    // invalid in an HTTP header.
     let [bucket, endpoint, region, access_key, secret_key, session_token, sts_endpoint] =
         ["bucket", "endpoint", "region", "access_key", "secret_key", "session_token", "sts_endpoint"].map(
             |key| {
@@ -117,16 +118,18 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
         config
             .report_problem("endpoint", "endpoint must be HOST or HOST:PORT; `insecure: true` selects HTTP");
     }
-    if config.read_flag("signature_version2") {
+    if config.read_bool_or_false("signature_version2") {
         config.report_problem("signature_version2", "signature version 2 is not supported");
     }
-    // Without access keys, the AWS SDK's credential chain is always used.
-    config.read_flag("aws_sdk_auth");
+    // `aws_sdk_auth` is accepted and ignored: without access keys, the AWS SDK's credential chain
+    // is always used.
+    config.read_bool_or_false("aws_sdk_auth");
 
     let is_virtual_hosted = match config.read_text_or("bucket_lookup_type", "auto").to_lowercase().as_str() {
         "virtual-hosted" => true,
         "path" => false,
-        // Alibaba Cloud rejects buckets in the path.
+        // Alibaba Cloud rejects path-style bucket addressing, so its endpoints default to
+        // virtual-hosted style.
         "auto" | "" => endpoint.as_ref().is_some_and(|endpoint| endpoint.ends_with(".aliyuncs.com")),
         _ => {
             config.report_problem(
@@ -142,7 +145,7 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
         prefix,
         endpoint,
         region,
-        insecure: config.read_flag("insecure"),
+        insecure: config.read_bool_or_false("insecure"),
         is_virtual_hosted,
         sts_endpoint,
         put_user_metadata: config.read_text_map("put_user_metadata"),
@@ -154,12 +157,12 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
         ..S3Config::default()
     };
     s3.account.keys = access_key.map(Secret::new).zip(secret_key.map(Secret::new));
-    ignore_keys(config, &TUNING_KEYS);
+    accept_inactive_keys(config, &TUNING_KEYS);
 
     if let Some(mut http) = config.subsection("http_config") {
         s3.http.tls = crate::http::read_tls_config(&mut http);
-        s3.http.tls.insecure_skip_verify |= http.read_flag("insecure_skip_verify");
-        ignore_keys(&mut http, &HTTP_TUNING_KEYS);
+        s3.http.tls.insecure_skip_verify |= http.read_bool_or_false("insecure_skip_verify");
+        accept_inactive_keys(&mut http, &HTTP_TUNING_KEYS);
         http.finish();
     }
 

@@ -8,7 +8,7 @@ use http_client::{JWT_BEARER, Secret, Source};
 use super::*;
 use crate::{LoadedConfig, load_str};
 
-fn load(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> {
+fn load_config_with_env(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> {
     let env = |name: &str| {
         variables.iter().find(|(variable, _)| *variable == name).map(|(_, value)| (*value).to_owned())
     };
@@ -16,10 +16,13 @@ fn load(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> 
 }
 
 fn load_remote_write(keys: &str) -> Result<LoadedConfig, String> {
-    load(&format!("remote_write: [{{url: 'http://h/', {keys}}}]"), &[("HTTPS_PROXY", "http://proxy")])
+    load_config_with_env(
+        &format!("remote_write: [{{url: 'http://h/', {keys}}}]"),
+        &[("HTTPS_PROXY", "http://proxy")],
+    )
 }
 
-fn load_provider(keys: &str) -> Provider {
+fn load_cloud_provider(keys: &str) -> Provider {
     let mut loaded = load_remote_write(keys).unwrap();
     assert_eq!((loaded.inactive_keys.len(), loaded.unsupported.len()), (0, 0), "{keys}");
     assert!(!format!("{} {:?}", loaded.to_yaml(), loaded.remote_write).contains("canary"), "{keys}");
@@ -33,20 +36,21 @@ fn all_sigv4_keys_are_read() {
     let keys = "sigv4: {region: r, access_key: a, secret_key: canary, profile: p, role_arn: o, external_id: e, \
                 use_fips_sts_endpoint: true, service_name: s}";
     let [region, profile, role_arn, external_id] = ["r", "p", "o", "e"].map(String::from);
-    let pair = Some((Secret::new("a"), Secret::new("canary")));
-    let account = Account { region, keys: pair, profile, role_arn, external_id, ..Account::default() };
+    let key_pair = Some((Secret::new("a"), Secret::new("canary")));
+    let account = Account { region, keys: key_pair, profile, role_arn, external_id, ..Account::default() };
     assert_eq!(
-        load_provider(keys),
+        load_cloud_provider(keys),
         Provider::Aws(Sigv4 { account, service: "s".into(), fips_sts: Some(true) })
     );
-    assert!(matches!(load_provider("sigv4: {}"), Provider::Aws(sigv4) if sigv4.service == "aps"));
-    let loaded = load("alerting: {alertmanagers: [{sigv4: {role_arn: o}}]}", &[]).unwrap();
+    assert!(matches!(load_cloud_provider("sigv4: {}"), Provider::Aws(sigv4) if sigv4.service == "aps"));
+
+    let loaded = load_config_with_env("alerting: {alertmanagers: [{sigv4: {role_arn: o}}]}", &[]).unwrap();
     assert!(loaded.inactive_keys.is_empty() && loaded.to_yaml().contains("role_arn: o"));
 }
 
 #[test]
 fn all_azuread_and_google_iam_keys_are_read() {
-    let azure = |keys: &str| match load_provider(&format!("azuread: {{{keys}}}")) {
+    let azure = |keys: &str| match load_cloud_provider(&format!("azuread: {{{keys}}}")) {
         Provider::Azure(azure) => azure,
         other => panic!("{other:?}"),
     };
@@ -87,7 +91,7 @@ fn all_azuread_and_google_iam_keys_are_read() {
     ));
     assert!(pkcs12.unwrap().unsupported[0].contains("PKCS#12"));
 
-    let google = load_provider("google_iam: {credentials_file: key.json}");
+    let google = load_cloud_provider("google_iam: {credentials_file: key.json}");
     assert!(matches!(google, Provider::Google(google) if google.credentials_file == Some("key.json".into())));
 }
 
@@ -108,7 +112,7 @@ fn invalid_cloud_auth_is_rejected_as_in_prometheus() {
         let error = load_remote_write(keys).err().unwrap_or_default();
         assert!(error.contains(expected), "{keys}: {error}");
     }
-    assert!(load("alerting: {alertmanagers: [{sigv4: {}, bearer_token: t}]}", &[]).is_err());
+    assert!(load_config_with_env("alerting: {alertmanagers: [{sigv4: {}, bearer_token: t}]}", &[]).is_err());
 }
 
 #[test]
@@ -117,12 +121,14 @@ fn oauth2_supports_the_jwt_bearer_grant() {
         |keys: &str| load_remote_write(&format!("oauth2: {{client_id: c, token_url: 'http://t/', {keys}}}"));
     let keys = "client_certificate_key_file: k, client_certificate_key_id: i, signature_algorithm: RS384, iss: s, \
                 audience: a, claims: {n: [1, x]}";
+
     let mut loaded = oauth2(&format!("grant_type: '{JWT_BEARER}', {keys}")).unwrap();
     assert!(loaded.inactive_keys.is_empty(), "{:?}", loaded.inactive_keys);
     let Auth::OAuth2(settings) = loaded.remote_write.remove(0).http.auth else { panic!("oauth2") };
     let jwt = settings.jwt.unwrap();
     assert_eq!([&*jwt.key_id, &jwt.algorithm, &jwt.issuer, &jwt.audience], ["i", "RS384", "s", "a"]);
     assert_eq!((jwt.key, jwt.claims.expose()), (Source::File("/etc/p/k".into()), r#"{"n":[1,"x"]}"#));
+
     assert_eq!(
         oauth2(keys).unwrap().inactive_keys.len(),
         6,
@@ -132,7 +138,7 @@ fn oauth2_supports_the_jwt_bearer_grant() {
 }
 
 #[test]
-fn unused_credentials_of_discovery_are_listed() {
+fn unused_discovery_credentials_are_reported_as_inactive() {
     for (keys, expected) in [
         ("ec2_sd_configs: [{access_key: a}]", "access_key"),
         ("ec2_sd_configs: [{external_id: e}]", "external_id"),
@@ -142,7 +148,8 @@ fn unused_credentials_of_discovery_are_listed() {
             "client_secret",
         ),
     ] {
-        let loaded = load(&format!("scrape_configs: [{{job_name: j, {keys}}}]"), &[]).unwrap();
+        let loaded =
+            load_config_with_env(&format!("scrape_configs: [{{job_name: j, {keys}}}]"), &[]).unwrap();
         assert!(
             matches!(&loaded.inactive_keys[..], [key] if key.ends_with(expected)),
             "{:?}",
@@ -152,11 +159,11 @@ fn unused_credentials_of_discovery_are_listed() {
 }
 
 #[test]
-fn consul_falls_back_to_the_environment() {
+fn consul_settings_fall_back_to_environment_variables() {
     let consul = |keys: &str, variables: &[(&str, &str)]| {
         let text =
             format!("scrape_configs: [{{job_name: j, consul_sd_configs: [{{allow_stale: false, {keys}}}]}}]");
-        let loaded = load(&text, variables).unwrap();
+        let loaded = load_config_with_env(&text, variables).unwrap();
         let Discovery::Refreshed(refreshed) = &loaded.scrape.jobs[0].discovery[0] else { panic!("{keys}") };
         let Kind::Consul(consul) = &refreshed.kind else { panic!("{keys}") };
         (

@@ -66,7 +66,7 @@ pub struct ClusterFlags {
     pub insecure: bool,
     /// Maximum round-trip time between nodes; heartbeat, election and failure detection timeouts are derived from it. Must be the
     /// same on all nodes.
-    #[arg(long = "cluster.round-trip", value_name = "DURATION", default_value = "150ms", value_parser = parse_round_trip)]
+    #[arg(long = "cluster.round-trip", value_name = "DURATION", default_value = "150ms", value_parser = parse_round_trip_time)]
     pub round_trip: Millis,
     /// How long a storage node may be unreachable before its replicas are rebuilt on other nodes; 0 = never. Must be the same on
     /// all nodes.
@@ -77,7 +77,7 @@ pub struct ClusterFlags {
     pub snapshot_rate: Bytes,
 }
 
-/// A replication factor; `None` = auto.
+/// The value of `--cluster.replication-factor`; `None` means `auto`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicationFactorFlag(pub Option<usize>);
 
@@ -89,7 +89,7 @@ fn parse_replication_factor(text: &str) -> Result<ReplicationFactorFlag, String>
     }
 }
 
-fn parse_round_trip(text: &str) -> Result<Millis, String> {
+fn parse_round_trip_time(text: &str) -> Result<Millis, String> {
     let Millis(ms) = super::parse_duration_flag(text)?;
     if (15..=2000).contains(&ms) {
         Ok(Millis(ms))
@@ -160,10 +160,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn out_of_range_round_trips_are_rejected() {
-        assert!(["15ms", "150ms", "2s"].into_iter().all(|text| parse_round_trip(text).is_ok()));
+    fn out_of_range_round_trip_times_are_rejected() {
+        assert!(["15ms", "150ms", "2s"].into_iter().all(|text| parse_round_trip_time(text).is_ok()));
         for text in ["10ms", "5s", "soon"] {
-            assert!(parse_round_trip(text).is_err(), "{text}");
+            assert!(parse_round_trip_time(text).is_err(), "{text}");
         }
     }
 }

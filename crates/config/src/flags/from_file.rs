@@ -26,7 +26,7 @@ pub(crate) fn check_flag_value(flag: &str, value: &str) -> Result<(), String> {
 
 /// Merges the flag values of the configuration file into `flags`, which were parsed from `args`.
 /// Logs the values that have no effect.
-pub fn with_file_values(flags: ServeFlags, args: &[String]) -> Result<ServeFlags, String> {
+pub fn merge_flags_from_config_file(flags: ServeFlags, args: &[String]) -> Result<ServeFlags, String> {
     let Some(path) = flags.config_path() else { return Ok(flags) };
     let file = path.to_string_lossy();
     #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
@@ -38,15 +38,19 @@ pub fn with_file_values(flags: ServeFlags, args: &[String]) -> Result<ServeFlags
         crate::load_main_file(&text, &file, dir, &env).map_err(|error| error.to_string())
     };
 
-    // The node reports the error when it loads the whole configuration.
+    // If the file does not load, use the last good configuration. The node reports the error later,
+    // when it loads the whole configuration.
     let (loaded, _) = load(ConfigSources::default()).or_else(|error| {
-        ConfigSources::load_last_good(&flags.data_dir, &path).and_then(|saved| load(saved).ok()).ok_or(error)
+        ConfigSources::load_last_good_config(&flags.data_dir, &path)
+            .and_then(|saved| load(saved).ok())
+            .ok_or(error)
     })?;
     merge_flag_values(args, loaded.isobar.flags, &flags).map_err(|error| format!("{file}: {error}"))
 }
 
-/// Fails if a node would not start with the file's flag `values` and an empty command line.
-pub fn check_file_values(values: &BTreeMap<&'static str, String>) -> Result<(), String> {
+/// Fails if a node would not start with the flag `values` from the configuration file and an empty
+/// command line.
+pub fn check_config_file_flags(values: &BTreeMap<&'static str, String>) -> Result<(), String> {
     merge_flag_values(&[], values.clone(), &ServeFlags::parse_from(["isobar serve"])).map(drop)
 }
 
@@ -55,20 +59,26 @@ fn merge_flag_values(
     values: BTreeMap<&'static str, String>,
     command_line: &ServeFlags,
 ) -> Result<ServeFlags, String> {
-    let joins = !command_line.cluster.join.is_empty() || values.contains_key("cluster.join");
-    let is_agent = command_line.agent || (command_line.role == "scrape" && !joins);
+    let joins_cluster = !command_line.cluster.join.is_empty() || values.contains_key("cluster.join");
+    let is_agent = command_line.agent || (command_line.role == "scrape" && !joins_cluster);
 
     let mut argv = vec!["isobar serve".to_owned()];
     for (flag, value) in &values {
-        let long = format!("--{flag}");
-        if args.iter().any(|arg| arg.split('=').next() == Some(&long)) {
-            tracing::warn!(flag = long, "the command line overrides this setting of the configuration file");
+        let long_flag = format!("--{flag}");
+        if args.iter().any(|arg| arg.split('=').next() == Some(&long_flag)) {
+            tracing::warn!(
+                flag = long_flag,
+                "the command line overrides this setting of the configuration file"
+            );
         } else if is_agent && flag.starts_with("cluster.") {
-            tracing::warn!(flag = long, "an agent ignores the cluster settings of the configuration file");
+            tracing::warn!(
+                flag = long_flag,
+                "an agent ignores the cluster settings of the configuration file"
+            );
         } else if *flag == "cluster.insecure" {
-            argv.push(long);
+            argv.push(long_flag);
         } else {
-            argv.push(format!("{long}={value}"));
+            argv.push(format!("{long_flag}={value}"));
         }
     }
     argv.extend_from_slice(args);
@@ -89,7 +99,7 @@ mod tests {
     use super::*;
     use crate::flags::{Bytes, Millis, ReplicationFactorFlag};
 
-    fn load(block: &str) -> Result<crate::LoadedConfig, String> {
+    fn load_isobar_block(block: &str) -> Result<crate::LoadedConfig, String> {
         crate::load_str(&format!("isobar: {block}"), "p.yml", Path::new("/etc"), &|_| None)
             .map_err(|error| error.to_string())
     }
@@ -97,15 +107,15 @@ mod tests {
     fn merged_flags(block: &str, args: &[&str]) -> Result<ServeFlags, String> {
         let command_line = ServeFlags::parse_from(["isobar"].iter().chain(args));
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        merge_flag_values(&args, load(block).unwrap().isobar.flags, &command_line)
+        merge_flag_values(&args, load_isobar_block(block).unwrap().isobar.flags, &command_line)
     }
 
     #[test]
-    fn every_key_sets_its_flag() {
+    fn every_cluster_and_query_key_sets_its_flag() {
         let block = "{cluster: {name: c, listen_address: ':1', advertise_address: 'a:1', join: ['a:1', 'dns+b:2'], bootstrap_expect: 3, \
             replication_factor: 3, shards: 16, insecure: true, secret_file: s, tls_cert_file: c, tls_key_file: k, tls_ca_file: /ca}, \
             query: {timeout: 5s, lookback_delta: 1m, max_memory: 2MiB, max_concurrency: 7, max_text_bytes: 100}}";
-        assert_eq!(load(block).unwrap().inactive_keys, [""; 0]);
+        assert_eq!(load_isobar_block(block).unwrap().inactive_keys, [""; 0]);
 
         let flags = merged_flags(block, &[]).unwrap();
         let cluster = flags.cluster;
@@ -125,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_wins_and_an_agent_joins_no_cluster() {
+    fn command_line_overrides_the_file_and_agents_ignore_cluster_keys() {
         let block = "{cluster: {join: 'a:1', shards: 16}, query: {timeout: 5s, max_memory: 0}}";
         let merged = merged_flags(block, &["--cluster.join", "b:1", "--query.timeout=1s"]).unwrap();
         assert_eq!((merged.cluster.join, merged.cluster.shards), (vec!["b:1".to_owned()], 16));
@@ -140,13 +150,13 @@ mod tests {
         for key in
             ["shards: 0", "replication_factor: 2", "join: [a]", "listen_address: a", "bootstrap_expect: x"]
         {
-            let error = load(&format!("{{cluster: {{{key}}}}}")).unwrap_err();
+            let error = load_isobar_block(&format!("{{cluster: {{{key}}}}}")).unwrap_err();
             assert!(error.starts_with("p.yml:1:"), "{key}: {error}");
         }
-        let values = load("{cluster: {tls_cert_file: c}}").unwrap().isobar.flags;
-        assert!(check_file_values(&values).unwrap_err().ends_with("must be set together"));
+        let values = load_isobar_block("{cluster: {tls_cert_file: c}}").unwrap().isobar.flags;
+        assert!(check_config_file_flags(&values).unwrap_err().ends_with("must be set together"));
         assert_eq!(
-            load("{query: {timeout: 1s, max_series: 5}}").unwrap().inactive_keys,
+            load_isobar_block("{query: {timeout: 1s, max_series: 5}}").unwrap().inactive_keys,
             ["isobar.query.max_series"]
         );
     }

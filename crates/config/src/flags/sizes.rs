@@ -14,22 +14,22 @@ const FALLBACK_MEMORY: u64 = 4 << 30;
 #[derive(Args, Debug, Clone, Default)]
 pub struct SizeFlags {
     /// Memory for routing series to their shards, about 100 bytes per active series [default: 1/8 of the memory].
-    #[arg(long = "ingest.series-cache-size", value_name = "SIZE", value_parser = parse_size_flag)]
+    #[arg(long = "ingest.series-cache-size", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub series_cache: Option<Bytes>,
     /// Memory use above which a storage node's shards accept no new series [default: 80 % of the memory].
-    #[arg(long = "ingest.memory-limit", value_name = "SIZE", value_parser = parse_size_flag)]
+    #[arg(long = "ingest.memory-limit", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub memory_limit: Option<Bytes>,
     /// Memory that all queries of the node share, including their unsent results [default: 40 % of the memory].
-    #[arg(long = "query.memory-budget", value_name = "SIZE", value_parser = parse_size_flag)]
+    #[arg(long = "query.memory-budget", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub query_budget: Option<Bytes>,
     /// Memory for caching stored samples [default: 1/16 of the memory].
-    #[arg(long = "storage.cache-size", value_name = "SIZE", value_parser = parse_size_flag)]
+    #[arg(long = "storage.cache-size", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub sample_cache: Option<Bytes>,
     /// Memory for caching the label indexes of sealed days [default: 1/32 of the memory].
-    #[arg(long = "storage.index-cache-size", value_name = "SIZE", value_parser = parse_size_flag)]
+    #[arg(long = "storage.index-cache-size", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub index_cache: Option<Bytes>,
     /// Unflushed data above which shards are flushed; a restart replays up to this much [default: 1/64 of the memory, 16MiB to 1GiB].
-    #[arg(long = "storage.flush-size", value_name = "SIZE", value_parser = parse_size_flag)]
+    #[arg(long = "storage.flush-size", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub flush_size: Option<Bytes>,
     /// WAL size above which entries are purged although a replica lacks them [default: 1/16 of the memory or 5 % of the disk if that is less, 512MiB to 8GiB].
     #[arg(long = "storage.wal-size", value_name = "SIZE", value_parser = parse_wal_size)]
@@ -42,7 +42,7 @@ pub struct SizeFlags {
     pub compaction_threads: Option<u8>,
 }
 
-fn parse_size_flag(text: &str) -> Result<Bytes, String> {
+fn parse_bounded_size_flag(text: &str) -> Result<Bytes, String> {
     let size = parse_byte_size(text)?;
     if (MIB..=1 << 40).contains(&size.0) {
         Ok(size)
@@ -54,36 +54,39 @@ fn parse_size_flag(text: &str) -> Result<Bytes, String> {
 /// Parses the WAL size. The minimum exists because the WAL is purged in segments of 64 MiB, down to
 /// half of its size.
 fn parse_wal_size(text: &str) -> Result<Bytes, String> {
-    Some(parse_size_flag(text)?)
+    Some(parse_bounded_size_flag(text)?)
         .filter(|size| size.0 >= 256 * MIB)
         .ok_or_else(|| format!("{text:?} is less than 256MiB"))
 }
 
-/// The effective values of [`SizeFlags`].
+/// The effective sizes of a node's caches, buffers and thread pools: the values of [`SizeFlags`],
+/// or their defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the flags document them")]
 pub struct NodeSizes {
-    /// The memory of the machine or the limit of the cgroup, in bytes.
+    /// The memory available to the node in bytes: the machine's memory, or the cgroup limit if that
+    /// is lower.
     pub memory: u64,
     pub query_budget: u64,
     pub series_cache: u64,
     pub memory_limit: u64,
     pub sample_cache: u64,
     pub index_cache: u64,
-    pub flush: u64,
-    pub wal: u64,
+    pub flush_size: u64,
+    pub wal_size: u64,
     pub apply_threads: usize,
     pub compaction_threads: usize,
 }
 
 impl SizeFlags {
-    /// Returns the sizes for this machine, within the limits of the process's cgroup.
+    /// Returns the sizes of caches, buffers and thread pools for this machine, within the limits of
+    /// the process's cgroup.
     pub fn resolve_sizes(&self) -> NodeSizes {
         let memory = detect_memory_limit(Path::new("/")).unwrap_or(FALLBACK_MEMORY);
-        self.resolve_for_machine(memory, std::thread::available_parallelism().map_or(1, usize::from))
+        self.resolve_sizes_for_machine(memory, std::thread::available_parallelism().map_or(1, usize::from))
     }
 
-    fn resolve_for_machine(&self, memory: u64, cores: usize) -> NodeSizes {
+    fn resolve_sizes_for_machine(&self, memory: u64, cores: usize) -> NodeSizes {
         let size =
             |flag: Option<Bytes>, default: u64| flag.map_or(default.next_multiple_of(MIB), |bytes| bytes.0);
         NodeSizes {
@@ -93,8 +96,8 @@ impl SizeFlags {
             memory_limit: size(self.memory_limit, memory / 5 * 4),
             sample_cache: size(self.sample_cache, memory / 16),
             index_cache: size(self.index_cache, memory / 32),
-            flush: size(self.flush_size, (memory / 64).clamp(16 * MIB, 1024 * MIB)),
-            wal: size(self.wal_size, (memory / 16).clamp(512 * MIB, 8192 * MIB)),
+            flush_size: size(self.flush_size, (memory / 64).clamp(16 * MIB, 1024 * MIB)),
+            wal_size: size(self.wal_size, (memory / 16).clamp(512 * MIB, 8192 * MIB)),
             apply_threads: self.apply_threads.map_or((cores / 2).clamp(2, 32), usize::from),
             compaction_threads: self.compaction_threads.map_or((cores / 4).clamp(1, 16), usize::from),
         }
@@ -102,7 +105,7 @@ impl SizeFlags {
 }
 
 impl NodeSizes {
-    /// Returns the sizes as (flag name, value) pairs.
+    /// Returns the cache, buffer and thread pool sizes as (flag name, value) pairs.
     pub fn flag_values(&self) -> [(&'static str, String); 9] {
         [
             ("ingest.series-cache-size", model::size::format(self.series_cache)),
@@ -110,8 +113,8 @@ impl NodeSizes {
             ("query.memory-budget", model::size::format(self.query_budget)),
             ("storage.cache-size", model::size::format(self.sample_cache)),
             ("storage.index-cache-size", model::size::format(self.index_cache)),
-            ("storage.flush-size", model::size::format(self.flush)),
-            ("storage.wal-size", model::size::format(self.wal)),
+            ("storage.flush-size", model::size::format(self.flush_size)),
+            ("storage.wal-size", model::size::format(self.wal_size)),
             ("storage.apply-threads", self.apply_threads.to_string()),
             ("storage.compaction-threads", self.compaction_threads.to_string()),
         ]
@@ -123,10 +126,10 @@ impl NodeSizes {
 /// hierarchy.
 fn detect_memory_limit(root: &Path) -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
-    let total =
+    let parse_total_kib =
         |line: &str| line.strip_prefix("MemTotal:")?.trim_end_matches("kB").trim().parse::<u64>().ok();
     let mut limits: Vec<u64> =
-        read("proc/meminfo".as_ref()).lines().filter_map(total).map(|kib| kib << 10).collect();
+        read("proc/meminfo".as_ref()).lines().filter_map(parse_total_kib).map(|kib| kib << 10).collect();
 
     for line in read("proc/self/cgroup".as_ref()).lines() {
         let (mount, group, file) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_machine_or_cgroup_limit_applies() {
+    fn lowest_of_machine_memory_and_cgroup_limits_applies() {
         assert_eq!(memory_limit_with_files("0::/\n", &[("sys/fs/cgroup/memory.max", "max\n")]), Some(8192));
         let nested = [("sys/fs/cgroup/a/memory.max", "500\n"), ("sys/fs/cgroup/a/b/memory.max", "700\n")];
         assert_eq!(memory_limit_with_files("0::/a/b\n", &nested), Some(500));
@@ -170,16 +173,17 @@ mod tests {
     }
 
     #[test]
-    fn defaults_follow_the_machine_and_flags_override_them() {
-        let small = SizeFlags::default().resolve_for_machine(512 * MIB, 1);
+    fn default_sizes_scale_with_the_machine_and_flags_override_them() {
+        let small = SizeFlags::default().resolve_sizes_for_machine(512 * MIB, 1);
         assert_eq!(
-            (small.series_cache, small.flush, small.wal, small.apply_threads),
+            (small.series_cache, small.flush_size, small.wal_size, small.apply_threads),
             (64 * MIB, 16 * MIB, 512 * MIB, 2)
         );
+
         let large = SizeFlags { flush_size: Some(Bytes(MIB)), ..SizeFlags::default() }
-            .resolve_for_machine(64 << 30, 32);
+            .resolve_sizes_for_machine(64 << 30, 32);
         assert_eq!(
-            (large.series_cache, large.flush, large.wal, large.compaction_threads),
+            (large.series_cache, large.flush_size, large.wal_size, large.compaction_threads),
             (8 << 30, MIB, 4 << 30, 8)
         );
     }

@@ -200,8 +200,9 @@ mod tests {
         "log.format=json",
     ];
 
-    /// Parses `args` as the binary does. Returns the flags and the number of warnings.
-    fn parse(args: &[String]) -> Result<(ServeFlags, usize), String> {
+    /// Parses the command line `args` as `isobar serve` does. Returns the flags and the number of
+    /// warnings.
+    fn parse_prometheus_args(args: &[String]) -> Result<(ServeFlags, usize), String> {
         let (kept, warnings) = normalize_prometheus_args(args.to_vec());
         let argv = std::iter::once("isobar".to_owned()).chain(kept);
         ServeFlags::try_parse_from(argv).map(|flags| (flags, warnings.len())).map_err(|e| e.to_string())
@@ -216,19 +217,26 @@ mod tests {
                 Some((name, value)) => forms.push(vec![format!("--{name}"), value.to_owned()]),
                 None => forms.push(vec![format!("--no-{flag}")]),
             }
-            failed.extend(forms.iter().filter_map(|form| Some(format!("{form:?}: {}", parse(form).err()?))));
+            failed.extend(
+                forms
+                    .iter()
+                    .filter_map(|form| Some(format!("{form:?}: {}", parse_prometheus_args(form).err()?))),
+            );
         }
         assert!(failed.is_empty(), "{}", failed.join("\n"));
 
         let all_flags: Vec<String> = PROMETHEUS_FLAGS.iter().map(|flag| format!("--{flag}")).collect();
-        parse(&all_flags.iter().filter(|flag| !flag.contains("listen-address")).cloned().collect::<Vec<_>>())
-            .unwrap();
+        parse_prometheus_args(
+            &all_flags.iter().filter(|flag| !flag.contains("listen-address")).cloned().collect::<Vec<_>>(),
+        )
+        .unwrap();
     }
 
     #[test]
     fn negated_flags_and_float_notation_are_accepted() {
-        let parse =
-            |args: &[&str]| parse(&args.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>()).unwrap().0;
+        let parse = |args: &[&str]| {
+            parse_prometheus_args(&args.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>()).unwrap().0
+        };
         assert!(parse(&["--web.enable-lifecycle"]).enable_lifecycle);
         assert!(!parse(&["--web.enable-lifecycle", "--no-web.enable-lifecycle"]).enable_lifecycle);
         assert_eq!(parse(&["--storage.remote.read-sample-limit", "5e7"]).read_samples, 50_000_000);

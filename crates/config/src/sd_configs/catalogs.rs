@@ -8,7 +8,7 @@ use discovery::nomad::Nomad;
 use discovery::{Discovery, Kind, Refreshed};
 use http_client::{Auth, HttpConfig, Secret, Source};
 
-use super::{duration_from_ms, read_filters, read_polled_sd, read_port, read_role, read_server_url};
+use super::{duration_from_ms, read_polled_sd, read_port, read_sd_filters, read_sd_role, read_server_url};
 use crate::effective::EffectiveValue;
 use crate::section::Section;
 
@@ -17,10 +17,10 @@ const CONSUL_TOKEN: &str = "X-Consul-Token";
 /// Reads the discovery configurations of all service catalogs.
 pub(super) fn read_catalog_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     read_dns_sd(section, sources);
-    read_polled_sd(section, sources, ("consul", 30_000), read_consul);
-    read_polled_sd(section, sources, ("docker", 60_000), |item, _| read_docker(item));
-    read_polled_sd(section, sources, ("dockerswarm", 60_000), |item, _| read_docker_swarm(item));
-    read_polled_sd(section, sources, ("nomad", 60_000), |item, _| read_nomad(item));
+    read_polled_sd(section, sources, ("consul", 30_000), read_consul_sd);
+    read_polled_sd(section, sources, ("docker", 60_000), |item, _| read_docker_sd(item));
+    read_polled_sd(section, sources, ("dockerswarm", 60_000), |item, _| read_docker_swarm_sd(item));
+    read_polled_sd(section, sources, ("nomad", 60_000), |item, _| read_nomad_sd(item));
 }
 
 fn read_dns_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
@@ -59,15 +59,16 @@ fn read_dns_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     });
 }
 
-fn read_consul(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
+fn read_consul_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
     let server = item.read_text_or("server", "localhost:8500");
     if server.trim().is_empty() {
         item.report_problem("server", "consul SD configuration requires a server address");
     }
 
-    // Consul's client takes these settings from the environment where Prometheus leaves them empty.
-    let look_up = item.reader.env;
-    let env = |name: &str| look_up(&format!("CONSUL_{name}")).filter(|value| !value.is_empty());
+    // As in Consul's Go client, settings that the configuration leaves empty fall back to the
+    // `CONSUL_*` environment variables.
+    let lookup_env = item.reader.env;
+    let env = |name: &str| lookup_env(&format!("CONSUL_{name}")).filter(|value| !value.is_empty());
     let mut scheme = item.read_text_or("scheme", "http");
     if scheme.is_empty() {
         let is_secure =
@@ -148,25 +149,25 @@ fn read_docker_host(item: &mut Section<'_>) -> Option<Secret> {
     Some(host)
 }
 
-fn read_docker(item: &mut Section<'_>) -> Option<Kind> {
+fn read_docker_sd(item: &mut Section<'_>) -> Option<Kind> {
     let host = read_docker_host(item);
     let port = read_port(item, 80);
-    let filters = read_filters(item);
+    let filters = read_sd_filters(item);
     let host_networking_host = item.read_text_or("host_networking_host", "localhost");
     let match_first_network = item.read_bool_or("match_first_network", true);
     Some(Kind::Docker(Docker { host: host?, port, filters, host_networking_host, match_first_network }))
 }
 
-fn read_docker_swarm(item: &mut Section<'_>) -> Option<Kind> {
+fn read_docker_swarm_sd(item: &mut Section<'_>) -> Option<Kind> {
     let host = read_docker_host(item);
     let port = read_port(item, 80);
-    let filters = read_filters(item);
+    let filters = read_sd_filters(item);
     let roles = [("tasks", Role::Tasks), ("services", Role::Services), ("nodes", Role::Nodes)];
-    let role = read_role(item, &roles, None)?;
+    let role = read_sd_role(item, &roles, None)?;
     Some(Kind::DockerSwarm(DockerSwarm { host: host?, role, port, filters }))
 }
 
-fn read_nomad(item: &mut Section<'_>) -> Option<Kind> {
+fn read_nomad_sd(item: &mut Section<'_>) -> Option<Kind> {
     let server = match item.has_value("server") {
         true => item.read_url("server"),
         false if item.read_raw_text("server").is_some() => {

@@ -11,19 +11,19 @@ use http_client::auth::aws::Account;
 use http_client::auth::azure::Cloud;
 
 use super::{
-    duration_from_ms, read_filters, read_polled_sd, read_polled_sd_without_client, read_port,
-    read_required_text, read_role,
+    duration_from_ms, read_polled_sd, read_polled_sd_without_client, read_port, read_required_text,
+    read_sd_filters, read_sd_role,
 };
 use crate::http;
 use crate::section::Section;
 
 /// Reads the discovery configurations of Amazon, Azure, Google and OpenStack.
 pub(super) fn read_cloud_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
-    read_polled_sd(section, sources, ("ec2", 60_000), |item, _| read_ec2(item));
-    read_polled_sd(section, sources, ("lightsail", 60_000), |item, _| read_lightsail(item));
-    read_polled_sd(section, sources, ("aws", 60_000), |item, _| read_aws(item));
-    read_polled_sd(section, sources, ("azure", 300_000), |item, _| read_azure(item));
-    read_polled_sd_without_client(section, sources, ("gce", 60_000), read_gce);
+    read_polled_sd(section, sources, ("ec2", 60_000), |item, _| read_ec2_sd(item));
+    read_polled_sd(section, sources, ("lightsail", 60_000), |item, _| read_lightsail_sd(item));
+    read_polled_sd(section, sources, ("aws", 60_000), |item, _| read_aws_sd(item));
+    read_polled_sd(section, sources, ("azure", 300_000), |item, _| read_azure_sd(item));
+    read_polled_sd_without_client(section, sources, ("gce", 60_000), read_gce_sd);
     read_openstack_sd(section, sources);
 }
 
@@ -32,20 +32,20 @@ fn read_aws_account(item: &mut Section<'_>) -> Account {
     account.region = item.read_text("region").unwrap_or_default();
     account.endpoint = item.read_text("endpoint").unwrap_or_default();
 
-    let id = item.read_secret("access_key");
-    let secret = item.read_secret("secret_key");
-    account.keys = id.zip(secret);
+    let access_key = item.read_secret("access_key");
+    let secret_key = item.read_secret("secret_key");
+    account.keys = access_key.zip(secret_key);
     if account.keys.is_none() {
         // As in Prometheus, `access_key` and `secret_key` have an effect only together.
-        item.mark_inactive("access_key");
-        item.mark_inactive("secret_key");
+        item.mark_key_inactive("access_key");
+        item.mark_key_inactive("secret_key");
     }
 
     account.profile = item.read_text("profile").unwrap_or_default();
     account.role_arn = item.read_text("role_arn").unwrap_or_default();
     account.external_id = item.read_text("external_id").unwrap_or_default();
     if account.role_arn.is_empty() {
-        item.mark_inactive("external_id");
+        item.mark_key_inactive("external_id");
     }
     mark_client_auth_inactive(item);
     account
@@ -54,46 +54,46 @@ fn read_aws_account(item: &mut Section<'_>) -> Account {
 /// Marks the HTTP client's authentication keys inactive, because the cloud's own credentials occupy
 /// the `Authorization` header.
 fn mark_client_auth_inactive(item: &Section<'_>) {
-    http::AUTH_KEYS.iter().for_each(|key| item.mark_inactive(key));
+    http::AUTH_KEYS.iter().for_each(|key| item.mark_key_inactive(key));
 }
 
-fn read_ec2(item: &mut Section<'_>) -> Option<Kind> {
-    let filters = read_filters(item);
+fn read_ec2_sd(item: &mut Section<'_>) -> Option<Kind> {
+    let filters = read_sd_filters(item);
     if filters.iter().any(|filter| filter.values.is_empty()) {
         item.report_problem("filters", "EC2 SD configuration filter values cannot be empty");
     }
     Some(Kind::Ec2(Ec2 { account: read_aws_account(item), port: read_port(item, 80), filters }))
 }
 
-fn read_lightsail(item: &mut Section<'_>) -> Option<Kind> {
+fn read_lightsail_sd(item: &mut Section<'_>) -> Option<Kind> {
     Some(Kind::Lightsail(Lightsail { account: read_aws_account(item), port: read_port(item, 80) }))
 }
 
 /// Reads an item of `aws_sd_configs`, whose `role` selects the AWS service.
-fn read_aws(item: &mut Section<'_>) -> Option<Kind> {
-    let position = item.position_of("role");
+fn read_aws_sd(item: &mut Section<'_>) -> Option<Kind> {
+    let position = item.value_position("role");
     let unsupported_roles = ["ecs", "elasticache", "msk", "rds"];
     let roles: Vec<(&str, &str)> =
         ["ec2", "lightsail"].into_iter().chain(unsupported_roles).map(|name| (name, name)).collect();
-    let kind = match read_role(item, &roles, None)? {
-        "ec2" => return read_ec2(item),
-        "lightsail" => return read_lightsail(item),
+    let kind = match read_sd_role(item, &roles, None)? {
+        "ec2" => return read_ec2_sd(item),
+        "lightsail" => return read_lightsail_sd(item),
         other => other,
     };
 
     // The keys of an unsupported role are still read, so that they are not reported as unknown.
     read_aws_account(item);
     read_port(item, 80);
-    item.read_opaque("filters");
-    item.read_opaque("clusters");
+    item.read_unvalidated_value("filters");
+    item.read_unvalidated_value("clusters");
 
     let message = format!("{}: role {kind} is not supported: it discovers no targets", item.path);
     item.reader.report_unsupported(position, &message);
-    item.reader.mark_inactive(message);
+    item.reader.mark_key_inactive(message);
     None
 }
 
-fn read_azure(item: &mut Section<'_>) -> Option<Kind> {
+fn read_azure_sd(item: &mut Section<'_>) -> Option<Kind> {
     let name = item.read_text_or("environment", "AzurePublicCloud");
     let cloud = Cloud::from_name(&name);
     if cloud.is_none() {
@@ -124,7 +124,7 @@ fn read_azure(item: &mut Section<'_>) -> Option<Kind> {
             }
         }
     } else {
-        item.mark_inactive("client_secret");
+        item.mark_key_inactive("client_secret");
     }
     mark_client_auth_inactive(item);
 
@@ -145,7 +145,7 @@ fn read_azure(item: &mut Section<'_>) -> Option<Kind> {
     }))
 }
 
-fn read_gce(item: &mut Section<'_>) -> Option<Kind> {
+fn read_gce_sd(item: &mut Section<'_>) -> Option<Kind> {
     let project = read_required_text(item, "project", "GCE SD configuration requires a project");
     let zone = read_required_text(item, "zone", "GCE SD configuration requires a zone");
     let mut gce = Gce::new(project, zone, item.reader.env);
@@ -168,7 +168,7 @@ fn read_openstack_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
                 ("hypervisor", Role::Hypervisor),
                 ("loadbalancer", Role::LoadBalancer),
             ];
-            let role = read_role(&mut item, &roles, None);
+            let role = read_sd_role(&mut item, &roles, None);
             let region =
                 read_required_text(&mut item, "region", "openstack SD configuration requires a region");
 
@@ -180,7 +180,7 @@ fn read_openstack_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
             }
 
             let port = read_port(&mut item, 80);
-            let all_tenants = item.read_flag("all_tenants");
+            let all_tenants = item.read_bool_or_false("all_tenants");
             if let Some(role) = role {
                 let openstack = OpenStack { identity, role, region, port, all_tenants, availability };
                 let kind = Kind::OpenStack(openstack);
@@ -215,7 +215,7 @@ fn read_openstack_identity(item: &mut Section<'_>) -> Identity {
         let is_identity = |key: &str| {
             ["user", "password", "project_", "domain_", "application_"].iter().any(|p| key.starts_with(p))
         };
-        item.keys_matching(is_identity).into_iter().for_each(|key| item.mark_inactive(key));
+        item.keys_matching(is_identity).into_iter().for_each(|key| item.mark_key_inactive(key));
 
         let env = |name: &str| (item.reader.env)(name).unwrap_or_default();
         let first_set =

@@ -1,4 +1,5 @@
-//! Discovery at hosting providers.
+//! Reads the service discovery configurations of hosting providers: DigitalOcean, Hetzner, IONOS,
+//! Linode, OVHcloud, Scaleway and Vultr.
 
 use discovery::hosting::digitalocean::{self, DigitalOcean};
 use discovery::hosting::hetzner::{self, Hetzner};
@@ -12,7 +13,7 @@ use http_client::{HttpConfig, Source};
 
 use super::{
     read_polled_sd, read_polled_sd_without_client, read_port, read_required_secret, read_required_text,
-    read_role,
+    read_sd_role,
 };
 use crate::section::Section;
 
@@ -20,13 +21,13 @@ use crate::section::Section;
 pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     read_polled_sd(section, sources, ("digitalocean", 60_000), |item, _| {
         use digitalocean::Role::{Databases, Droplets};
-        let role = read_role(item, &[("droplets", Droplets), ("databases", Databases)], Some("droplets"));
+        let role = read_sd_role(item, &[("droplets", Droplets), ("databases", Databases)], Some("droplets"));
         let server = digitalocean::SERVER.to_owned();
         Some(Kind::DigitalOcean(DigitalOcean { server, port: read_port(item, 80), role: role? }))
     });
     read_polled_sd(section, sources, ("hetzner", 60_000), |item, _| {
         use hetzner::Role::{Cloud, Robot};
-        let role = read_role(item, &[("robot", Robot), ("hcloud", Cloud)], None);
+        let role = read_sd_role(item, &[("robot", Robot), ("hcloud", Cloud)], None);
         let label_selector = item.read_text("label_selector").unwrap_or_default();
         let port = read_port(item, 80);
         let role = role?;
@@ -48,14 +49,14 @@ pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Disco
             tag_separator: item.read_text_or("tag_separator", ","),
         }))
     });
-    read_polled_sd_without_client(section, sources, ("ovhcloud", 60_000), read_ovhcloud);
-    read_polled_sd(section, sources, ("scaleway", 60_000), read_scaleway);
+    read_polled_sd_without_client(section, sources, ("ovhcloud", 60_000), read_ovhcloud_sd);
+    read_polled_sd(section, sources, ("scaleway", 60_000), read_scaleway_sd);
     read_polled_sd(section, sources, ("vultr", 60_000), |item, _| {
         Some(Kind::Vultr(Vultr { server: vultr::SERVER.to_owned(), port: read_port(item, 80) }))
     });
 }
 
-fn read_ovhcloud(item: &mut Section<'_>) -> Option<Kind> {
+fn read_ovhcloud_sd(item: &mut Section<'_>) -> Option<Kind> {
     use ovhcloud::Service::{DedicatedServer, Vps};
     let endpoint = item.read_text_or("endpoint", "ovh-eu");
     let server = ovhcloud::resolve_endpoint(&endpoint);
@@ -88,9 +89,9 @@ fn read_ovhcloud(item: &mut Section<'_>) -> Option<Kind> {
     }))
 }
 
-fn read_scaleway(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
+fn read_scaleway_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
     use scaleway::Role::{Baremetal, Instance};
-    let role = read_role(item, &[("instance", Instance), ("baremetal", Baremetal)], None);
+    let role = read_sd_role(item, &[("instance", Instance), ("baremetal", Baremetal)], None);
     read_required_text(item, "project_id", "project_id is mandatory");
     read_required_secret(item, "access_key", "access_key is mandatory");
 

@@ -1,4 +1,4 @@
-//! `kubernetes_sd_configs`.
+//! Reads and validates `kubernetes_sd_configs`.
 //!
 //! Source: upstream `discovery/kubernetes/kubernetes.go` (`SDConfig.UnmarshalYAML`).
 
@@ -14,19 +14,22 @@ pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Di
     section.read_subsections(key, "empty or null section in kubernetes_sd_configs", |mut item| {
         let http = http::read_client_config(&mut item, true);
         let namespaces = item.subsection("namespaces").map(|mut namespaces| {
-            let own = namespaces.read_flag("own_namespace");
+            let own_namespace = namespaces.read_bool_or_false("own_namespace");
             let names = namespaces.read_texts("names");
             item.put_effective("namespaces", namespaces.finish());
-            (own, names)
+            (own_namespace, names)
         });
         let (own_namespace, names) = namespaces.unwrap_or_default();
-        let access = read_api_access(&mut item, http, own_namespace);
+        let access = read_kubernetes_api_access(&mut item, http, own_namespace);
 
         let role = read_kubernetes_role(&mut item, "role");
         if role.is_none() && !item.has_value("role") {
-            item.report_problem("role", format!("role missing (one of: {})", role_names().join(", ")));
+            item.report_problem(
+                "role",
+                format!("role missing (one of: {})", kubernetes_role_names().join(", ")),
+            );
         }
-        let selectors = read_selectors(&mut item, role);
+        let selectors = read_kubernetes_selectors(&mut item, role);
         let attach = read_attach_metadata(&mut item);
 
         if let (Some(access), Some(role)) = (access, role) {
@@ -43,7 +46,7 @@ pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Di
     });
 }
 
-pub(crate) fn read_api_access(
+pub(crate) fn read_kubernetes_api_access(
     item: &mut Section<'_>,
     http: HttpConfig,
     own_namespace: bool,
@@ -86,16 +89,16 @@ pub(crate) fn read_api_access(
     })
 }
 
-fn role_names() -> [&'static str; 6] {
+fn kubernetes_role_names() -> [&'static str; 6] {
     Role::ALL.map(Role::as_str)
 }
 
 fn read_kubernetes_role(item: &mut Section<'_>, key: &str) -> Option<Role> {
-    let name = item.read_one_of(key, &role_names())?;
+    let name = item.read_one_of(key, &kubernetes_role_names())?;
     Role::ALL.into_iter().find(|role| role.as_str() == name)
 }
 
-fn read_selectors(item: &mut Section<'_>, item_role: Option<Role>) -> Vec<Selector> {
+fn read_kubernetes_selectors(item: &mut Section<'_>, item_role: Option<Role>) -> Vec<Selector> {
     let mut selectors: Vec<Selector> = Vec::new();
     item.read_subsections("selectors", "empty or null section in selectors", |mut section| {
         let selected = read_kubernetes_role(&mut section, "role");
@@ -156,7 +159,7 @@ pub(crate) fn check_label_selector(selector: &str) -> Result<(), String> {
     let mut rest = selector.trim();
     while !rest.is_empty() {
         let syntax_error = || format!("invalid label selector {selector:?}: cannot understand {rest:?}");
-        // A comma within parentheses does not end the term.
+        // A comma within the parentheses of `a in (b, c)` does not end the selector term.
         let set_start = rest.find('(').filter(|open| rest.find(',').is_none_or(|comma| *open < comma));
         let end = match set_start {
             Some(open) => open + rest[open..].find(')').ok_or_else(syntax_error)? + 1,
@@ -197,11 +200,11 @@ pub(crate) fn check_label_selector(selector: &str) -> Result<(), String> {
 fn read_attach_metadata(item: &mut Section<'_>) -> Attach {
     let Some(mut section) = item.subsection("attach_metadata") else { return Attach::default() };
     let attach = Attach {
-        node: section.read_flag("node"),
-        namespace: section.read_flag("namespace"),
-        deployment: section.read_flag("deployment"),
-        job: section.read_flag("job"),
-        cronjob: section.read_flag("cronjob"),
+        node: section.read_bool_or_false("node"),
+        namespace: section.read_bool_or_false("namespace"),
+        deployment: section.read_bool_or_false("deployment"),
+        job: section.read_bool_or_false("job"),
+        cronjob: section.read_bool_or_false("cronjob"),
     };
     item.put_effective("attach_metadata", section.finish());
     attach
@@ -212,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_are_checked() {
+    fn label_and_field_selector_syntax_is_validated() {
         let good = [
             "",
             "a=b",

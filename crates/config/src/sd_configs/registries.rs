@@ -27,18 +27,18 @@ pub(super) fn read_registry_sd(section: &mut Section<'_>, sources: &mut Vec<Disc
         let client_id = configured_id.filter(|name| !name.is_empty()).unwrap_or_else(|| "isobar".into());
         Some(Kind::Kuma(Kuma { server: read_server_url(item, "server")?, client_id, fetch_timeout }))
     });
-    read_polled_sd(section, sources, ("marathon", 30_000), |item, http| read_marathon(item, http));
+    read_polled_sd(section, sources, ("marathon", 30_000), |item, http| read_marathon_sd(item, http));
     read_polled_sd(section, sources, ("puppetdb", 60_000), |item, _| {
         let query = read_required_text(item, "query", "query missing");
-        let include_parameters = item.read_flag("include_parameters");
+        let include_parameters = item.read_bool_or_false("include_parameters");
         let port = read_port(item, 80);
         Some(Kind::PuppetDb(PuppetDb { url: read_server_url(item, "url")?, query, include_parameters, port }))
     });
     read_triton_sd(section, sources);
-    read_polled_sd(section, sources, ("uyuni", 60_000), read_uyuni);
+    read_polled_sd(section, sources, ("uyuni", 60_000), read_uyuni_sd);
 }
 
-fn read_marathon(item: &mut Section<'_>, http: &HttpConfig) -> Option<Kind> {
+fn read_marathon_sd(item: &mut Section<'_>, http: &HttpConfig) -> Option<Kind> {
     let servers = item.read_texts("servers");
     if servers.is_empty() {
         item.report_problem("servers", "marathon_sd: must contain at least one Marathon server");
@@ -95,7 +95,7 @@ fn read_triton_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     );
 }
 
-fn read_uyuni(item: &mut Section<'_>, _: &mut HttpConfig) -> Option<Kind> {
+fn read_uyuni_sd(item: &mut Section<'_>, _: &mut HttpConfig) -> Option<Kind> {
     let username = read_required_text(item, "username", "Uyuni SD configuration requires a username");
     let password = read_required_secret(item, "password", "Uyuni SD configuration requires a password");
     let entitlement = item.read_text_or("entitlement", "monitoring_entitled");

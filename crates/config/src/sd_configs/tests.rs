@@ -1,4 +1,4 @@
-//! Tests of each mechanism's minimal configuration and its error messages.
+//! Tests the minimal configuration and the error messages of each service discovery mechanism.
 
 use std::path::Path;
 
@@ -7,20 +7,20 @@ use discovery::{Discovery, Kind};
 
 use crate::{ConfigError, LoadedConfig, load_str};
 
-fn load(items: &str) -> Result<LoadedConfig, ConfigError> {
+fn load_job_with_keys(items: &str) -> Result<LoadedConfig, ConfigError> {
     let text = format!("scrape_configs:\n- job_name: a\n  {items}\n");
     let env = |name: &str| (name == "KUBERNETES_SERVICE_HOST").then(|| "10.0.0.1".to_owned());
     load_str(&text, "p.yml", Path::new("/etc/p"), &env)
 }
 
 fn load_discovery(items: &str) -> Discovery {
-    let loaded = load(items).unwrap_or_else(|error| panic!("{items}: {error}"));
+    let loaded = load_job_with_keys(items).unwrap_or_else(|error| panic!("{items}: {error}"));
     assert!(loaded.inactive_keys.is_empty() && loaded.unsupported.is_empty(), "{items}");
     loaded.scrape.jobs[0].discovery[0].clone()
 }
 
 #[test]
-fn each_kind_is_read_with_its_defaults() {
+fn each_discovery_mechanism_is_read_with_its_default_refresh_interval() {
     let minimal_configs = [
         ("azure", 300, "{subscription_id: s, tenant_id: t, client_id: c, client_secret: x}"),
         ("consul", 30, "{}"),
@@ -52,6 +52,7 @@ fn each_kind_is_read_with_its_defaults() {
             panic!("{name}")
         };
         assert_eq!((refreshed.kind.name(), refreshed.refresh.as_secs()), (name, seconds));
+
         let Discovery::Refreshed(refreshed) =
             load_discovery(&format!("{name}_sd_configs: [{{refresh_interval: 7s, {}]", &item[1..]))
         else {
@@ -75,6 +76,7 @@ fn consul_server_and_options_follow_the_configuration() {
         },
         _ => panic!("consul"),
     };
+
     assert_eq!(consul("{}").server, "http://localhost:8500");
     let other = consul("{server: 'c:1', scheme: https, path_prefix: /p/, datacenter: d, allow_stale: false}");
     assert_eq!((other.server.as_str(), other.options), ("https://c:1/p", vec![("dc".into(), "d".into())]));
@@ -87,17 +89,23 @@ fn kubernetes_roles_access_and_selectors_are_read() {
         _ => panic!("kubernetes"),
     };
 
-    let inside = kubernetes(
+    let in_cluster = kubernetes(
         "{role: pod, namespaces: {own_namespace: true, names: [a]}, attach_metadata: {node: true}}",
     );
-    assert_eq!((inside.role, inside.own_namespace, inside.attach.node), (Role::Pod, true, true));
-    assert_eq!((inside.namespaces, inside.access), (vec!["a".into()], Access::InCluster { service: None }));
+    assert_eq!((in_cluster.role, in_cluster.own_namespace, in_cluster.attach.node), (Role::Pod, true, true));
+    assert_eq!(
+        (in_cluster.namespaces, in_cluster.access),
+        (vec!["a".into()], Access::InCluster { service: None })
+    );
 
-    let outside = kubernetes(
+    let with_kubeconfig = kubernetes(
         "{role: endpointslice, kubeconfig_file: k, selectors: [{role: service, label: 'a in (b, c)', field: 'x=y'}]}",
     );
-    assert_eq!(outside.access, Access::KubeConfig("/etc/p/k".into()));
-    assert_eq!((outside.selectors[0].role, outside.selectors[0].field.as_str()), (Role::Service, "x=y"));
+    assert_eq!(with_kubeconfig.access, Access::KubeConfig("/etc/p/k".into()));
+    assert_eq!(
+        (with_kubeconfig.selectors[0].role, with_kubeconfig.selectors[0].field.as_str()),
+        (Role::Service, "x=y")
+    );
 
     let explicit = kubernetes("{role: node, api_server: 'https://k', authorization: {credentials: t}}");
     assert!(matches!(explicit.access, Access::Server { .. }));
@@ -140,7 +148,7 @@ fn discovery_errors_are_reported_with_their_line() {
         ),
         ("ec2_sd_configs: [{port: 70000}]", "70000 is not a valid port"),
     ] {
-        let error = load(items).unwrap_err();
+        let error = load_job_with_keys(items).unwrap_err();
         assert!(
             error.problems.iter().any(|problem| problem.message.contains(want) && problem.line == 3),
             "{items}: {error}"
@@ -149,12 +157,13 @@ fn discovery_errors_are_reported_with_their_line() {
 }
 
 #[test]
-fn unsupported_mechanisms_load_but_are_reported() {
-    let loaded = load("rds_sd_configs: [{region: r}]").unwrap();
+fn unsupported_discovery_mechanisms_load_but_are_reported() {
+    let loaded = load_job_with_keys("rds_sd_configs: [{region: r}]").unwrap();
     let key = "scrape_configs[job_name=\"a\"].rds_sd_configs";
     assert_eq!(loaded.unsupported, [format!("p.yml:3:19: {key} is not supported: it discovers no targets")]);
     assert_eq!(loaded.inactive_keys, [key]);
-    let loaded = load("aws_sd_configs: [{role: msk, region: r, clusters: [c]}]").unwrap();
+
+    let loaded = load_job_with_keys("aws_sd_configs: [{role: msk, region: r, clusters: [c]}]").unwrap();
     assert!(
         loaded.unsupported[0]
             .ends_with("aws_sd_configs[0]: role msk is not supported: it discovers no targets")

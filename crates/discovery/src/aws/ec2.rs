@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, scalar_text};
+use http_client::api::{Api, ApiError, json_scalar_to_string};
 use http_client::auth::aws::Account;
 use http_client::xml::elements_at;
 use serde_json::Value;
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators};
 use crate::refresh::Filter;
 
 const VERSION: (&str, &str) = ("Version", "2016-11-15");
@@ -19,17 +19,18 @@ const VERSION: (&str, &str) = ("Version", "2016-11-15");
 pub struct Ec2 {
     /// The AWS credentials, region and endpoint.
     pub account: Account,
-    /// The port of targets.
+    /// The port to scrape on each discovered instance.
     pub port: u16,
-    /// Filters that an instance must all satisfy.
+    /// The filters that an instance must match; all of them apply.
     pub filters: Vec<Filter>,
 }
 
 impl Ec2 {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let session = Session::open(api, &self.account, "ec2").await?;
+        let session = Session::authenticate(api, &self.account, "ec2").await?;
 
-        // Many accounts are allowed to list instances but not availability zones.
+        // Ignore a failure here: many AWS accounts are allowed to list instances but not
+        // availability zones.
         let zones = session.post_form(&[("Action", "DescribeAvailabilityZones"), VERSION]).await;
         let zones = zones.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to list availability zones");
@@ -37,7 +38,7 @@ impl Ec2 {
         });
         let zones: BTreeMap<String, String> = elements_at(&zones, "/availabilityZoneInfo/item")
             .iter()
-            .map(|zone| (scalar_text(&zone["zoneName"]), scalar_text(&zone["zoneId"])))
+            .map(|zone| (json_scalar_to_string(&zone["zoneName"]), json_scalar_to_string(&zone["zoneId"])))
             .collect();
 
         let mut filters = Vec::new();
@@ -56,13 +57,13 @@ impl Ec2 {
             fields.extend((!next_token.is_empty()).then_some(("NextToken", next_token.as_str())));
             let page = session.post_form(&fields).await?;
             for reservation in elements_at(&page, "/reservationSet/item") {
-                let owner = scalar_text(&reservation["ownerId"]);
+                let owner = json_scalar_to_string(&reservation["ownerId"]);
                 let instances = elements_at(reservation, "/instancesSet/item").iter();
                 targets.extend(instances.filter_map(|instance| {
                     self.build_target(instance, &owner, &session.credentials.region, &zones)
                 }));
             }
-            next_token = scalar_text(&page["nextToken"]);
+            next_token = json_scalar_to_string(&page["nextToken"]);
             if next_token.is_empty() {
                 return Ok(targets);
             }
@@ -83,7 +84,7 @@ impl Ec2 {
             .collect();
         let (primary_ipv6, all_ipv6) = ipv6_addresses(&interfaces);
         let default_ipv6 = primary_ipv6.iter().chain(&all_ipv6).find(|address| !address.is_empty());
-        let private_ip = scalar_text(&instance["privateIpAddress"]);
+        let private_ip = json_scalar_to_string(&instance["privateIpAddress"]);
         let address = if private_ip.is_empty() { default_ipv6?.clone() } else { private_ip };
 
         let mut labels = MetaLabels::new("__meta_ec2_");
@@ -105,7 +106,7 @@ impl Ec2 {
             ],
         );
 
-        let zone = zones.get(&scalar_text(&instance["placement"]["availabilityZone"]));
+        let zone = zones.get(&json_scalar_to_string(&instance["placement"]["availabilityZone"]));
         labels
             .set("region", region)
             .set("owner_id", owner)
@@ -116,24 +117,28 @@ impl Ec2 {
         }
         for (name, addresses) in [("primary_ipv6_addresses", &primary_ipv6), ("ipv6_addresses", &all_ipv6)] {
             if !addresses.is_empty() {
-                labels.set(name, join_enclosed(addresses, ","));
+                labels.set(name, join_with_enclosing_separators(addresses, ","));
             }
         }
 
         if is_in_vpc {
             let mut subnets: Vec<String> = Vec::new();
-            for subnet in interfaces.iter().map(|interface| scalar_text(&interface["subnetId"])) {
+            for subnet in interfaces.iter().map(|interface| json_scalar_to_string(&interface["subnetId"])) {
                 if !subnets.contains(&subnet) {
                     subnets.push(subnet);
                 }
             }
             labels
                 .set_from_json(instance, &[("primary_subnet_id", "/subnetId")])
-                .set("subnet_id", join_enclosed(&subnets, ","));
+                .set("subnet_id", join_with_enclosing_separators(&subnets, ","));
         }
 
         for tag in elements_at(instance, "/tagSet/item") {
-            labels.set_sanitized("tag_", &scalar_text(&tag["key"]), scalar_text(&tag["value"]));
+            labels.set_sanitized(
+                "tag_",
+                &json_scalar_to_string(&tag["key"]),
+                json_scalar_to_string(&tag["value"]),
+            );
         }
         Some(labels.into_target(join_host_port(&address, self.port), region))
     }
@@ -145,10 +150,10 @@ fn ipv6_addresses(interfaces: &[&Value]) -> (Vec<String>, Vec<String>) {
     let mut all = Vec::new();
     for interface in interfaces {
         for address in elements_at(interface, "/ipv6AddressesSet/item") {
-            let ip = scalar_text(&address["ipv6Address"]);
+            let ip = json_scalar_to_string(&address["ipv6Address"]);
             all.push(ip.clone());
-            let device = scalar_text(&interface["attachment"]["deviceIndex"]).parse::<usize>();
-            if scalar_text(&address["isPrimaryIpv6"]) == "true"
+            let device = json_scalar_to_string(&interface["attachment"]["deviceIndex"]).parse::<usize>();
+            if json_scalar_to_string(&address["isPrimaryIpv6"]) == "true"
                 && let Ok(device @ 0..256) = device
             {
                 primary.resize(primary.len().max(device + 1), String::new());

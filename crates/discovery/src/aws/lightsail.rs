@@ -1,37 +1,38 @@
 //! Virtual machines of Amazon Lightsail (`lightsail_sd_configs`). Source: upstream `discovery/aws/lightsail.go`.
 
-use http_client::api::{Api, ApiError, parse, scalar_text};
+use http_client::api::{Api, ApiError, json_scalar_to_string, parse_json_response};
 use http_client::auth::aws::Account;
 use serde_json::{Value, json};
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
 
 /// The settings of one `lightsail_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Lightsail {
     /// The AWS credentials, region and endpoint.
     pub account: Account,
-    /// The port of targets.
+    /// The port to scrape on each discovered instance.
     pub port: u16,
 }
 
 impl Lightsail {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let session = Session::open(api, &self.account, "lightsail").await?;
+        let session = Session::authenticate(api, &self.account, "lightsail").await?;
         let mut targets = Vec::new();
         let mut next_token = String::new();
         loop {
             let body = if next_token.is_empty() { json!({}) } else { json!({"pageToken": next_token}) };
             let target = Some("Lightsail_20161128.GetInstances");
-            let page = session.send_signed("application/x-amz-json-1.1", target, body.to_string()).await?;
-            let page: Value = parse(&session.credentials.endpoint, &page)?;
+            let page =
+                session.send_signed_request("application/x-amz-json-1.1", target, body.to_string()).await?;
+            let page: Value = parse_json_response(&session.credentials.endpoint, &page)?;
             let instances = page["instances"].as_array().into_iter().flatten();
             targets.extend(
                 instances.filter_map(|instance| self.build_target(instance, &session.credentials.region)),
             );
-            next_token = scalar_text(&page["nextPageToken"]);
+            next_token = json_scalar_to_string(&page["nextPageToken"]);
             if next_token.is_empty() {
                 return Ok(targets);
             }
@@ -39,8 +40,8 @@ impl Lightsail {
     }
 
     fn build_target(&self, instance: &Value, region: &str) -> Option<TargetGroup> {
-        let address =
-            Some(scalar_text(&instance["privateIpAddress"])).filter(|address| !address.is_empty())?;
+        let address = Some(json_scalar_to_string(&instance["privateIpAddress"]))
+            .filter(|address| !address.is_empty())?;
 
         let mut labels = MetaLabels::new("__meta_lightsail_");
         labels.set("region", region).set_from_json(
@@ -59,10 +60,14 @@ impl Lightsail {
 
         let ipv6 = json_strings(&instance["ipv6Addresses"]);
         if !ipv6.is_empty() {
-            labels.set("ipv6_addresses", join_enclosed(&ipv6, ","));
+            labels.set("ipv6_addresses", join_with_enclosing_separators(&ipv6, ","));
         }
         for tag in instance["tags"].as_array().into_iter().flatten() {
-            labels.set_sanitized("tag_", &scalar_text(&tag["key"]), scalar_text(&tag["value"]));
+            labels.set_sanitized(
+                "tag_",
+                &json_scalar_to_string(&tag["key"]),
+                json_scalar_to_string(&tag["value"]),
+            );
         }
         Some(labels.into_target(join_host_port(&address, self.port), region))
     }

@@ -22,7 +22,8 @@ fn machine_json(name: &str, interface: &str) -> String {
     )
 }
 
-/// With `is_throttled`, the first request for a network interface gets a 429.
+/// Starts a mock of the Azure APIs. With `is_throttled`, the first request for a network interface
+/// gets a 429.
 async fn start_mock_azure(is_throttled: bool) -> Server {
     let is_throttled = AtomicBool::new(is_throttled);
     let base_url: Arc<Mutex<String>> = Arc::default();
@@ -45,7 +46,8 @@ async fn start_mock_azure(is_throttled: bool) -> Server {
         };
 
         let body = if path == format!("{subscription}/virtualMachines") && !query.contains("page=2") {
-            // The same server, spelled differently.
+            // The next-page link names the same server in upper case, which must count as the same
+            // origin.
             let next = format!("{}{subscription}/virtualMachines?page=2", url.lock().to_uppercase());
             format!(r#"{{"value": [{}], "nextLink": "{next}"}}"#, machine_json("a", &format!("{NIC_PATH}/a")))
         } else if path == format!("{subscription}/virtualMachines") {

@@ -5,15 +5,15 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 /// The DNS record types that can be queried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordType {
-    /// IPv4 addresses.
+    /// `A` records: IPv4 addresses.
     A,
-    /// IPv6 addresses.
+    /// `AAAA` records: IPv6 addresses.
     Aaaa,
-    /// Services with their ports.
+    /// `SRV` records: the hosts and ports of a service.
     Srv,
-    /// Mail servers.
+    /// `MX` records: mail servers.
     Mx,
-    /// Name servers.
+    /// `NS` records: name servers.
     Ns,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct DnsResponse {
 }
 
 /// The maximum size in bytes of a response over UDP.
-pub(crate) const UDP_SIZE: u16 = 4096;
+pub(crate) const MAX_UDP_RESPONSE_BYTES: u16 = 4096;
 /// The maximum length of a domain name in bytes.
 const MAX_NAME_BYTES: usize = 255;
 
@@ -95,7 +95,7 @@ pub(crate) fn encode_query(id: u16, name: &str, kind: RecordType, is_udp: bool) 
     out.extend(1_u16.to_be_bytes());
     if is_udp {
         out.extend([0, 0, 41]);
-        out.extend(UDP_SIZE.to_be_bytes());
+        out.extend(MAX_UDP_RESPONSE_BYTES.to_be_bytes());
         out.extend([0; 6]);
     }
     Ok(out)
@@ -108,7 +108,7 @@ pub(crate) fn decode_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsRe
     let flags = reader.read_u16()?;
     let question_count = reader.read_u16()?;
     let answer_count = reader.read_u16()?;
-    reader.skip(4)?;
+    reader.skip_bytes(4)?;
 
     let mut query_reader = Reader { bytes: query, position: 12 };
     if id.to_be_bytes() != query[..2] || flags & 0x8000 == 0 {
@@ -121,7 +121,7 @@ pub(crate) fn decode_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsRe
         {
             return Ok(None);
         }
-        reader.skip(2)?;
+        reader.skip_bytes(2)?;
         query_reader.position = 12;
     }
 
@@ -129,7 +129,7 @@ pub(crate) fn decode_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsRe
     for _ in 0..answer_count {
         reader.read_name()?;
         let kind = reader.read_u16()?;
-        reader.skip(6)?;
+        reader.skip_bytes(6)?;
         let len = usize::from(reader.read_u16()?);
         let end = reader.position + len;
         if end > bytes.len() {
@@ -161,7 +161,7 @@ impl Reader<'_> {
         self.read_array().map(u16::from_be_bytes)
     }
 
-    fn skip(&mut self, len: usize) -> Result<(), String> {
+    fn skip_bytes(&mut self, len: usize) -> Result<(), String> {
         self.position += len;
         if self.position > self.bytes.len() { Err(TRUNCATED_ERROR.into()) } else { Ok(()) }
     }
@@ -222,11 +222,11 @@ impl Reader<'_> {
             (28, 16) => Record::Aaaa(self.read_array::<16>()?.into()),
             (2, _) => Record::Ns(self.read_name()?),
             (15, _) => {
-                self.skip(2)?;
+                self.skip_bytes(2)?;
                 Record::Mx(self.read_name()?)
             }
             (33, _) => {
-                self.skip(4)?;
+                self.skip_bytes(4)?;
                 let port = self.read_u16()?;
                 Record::Srv { port, target: self.read_name()? }
             }

@@ -1,4 +1,5 @@
-//! Queries the system's name servers in turn for a name and its expansions by the search list.
+//! A DNS resolver that queries the system's name servers in turn, for a name and for its expansions
+//! with the search domains.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
@@ -10,7 +11,9 @@ use http_client::api::ApiError;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::message::{DnsResponse, Record, RecordType, UDP_SIZE, decode_response, encode_query};
+use super::message::{
+    DnsResponse, MAX_UDP_RESPONSE_BYTES, Record, RecordType, decode_response, encode_query,
+};
 
 /// The NXDOMAIN response code: the name does not exist.
 const NXDOMAIN: u8 = 3;
@@ -23,7 +26,7 @@ pub(super) struct Resolver {
     pub(super) search: Vec<String>,
     /// Names with at least this many dots are tried without a search domain first.
     pub(super) ndots: usize,
-    /// How long to wait for each server.
+    /// How long to wait for the response of each name server.
     pub(super) timeout: Duration,
 }
 
@@ -31,7 +34,7 @@ impl Resolver {
     /// Reads the resolver settings from `file`, which has the format of `resolv.conf(5)`.
     pub(super) async fn from_file(file: &Path) -> Result<Self, ApiError> {
         let text = tokio::fs::read_to_string(file).await;
-        let text = text.map_err(|error| ApiError::other(format!("{}: {error}", file.display())))?;
+        let text = text.map_err(|error| ApiError::from_message(format!("{}: {error}", file.display())))?;
         Ok(Self::parse(&text))
     }
 
@@ -53,7 +56,7 @@ impl Resolver {
                 }
                 ["options", options @ ..] => {
                     for (name, value) in options.iter().filter_map(|option| option.split_once(':')) {
-                        // As in Go's DNS library, a value that is not a number counts as 0.
+                        // As in Go's DNS library, an option value that is not a number counts as 0.
                         let value: u32 = value.parse().unwrap_or(0);
                         match name {
                             "ndots" => resolver.ndots = value.min(15) as usize,
@@ -86,7 +89,11 @@ impl Resolver {
 
     /// Returns the records of the first candidate name that exists. If none exists, the result is
     /// empty only if every candidate returned NXDOMAIN; otherwise it is an error.
-    pub(super) async fn look_up(&self, name: &str, kind: RecordType) -> Result<Vec<Record>, ApiError> {
+    pub(super) async fn look_up_records(
+        &self,
+        name: &str,
+        kind: RecordType,
+    ) -> Result<Vec<Record>, ApiError> {
         let mut failure = None;
         for candidate in self.candidate_names(name) {
             match self.query_servers_in_turn(&candidate, kind).await {
@@ -96,7 +103,7 @@ impl Resolver {
             }
         }
         match failure {
-            Some(reason) => Err(ApiError::other(format!("could not resolve {name:?}: {reason}"))),
+            Some(reason) => Err(ApiError::from_message(format!("could not resolve {name:?}: {reason}"))),
             None => Ok(Vec::new()),
         }
     }
@@ -128,7 +135,7 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> Resul
     socket.connect(server).await.map_err(to_message)?;
     socket.send(&query).await.map_err(to_message)?;
 
-    let mut buffer = vec![0; usize::from(UDP_SIZE)];
+    let mut buffer = vec![0; usize::from(MAX_UDP_RESPONSE_BYTES)];
     loop {
         let len = socket.recv(&mut buffer).await.map_err(to_message)?;
         // Ignore malformed responses and responses to other or earlier queries.

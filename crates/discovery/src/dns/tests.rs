@@ -47,7 +47,7 @@ fn encode_response(query: &[u8], flags: u16, records: &[RecordData]) -> Vec<u8> 
 }
 
 /// Returns the mock server's response, chosen by the first label of the queried name.
-fn respond(query: &[u8], is_tcp: bool) -> Vec<u8> {
+fn mock_dns_response(query: &[u8], is_tcp: bool) -> Vec<u8> {
     let label = &query[13..13 + usize::from(query[12])];
     let is_qualified = query.windows(4).any(|part| part == b"\x03org");
     match label {
@@ -78,10 +78,10 @@ async fn start_mock_server() -> SocketAddr {
         let mut buffer = [0; 512];
         while let Ok((len, from)) = udp.recv_from(&mut buffer).await {
             // Send a forged response first, which the resolver must ignore.
-            let mut forged = respond(b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x05other\0\0\x01\0\x01", false);
+            let mut forged = mock_dns_response(b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x05other\0\0\x01\0\x01", false);
             forged[..2].copy_from_slice(&buffer[..2]);
             udp.send_to(&forged, from).await.unwrap();
-            udp.send_to(&respond(&buffer[..len], false), from).await.unwrap();
+            udp.send_to(&mock_dns_response(&buffer[..len], false), from).await.unwrap();
         }
     });
 
@@ -89,7 +89,7 @@ async fn start_mock_server() -> SocketAddr {
         while let Ok((mut stream, _)) = tcp.accept().await {
             let mut query = vec![0; usize::from(stream.read_u16().await.unwrap())];
             stream.read_exact(&mut query).await.unwrap();
-            let response = respond(&query, true);
+            let response = mock_dns_response(&query, true);
             stream.write_u16(response.len() as u16).await.unwrap();
             stream.write_all(&response).await.unwrap();
         }
@@ -109,7 +109,7 @@ async fn assert_targets(kind: RecordType, names: &[&str], want: &str) {
 }
 
 #[tokio::test]
-async fn records_become_targets() {
+async fn dns_records_of_each_type_become_targets() {
     assert_targets(RecordType::A, &["web"], "10.0.0.1:9100 dns_name=web\n10.0.0.2:9100 dns_name=web\n").await;
     assert_targets(RecordType::Aaaa, &["six."], "[fd00::1]:9100 dns_name=six.\n").await;
     assert_targets(RecordType::Mx, &["mail"], "mx.x.org:9100 dns_mx_record_target=mx.x.org. dns_name=mail\n")
@@ -167,7 +167,7 @@ fn malformed_responses_do_not_panic() {
         }
     }
 
-    // A name that refers to itself.
+    // A name whose compression pointer points to itself is rejected.
     let mut looping = encode_response(&query, 0, &[(2, vec![0xc0, 0])]);
     let position = looping.len() - 2;
     looping[position + 1] = position as u8;
@@ -175,7 +175,7 @@ fn malformed_responses_do_not_panic() {
 }
 
 #[test]
-fn options_accumulate_over_lines_and_the_last_one_wins() {
+fn resolv_conf_options_accumulate_over_lines_and_the_last_value_wins() {
     let resolver = Resolver::parse("options ndots:2 ndots:5\noptions timeout:3\noptions edns0\n");
     assert_eq!((resolver.ndots, resolver.timeout.as_secs()), (5, 3));
 }

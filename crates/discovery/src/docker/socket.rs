@@ -1,11 +1,11 @@
-//! Requests to a daemon that listens on a Unix socket.
+//! HTTP requests to a Docker daemon that listens on a Unix socket.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::Request;
 use http_body_util::{BodyExt as _, Empty, Limited};
-use http_client::api::{ApiError, parse};
+use http_client::api::{ApiError, parse_json_response};
 use http_client::format_error_chain;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -18,7 +18,7 @@ use crate::groups::MAX_BYTES;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a GET request for `path` to the Unix socket `file` and parses the JSON response.
-pub(super) async fn get<T: DeserializeOwned>(file: &str, path: &str) -> Result<T, ApiError> {
+pub(super) async fn get_json<T: DeserializeOwned>(file: &str, path: &str) -> Result<T, ApiError> {
     let failed = |reason: String| ApiError::Failed { url: format!("unix://{file}{path}"), reason };
     let fetch = async {
         let stream = UnixStream::connect(file).await.map_err(|error| failed(error.to_string()))?;
@@ -38,7 +38,7 @@ pub(super) async fn get<T: DeserializeOwned>(file: &str, path: &str) -> Result<T
             if !head.status.is_success() {
                 return Err(failed(format!("server returned HTTP status {}", head.status)));
             }
-            parse(path, &body.to_bytes())
+            parse_json_response(path, &body.to_bytes())
         };
 
         tokio::pin!(exchange);
@@ -46,7 +46,7 @@ pub(super) async fn get<T: DeserializeOwned>(file: &str, path: &str) -> Result<T
         // exchange ends.
         tokio::select! {
             outcome = &mut exchange => outcome,
-            ended = connection => match ended {
+            connection_result = connection => match connection_result {
                 Ok(()) => exchange.await,
                 Err(error) => Err(failed(format_error_chain(&error))),
             },
@@ -86,10 +86,10 @@ mod tests {
         });
 
         let file = path.to_str().unwrap();
-        assert_eq!(get::<Vec<u8>>(file, "/networks").await.unwrap(), [1]);
-        let error = get::<Vec<u8>>(file, "/networks").await.unwrap_err().to_string();
+        assert_eq!(get_json::<Vec<u8>>(file, "/networks").await.unwrap(), [1]);
+        let error = get_json::<Vec<u8>>(file, "/networks").await.unwrap_err().to_string();
         assert!(error.contains("docker.sock/networks") && error.contains("500"), "{error}");
-        let missing = get::<Vec<u8>>("/nonexistent/docker.sock", "/networks").await.unwrap_err();
+        let missing = get_json::<Vec<u8>>("/nonexistent/docker.sock", "/networks").await.unwrap_err();
         assert!(missing.to_string().contains("No such file"), "{missing}");
     }
 }

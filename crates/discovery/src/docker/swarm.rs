@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, scalar_text};
+use http_client::api::{Api, ApiError, json_scalar_to_string};
 use serde_json::Value;
 
-use super::{fetch_list, fetch_network_labels};
+use super::{fetch_docker_objects, fetch_network_labels};
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port, json_strings};
 use crate::refresh::Filter;
@@ -16,11 +16,11 @@ const PREFIX: &str = "__meta_dockerswarm_";
 /// The kind of Docker Swarm object to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The virtual addresses of services.
+    /// Discovers the virtual addresses of Swarm services.
     Services,
-    /// Each task of a service.
+    /// Discovers each task of a Swarm service.
     Tasks,
-    /// Each node.
+    /// Discovers each node of the swarm.
     Nodes,
 }
 
@@ -33,7 +33,7 @@ pub struct DockerSwarm {
     pub role: Role,
     /// The port to scrape on nodes, and on services and tasks that publish no port.
     pub port: u16,
-    /// Filters that a discovered object must all satisfy.
+    /// The filters that a discovered object must match; all of them apply.
     pub filters: Vec<Filter>,
 }
 
@@ -46,8 +46,8 @@ fn tcp_ports(ports: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Returns the IP of a CIDR address such as `10.0.0.3/24`.
-fn strip_prefix_length(address: &Value) -> String {
-    let address = scalar_text(address);
+fn ip_of_cidr(address: &Value) -> String {
+    let address = json_scalar_to_string(address);
     address.split('/').next().unwrap_or_default().to_owned()
 }
 
@@ -57,7 +57,7 @@ fn published_port(port: &Value) -> u64 {
 
 impl DockerSwarm {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let list = |path: &'static str, filters| fetch_list(api, &self.host, path, filters);
+        let list = |path: &'static str, filters| fetch_docker_objects(api, &self.host, path, filters);
         let no_filters: &[Filter] = &[];
         match self.role {
             Role::Nodes => {
@@ -75,17 +75,18 @@ impl DockerSwarm {
             Role::Tasks => {
                 let tasks = list("/tasks", &self.filters).await?;
                 let by_id = |objects: Vec<Value>| {
-                    objects.into_iter().map(|object| (scalar_text(&object["ID"]), object)).collect()
+                    objects.into_iter().map(|object| (json_scalar_to_string(&object["ID"]), object)).collect()
                 };
                 let services: BTreeMap<String, Value> = by_id(list("/services", no_filters).await?);
                 let nodes: BTreeMap<String, Value> = by_id(list("/nodes", no_filters).await?);
                 let networks = fetch_network_labels(api, &self.host, PREFIX).await?;
                 let targets_of_task = |task: &Value| {
-                    let service = services.get(&scalar_text(&task["ServiceID"])).unwrap_or(&Value::Null);
+                    let service =
+                        services.get(&json_scalar_to_string(&task["ServiceID"])).unwrap_or(&Value::Null);
                     self.build_task_targets(
                         task,
                         service,
-                        nodes.get(&scalar_text(&task["NodeID"])),
+                        nodes.get(&json_scalar_to_string(&task["NodeID"])),
                         &networks,
                     )
                 };
@@ -105,7 +106,10 @@ impl DockerSwarm {
                     &[("node_manager_reachability", "/Reachability"), ("node_manager_address", "/Addr")],
                 );
         }
-        labels.into_target(join_host_port(&scalar_text(&node["Status"]["Addr"]), self.port), "DockerSwarm")
+        labels.into_target(
+            join_host_port(&json_scalar_to_string(&node["Status"]["Addr"]), self.port),
+            "DockerSwarm",
+        )
     }
 
     fn build_service_targets(
@@ -126,10 +130,10 @@ impl DockerSwarm {
         let mut targets = Vec::new();
         for address in array_items(&service["Endpoint"]["VirtualIPs"]) {
             let mut common = common.clone();
-            if let Some(network) = networks.get(&scalar_text(&address["NetworkID"])) {
-                common.merge(network);
+            if let Some(network) = networks.get(&json_scalar_to_string(&address["NetworkID"])) {
+                common.merge_labels_from(network);
             }
-            let ip = strip_prefix_length(&address["Addr"]);
+            let ip = ip_of_cidr(&address["Addr"]);
             let count_before = targets.len();
             for port in tcp_ports(&service["Endpoint"]["Ports"]) {
                 let mut labels = common.clone();
@@ -171,37 +175,38 @@ impl DockerSwarm {
             .set_from_map("container_label_", &task["Spec"]["ContainerSpec"]["Labels"]);
 
         if service.is_object() {
-            common.merge(&service_labels(service));
+            common.merge_labels_from(&service_labels(service));
         }
         if let Some(node) = node {
-            common.merge(&node_labels(node));
+            common.merge_labels_from(&node_labels(node));
         }
 
-        let with_mode = |common: &MetaLabels, port: &Value| {
+        let with_publish_mode = |common: &MetaLabels, port: &Value| {
             let mut labels = common.clone();
             labels.set_from_json(port, &[("task_port_publish_mode", "/PublishMode")]);
             labels
         };
 
         let mut targets = Vec::new();
-        // Ports that the task's own node publishes.
-        let node_address = node.map(|node| scalar_text(&node["Status"]["Addr"])).unwrap_or_default();
+        // Add a target for each port that the task publishes on its own node.
+        let node_address =
+            node.map(|node| json_scalar_to_string(&node["Status"]["Addr"])).unwrap_or_default();
         for port in tcp_ports(&task["Status"]["PortStatus"]["Ports"]) {
             let address = join_host_port(&node_address, published_port(port));
-            targets.push(with_mode(&common, port).into_target(address, "DockerSwarm"));
+            targets.push(with_publish_mode(&common, port).into_target(address, "DockerSwarm"));
         }
 
         for attachment in array_items(&task["NetworksAttachments"]) {
             let mut common = common.clone();
-            if let Some(network) = networks.get(&scalar_text(&attachment["Network"]["ID"])) {
-                common.merge(network);
+            if let Some(network) = networks.get(&json_scalar_to_string(&attachment["Network"]["ID"])) {
+                common.merge_labels_from(network);
             }
             for address in json_strings(&attachment["Addresses"]) {
-                let ip = strip_prefix_length(&Value::String(address));
+                let ip = ip_of_cidr(&Value::String(address));
                 let count_before = targets.len();
                 for port in tcp_ports(&service["Endpoint"]["Ports"]) {
                     let address = join_host_port(&ip, published_port(port));
-                    targets.push(with_mode(&common, port).into_target(address, "DockerSwarm"));
+                    targets.push(with_publish_mode(&common, port).into_target(address, "DockerSwarm"));
                 }
                 if targets.len() == count_before {
                     targets.push(common.clone().into_target(join_host_port(&ip, self.port), "DockerSwarm"));

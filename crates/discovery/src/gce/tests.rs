@@ -41,7 +41,7 @@ async fn start_mock_google() -> Server {
 }
 
 fn gce_config(server: &Server, variables: &[(&str, &str)]) -> Gce {
-    let host = server.host();
+    let host = server.host_and_port();
     let look_up = |name: &str| match name {
         "GCE_METADATA_HOST" => Some(host.clone()),
         _ => variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()),

@@ -1,6 +1,6 @@
 //! Droplets and databases of DigitalOcean (`digitalocean_sd_configs`). Source: upstream `discovery/digitalocean`.
 
-use http_client::api::{Api, ApiError, scalar_text};
+use http_client::api::{Api, ApiError, json_scalar_to_string};
 use serde_json::Value;
 
 use super::{fetch_all_pages, set_list_label};
@@ -14,9 +14,9 @@ const PREFIX: &str = "__meta_digitalocean_";
 /// The kind of DigitalOcean resource to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Virtual machines.
+    /// Discovers droplets, which are DigitalOcean's virtual machines.
     Droplets,
-    /// Managed databases.
+    /// Discovers DigitalOcean's managed databases.
     Databases,
 }
 
@@ -27,7 +27,7 @@ pub struct DigitalOcean {
     pub server: String,
     /// The kind of resource to discover.
     pub role: Role,
-    /// The port of targets.
+    /// The port to scrape on each discovered droplet or database.
     pub port: u16,
 }
 
@@ -54,7 +54,7 @@ impl DigitalOcean {
             networks
                 .into_iter()
                 .find(|network| network["type"] == kind)
-                .map(|network| scalar_text(&network["ip_address"]))
+                .map(|network| json_scalar_to_string(&network["ip_address"]))
                 .unwrap_or_default()
         };
         droplet["networks"]["v4"].as_array().filter(|networks| !networks.is_empty())?;
@@ -85,8 +85,8 @@ impl DigitalOcean {
     }
 
     fn build_database_target(&self, database: &Value) -> Option<TargetGroup> {
-        let private = scalar_text(&database["private_connection"]["host"]);
-        let public = scalar_text(&database["connection"]["host"]);
+        let private = json_scalar_to_string(&database["private_connection"]["host"]);
+        let public = json_scalar_to_string(&database["connection"]["host"]);
         let host =
             Some(if private.is_empty() { &public } else { &private }).filter(|host| !host.is_empty())?;
 
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn droplets_and_databases_are_found() {
+    async fn droplets_and_databases_are_discovered() {
         assert_targets(
             Role::Droplets,
             "192.0.2.1:80 droplet_id=7 droplet_name=a features=,ipv6, image=ubuntu image_name=24.04 private_ipv4=10.0.0.1 \

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, encode_query, scalar_text};
+use http_client::api::{Api, ApiError, encode_query, json_scalar_to_string};
 use serde_json::Value;
 
 use super::fetch_all_pages;
@@ -15,9 +15,9 @@ const PREFIX: &str = "__meta_hetzner_";
 /// The kind of Hetzner server to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Cloud servers.
+    /// Discovers Hetzner Cloud servers.
     Cloud,
-    /// Dedicated servers.
+    /// Discovers dedicated servers through the Hetzner Robot API.
     Robot,
 }
 
@@ -38,7 +38,7 @@ pub struct Hetzner {
     pub server: String,
     /// The kind of server to discover.
     pub role: Role,
-    /// The port of targets.
+    /// The port to scrape on each discovered server.
     pub port: u16,
     /// A label selector for cloud servers; may be empty.
     pub label_selector: String,
@@ -47,8 +47,11 @@ pub struct Hetzner {
 impl Hetzner {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         if self.role == Role::Robot {
-            let servers: Vec<Value> = api.get(&format!("{}/server", self.server)).await?;
-            return Ok(servers.iter().map(|server| self.build_robot_target(&server["server"])).collect());
+            let servers: Vec<Value> = api.get_json(&format!("{}/server", self.server)).await?;
+            return Ok(servers
+                .iter()
+                .map(|server| self.build_dedicated_server_target(&server["server"]))
+                .collect());
         }
 
         let selector = [("label_selector", &*self.label_selector)];
@@ -58,7 +61,7 @@ impl Hetzner {
         let networks = self.list_all_pages(api, "networks", "").await?;
         let networks = networks
             .iter()
-            .map(|network| (scalar_text(&network["id"]), scalar_text(&network["name"])))
+            .map(|network| (json_scalar_to_string(&network["id"]), json_scalar_to_string(&network["name"])))
             .collect();
         Ok(servers.iter().map(|server| self.build_cloud_target(server, &networks)).collect())
     }
@@ -92,29 +95,32 @@ impl Hetzner {
         // Older API responses have the location inside `datacenter`.
         let location = server.get("location").unwrap_or(&server["datacenter"]["location"]);
         for name in ["location", "datacenter_location"] {
-            labels.set(&format!("hcloud_{name}"), scalar_text(&location["name"]));
-            labels.set(&format!("hcloud_{name}_network_zone"), scalar_text(&location["network_zone"]));
+            labels.set(&format!("hcloud_{name}"), json_scalar_to_string(&location["name"]));
+            labels.set(
+                &format!("hcloud_{name}_network_zone"),
+                json_scalar_to_string(&location["network_zone"]),
+            );
         }
         let memory = server["server_type"]["memory"].as_f64().unwrap_or(0.0);
         labels.set("hcloud_memory_size_gb", format!("{}", memory.trunc()));
 
         for attachment in server["private_net"].as_array().into_iter().flatten() {
-            if let Some(name) = networks.get(&scalar_text(&attachment["network"])) {
-                labels.set_sanitized("hcloud_private_ipv4_", name, scalar_text(&attachment["ip"]));
+            if let Some(name) = networks.get(&json_scalar_to_string(&attachment["network"])) {
+                labels.set_sanitized("hcloud_private_ipv4_", name, json_scalar_to_string(&attachment["ip"]));
             }
         }
         for (name, value) in server["labels"].as_object().into_iter().flatten() {
-            labels.set_sanitized("hcloud_label_", name, scalar_text(value));
+            labels.set_sanitized("hcloud_label_", name, json_scalar_to_string(value));
             labels.set_sanitized("hcloud_labelpresent_", name, "true");
         }
         labels.into_target(
-            join_host_port(&scalar_text(&server["public_net"]["ipv4"]["ip"]), self.port),
+            join_host_port(&json_scalar_to_string(&server["public_net"]["ipv4"]["ip"]), self.port),
             "hetzner",
         )
     }
 
-    fn build_robot_target(&self, server: &Value) -> TargetGroup {
-        let datacenter = scalar_text(&server["dc"]).to_lowercase();
+    fn build_dedicated_server_target(&self, server: &Value) -> TargetGroup {
+        let datacenter = json_scalar_to_string(&server["dc"]).to_lowercase();
         let mut labels = MetaLabels::new(PREFIX);
         labels
             .set("role", "robot")
@@ -133,13 +139,17 @@ impl Hetzner {
             .set("robot_cancelled", server["cancelled"].as_bool().unwrap_or(false).to_string());
 
         let mut subnets = server["subnet"].as_array().into_iter().flatten();
-        if let Some(subnet) = subnets.find(|subnet| scalar_text(&subnet["ip"]).contains(':')) {
+        if let Some(subnet) = subnets.find(|subnet| json_scalar_to_string(&subnet["ip"]).contains(':')) {
             labels.set(
                 "public_ipv6_network",
-                format!("{}/{}", scalar_text(&subnet["ip"]), scalar_text(&subnet["mask"])),
+                format!(
+                    "{}/{}",
+                    json_scalar_to_string(&subnet["ip"]),
+                    json_scalar_to_string(&subnet["mask"])
+                ),
             );
         }
-        labels.into_target(join_host_port(&scalar_text(&server["server_ip"]), self.port), "hetzner")
+        labels.into_target(join_host_port(&json_scalar_to_string(&server["server_ip"]), self.port), "hetzner")
     }
 }
 

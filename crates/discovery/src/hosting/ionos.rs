@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
 
 /// The base URL of the IONOS API.
 pub const SERVER: &str = "https://api.ionos.com";
@@ -19,20 +19,22 @@ pub struct Ionos {
     pub server: String,
     /// The ID of the data centre to query.
     pub datacenter_id: String,
-    /// The port of targets.
+    /// The port to scrape on each discovered server.
     pub port: u16,
 }
 
 impl Ionos {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let path = format!("cloudapi/v6/datacenters/{}/servers?depth=3", percent_encode(&self.datacenter_id));
-        let response: Value = api.get(&format!("{}/{path}", self.server)).await?;
+        let response: Value = api.get_json(&format!("{}/{path}", self.server)).await?;
         let machines = response["items"].as_array().into_iter().flatten();
-        Ok(machines.filter_map(|machine| self.build_target(machine, &scalar_text(&response["id"]))).collect())
+        Ok(machines
+            .filter_map(|machine| self.build_target(machine, &json_scalar_to_string(&response["id"])))
+            .collect())
     }
 
     fn build_target(&self, machine: &Value, servers_id: &str) -> Option<TargetGroup> {
-        // The addresses of the last interface come first.
+        // Collect the server's IP addresses, with those of the last network interface first.
         let mut all_ips = Vec::new();
         let mut ips_by_nic = BTreeMap::<String, Vec<String>>::new();
         for interface in machine["entities"]["nics"]["items"].as_array().into_iter().flatten() {
@@ -61,10 +63,10 @@ impl Ionos {
                 ],
             )
             .set("servers_id", servers_id)
-            .set("ip", join_enclosed(&all_ips, ","));
+            .set("ip", join_with_enclosing_separators(&all_ips, ","));
 
         for (name, addresses) in &ips_by_nic {
-            labels.set_sanitized("nic_ip_", name, join_enclosed(addresses, ","));
+            labels.set_sanitized("nic_ip_", name, join_with_enclosing_separators(addresses, ","));
         }
         Some(labels.into_target(address, "ionos"))
     }
@@ -77,7 +79,7 @@ mod tests {
     use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
-    async fn machines_are_found_with_their_interfaces() {
+    async fn servers_are_discovered_with_their_network_interfaces() {
         let server = start_mock_service(&[(
             "/cloudapi/v6/datacenters/dc/servers?depth=3",
             r#"{"id": "dc/servers", "items": [

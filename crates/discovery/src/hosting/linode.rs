@@ -1,11 +1,11 @@
 //! Linode instances (`linode_sd_configs`). Source: upstream `discovery/linode/linode.go`.
 
-use http_client::api::{Api, ApiError, Request, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use serde_json::{Value, json};
 
-use super::take_items;
+use super::take_page_items;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
 
 /// The base URL of the Linode API.
 pub const SERVER: &str = "https://api.linode.com";
@@ -17,7 +17,7 @@ pub struct Linode {
     pub server: String,
     /// Restricts discovery to this region, unless empty.
     pub region: String,
-    /// The port of targets.
+    /// The port to scrape on each discovered instance.
     pub port: u16,
     /// The separator placed between and around the items of tag and address lists.
     pub tag_separator: String,
@@ -38,10 +38,10 @@ impl Linode {
         for number in 1_u64.. {
             let mut request = Request::get(format!("{}/v4/{path}?page={number}&page_size=500", self.server));
             if !self.region.is_empty() {
-                request = request.header("x-filter", &json!({"region": self.region}).to_string())?;
+                request = request.with_header("x-filter", &json!({"region": self.region}).to_string())?;
             }
             let mut page: Value = api.send_for_json(request).await?;
-            items.extend(take_items(&mut page, "data"));
+            items.extend(take_page_items(&mut page, "data"));
             if page["pages"].as_u64().unwrap_or(1) <= number {
                 break;
             }
@@ -52,7 +52,7 @@ impl Linode {
     fn build_target(&self, machine: &Value, addresses: &[Value], ranges: &[Value]) -> TargetGroup {
         let find_address = |ip: &str| addresses.iter().find(|entry| entry["address"] == *ip);
         let reverse_dns = |entry: &Value| {
-            Some(scalar_text(&entry["rdns"])).filter(|name| name != "null").unwrap_or_default()
+            Some(json_scalar_to_string(&entry["rdns"])).filter(|name| name != "null").unwrap_or_default()
         };
         let mut labels = MetaLabels::new("__meta_linode_");
 
@@ -74,14 +74,20 @@ impl Linode {
             }
         }
 
-        let ipv6 = scalar_text(&machine["ipv6"]);
+        let ipv6 = json_scalar_to_string(&machine["ipv6"]);
         let ipv6 = ipv6.split('/').next().unwrap_or_default();
         if let Some(entry) = find_address(ipv6) {
             labels.set("public_ipv6", ipv6).set("public_ipv6_rdns", reverse_dns(entry));
         }
         let routed = ranges.iter().filter(|range| !ipv6.is_empty() && range["route_target"] == *ipv6);
         let routed: Vec<String> = routed
-            .map(|range| format!("{}/{}", scalar_text(&range["range"]), scalar_text(&range["prefix"])))
+            .map(|range| {
+                format!(
+                    "{}/{}",
+                    json_scalar_to_string(&range["range"]),
+                    json_scalar_to_string(&range["prefix"])
+                )
+            })
             .collect();
 
         labels.set_from_json(
@@ -111,7 +117,7 @@ impl Linode {
             [("tags", json_strings(&machine["tags"])), ("extra_ips", extra_ips), ("ipv6_ranges", routed)]
         {
             if !list.is_empty() {
-                labels.set(name, join_enclosed(&list, &self.tag_separator));
+                labels.set(name, join_with_enclosing_separators(&list, &self.tag_separator));
             }
         }
         labels.into_target(join_host_port(&public, self.port), "Linode")
@@ -125,7 +131,7 @@ mod tests {
     use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
-    async fn machines_are_found_with_their_addresses() {
+    async fn instances_are_discovered_with_their_addresses() {
         let server = start_mock_service(&[
             (
                 "/v4/linode/instances?page=1&page_size=500",

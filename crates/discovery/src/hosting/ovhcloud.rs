@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use aws_lc_rs::digest;
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string, percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -31,9 +31,9 @@ pub fn resolve_endpoint(name: &str) -> Option<String> {
 /// The kind of OVHcloud server to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
-    /// Virtual machines.
+    /// Discovers OVHcloud's virtual private servers.
     Vps,
-    /// Dedicated servers.
+    /// Discovers OVHcloud's dedicated servers.
     DedicatedServer,
 }
 
@@ -44,11 +44,11 @@ pub struct OvhCloud {
     pub server: String,
     /// The kind of server to discover.
     pub service: Service,
-    /// The key that identifies the application.
+    /// The key that identifies the application to the OVHcloud API.
     pub application_key: Secret,
     /// The application's secret, used to sign requests.
     pub application_secret: Secret,
-    /// The key that identifies the application's user.
+    /// The key that identifies the application's user to the OVHcloud API.
     pub consumer_key: Secret,
 }
 
@@ -59,21 +59,26 @@ impl OvhCloud {
             Service::DedicatedServer => "dedicated/server",
         };
 
-        // Signatures must use the time of the API server.
-        let time: i64 = api.get(&format!("{}/auth/time", self.server)).await?;
-        let names: Vec<String> = self.get_signed(api, time, path).await?;
+        // Request signatures must use the time of the OVHcloud API server, not the local clock.
+        let time: i64 = api.get_json(&format!("{}/auth/time", self.server)).await?;
+        let names: Vec<String> = self.send_signed_get(api, time, path).await?;
 
         let mut targets = Vec::new();
         for name in names {
             let path = format!("{path}/{}", percent_encode(&name));
-            let machine: Value = self.get_signed(api, time, &path).await?;
-            let addresses: Value = self.get_signed(api, time, &format!("{path}/ips")).await?;
+            let machine: Value = self.send_signed_get(api, time, &path).await?;
+            let addresses: Value = self.send_signed_get(api, time, &format!("{path}/ips")).await?;
             targets.extend(self.build_target(&machine, &json_strings(&addresses)));
         }
         Ok(targets)
     }
 
-    async fn get_signed<T: DeserializeOwned>(&self, api: &Api, time: i64, path: &str) -> Result<T, ApiError> {
+    async fn send_signed_get<T: DeserializeOwned>(
+        &self,
+        api: &Api,
+        time: i64,
+        path: &str,
+    ) -> Result<T, ApiError> {
         let url = format!("{}/{path}", self.server);
         let secret = self.application_secret.expose();
         let consumer = self.consumer_key.expose();
@@ -81,10 +86,10 @@ impl OvhCloud {
         let hash = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes());
         let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         let request = Request::get(url)
-            .header("x-ovh-application", self.application_key.expose())?
-            .header("x-ovh-consumer", consumer)?
-            .header("x-ovh-timestamp", &time.to_string())?
-            .header("x-ovh-signature", &format!("$1${hash}"))?;
+            .with_header("x-ovh-application", self.application_key.expose())?
+            .with_header("x-ovh-consumer", consumer)?
+            .with_header("x-ovh-timestamp", &time.to_string())?
+            .with_header("x-ovh-signature", &format!("$1${hash}"))?;
         api.send_for_json(request).await
     }
 
@@ -93,10 +98,10 @@ impl OvhCloud {
         // Skip network ranges, but accept a single address written as a `/32`.
         let ips = addresses.iter().filter_map(|text| text.trim_end_matches("/32").parse::<IpAddr>().ok());
         let ips: Vec<IpAddr> = ips.filter(|ip| !ip.is_unspecified()).collect();
-        let last =
+        let last_ip =
             |is_wanted: fn(&IpAddr) -> bool| ips.iter().rfind(|ip| is_wanted(ip)).map(ToString::to_string);
-        let v4 = last(IpAddr::is_ipv4);
-        let v6 = last(IpAddr::is_ipv6);
+        let v4 = last_ip(IpAddr::is_ipv4);
+        let v6 = last_ip(IpAddr::is_ipv6);
         let address = v4.clone().or_else(|| v6.clone())?;
 
         let mut labels;
@@ -124,7 +129,7 @@ impl OvhCloud {
                         ("vcore", "/vcore"),
                     ],
                 );
-                // Format the list as Go prints a slice.
+                // Format the list of data centres as Go prints a slice: `[a b]`.
                 labels.set(
                     "datacenter",
                     format!("[{}]", json_strings(&machine["model"]["datacenter"]).join(" ")),
@@ -156,7 +161,7 @@ impl OvhCloud {
         labels
             .set("ipv4", v4.unwrap_or_default())
             .set("ipv6", v6.unwrap_or_default())
-            .set_unprefixed("instance", scalar_text(&machine["name"]));
+            .set_unprefixed("instance", json_scalar_to_string(&machine["name"]));
         Some(labels.into_target(address, source))
     }
 }
@@ -206,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn virtual_and_dedicated_machines_are_found() {
+    async fn virtual_and_dedicated_servers_are_discovered() {
         assert_targets(
             Service::Vps,
             "192.0.2.1 vps_cluster=c vps_datacenter=[a b] vps_disk=40 vps_display_name=d vps_ipv4=192.0.2.1 vps_ipv6=2001:db8::1 \

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, encode_query, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, encode_query, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
 use super::{fetch_all_pages, set_list_label};
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators};
 
 /// The base URL of the Scaleway API.
 pub const SERVER: &str = "https://api.scaleway.com";
@@ -18,9 +18,9 @@ const PAGE_SIZE: usize = 100;
 /// The kind of Scaleway server to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Virtual machines.
+    /// Discovers Scaleway instances, which are virtual machines.
     Instance,
-    /// Dedicated machines.
+    /// Discovers Scaleway's bare-metal servers.
     Baremetal,
 }
 
@@ -35,9 +35,9 @@ pub struct Scaleway {
     pub zone: String,
     /// A substring that server names must contain; may be empty.
     pub name_filter: String,
-    /// Tags that a server must all have.
+    /// The tags that a server must have; all of them are required.
     pub tags_filter: Vec<String>,
-    /// The port of targets.
+    /// The port to scrape on each discovered server.
     pub port: u16,
 }
 
@@ -83,8 +83,8 @@ impl Scaleway {
         fetch_all_pages(api, &url, name, |_, count| count == PAGE_SIZE).await
     }
 
-    /// The region that the zone is in: `fr-par-1` is in `fr-par`.
-    fn region(&self) -> &str {
+    /// Returns the region of the configured zone, such as `fr-par` for `fr-par-1`.
+    fn region_of_zone(&self) -> &str {
         self.zone.rsplit_once('-').map_or(&self.zone, |(region, _)| region)
     }
 
@@ -99,8 +99,11 @@ impl Scaleway {
             |server: &&Value| ["private_ip", "public_ip", "ipv6"].iter().all(|field| server[field].is_null());
         let interfaces =
             servers.iter().filter(has_no_address).flat_map(|server| server["private_nics"].as_array());
-        let ids: Vec<String> =
-            interfaces.flatten().map(|nic| scalar_text(&nic["id"])).filter(|id| !id.is_empty()).collect();
+        let ids: Vec<String> = interfaces
+            .flatten()
+            .map(|nic| json_scalar_to_string(&nic["id"]))
+            .filter(|id| !id.is_empty())
+            .collect();
 
         let mut addresses = BTreeMap::new();
         for batch in ids.chunks(50) {
@@ -109,13 +112,13 @@ impl Scaleway {
             let url = format!(
                 "{}/ipam/v1/regions/{}/ips?{params}&page_size={PAGE_SIZE}&page=",
                 self.server,
-                self.region()
+                self.region_of_zone()
             );
             for ip in fetch_all_pages(api, &url, "ips", |_, count| count == PAGE_SIZE).await? {
                 if ip["is_ipv6"] != true {
-                    let address = scalar_text(&ip["address"]);
+                    let address = json_scalar_to_string(&ip["address"]);
                     let address = address.split('/').next().unwrap_or_default();
-                    addresses.insert(scalar_text(&ip["resource"]["id"]), address.to_owned());
+                    addresses.insert(json_scalar_to_string(&ip["resource"]["id"]), address.to_owned());
                 }
             }
         }
@@ -128,7 +131,7 @@ impl Scaleway {
         private: &BTreeMap<String, String>,
     ) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_scaleway_instance_");
-        labels.set("region", self.region()).set_from_json(
+        labels.set("region", self.region_of_zone()).set_from_json(
             server,
             &[
                 ("boot_type", "/boot_type"),
@@ -158,10 +161,10 @@ impl Scaleway {
             let ips = server["public_ips"].as_array().into_iter().flatten();
             let ips: Vec<String> = ips
                 .filter(|entry| entry["family"] == family)
-                .map(|entry| scalar_text(&entry["address"]))
+                .map(|entry| json_scalar_to_string(&entry["address"]))
                 .collect();
             if !ips.is_empty() {
-                labels.set(name, join_enclosed(&ips, ","));
+                labels.set(name, join_with_enclosing_separators(&ips, ","));
             }
         }
 
@@ -171,13 +174,14 @@ impl Scaleway {
         }
 
         let candidates = [
-            scalar_text(&server["private_ip"]),
-            scalar_text(&public["address"]),
-            scalar_text(&server["ipv6"]["address"]),
+            json_scalar_to_string(&server["private_ip"]),
+            json_scalar_to_string(&public["address"]),
+            json_scalar_to_string(&server["ipv6"]["address"]),
         ];
         let address = candidates.into_iter().find(|address| !address.is_empty()).or_else(|| {
             let interfaces = server["private_nics"].as_array().into_iter().flatten();
-            let address = interfaces.into_iter().find_map(|entry| private.get(&scalar_text(&entry["id"])))?;
+            let address =
+                interfaces.into_iter().find_map(|entry| private.get(&json_scalar_to_string(&entry["id"])))?;
             labels.set("private_ipv4", &**address);
             Some(address.clone())
         })?;
@@ -211,12 +215,13 @@ impl Scaleway {
         }
         set_list_label(&mut labels, "tags", &server["tags"]);
 
-        let first = |version: &str| {
+        let first_ip = |version: &str| {
             let mut ips = server["ips"].as_array().into_iter().flatten();
-            ips.find(|entry| entry["version"] == version).map(|entry| scalar_text(&entry["address"]))
+            ips.find(|entry| entry["version"] == version)
+                .map(|entry| json_scalar_to_string(&entry["address"]))
         };
-        let v4 = first("IPv4");
-        let v6 = first("IPv6");
+        let v4 = first_ip("IPv4");
+        let v6 = first_ip("IPv6");
         labels.set("public_ipv4", v4.clone().unwrap_or_default());
         labels.set("public_ipv6", v6.clone().unwrap_or_default());
         Some(labels.into_target(join_host_port(&v4.or(v6)?, self.port), "scaleway"))
@@ -273,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn virtual_and_dedicated_machines_are_found() {
+    async fn instances_and_baremetal_servers_are_discovered() {
         assert_targets(
             Role::Instance,
             "192.0.2.1:80 instance_boot_type=local instance_hostname=h instance_id=1 instance_image_arch=x86_64 instance_image_id=i \

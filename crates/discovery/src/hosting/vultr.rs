@@ -1,9 +1,9 @@
 //! Vultr instances (`vultr_sd_configs`). Source: upstream `discovery/vultr/vultr.go`.
 
-use http_client::api::{Api, ApiError, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
-use super::{set_list_label, take_items};
+use super::{set_list_label, take_page_items};
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 
@@ -15,7 +15,7 @@ pub const SERVER: &str = "https://api.vultr.com";
 pub struct Vultr {
     /// The base URL of the API, normally [`SERVER`].
     pub server: String,
-    /// The port of targets.
+    /// The port to scrape on each discovered instance.
     pub port: u16,
 }
 
@@ -30,10 +30,11 @@ impl Vultr {
                 format!("&cursor={}", percent_encode(&cursor))
             };
             let mut page: Value =
-                api.get(&format!("{}/v2/instances?per_page=100{cursor_param}", self.server)).await?;
-            targets
-                .extend(take_items(&mut page, "instances").iter().map(|machine| self.build_target(machine)));
-            cursor = scalar_text(&page["meta"]["links"]["next"]);
+                api.get_json(&format!("{}/v2/instances?per_page=100{cursor_param}", self.server)).await?;
+            targets.extend(
+                take_page_items(&mut page, "instances").iter().map(|machine| self.build_target(machine)),
+            );
+            cursor = json_scalar_to_string(&page["meta"]["links"]["next"]);
             if cursor.is_empty() {
                 return Ok(targets);
             }
@@ -65,7 +66,7 @@ impl Vultr {
 
         set_list_label(&mut labels, "features", &machine["features"]);
         set_list_label(&mut labels, "tags", &machine["tags"]);
-        labels.into_target(join_host_port(&scalar_text(&machine["main_ip"]), self.port), "Vultr")
+        labels.into_target(join_host_port(&json_scalar_to_string(&machine["main_ip"]), self.port), "Vultr")
     }
 }
 

@@ -18,19 +18,20 @@ const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount
 /// How to locate the API server and authenticate to it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Access {
-    /// A server that the configuration names.
+    /// An API server whose URL is given in the configuration.
     Server {
         /// The URL of the API server.
         url: Secret,
-        /// The HTTP client settings.
+        /// The settings of the HTTP client that queries the API server.
         http: Box<HttpConfig>,
     },
-    /// The cluster that this node runs in.
+    /// The Kubernetes cluster that this node runs in, accessed with the pod's service account.
     InCluster {
-        /// `KUBERNETES_SERVICE_HOST` and `KUBERNETES_SERVICE_PORT`, which every pod has.
+        /// The values of the environment variables `KUBERNETES_SERVICE_HOST` and
+        /// `KUBERNETES_SERVICE_PORT`, which every pod has.
         service: Option<(String, String)>,
     },
-    /// The current context of a kubeconfig file.
+    /// The API server of the current context in a kubeconfig file.
     KubeConfig(PathBuf),
 }
 
@@ -57,15 +58,16 @@ impl Access {
             Self::InCluster { service: Some((host, port)) } => {
                 load_in_cluster_config(host, port, Path::new(SERVICE_ACCOUNT_DIR))
             }
-            Self::InCluster { service: None } => Err(ApiError::other(
+            Self::InCluster { service: None } => Err(ApiError::from_message(
                 "unable to load in-cluster configuration, KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT must be defined; \
                  outside of a cluster, set api_server or kubeconfig_file",
             )),
             Self::KubeConfig(path) => {
                 let text = std::fs::read_to_string(path);
-                let text = text.map_err(|error| ApiError::other(format!("{}: {error}", path.display())))?;
+                let text =
+                    text.map_err(|error| ApiError::from_message(format!("{}: {error}", path.display())))?;
                 parse_kubeconfig(&text, path.parent().unwrap_or(Path::new("")))
-                    .map_err(|reason| ApiError::other(format!("{}: {reason}", path.display())))
+                    .map_err(|reason| ApiError::from_message(format!("{}: {reason}", path.display())))
             }
         }
     }
@@ -75,8 +77,8 @@ impl Access {
 fn load_in_cluster_config(host: &str, port: &str, dir: &Path) -> Result<Server, ApiError> {
     let file = |name: &str| dir.join(name);
     let namespace = std::fs::read_to_string(file("namespace"));
-    let namespace =
-        namespace.map_err(|error| ApiError::other(format!("{}: {error}", file("namespace").display())))?;
+    let namespace = namespace
+        .map_err(|error| ApiError::from_message(format!("{}: {error}", file("namespace").display())))?;
     let http = HttpConfig {
         auth: Auth::Header { kind: "Bearer".into(), credentials: Source::File(file("token")) },
         tls: TlsConfig { ca: Some(Pem::File(file("ca.crt"))), ..TlsConfig::default() },
@@ -144,8 +146,8 @@ struct User {
 /// Parses a kubeconfig and returns the server of its current context. Relative paths are resolved
 /// against `dir`.
 fn parse_kubeconfig(text: &str, dir: &Path) -> Result<Server, String> {
-    let config: KubeConfig = serde_saphyr::from_str_with_options(text, golang::yaml::options())
-        // Omit the parser's message: it may quote a line that contains a key.
+    let config: KubeConfig = serde_saphyr::from_str_with_options(text, golang::yaml::serde_parser_options())
+        // Omit the YAML parser's message: it may quote a line that contains a secret key.
         .map_err(|error| match error.location() {
             Some(location) => format!("line {}: invalid kubeconfig", location.line()),
             None => "invalid kubeconfig".to_owned(),

@@ -21,7 +21,7 @@ use crate::metrics::{EventLabel, Metrics};
 /// The timeout for the headers of a watch response, and for one page of a list.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Objects by `namespace/name`.
+/// Kubernetes objects, keyed by `namespace/name`.
 pub(super) type Objects<T> = BTreeMap<Arc<str>, Arc<T>>;
 
 /// The Kubernetes clusters that this node's jobs use.
@@ -46,7 +46,8 @@ pub(super) struct WatchedObjects<T> {
 
 struct ObjectCache<T> {
     objects: RwLock<Arc<Objects<T>>>,
-    /// Notified of every change.
+    /// The state of the initial list. Its subscribers are also notified of every change to the
+    /// objects.
     state: watch::Sender<ListState>,
     health: SourceHealth,
 }
@@ -54,22 +55,23 @@ struct ObjectCache<T> {
 /// The progress of the initial list request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ListState {
-    /// In progress, after this many failures.
+    /// The initial list has not succeeded yet. Holds the number of failures so far.
     Pending(u8),
-    /// Forbidden, or failed repeatedly. It is still retried, but nothing waits for it.
+    /// The list request was forbidden or failed repeatedly. It is still retried, but discovery no
+    /// longer waits for it.
     Failing,
-    /// The objects have been listed.
+    /// The initial list has succeeded, so the cache has the objects.
     Listed,
 }
 
 impl ListState {
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn is_listed_or_failing(&self) -> bool {
         !matches!(self, Self::Pending(_))
     }
 
-    /// Returns the state after a failed request. A single failure does not justify continuing
+    /// Returns the list state after a failed request. A single failure does not justify continuing
     /// without the objects, because the node that ran discovery before may have had them.
-    fn after_failure(self, error: &ApiError) -> Self {
+    fn state_after_failure(self, error: &ApiError) -> Self {
         match self {
             Self::Pending(failures @ ..2) if error.status() != Some(403) => Self::Pending(failures + 1),
             Self::Pending(_) | Self::Failing => Self::Failing,
@@ -79,11 +81,12 @@ impl ListState {
 }
 
 impl Clusters {
-    /// Returns the shared cluster for `access`, creating it if necessary.
+    /// Returns the shared connection to the Kubernetes cluster of `access`, creating it if
+    /// necessary.
     pub(super) async fn get_or_create(
         &self,
         access: &Access,
-        common: &ConnectionContext,
+        connection_context: &ConnectionContext,
         metrics: &Metrics,
     ) -> Result<Arc<Cluster>, ApiError> {
         if let Some(cluster) = find_live_cluster(&self.entries.lock(), access) {
@@ -92,12 +95,13 @@ impl Clusters {
 
         let owned_access = access.clone();
         let server = tokio::task::spawn_blocking(move || owned_access.resolve_server()).await;
-        let server = server.map_err(|error| ApiError::other(error.to_string()))??;
-        let api = Arc::new(Api::new(&server.http, common, TIMEOUT));
+        let server = server.map_err(|error| ApiError::from_message(error.to_string()))??;
+        let api = Arc::new(Api::new(&server.http, connection_context, TIMEOUT));
         let cluster = Arc::new(Cluster { server, api, metrics: metrics.clone(), watches: Mutex::default() });
 
         let mut entries = self.entries.lock();
-        // Another job may have created the cluster in the meantime.
+        // Check again: another scrape job may have connected to the same cluster while the lock was
+        // released.
         if let Some(cluster) = find_live_cluster(&entries, access) {
             return Ok(cluster);
         }
@@ -112,14 +116,14 @@ fn find_live_cluster(entries: &[(Access, Weak<Cluster>)], access: &Access) -> Op
 }
 
 impl Cluster {
-    /// The namespace that this node's pod is in.
+    /// Returns the namespace that this node's pod is in.
     pub(super) fn own_namespace(&self) -> Option<&str> {
         self.server.namespace.as_deref()
     }
 
     /// Sends a GET request for `path` to the API server and parses the response.
-    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        self.api.get(&format!("{}{path}", self.server.url)).await
+    pub(super) async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        self.api.get_json(&format!("{}{path}", self.server.url)).await
     }
 
     /// Returns the shared watch of `resource`, starting it if necessary. `role` is the value of the
@@ -153,7 +157,7 @@ impl Cluster {
                 task_cache.health.record_failure();
                 metrics.kubernetes_failures.inc();
                 task_cache.state.send_if_modified(|state| {
-                    let next = state.after_failure(error);
+                    let next = state.state_after_failure(error);
                     std::mem::replace(state, next) != next
                 });
                 let resource = task_resource.plural;
@@ -225,12 +229,12 @@ impl<T: Object> ObjectCache<T> {
 
 impl<T> WatchedObjects<T> {
     /// Returns a snapshot of the cached objects.
-    pub(super) fn objects(&self) -> Arc<Objects<T>> {
+    pub(super) fn snapshot_objects(&self) -> Arc<Objects<T>> {
         Arc::clone(&self.cache.objects.read())
     }
 }
 
-/// A watch of objects of any kind.
+/// A type-erased watch of Kubernetes objects of any kind.
 pub(super) trait AnyWatch: Send + Sync {
     /// Returns the health of the watch: whether the API server responds.
     fn health(&self) -> SourceHealth;

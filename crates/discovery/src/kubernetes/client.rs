@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use http_body_util::BodyExt as _;
-use http_client::api::{Api, ApiError, Request, parse, percent_encode};
+use http_client::api::{Api, ApiError, Request, parse_json_response, percent_encode};
 use http_client::redact_url;
 use hyper::body::Incoming;
 use serde::Deserialize;
@@ -30,22 +30,24 @@ const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
 /// The initial and the maximum backoff after failures.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 
-/// All objects of a kind, or of a kind in a namespace.
+/// The Kubernetes objects that one watch covers: those of one kind, optionally restricted by
+/// namespace and selectors.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Resource {
-    /// `v1`, or `group/version`.
+    /// The API version of the kind: `v1`, or `group/version`.
     pub(crate) version: &'static str,
     /// The plural name used in API paths, such as `pods`.
     pub(crate) plural: &'static str,
     /// The namespace to watch; `None` means all.
     pub(crate) namespace: Option<String>,
-    /// A label selector; empty selects all.
+    /// A Kubernetes label selector; empty selects all objects.
     pub(crate) label_selector: String,
-    /// A field selector; empty selects all.
+    /// A Kubernetes field selector; empty selects all objects.
     pub(crate) field_selector: String,
 }
 
-/// The namespaces to watch for `names`; `None` is all of them. An empty list or an empty name means all.
+/// Returns the distinct namespaces to watch for the configured `names`. An empty list or an empty
+/// name gives a single `None`, which means all namespaces.
 pub(super) fn namespaces_to_watch<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<Option<String>> {
     let names: BTreeSet<&str> = names.into_iter().collect();
     if names.is_empty() || names.contains("") {
@@ -128,11 +130,11 @@ struct Event<T> {
     object: T,
 }
 
-/// Why a watch has ended.
+/// The reason why a watch request has ended.
 enum WatchEnd {
     /// The server closed the watch, which it does periodically.
     Closed,
-    /// The connection broke.
+    /// The connection to the API server broke during the watch.
     Broken(ApiError),
     /// The server rejected the watch, or sent an error or an event that cannot be decoded.
     Failed(ApiError),
@@ -160,7 +162,7 @@ pub(crate) async fn list_and_watch<T: DeserializeOwned>(
             }
             Err(error) => {
                 on_failure(&error);
-                backoff.sleep_after(Some(&error)).await;
+                backoff.sleep_before_retry(Some(&error)).await;
                 continue;
             }
         };
@@ -174,7 +176,8 @@ pub(crate) async fn list_and_watch<T: DeserializeOwned>(
             let (can_resume, error) = match ended {
                 WatchEnd::Closed => (!is_stuck, None),
                 WatchEnd::Broken(error) => (!is_stuck, Some(error)),
-                // An expired version is routine.
+                // An expired resource version (410 Gone) is routine, so list again without
+                // reporting a failure.
                 WatchEnd::Failed(error) if error.status() == Some(410) => (false, None),
                 WatchEnd::Failed(error) => (is_retriable(&error), Some(error)),
             };
@@ -187,7 +190,7 @@ pub(crate) async fn list_and_watch<T: DeserializeOwned>(
                 backoff = Backoff::default();
             }
             if !was_healthy || error.is_some() {
-                backoff.sleep_after(error.as_ref()).await;
+                backoff.sleep_before_retry(error.as_ref()).await;
             }
             if !can_resume {
                 break;
@@ -196,7 +199,8 @@ pub(crate) async fn list_and_watch<T: DeserializeOwned>(
     }
 }
 
-/// Whether the server is overloaded or restarting, in which case a new list would only add load.
+/// Whether `error` means that the API server is overloaded or restarting. The watch is then
+/// resumed, because a new list would only add load.
 fn is_retriable(error: &ApiError) -> bool {
     matches!(error, ApiError::Failed { reason, .. } if reason.contains("Connection refused"))
         || error.status() == Some(429)
@@ -211,12 +215,12 @@ async fn list_all_pages<T: DeserializeOwned>(api: &Api, path: &str) -> Result<(V
             "" => format!("{path}limit={PAGE_SIZE}"),
             continue_token => format!("{path}limit={PAGE_SIZE}&continue={}", percent_encode(continue_token)),
         };
-        let list: List<T> = match api.get(&url).await {
+        let list: List<T> = match api.get_json(&url).await {
             // Continue tokens expire after a few minutes. Fall back to an unpaginated list, which
             // needs none.
             Err(error) if error.status() == Some(410) && !continue_token.is_empty() => {
                 items.clear();
-                api.get(path.trim_end_matches(['?', '&'])).await?
+                api.get_json(path.trim_end_matches(['?', '&'])).await?
             }
             outcome => outcome?,
         };
@@ -241,7 +245,7 @@ async fn watch_changes<T: DeserializeOwned>(
         percent_encode(version)
     );
     let redacted_url = redact_url(&format!("{path}watch=true"));
-    let failed = |reason: String| ApiError::other(format!("{redacted_url}: {reason}"));
+    let failed = |reason: String| ApiError::from_message(format!("{redacted_url}: {reason}"));
 
     let response = match api.open_stream(Request::get(&url)).await {
         Ok(response) => response,
@@ -260,13 +264,15 @@ async fn watch_changes<T: DeserializeOwned>(
                 Err(reason) => return Ok(WatchEnd::Broken(failed(reason))),
             };
 
-            let EventHeader { kind, object } = parse(path, &line)?;
+            let EventHeader { kind, object } = parse_json_response(path, &line)?;
             match kind.as_str() {
-                "ADDED" | "MODIFIED" => on_change(Change::Put(parse::<Event<T>>(path, &line)?.object)),
-                "DELETED" => on_change(Change::Deleted(parse::<Event<T>>(path, &line)?.object)),
+                "ADDED" | "MODIFIED" => {
+                    on_change(Change::Put(parse_json_response::<Event<T>>(path, &line)?.object))
+                }
+                "DELETED" => on_change(Change::Deleted(parse_json_response::<Event<T>>(path, &line)?.object)),
                 "BOOKMARK" => {}
                 "ERROR" => {
-                    let Status { code, message } = parse::<Event<Status>>(path, &line)?.object;
+                    let Status { code, message } = parse_json_response::<Event<Status>>(path, &line)?.object;
                     let status = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
                     let url = redacted_url.clone();
                     let text = format!(": {message}");
@@ -331,7 +337,7 @@ struct Backoff {
 }
 
 impl Backoff {
-    async fn sleep_after(&mut self, error: Option<&ApiError>) {
+    async fn sleep_before_retry(&mut self, error: Option<&ApiError>) {
         let (initial, max) = BACKOFF_RANGE;
         let base = (initial * 2_u32.pow(self.failures.min(10))).min(max);
         self.failures += 1;

@@ -19,7 +19,8 @@ use super::client::{self, Resource};
 use super::objects::{Metadata, Object};
 use crate::context::Context;
 
-/// How long the first list of a kind may take before the others are used without it.
+/// How long to wait for the initial list of a kind of object before continuing with only the other
+/// kinds.
 const INITIAL_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A kind of object: its `group/version` and its plural name in API paths.
@@ -28,13 +29,13 @@ pub type Kind = (&'static str, &'static str);
 /// A Kubernetes object of any kind, with its identity and its `spec`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CustomObject {
-    /// The namespace of the object.
+    /// The namespace of the Kubernetes object.
     pub namespace: String,
-    /// The name of the object.
+    /// The name of the Kubernetes object.
     pub name: String,
-    /// The UID of the object.
+    /// The UID that Kubernetes assigned to the object.
     pub uid: String,
-    /// The `spec` field of the object.
+    /// The `spec` field of the Kubernetes object, as JSON.
     pub spec: Value,
 }
 
@@ -126,11 +127,11 @@ impl Watch {
         let kinds: Vec<_> = served_kinds.into_iter().map(watch_kind).collect();
 
         let all_watches = kinds.iter().flat_map(|(_, watches)| watches);
-        let mut states: Vec<_> = all_watches.map(|watches| watches.subscribe()).collect();
+        let mut states: Vec<_> = all_watches.map(|watch| watch.subscribe()).collect();
         let listed = async {
             for state in &mut states {
-                // Cannot fail: the sender lives as long as the watch.
-                let _ = state.wait_for(ListState::is_settled).await;
+                // The wait cannot fail, because the channel's sender lives as long as the watch.
+                let _ = state.wait_for(ListState::is_listed_or_failing).await;
             }
         };
 
@@ -142,24 +143,24 @@ impl Watch {
     }
 
     /// Returns the requested kinds that the cluster serves.
-    pub fn kinds(&self) -> Vec<Kind> {
+    pub fn served_kinds(&self) -> Vec<Kind> {
         self.kinds.iter().map(|(kind, _)| *kind).collect()
     }
 
     /// Waits until an object may have changed. Never returns if nothing is watched.
-    pub async fn changed(&mut self) {
+    pub async fn wait_for_change(&mut self) {
         if self.states.is_empty() {
             return std::future::pending().await;
         }
-        // Cannot fail: the senders live as long as the watches.
+        // The wait cannot fail, because the channels' senders live as long as the watches.
         let _ = select_all(self.states.iter_mut().map(|state| state.changed().boxed())).await;
     }
 
     /// Returns a snapshot of all watched objects.
-    pub fn objects(&self) -> Vec<(Kind, CustomObject)> {
+    pub fn snapshot_objects(&self) -> Vec<(Kind, CustomObject)> {
         let mut snapshot = Vec::new();
         for (kind, watches) in &self.kinds {
-            for objects in watches.iter().map(|watch| watch.objects()) {
+            for objects in watches.iter().map(|watch| watch.snapshot_objects()) {
                 snapshot.extend(objects.values().map(|object| {
                     let CachedObject { metadata, spec } = &**object;
                     let namespace = metadata.namespace.to_string();
@@ -194,7 +195,7 @@ impl Watch {
         let plural = if is_secret { "secrets" } else { "configmaps" };
         let path =
             format!("/api/v1/namespaces/{}/{plural}/{}", percent_encode(namespace), percent_encode(name));
-        let object: DataObject = match self.cluster.get(&path).await {
+        let object: DataObject = match self.cluster.get_json(&path).await {
             Err(error) if error.status() == Some(404) => return Ok(None),
             outcome => outcome.map_err(|error| error.to_string())?,
         };
@@ -222,7 +223,7 @@ impl Cluster {
         struct List {
             resources: Vec<Named>,
         }
-        match self.get::<List>(&format!("/apis/{group}")).await {
+        match self.get_json::<List>(&format!("/apis/{group}")).await {
             Ok(list) => Ok(list.resources.into_iter().map(|resource| resource.name).collect()),
             Err(error) if error.status() == Some(404) => Ok(Vec::new()),
             Err(error) => Err(error),

@@ -28,7 +28,8 @@ impl<T> View<T> {
     }
 }
 
-/// Snapshots of all object kinds. Kinds that the role does not need are empty.
+/// Snapshots of all kinds of Kubernetes objects. Those of kinds that the role does not need are
+/// empty.
 pub(super) struct Views {
     pub(super) pods: View<Pod>,
     pub(super) services: View<Service>,
@@ -97,7 +98,8 @@ impl Views {
                     .set("pod_container_init", is_init);
 
                 if container.ports.is_empty() {
-                    // The target has no port. Users can add one by relabelling.
+                    // The container declares no port, so its target has none. Users can add one by
+                    // relabelling.
                     targets.push(labels.into_target(&*pod.status.pod_ip, &source));
                     continue;
                 }

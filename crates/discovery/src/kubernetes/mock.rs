@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
 /// A mock Kubernetes API server and its objects.
-pub(super) struct Mock {
+pub(super) struct MockApiServer {
     pub(super) server: Server,
     state: Arc<Mutex<State>>,
     /// Incremented on every state change, to wake up the open watches.
@@ -25,11 +25,11 @@ pub(super) struct Mock {
 #[derive(Default)]
 struct State {
     version: u64,
-    /// Objects by path of their kind, then by `namespace/name`.
+    /// The stored objects, keyed by the API path of their kind and then by `namespace/name`.
     objects: BTreeMap<String, BTreeMap<String, Value>>,
     /// The event log: version, path of the kind, event type and object.
     log: Vec<(u64, String, &'static str, Value)>,
-    /// Versions before this one have expired.
+    /// The oldest resource version that has not expired.
     oldest_version: u64,
     /// Incremented to close all watches that are open.
     watch_generation: u64,
@@ -37,19 +37,21 @@ struct State {
     page_size: usize,
     /// If set, every request fails with this status.
     reject_all_status: Option<u16>,
-    /// Requests whose URI contains the text get the status.
+    /// A text and an HTTP status: requests whose URI contains the text fail with the status.
     reject_rule: Option<(String, u16)>,
-    /// Watches from this version get only this body.
-    stuck: Option<(u64, &'static str)>,
+    /// A resource version and a response body: watches that start from this version get only this
+    /// body.
+    fixed_watch_response: Option<(u64, &'static str)>,
 }
 
-impl Mock {
+impl MockApiServer {
     pub(super) async fn start() -> Self {
         let state = Arc::new(Mutex::new(State { version: 10, page_size: 500, ..State::default() }));
         let events = watch::Sender::new(0);
         let server_state = Arc::clone(&state);
         let server_events = events.clone();
-        let server = Server::start(move |request| respond(&server_state, &server_events, request)).await;
+        let server =
+            Server::start(move |request| handle_request(&server_state, &server_events, request)).await;
         Self { server, state, events }
     }
 
@@ -59,7 +61,7 @@ impl Mock {
     }
 
     /// Creates or replaces an object of the kind at `path` (`/api/v1/pods`).
-    pub(super) fn put(&self, path: &str, object: Value) {
+    pub(super) fn put_object(&self, path: &str, object: Value) {
         self.update_state(|state| {
             state.version += 1;
             let mut object = object;
@@ -71,8 +73,8 @@ impl Mock {
         });
     }
 
-    /// Deletes `namespace/name`.
-    pub(super) fn delete(&self, path: &str, name: &str) {
+    /// Deletes the object with the key `name` (`namespace/name`) from the kind at `path`.
+    pub(super) fn delete_object(&self, path: &str, name: &str) {
         self.update_state(|state| {
             state.version += 1;
             let mut object = state.objects.get_mut(path).unwrap().remove(name).unwrap();
@@ -92,7 +94,7 @@ impl Mock {
         });
     }
 
-    /// Ends all watches.
+    /// Closes all open watch streams.
     pub(super) fn close_watches(&self) {
         self.update_state(|state| state.watch_generation += 1);
     }
@@ -108,14 +110,15 @@ impl Mock {
         self.update_state(|state| state.reject_rule = rule.map(|(text, status)| (text.to_owned(), status)));
     }
 
-    /// Makes watches from the current version get only `body`.
-    pub(super) fn block_version(&self, body: &'static str) {
-        self.update_state(|state| state.stuck = Some((state.version, body)));
+    /// Makes watches that start from the current resource version get only `body` as their
+    /// response.
+    pub(super) fn set_fixed_watch_response(&self, body: &'static str) {
+        self.update_state(|state| state.fixed_watch_response = Some((state.version, body)));
     }
 
     /// Sets the maximum number of objects in a page.
-    pub(super) fn set_page_size(&self, page: usize) {
-        self.update_state(|state| state.page_size = page);
+    pub(super) fn set_page_size(&self, page_size: usize) {
+        self.update_state(|state| state.page_size = page_size);
     }
 }
 
@@ -132,7 +135,7 @@ fn error_response(code: u16, reason: &str) -> TestResponse {
     response
 }
 
-fn respond(
+fn handle_request(
     state: &Arc<Mutex<State>>,
     events: &watch::Sender<u64>,
     request: &RecordedRequest,
@@ -172,7 +175,7 @@ fn respond(
 
     if query.contains_key("watch") {
         let from: u64 = query["resourceVersion"].parse().unwrap();
-        if let Some((_, body)) = locked.stuck.filter(|(version, _)| *version == from) {
+        if let Some((_, body)) = locked.fixed_watch_response.filter(|(version, _)| *version == from) {
             return ok_response("application/json", body);
         }
         let generation = locked.watch_generation;

@@ -17,7 +17,7 @@ pub(crate) trait Object: Send + Sync + PartialEq + 'static {
 pub(crate) struct Pairs(pub(crate) Box<[(Box<str>, Box<str>)]>);
 
 impl Pairs {
-    /// The value of `name`.
+    /// Returns the value of the label or annotation `name`.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(key, _)| **key == *name).map(|(_, value)| &**value)
     }
@@ -78,7 +78,7 @@ macro_rules! objects {
 
 objects!(MetadataOnly Node Pod Service Ingress Endpoints EndpointSlice);
 
-/// An object of which only the metadata matter: namespaces, replica sets, jobs.
+/// A Kubernetes object of which discovery needs only the metadata: a namespace, replica set or job.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct MetadataOnly {
@@ -181,7 +181,7 @@ pub(crate) struct PodStatus {
     #[serde(rename = "hostIP")]
     pub(crate) host_ip: Box<str>,
     pub(crate) phase: Box<str>,
-    /// The status of the condition `Ready`.
+    /// The status of the pod's `Ready` condition.
     #[serde(rename = "conditions", deserialize_with = "deserialize_ready_status")]
     pub(crate) ready: Option<Box<str>>,
     #[serde(deserialize_with = "null_as_default")]

@@ -13,22 +13,22 @@ use super::Access;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A client of one API server.
+/// A client for single requests to one Kubernetes API server.
 pub struct ApiClient {
     url: String,
     api: Api,
 }
 
 impl ApiClient {
-    /// Reads the credentials; sends no request.
+    /// Creates a client and reads its credentials, without sending a request.
     pub fn new(access: &Access) -> Result<Self, ApiError> {
         let server = access.resolve_server()?;
-        let common = ConnectionContext {
+        let connection_context = ConnectionContext {
             firewall: http_client::Firewall::default(),
             user_agent: http_client::user_agent("isobar"),
             clock: Arc::new(SystemClock::new()),
         };
-        Ok(Self { api: Api::new(&server.http, &common, TIMEOUT), url: server.url })
+        Ok(Self { api: Api::new(&server.http, &connection_context, TIMEOUT), url: server.url })
     }
 
     /// Creates a client for the cluster in `kubeconfig`, or for the cluster that this process runs
@@ -44,11 +44,11 @@ impl ApiClient {
 
     /// Fetches the object or list at `path`.
     pub async fn get(&self, path: &str) -> Result<Value, ApiError> {
-        self.api.get(&format!("{}{path}", self.url)).await
+        self.api.get_json(&format!("{}{path}", self.url)).await
     }
 
     /// Creates `object` in the collection at `path`. Returns false if its name is taken.
-    pub async fn create(&self, path: &str, object: &Value) -> Result<bool, ApiError> {
+    pub async fn create_object(&self, path: &str, object: &Value) -> Result<bool, ApiError> {
         let request = Request::post(format!("{}{path}", self.url), "application/json", object.to_string());
         match self.api.send(request).await {
             Err(error) if error.status() == Some(409) => Ok(false),

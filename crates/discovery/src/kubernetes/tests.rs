@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::mock::Mock;
+use super::mock::MockApiServer;
 use super::*;
 use crate::config::Discovery;
 use crate::meta_labels::format_groups;
@@ -13,7 +13,7 @@ use crate::{Source, Update};
 
 const PODS: &str = "/api/v1/pods";
 
-fn kubernetes_config(mock: &Mock, role: Role) -> Kubernetes {
+fn kubernetes_config(mock: &MockApiServer, role: Role) -> Kubernetes {
     let url = Secret::new(mock.server.url(""));
     Kubernetes {
         access: Access::Server { url, http: Box::new(HttpConfig::default()) },
@@ -25,7 +25,7 @@ fn kubernetes_config(mock: &Mock, role: Role) -> Kubernetes {
     }
 }
 
-/// A source that runs until it is dropped.
+/// A discovery source under test, which runs until it is dropped.
 struct RunningSource {
     updates: mpsc::Receiver<Update>,
     stop: CancellationToken,
@@ -76,18 +76,18 @@ fn pod_json(namespace: &str, name: &str, ip: &str) -> Value {
 
 #[tokio::test]
 async fn added_changed_and_deleted_pods_update_the_targets() {
-    let mock = Mock::start().await;
-    mock.put(PODS, pod_json("a", "one", "10.0.0.1"));
+    let mock = MockApiServer::start().await;
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
     let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
     running.wait_for_targets("10.0.0.1:80").await;
 
-    mock.put(PODS, pod_json("a", "two", "10.0.0.2"));
+    mock.put_object(PODS, pod_json("a", "two", "10.0.0.2"));
     running.wait_for_targets("10.0.0.1:80 10.0.0.2:80").await;
-    mock.put(PODS, pod_json("a", "one", "10.0.0.3"));
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.3"));
     running.wait_for_targets("10.0.0.3:80 10.0.0.2:80").await;
-    mock.delete(PODS, "a/one");
+    mock.delete_object(PODS, "a/one");
     running.wait_for_targets("10.0.0.2:80").await;
-    mock.delete(PODS, "a/two");
+    mock.delete_object(PODS, "a/two");
     running.wait_for_targets("").await;
 
     let lists =
@@ -97,9 +97,9 @@ async fn added_changed_and_deleted_pods_update_the_targets() {
 
 #[tokio::test]
 async fn many_pods_are_listed_page_by_page() {
-    let mock = Mock::start().await;
+    let mock = MockApiServer::start().await;
     for i in 100..125 {
-        mock.put(PODS, pod_json("a", &format!("p{i}"), &format!("10.0.0.{i}")));
+        mock.put_object(PODS, pod_json("a", &format!("p{i}"), &format!("10.0.0.{i}")));
     }
     mock.set_page_size(10);
 
@@ -112,28 +112,28 @@ async fn many_pods_are_listed_page_by_page() {
 }
 
 #[tokio::test]
-async fn an_expired_version_causes_a_new_list() {
-    let mock = Mock::start().await;
-    mock.put(PODS, pod_json("a", "one", "10.0.0.1"));
-    mock.put(PODS, pod_json("a", "two", "10.0.0.2"));
+async fn an_expired_resource_version_causes_a_relist() {
+    let mock = MockApiServer::start().await;
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
+    mock.put_object(PODS, pod_json("a", "two", "10.0.0.2"));
     let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
     running.wait_for_targets("10.0.0.1:80 10.0.0.2:80").await;
 
-    mock.delete(PODS, "a/one");
-    mock.put(PODS, pod_json("a", "three", "10.0.0.3"));
+    mock.delete_object(PODS, "a/one");
+    mock.put_object(PODS, pod_json("a", "three", "10.0.0.3"));
     mock.expire_versions();
     running.wait_for_targets("10.0.0.3:80 10.0.0.2:80").await;
 }
 
 #[tokio::test]
 async fn targets_are_kept_during_failures_and_the_watch_resumes() {
-    let mock = Mock::start().await;
-    mock.put(PODS, pod_json("a", "one", "10.0.0.1"));
+    let mock = MockApiServer::start().await;
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
     let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
     running.wait_for_targets("10.0.0.1:80").await;
 
     // Deliver an event first, because a watch that ends before its first event causes a new list.
-    mock.put(PODS, pod_json("a", "one", "10.0.0.9"));
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.9"));
     running.wait_for_targets("10.0.0.9:80").await;
 
     mock.server.take_requests();
@@ -146,7 +146,7 @@ async fn targets_are_kept_during_failures_and_the_watch_resumes() {
     assert!(running.updates.try_recv().is_err(), "no update is sent");
 
     mock.reject_all(None);
-    mock.put(PODS, pod_json("a", "two", "10.0.0.2"));
+    mock.put_object(PODS, pod_json("a", "two", "10.0.0.2"));
     running.wait_for_targets("10.0.0.9:80 10.0.0.2:80").await;
     assert!(
         mock.server.take_requests().iter().all(|request| request.uri.contains("watch=true")),
@@ -156,11 +156,11 @@ async fn targets_are_kept_during_failures_and_the_watch_resumes() {
 
 #[tokio::test]
 async fn namespaces_and_selectors_restrict_the_watched_objects() {
-    let mock = Mock::start().await;
+    let mock = MockApiServer::start().await;
     for (namespace, name, ip) in
         [("a", "x", "10.0.0.1"), ("b", "x", "10.0.0.2"), ("c", "x", "10.0.0.3"), ("a", "y", "10.0.0.4")]
     {
-        mock.put(PODS, pod_json(namespace, name, ip));
+        mock.put_object(PODS, pod_json(namespace, name, ip));
     }
 
     let mut config = kubernetes_config(&mock, Role::Pod);
@@ -176,7 +176,7 @@ async fn namespaces_and_selectors_restrict_the_watched_objects() {
 
 #[tokio::test]
 async fn jobs_share_watches_of_the_same_resource() {
-    let mock = Mock::start().await;
+    let mock = MockApiServer::start().await;
     let endpoints = json!({
         "metadata": {"namespace": "a", "name": "web"},
         "subsets": [{
@@ -184,8 +184,8 @@ async fn jobs_share_watches_of_the_same_resource() {
             "ports": [{"port": 80}]
         }]
     });
-    mock.put("/api/v1/endpoints", endpoints);
-    mock.put(PODS, pod_json("a", "one", "10.0.0.1"));
+    mock.put_object("/api/v1/endpoints", endpoints);
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
 
     let context = Context::for_tests();
     let mut pods = RunningSource::start(kubernetes_config(&mock, Role::Pod), &context);
@@ -201,11 +201,11 @@ async fn jobs_share_watches_of_the_same_resource() {
 
 #[tokio::test]
 async fn attached_node_and_namespace_labels_are_kept_current() {
-    let mock = Mock::start().await;
+    let mock = MockApiServer::start().await;
     let named = |name: &str, zone: &str| json!({"metadata": {"name": name, "labels": {"zone": zone}}});
-    mock.put("/api/v1/nodes", named("n1", "north"));
-    mock.put("/api/v1/namespaces", named("a", "x"));
-    mock.put(PODS, pod_json("a", "one", "10.0.0.1"));
+    mock.put_object("/api/v1/nodes", named("n1", "north"));
+    mock.put_object("/api/v1/namespaces", named("a", "x"));
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
 
     let mut config = kubernetes_config(&mock, Role::Pod);
     config.attach = Attach { node: true, namespace: true, ..Attach::default() };
@@ -213,7 +213,7 @@ async fn attached_node_and_namespace_labels_are_kept_current() {
     let found = running.wait_for_targets("10.0.0.1:80").await;
     assert!(format_groups(&found).contains("kubernetes_namespace_label_zone=x"), "{}", format_groups(&found));
 
-    mock.put("/api/v1/nodes", named("n1", "south"));
+    mock.put_object("/api/v1/nodes", named("n1", "south"));
     loop {
         let found = running.wait_for_targets("10.0.0.1:80").await;
         if &found[0].labels["__meta_kubernetes_node_label_zone"] == "south" {
@@ -223,17 +223,17 @@ async fn attached_node_and_namespace_labels_are_kept_current() {
 }
 
 #[tokio::test]
-async fn a_failed_watch_is_followed_by_a_list() {
+async fn a_failed_watch_causes_a_relist() {
     let case = async |body: Option<&'static str>| {
-        let mock = Mock::start().await;
-        mock.put(PODS, pod_json("a", "one", "10.0.0.1"));
+        let mock = MockApiServer::start().await;
+        mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
         match body {
-            Some(body) => mock.block_version(body),
+            Some(body) => mock.set_fixed_watch_response(body),
             None => mock.reject_matching(Some(("watch=true", 500))),
         }
         let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
         running.wait_for_targets("10.0.0.1:80").await;
-        mock.put(PODS, pod_json("a", "one", "10.0.0.2"));
+        mock.put_object(PODS, pod_json("a", "one", "10.0.0.2"));
         running.wait_for_targets("10.0.0.2:80").await;
     };
 
@@ -243,16 +243,17 @@ async fn a_failed_watch_is_followed_by_a_list() {
 
 #[tokio::test]
 async fn a_forbidden_namespace_does_not_hide_the_others() {
-    let mock = Mock::start().await;
+    let mock = MockApiServer::start().await;
     for (namespace, ip) in [("closed", "10.0.0.1"), ("open", "10.0.0.2")] {
         let subsets = json!([{"addresses": [{"ip": ip}], "ports": [{"port": 80}]}]);
-        mock.put(
+        mock.put_object(
             "/api/v1/endpoints",
             json!({"metadata": {"namespace": namespace, "name": "web"}, "subsets": subsets}),
         );
     }
 
-    // Without their services, the endpoints would lack the labels that relabelling selects by.
+    // Forbid listing the services of one namespace. Its endpoints must then yield no targets,
+    // because they would lack the service labels that relabelling selects by.
     mock.reject_matching(Some(("/namespaces/closed/services", 403)));
     let config = Kubernetes {
         namespaces: vec!["open".into(), "closed".into()],
@@ -267,9 +268,9 @@ async fn a_forbidden_namespace_does_not_hide_the_others() {
 }
 
 #[tokio::test]
-async fn no_empty_list_is_sent_while_nothing_can_be_listed() {
-    let mock = Mock::start().await;
-    mock.put(PODS, pod_json("a", "one", "10.0.0.1"));
+async fn no_empty_target_list_is_sent_while_list_requests_fail() {
+    let mock = MockApiServer::start().await;
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
     mock.reject_matching(Some(("/pods", 403)));
     let config = Kubernetes { namespaces: vec!["a".into()], ..kubernetes_config(&mock, Role::Pod) };
     let mut running = RunningSource::start(config, &Context::for_tests());
@@ -282,20 +283,23 @@ async fn no_empty_list_is_sent_while_nothing_can_be_listed() {
 }
 
 #[tokio::test]
-async fn an_empty_name_means_all_namespaces() {
-    let mock = Mock::start().await;
-    mock.put(PODS, pod_json("a", "one", "10.0.0.1"));
-    mock.put(PODS, pod_json("b", "two", "10.0.0.2"));
+async fn an_empty_namespace_name_means_all_namespaces() {
+    let mock = MockApiServer::start().await;
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
+    mock.put_object(PODS, pod_json("b", "two", "10.0.0.2"));
     let config =
         Kubernetes { namespaces: vec!["a".into(), String::new()], ..kubernetes_config(&mock, Role::Pod) };
     RunningSource::start(config, &Context::for_tests()).wait_for_targets("10.0.0.1:80 10.0.0.2:80").await;
 }
 
 #[tokio::test]
-async fn custom_objects_follow_the_same_namespace_rules() {
-    let mock = Mock::start().await;
+async fn custom_object_watches_skip_forbidden_namespaces_and_treat_an_empty_name_as_all() {
+    let mock = MockApiServer::start().await;
     for namespace in ["closed", "open"] {
-        mock.put("/apis/example.com/v1/things", json!({"metadata": {"namespace": namespace, "name": "x"}}));
+        mock.put_object(
+            "/apis/example.com/v1/things",
+            json!({"metadata": {"namespace": namespace, "name": "x"}}),
+        );
     }
     mock.reject_matching(Some(("/namespaces/closed/", 403)));
 
@@ -304,7 +308,8 @@ async fn custom_objects_follow_the_same_namespace_rules() {
     for (names, expected) in [(["open", "closed", "open"], "open"), (["open", "", "open"], "closed open")] {
         let kinds = [("example.com/v1", "things")];
         let watch = Watch::start(&context, &access, &kinds, &names.map(String::from), "").await.unwrap();
-        let found: Vec<String> = watch.objects().into_iter().map(|(_, object)| object.namespace).collect();
+        let found: Vec<String> =
+            watch.snapshot_objects().into_iter().map(|(_, object)| object.namespace).collect();
         assert_eq!(found.join(" "), expected);
     }
 }

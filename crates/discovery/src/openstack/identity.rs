@@ -1,7 +1,8 @@
-//! Signing in to an OpenStack cloud (identity API v3): a token, and the catalogue of services.
+//! Authenticates to an OpenStack cloud (identity API v3), which yields a token and the service
+//! catalogue.
 
 use http_client::Url;
-use http_client::api::{Api, ApiError, Request, parse, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string, parse_json_response};
 use serde_json::{Value, json};
 
 use super::Identity;
@@ -29,15 +30,16 @@ impl Project {
             .await?;
 
         let token = page.headers.get("x-subject-token").and_then(|token| token.to_str().ok());
-        let token =
-            token.ok_or_else(|| ApiError::other(format!("{url}: the response has no token")))?.to_owned();
+        let token = token
+            .ok_or_else(|| ApiError::from_message(format!("{url}: the response has no token")))?
+            .to_owned();
 
-        let mut response: Value = parse(&url, &page.body)?;
+        let mut response: Value = parse_json_response(&url, &page.body)?;
         let catalog = response["token"]["catalog"].take();
         Ok(Self { token, region: region.to_owned(), availability: availability.to_owned(), catalog })
     }
 
-    fn endpoints(&self) -> impl Iterator<Item = (&Value, &Value)> {
+    fn catalog_endpoints(&self) -> impl Iterator<Item = (&Value, &Value)> {
         let services = self.catalog.as_array().into_iter().flatten();
         services.flat_map(|service| {
             service["endpoints"].as_array().into_iter().flatten().map(move |endpoint| (service, endpoint))
@@ -52,17 +54,23 @@ impl Project {
                 && endpoint["interface"] == *self.availability
                 && regions.iter().any(|region| **region == *self.region)
         };
-        let url = self.endpoints().find(is_match).map(|(_, endpoint)| scalar_text(&endpoint["url"]));
+        let url = self
+            .catalog_endpoints()
+            .find(is_match)
+            .map(|(_, endpoint)| json_scalar_to_string(&endpoint["url"]));
         let url = url.ok_or_else(|| {
             let Self { region, availability, .. } = self;
-            ApiError::other(format!("region {region:?} has no {availability} endpoint of the service {kind}"))
+            ApiError::from_message(format!(
+                "region {region:?} has no {availability} endpoint of the service {kind}"
+            ))
         })?;
         Ok(format!("{}/", url.trim_end_matches('/')))
     }
 
-    /// Whether `url` is on a server of the catalogue.
+    /// Whether `url` has the same origin as an endpoint in the service catalogue.
     pub(super) fn is_catalog_origin(&self, url: &str) -> bool {
-        self.endpoints().any(|(_, endpoint)| Url::same_origin(&scalar_text(&endpoint["url"]), url))
+        self.catalog_endpoints()
+            .any(|(_, endpoint)| Url::same_origin(&json_scalar_to_string(&endpoint["url"]), url))
     }
 }
 
@@ -120,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_may_spell_out_the_default_port() {
+    fn a_link_with_an_explicit_default_port_matches_the_catalog_origin() {
         let catalog = json!([{"endpoints": [{"url": "https://nova.example/v2.1"}]}]);
         let project =
             Project { token: String::new(), region: String::new(), availability: String::new(), catalog };

@@ -1,4 +1,5 @@
-//! Tests of the three roles against a mock of the OpenStack services.
+//! Tests OpenStack discovery of instances, hypervisors and load balancers against a mock of the
+//! OpenStack services.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ const FIRST_PAGE: &str = r#"{"servers": [
 const SECOND_PAGE: &str =
     r#"{"servers": [{"id": "s3", "flavor": {"id": "2"}, "addresses": {"net": [{"addr": "10.0.0.3"}]}}]}"#;
 
-async fn assert_targets(role: Role, want: &str) {
+async fn assert_role_discovers_targets(role: Role, expected: &str) {
     let base_url: Arc<Mutex<String>> = Arc::default();
     let url = Arc::clone(&base_url);
     let server = Server::start(move |request| {
@@ -63,9 +64,9 @@ async fn assert_targets(role: Role, want: &str) {
             }
         };
 
-        let mut reply = ok_response("application/json", body.replace("SERVER", &url.lock()));
-        reply.headers_mut().insert("x-subject-token", "tok".parse().unwrap());
-        reply
+        let mut response = ok_response("application/json", body.replace("SERVER", &url.lock()));
+        response.headers_mut().insert("x-subject-token", "tok".parse().unwrap());
+        response
     })
     .await;
     *base_url.lock() = server.url("");
@@ -78,12 +79,12 @@ async fn assert_targets(role: Role, want: &str) {
         all_tenants: false,
         availability: "public".into(),
     };
-    assert_eq!(discover_as_text(Kind::OpenStack(openstack)).await.replace("openstack_", ""), want);
+    assert_eq!(discover_as_text(Kind::OpenStack(openstack)).await.replace("openstack_", ""), expected);
 }
 
 #[tokio::test]
 async fn instances_are_discovered() {
-    assert_targets(
+    assert_role_discovers_targets(
         Role::Instance,
         "10.0.0.1:80 address_pool=private instance_flavor=m1 instance_id=s1 instance_image=i instance_name=a \
          instance_status=ACTIVE private_ip=10.0.0.1 project_id=p public_ip=192.0.2.1 tag_env_x=prod user_id=u\n\
@@ -94,7 +95,7 @@ async fn instances_are_discovered() {
 
 #[tokio::test]
 async fn hypervisors_are_discovered() {
-    assert_targets(
+    assert_role_discovers_targets(
         Role::Hypervisor,
         "10.9.0.1:80 hypervisor_host_ip=10.9.0.1 hypervisor_hostname=h hypervisor_id=1 hypervisor_state=up \
          hypervisor_status=enabled hypervisor_type=QEMU\n",
@@ -104,7 +105,7 @@ async fn hypervisors_are_discovered() {
 
 #[tokio::test]
 async fn load_balancers_are_discovered() {
-    assert_targets(
+    assert_role_discovers_targets(
         Role::LoadBalancer,
         "10.8.0.1:8088 loadbalancer_floating_ip=192.0.2.1 loadbalancer_id=l1 loadbalancer_name=lb \
          loadbalancer_operating_status=ONLINE loadbalancer_provider=amphora loadbalancer_provisioning_status=ACTIVE \

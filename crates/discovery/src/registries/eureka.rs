@@ -2,7 +2,7 @@
 //! `discovery/eureka`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use http_client::xml::{self, elements_at};
 use serde_json::Value;
 
@@ -12,18 +12,18 @@ use crate::meta_labels::{MetaLabels, join_host_port};
 /// The settings of one `eureka_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Eureka {
-    /// The URL of the server, with the path of its API.
+    /// The URL of the Eureka server, including the path of its API.
     pub server: Secret,
 }
 
 impl Eureka {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let url = format!("{}/apps", self.server.expose().trim_end_matches('/'));
-        let page = api.send(Request::get(url).accept("application/xml")).await?;
+        let page = api.send(Request::get(url).with_accept("application/xml")).await?;
         let apps = xml::parse(&String::from_utf8_lossy(&page.body));
-        let apps = apps.map_err(|reason| ApiError::other(format!("eureka: {reason}")))?;
+        let apps = apps.map_err(|reason| ApiError::from_message(format!("eureka: {reason}")))?;
         let app_targets = |app: &Value| {
-            let name = scalar_text(&app["name"]);
+            let name = json_scalar_to_string(&app["name"]);
             elements_at(app, "/instance")
                 .iter()
                 .map(move |instance| build_target(instance, &name))
@@ -33,9 +33,9 @@ impl Eureka {
     }
 }
 
-/// An element's text, whether it has attributes or not.
+/// Returns the text of an XML element, with or without attributes.
 fn element_text(element: &Value) -> String {
-    scalar_text(element.get("$").unwrap_or(element))
+    json_scalar_to_string(element.get("$").unwrap_or(element))
 }
 
 fn build_target(instance: &Value, app: &str) -> TargetGroup {
@@ -56,12 +56,12 @@ fn build_target(instance: &Value, app: &str) -> TargetGroup {
         ],
     );
 
-    let country = scalar_text(&instance["countryId"]);
+    let country = json_scalar_to_string(&instance["countryId"]);
     labels.set("instance_country_id", if country.is_empty() { "0".to_owned() } else { country });
     for (element, name) in [("port", "instance_port"), ("securePort", "instance_secure_port")] {
         if let Some(port) = instance.get(element) {
             labels.set(name, element_text(port));
-            let enabled = scalar_text(&port["@enabled"]).eq_ignore_ascii_case("true");
+            let enabled = json_scalar_to_string(&port["@enabled"]).eq_ignore_ascii_case("true");
             labels.set(&format!("{name}_enabled"), enabled.to_string());
         }
     }
@@ -78,9 +78,9 @@ fn build_target(instance: &Value, app: &str) -> TargetGroup {
         }
     }
 
-    labels.set_unprefixed("instance", scalar_text(&instance["instanceId"]));
+    labels.set_unprefixed("instance", json_scalar_to_string(&instance["instanceId"]));
     let port = instance.get("port").map_or_else(|| "80".to_owned(), element_text);
-    labels.into_target(join_host_port(&scalar_text(&instance["hostName"]), port), "eureka")
+    labels.into_target(join_host_port(&json_scalar_to_string(&instance["hostName"]), port), "eureka")
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
     use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
-    async fn instances_are_found() {
+    async fn eureka_instances_are_discovered() {
         let server = start_mock_service(&[(
             "/eureka/apps",
             r#"<applications><versions__delta>1</versions__delta>

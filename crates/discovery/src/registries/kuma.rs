@@ -2,7 +2,7 @@
 //! Source: upstream `discovery/xds`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string, percent_encode};
 use serde_json::{Value, json};
 
 use crate::config::TargetGroup;
@@ -14,11 +14,12 @@ const ASSIGNMENT_TYPE_URL: &str = "type.googleapis.com/kuma.observability.v1.Mon
 /// The settings of one `kuma_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Kuma {
-    /// The URL of the control plane.
+    /// The URL of the Kuma control plane.
     pub server: Secret,
     /// The ID that identifies this client to the control plane.
     pub client_id: String,
-    /// How long the server may wait for changes, as a duration string.
+    /// How long the Kuma control plane may wait for changes before it responds, as a duration
+    /// string.
     pub fetch_timeout: String,
 }
 
@@ -28,14 +29,18 @@ impl Kuma {
         let timeout = percent_encode(&self.fetch_timeout);
         let url = format!("{server}/v3/discovery:monitoringassignments?fetch-timeout={timeout}");
 
-        // Without a version in the request, the server immediately returns all assignments.
+        // The xDS request has no version, so the control plane immediately returns all monitoring
+        // assignments.
         let body = json!({"type_url": ASSIGNMENT_TYPE_URL, "node": {"id": self.client_id}}).to_string();
         let response: Value = api.send_for_json(Request::post(url, "application/json", body)).await?;
 
-        let type_url =
-            response.get("type_url").or(response.get("typeUrl")).map(scalar_text).unwrap_or_default();
+        let type_url = response
+            .get("type_url")
+            .or(response.get("typeUrl"))
+            .map(json_scalar_to_string)
+            .unwrap_or_default();
         if type_url != ASSIGNMENT_TYPE_URL {
-            return Err(ApiError::other(format!(
+            return Err(ApiError::from_message(format!(
                 "the control plane returned {type_url:?} instead of assignments"
             )));
         }
@@ -58,10 +63,10 @@ fn build_assignment_targets(assignment: &Value) -> Vec<TargetGroup> {
             .set_from_json(target, &[("dataplane", "/name")]);
         let path = target.get("metrics_path").or(target.get("metricsPath"));
         labels
-            .set_unprefixed("instance", scalar_text(&target["name"]))
-            .set_unprefixed("__scheme__", scalar_text(&target["scheme"]))
-            .set_unprefixed("__metrics_path__", path.map(scalar_text).unwrap_or_default());
-        labels.into_target(scalar_text(&target["address"]), "kuma")
+            .set_unprefixed("instance", json_scalar_to_string(&target["name"]))
+            .set_unprefixed("__scheme__", json_scalar_to_string(&target["scheme"]))
+            .set_unprefixed("__metrics_path__", path.map(json_scalar_to_string).unwrap_or_default());
+        labels.into_target(json_scalar_to_string(&target["address"]), "kuma")
     };
     assignment["targets"].as_array().into_iter().flatten().map(target).collect()
 }
@@ -73,7 +78,7 @@ mod tests {
     use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
-    async fn data_planes_are_found() {
+    async fn kuma_data_planes_are_discovered() {
         let server = start_mock_service(&[
             (
                 "/v3/discovery:monitoringassignments?fetch-timeout=2m",

@@ -1,7 +1,7 @@
 //! Tasks of Marathon (`marathon_sd_configs`). Source: upstream `discovery/marathon/marathon.go`.
 
 use http_client::Source;
-use http_client::api::{Api, ApiError, Request, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use http_client::auth::environment::read_credentials_file;
 use serde_json::Value;
 
@@ -25,12 +25,12 @@ impl Marathon {
             Some(Source::File(path)) => Some(read_credentials_file(path).await?.trim().to_owned()),
         };
 
-        let mut last_error = ApiError::other("there is no Marathon server");
+        let mut last_error = ApiError::from_message("there is no Marathon server");
         for server in &self.servers {
             let mut request =
                 Request::get(format!("{}/v2/apps/?embed=apps.tasks", server.trim_end_matches('/')));
             if let Some(token) = &token {
-                request = request.header("authorization", &format!("token={token}"))?;
+                request = request.with_header("authorization", &format!("token={token}"))?;
             }
             match api.send_for_json::<Value>(request).await {
                 Ok(response) => {
@@ -48,22 +48,23 @@ impl Marathon {
     }
 }
 
-fn array_items(value: &Value) -> &[Value] {
+fn json_array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
 fn build_app_targets(app: &Value) -> Vec<TargetGroup> {
-    let mut common = MetaLabels::new("__meta_marathon_");
-    common
+    let mut app_labels = MetaLabels::new("__meta_marathon_");
+    app_labels
         .set_from_json(app, &[("app", "/id"), ("image", "/container/docker/image")])
         .set_from_map("app_label_", &app["labels"]);
 
     let uses_container_network = app["networks"][0]["mode"] == "container";
     let mappings = [&app["container"]["portMappings"], &app["container"]["docker"]["portMappings"]];
-    let mapped = mappings.into_iter().map(array_items).find(|mappings| !mappings.is_empty());
-    let definitions = array_items(&app["portDefinitions"]);
+    let mapped = mappings.into_iter().map(json_array_items).find(|mappings| !mappings.is_empty());
+    let definitions = json_array_items(&app["portDefinitions"]);
 
-    // Choose the list that describes the ports, and the key that holds a fixed port number, if any.
+    // Choose the list that describes the app's ports (mappings or definitions), and the JSON key
+    // that holds a fixed port number, if any.
     let (label_prefix, port_specs, port_key) = match mapped {
         Some(mapped) if uses_container_network => ("port_mapping_label_", mapped, "containerPort"),
         Some(mapped) => ("port_mapping_label_", mapped, "hostPort"),
@@ -72,25 +73,27 @@ fn build_app_targets(app: &Value) -> Vec<TargetGroup> {
     };
 
     let mut targets = Vec::new();
-    for task in array_items(&app["tasks"]) {
-        let task_ports = array_items(&task["ports"]);
+    for task in json_array_items(&app["tasks"]) {
+        let task_ports = json_array_items(&task["ports"]);
         let count = if port_specs.is_empty() { task_ports.len() } else { port_specs.len() };
-        let container_ip = scalar_text(&task["ipAddresses"][0]["ipAddress"]);
+        let container_ip = json_scalar_to_string(&task["ipAddresses"][0]["ipAddress"]);
         let host = if uses_container_network && !container_ip.is_empty() {
             container_ip
         } else {
-            scalar_text(&task["host"])
+            json_scalar_to_string(&task["host"])
         };
         for i in 0..count {
-            let fixed = port_specs.get(i).and_then(|spec| spec[port_key].as_u64()).filter(|port| *port != 0);
-            let assigned = task_ports.get(i).filter(|_| task_ports.len() == count).and_then(Value::as_u64);
-            let mut labels = common.clone();
+            let fixed_port =
+                port_specs.get(i).and_then(|spec| spec[port_key].as_u64()).filter(|port| *port != 0);
+            let assigned_port =
+                task_ports.get(i).filter(|_| task_ports.len() == count).and_then(Value::as_u64);
+            let mut labels = app_labels.clone();
             labels.set_from_json(task, &[("task", "/id")]).set("port_index", i.to_string());
             if let Some(port_spec) = port_specs.get(i) {
                 labels.set_from_map(label_prefix, &port_spec["labels"]);
             }
-            let port = fixed.or(assigned).unwrap_or(0);
-            targets.push(labels.into_target(join_host_port(&host, port), scalar_text(&app["id"])));
+            let port = fixed_port.or(assigned_port).unwrap_or(0);
+            targets.push(labels.into_target(join_host_port(&host, port), json_scalar_to_string(&app["id"])));
         }
     }
     targets
@@ -105,7 +108,7 @@ mod tests {
     use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
-    async fn tasks_are_found_by_the_ports_of_their_apps() {
+    async fn marathon_tasks_yield_one_target_per_app_port() {
         let server = start_mock_service(&[(
             "/v2/apps/?embed=apps.tasks",
             r#"{"apps": [

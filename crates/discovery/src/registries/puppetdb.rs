@@ -2,7 +2,7 @@
 //! `discovery/puppetdb`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use model::number::format_float_g;
 use serde_json::{Map, Value, json};
 
@@ -13,13 +13,13 @@ use crate::meta_labels::{MetaLabels, join_host_port, sanitize_label_name};
 /// The settings of one `puppetdb_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PuppetDb {
-    /// The URL of the server.
+    /// The URL of the PuppetDB server.
     pub url: Secret,
-    /// A query (PQL) for resources.
+    /// The Puppet Query Language (PQL) query that selects the resources.
     pub query: String,
     /// Whether resource parameters become labels. They may contain secrets.
     pub include_parameters: bool,
-    /// The port of targets.
+    /// The port on which the discovered hosts are scraped.
     pub port: u16,
 }
 
@@ -50,7 +50,8 @@ impl PuppetDb {
         if let Some(parameters) = resource["parameters"].as_object().filter(|_| self.include_parameters) {
             add_parameter_labels(&mut labels, "parameter_", parameters);
         }
-        labels.into_target(join_host_port(&scalar_text(&resource["certname"]), self.port), "puppetdb")
+        labels
+            .into_target(join_host_port(&json_scalar_to_string(&resource["certname"]), self.port), "puppetdb")
     }
 }
 
@@ -69,9 +70,10 @@ fn add_parameter_labels(labels: &mut MetaLabels, name_prefix: &str, parameters: 
     }
 }
 
-/// Formats a parameter value. Numbers are formatted as in Go.
+/// Formats the value of a Puppet resource parameter as a label value. Numbers are formatted as in
+/// Go.
 fn format_parameter(value: &Value) -> String {
-    value.as_f64().map_or_else(|| scalar_text(value), format_float_g)
+    value.as_f64().map_or_else(|| json_scalar_to_string(value), format_float_g)
 }
 
 #[cfg(test)]
@@ -81,7 +83,7 @@ mod tests {
     use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
-    async fn resources_are_found_with_their_parameters() {
+    async fn puppetdb_resources_are_discovered_with_optional_parameter_labels() {
         let server = start_mock_service(&[(
             "/db/pdb/query/v4",
             r#"[{"certname": "a.example", "resource": "49af", "type": "Class", "title": "Exporter", "exported": false, "file": "/site.pp",

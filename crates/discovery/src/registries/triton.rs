@@ -1,7 +1,7 @@
 //! Containers and compute nodes of Triton's container monitor (`triton_sd_configs`). Source: upstream
 //! `discovery/triton/triton.go`.
 
-use http_client::api::{Api, ApiError, percent_encode, scalar_text};
+use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
 use super::super::hosting::set_list_label;
@@ -13,13 +13,14 @@ use crate::meta_labels::MetaLabels;
 pub struct Triton {
     /// The base URL of the API: `https://host:port/v1`.
     pub server: String,
-    /// Whether to discover compute nodes instead of containers.
+    /// Whether to discover Triton compute nodes instead of containers.
     pub compute_nodes: bool,
     /// The DNS suffix appended to a target's ID to form its host name.
     pub dns_suffix: String,
-    /// The groups to discover; empty means all.
+    /// The Triton groups whose containers are discovered. If empty, discovery is not filtered by
+    /// group.
     pub groups: Vec<String>,
-    /// The port of targets.
+    /// The port on which the discovered machines are scraped.
     pub port: u16,
 }
 
@@ -30,17 +31,17 @@ impl Triton {
             true => String::new(),
             false => format!("?groups={}", percent_encode(&self.groups.join(","))),
         };
-        let response: Value = api.get(&format!("{}/{path}{groups}", self.server)).await?;
+        let response: Value = api.get_json(&format!("{}/{path}{groups}", self.server)).await?;
 
-        let (name, id, alias) = match self.compute_nodes {
+        let (list_key, id_key, alias_pointer) = match self.compute_nodes {
             true => ("cns", "server_uuid", "/server_hostname"),
             false => ("containers", "vm_uuid", "/vm_alias"),
         };
         let target = |machine: &Value| {
             let mut labels = MetaLabels::new("__meta_triton_");
             labels
-                .set("machine_id", scalar_text(&machine[id]))
-                .set_from_json(machine, &[("machine_alias", alias)]);
+                .set("machine_id", json_scalar_to_string(&machine[id_key]))
+                .set_from_json(machine, &[("machine_alias", alias_pointer)]);
             if !self.compute_nodes {
                 let table = [
                     ("machine_brand", "/vm_brand"),
@@ -51,12 +52,12 @@ impl Triton {
                 set_list_label(&mut labels, "groups", &machine["groups"]);
             }
             labels.into_target(
-                format!("{}.{}:{}", scalar_text(&machine[id]), self.dns_suffix, self.port),
+                format!("{}.{}:{}", json_scalar_to_string(&machine[id_key]), self.dns_suffix, self.port),
                 "triton",
             )
         };
 
-        Ok(response[name].as_array().into_iter().flatten().map(target).collect())
+        Ok(response[list_key].as_array().into_iter().flatten().map(target).collect())
     }
 }
 
@@ -67,7 +68,7 @@ mod tests {
     use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
-    async fn containers_and_compute_nodes_are_found() {
+    async fn triton_containers_and_compute_nodes_are_discovered() {
         let server = start_mock_service(&[
             (
                 "/v1/discover?groups=a%2Cb",

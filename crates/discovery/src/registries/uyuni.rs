@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, scalar_text};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use http_client::xml::{self, elements_at, escape_text};
 use serde_json::{Map, Value, json};
 
@@ -17,13 +17,13 @@ const SESSION_SECONDS: u32 = 600;
 /// The settings of one `uyuni_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Uyuni {
-    /// The URL of the server.
+    /// The URL of the Uyuni server.
     pub server: Secret,
     /// The user name for the Uyuni API.
     pub username: String,
     /// The password for the Uyuni API.
     pub password: Secret,
-    /// The entitlement that a system must have to be discovered.
+    /// The Uyuni entitlement that a system must have to be discovered.
     pub entitlement: String,
     /// The separator between group names in the groups label.
     pub separator: String,
@@ -54,11 +54,11 @@ impl Uyuni {
         );
 
         let target = |endpoint: &Value| {
-            let id = scalar_text(&endpoint["system_id"]);
+            let id = json_scalar_to_string(&endpoint["system_id"]);
             let network = networks.get(&id).unwrap_or(&Value::Null);
             let groups = systems.get(&id).and_then(|system| system["system_groups"].as_array());
             let groups: Vec<String> =
-                groups.into_iter().flatten().map(|group| scalar_text(&group["name"])).collect();
+                groups.into_iter().flatten().map(|group| json_scalar_to_string(&group["name"])).collect();
 
             let mut labels = MetaLabels::new("__meta_uyuni_");
             labels
@@ -79,28 +79,33 @@ impl Uyuni {
                 .set("groups", groups.join(&self.separator))
                 .set("scheme", if endpoint["tls_enabled"] == true { "https" } else { "http" });
             labels.into_target(
-                format!("{}:{}", scalar_text(&network["hostname"]), scalar_text(&endpoint["port"])),
+                format!(
+                    "{}:{}",
+                    json_scalar_to_string(&network["hostname"]),
+                    json_scalar_to_string(&endpoint["port"])
+                ),
                 "uyuni",
             )
         };
         Ok(endpoints.as_array().into_iter().flatten().map(target).collect())
     }
 
-    async fn call_xml_rpc(&self, api: &Api, method: &str, fields: &[Value]) -> Result<Value, ApiError> {
-        let fields: String =
-            fields.iter().map(|field| format!("<param>{}</param>", encode_xml_rpc_value(field))).collect();
+    async fn call_xml_rpc(&self, api: &Api, method: &str, params: &[Value]) -> Result<Value, ApiError> {
+        let params: String =
+            params.iter().map(|field| format!("<param>{}</param>", encode_xml_rpc_value(field))).collect();
         let body = format!(
-            "<?xml version=\"1.0\"?><methodCall><methodName>{method}</methodName><params>{fields}</params></methodCall>"
+            "<?xml version=\"1.0\"?><methodCall><methodName>{method}</methodName><params>{params}</params></methodCall>"
         );
         let url = format!("{}/rpc/api", self.server.expose().trim_end_matches('/'));
-        let page = api.send(Request::post(url, "text/xml", body).accept("text/xml")).await?;
+        let page = api.send(Request::post(url, "text/xml", body).with_accept("text/xml")).await?;
 
-        let failed = |reason: String| ApiError::other(format!("uyuni: {method}: {reason}"));
-        let response = xml::parse(&String::from_utf8_lossy(&page.body)).map_err(failed)?;
+        let call_error = |reason: String| ApiError::from_message(format!("uyuni: {method}: {reason}"));
+        let response = xml::parse(&String::from_utf8_lossy(&page.body)).map_err(call_error)?;
         if let Some(fault) = response.pointer("/fault/value") {
-            return Err(failed(scalar_text(&decode_xml_rpc_value(fault)["faultString"])));
+            return Err(call_error(json_scalar_to_string(&decode_xml_rpc_value(fault)["faultString"])));
         }
-        let value = response.pointer("/params/param/value").ok_or_else(|| failed("no response".into()))?;
+        let value =
+            response.pointer("/params/param/value").ok_or_else(|| call_error("no response".into()))?;
         Ok(decode_xml_rpc_value(value))
     }
 }
@@ -108,7 +113,7 @@ impl Uyuni {
 /// Indexes a JSON array of objects by their field `key`.
 fn index_by_field(objects: Value, key: &str) -> BTreeMap<String, Value> {
     let Value::Array(objects) = objects else { return BTreeMap::new() };
-    objects.into_iter().map(|object| (scalar_text(&object[key]), object)).collect()
+    objects.into_iter().map(|object| (json_scalar_to_string(&object[key]), object)).collect()
 }
 
 fn encode_xml_rpc_value(value: &Value) -> String {
@@ -120,7 +125,7 @@ fn encode_xml_rpc_value(value: &Value) -> String {
                 items.iter().map(encode_xml_rpc_value).collect::<String>()
             )
         }
-        other => format!("<string>{}</string>", escape_text(&scalar_text(other))),
+        other => format!("<string>{}</string>", escape_text(&json_scalar_to_string(other))),
     };
     format!("<value>{inner}</value>")
 }
@@ -135,13 +140,15 @@ fn decode_xml_rpc_value(value: &Value) -> Value {
             let members = elements_at(inner, "/member").iter();
             Value::Object(
                 members
-                    .map(|member| (scalar_text(&member["name"]), decode_xml_rpc_value(&member["value"])))
+                    .map(|member| {
+                        (json_scalar_to_string(&member["name"]), decode_xml_rpc_value(&member["value"]))
+                    })
                     .collect::<Map<_, _>>(),
             )
         }
         "array" => Value::Array(elements_at(inner, "/data/value").iter().map(decode_xml_rpc_value).collect()),
-        "int" | "i4" | "i8" => scalar_text(inner).parse::<i64>().map_or(Value::Null, Value::from),
-        "boolean" => Value::Bool(scalar_text(inner) == "1"),
+        "int" | "i4" | "i8" => json_scalar_to_string(inner).parse::<i64>().map_or(Value::Null, Value::from),
+        "boolean" => Value::Bool(json_scalar_to_string(inner) == "1"),
         _ => inner.clone(),
     }
 }
@@ -154,33 +161,38 @@ mod tests {
     use crate::refresh::Kind;
     use crate::refresh::tests::discover_as_text;
 
-    fn xml_member(name: &str, value: &str) -> String {
+    fn format_xml_rpc_member(name: &str, value: &str) -> String {
         format!("<member><name>{name}</name><value>{value}</value></member>")
     }
 
-    fn xml_struct(members: &[(&str, &str)]) -> String {
-        let members: String = members.iter().map(|(name, value)| xml_member(name, value)).collect();
+    fn format_xml_rpc_struct(members: &[(&str, &str)]) -> String {
+        let members: String =
+            members.iter().map(|(name, value)| format_xml_rpc_member(name, value)).collect();
         format!("<value><struct>{members}</struct></value>")
     }
 
-    fn respond(body: &str) -> String {
+    fn mock_uyuni_response(body: &str) -> String {
         let list = |items: &str| format!("<value><array><data>{items}</data></array></value>");
         let method =
             body.split("<methodName>").nth(1).and_then(|rest| rest.split('<').next()).unwrap_or_default();
 
         let value = match method {
             "auth.login" if !body.contains("<string>p&amp;w</string>") => {
-                let fault =
-                    xml_struct(&[("faultCode", "<int>2950</int>"), ("faultString", "wrong password")]);
+                let fault = format_xml_rpc_struct(&[
+                    ("faultCode", "<int>2950</int>"),
+                    ("faultString", "wrong password"),
+                ]);
                 return format!("<methodResponse><fault>{fault}</fault></methodResponse>");
             }
             "auth.login" => "<value><string>tok</string></value>".to_owned(),
             "system.listSystemGroupsForSystemsWithEntitlement" => {
-                let groups = list(&(xml_struct(&[("name", "a")]) + &xml_struct(&[("name", "b")])));
+                let groups = list(
+                    &(format_xml_rpc_struct(&[("name", "a")]) + &format_xml_rpc_struct(&[("name", "b")])),
+                );
                 let groups = groups.trim_start_matches("<value>").trim_end_matches("</value>").to_owned();
-                list(&xml_struct(&[("id", "<int>7</int>"), ("system_groups", &groups)]))
+                list(&format_xml_rpc_struct(&[("id", "<int>7</int>"), ("system_groups", &groups)]))
             }
-            "system.monitoring.listEndpoints" => list(&xml_struct(&[
+            "system.monitoring.listEndpoints" => list(&format_xml_rpc_struct(&[
                 ("system_id", "<int>7</int>"),
                 ("endpoint_name", "node"),
                 ("port", "<int>9100</int>"),
@@ -188,7 +200,7 @@ mod tests {
                 ("exporter_name", "node_exporter"),
                 ("tls_enabled", "<boolean>1</boolean>"),
             ])),
-            _ => list(&xml_struct(&[
+            _ => list(&format_xml_rpc_struct(&[
                 ("system_id", "<int>7</int>"),
                 ("hostname", "h.example"),
                 ("primary_fqdn", "f.example"),
@@ -198,9 +210,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn exporters_are_found() {
+    async fn uyuni_exporters_are_discovered() {
         let server = Server::start(|request| {
-            ok_response("text/xml", respond(&String::from_utf8_lossy(&request.body)))
+            ok_response("text/xml", mock_uyuni_response(&String::from_utf8_lossy(&request.body)))
         })
         .await;
         let uyuni = |password: &str| {

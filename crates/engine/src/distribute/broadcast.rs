@@ -7,7 +7,7 @@ use model::{Code, Failure, METRIC_NAME, Matcher};
 use promql::ast::{Cardinality, Extended};
 
 use super::partial::PartResult;
-use super::pushdown_table::{Rule, rule_for_construct};
+use super::pushdown_table::{PushdownRule, rule_for_construct};
 use super::shardable::{is_shardable, reads_no_series};
 use super::text::PartText;
 use super::{Part, PartKind, Partial, Plan};
@@ -15,14 +15,15 @@ use crate::eval::{RemoteResult, RemoteResults};
 use crate::plan::{Kind, Node, Select, TimeShift};
 use crate::{EvalContext, EvalError};
 
-/// The size limit of all inputs of a plan together. Larger sides are not broadcast.
+/// The maximum total size in bytes of the join sides that one plan broadcasts. Larger sides are not
+/// broadcast.
 const MAX_INPUT_BYTES: usize = 4 << 20;
 
-/// Returns the side to broadcast, if `node` aggregates a many-to-one join whose other side can be
-/// pushed down.
+/// Returns the "one" side of the join to broadcast, if `node` aggregates a many-to-one join whose
+/// "many" side can be pushed down.
 fn broadcast_side(node: &mut Node) -> Option<&mut Node> {
     let Kind::Aggregate(aggregation) = &mut node.kind else { return None };
-    if rule_for_construct(aggregation.op.as_str()) != Rule::Partial
+    if rule_for_construct(aggregation.op.as_str()) != PushdownRule::Partial
         || !aggregation.param.as_ref().is_none_or(reads_no_series)
     {
         return None;
@@ -42,7 +43,7 @@ fn broadcast_side(node: &mut Node) -> Option<&mut Node> {
 
 /// Replaces the small side of the join in `node` with a placeholder. Returns the text of the
 /// remaining expression and the removed side, or `None` with `node` unchanged.
-pub(super) fn extract_small_side(node: &mut Node) -> Option<(PartText, Node)> {
+pub(super) fn extract_broadcast_side(node: &mut Node) -> Option<(PartText, Node)> {
     let side = broadcast_side(node)?;
     let matchers = vec![Matcher::equal(METRIC_NAME, "input")];
     let select = Select {
@@ -64,7 +65,7 @@ pub(super) fn extract_small_side(node: &mut Node) -> Option<(PartText, Node)> {
 
 /// Makes `node`, the plan of `part`, read the small side of its join from `input`. Returns the
 /// decoded input.
-pub(super) fn bind_input(
+pub(super) fn bind_broadcast_input(
     part: &Part,
     input: &[u8],
     node: &mut Node,
@@ -78,21 +79,21 @@ pub(super) fn bind_input(
 }
 
 impl Plan {
-    /// Returns the plans of the sides to broadcast. The result of each must be passed to
-    /// [`Plan::provide_input`] before the parts are requested.
-    pub fn inputs(&self) -> impl ExactSizeIterator<Item = &Self> {
+    /// Returns the plans of the join sides to broadcast. The result of each must be passed to
+    /// [`Plan::provide_broadcast_input`] before the parts are requested.
+    pub fn broadcast_plans(&self) -> impl ExactSizeIterator<Item = &Self> {
         self.inputs.iter().map(|(_, plan)| plan)
     }
 
-    /// Removes the first of [`Plan::inputs`] and evaluates it over the `merged` partials of all
-    /// nodes.
+    /// Removes the first of [`Plan::broadcast_plans`], evaluates it over the `merged` partial
+    /// results of all nodes, and attaches the result to its join.
     ///
     /// Returns `false` if that side is too large or has an evaluation error. The expression must
     /// then be planned again with [`super::Pushdown::Everything`].
     ///
     /// # Errors
     /// If the budget stops the evaluation.
-    pub fn provide_input(&mut self, merged: Partial, ctx: &EvalContext) -> Result<bool, Failure> {
+    pub fn provide_broadcast_input(&mut self, merged: Partial, ctx: &EvalContext) -> Result<bool, Failure> {
         let Some((part_index, side)) = self.inputs.pop_front().filter(|_| merged.error().is_none()) else {
             return Ok(false);
         };
@@ -105,7 +106,7 @@ impl Plan {
             };
 
         let mut input = Partial::empty();
-        input.push(PartResult::Evaluated(RemoteResult::Columns(columns)), annotations);
+        input.push_part_result(PartResult::Evaluated(RemoteResult::Columns(columns)), annotations);
         self.parts[part_index].input = Some(Arc::from(input.encode()));
 
         let bytes: usize = self.parts.iter().flat_map(|part| &part.input).map(|input| input.len()).sum();

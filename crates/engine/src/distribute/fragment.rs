@@ -43,11 +43,13 @@ const MAX_STEPS: u64 = 20_000_000;
 /// of a query.
 const MAX_COUNTED_STEPS: u64 = 1_000_000;
 
-/// The bit of the encoded memory budget that marks a rule's fragment. Earlier versions reject
-/// unknown fields and flags, but they read this as a large budget and apply their local limit.
+/// The bit of the encoded memory budget that marks a fragment as part of a rule evaluation. Earlier
+/// versions reject unknown fields and flags, but they read this bit as a large budget and apply
+/// their local limit.
 const RULE_BIT: u64 = 1 << 63;
 
-/// The parts of a query for one node, with the parameters to evaluate them.
+/// The request that asks one node to evaluate the pushed-down subexpressions of a query over its
+/// shards.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fragment {
     /// The tenant whose series are queried.
@@ -56,7 +58,7 @@ pub struct Fragment {
     pub shards: Vec<ShardId>,
     /// The version of the shard map that was used to select the shards.
     pub epoch: Epoch,
-    /// How fresh the data must be.
+    /// The read consistency: linearizable, or a maximum staleness.
     pub read_level: ReadLevel,
     /// The time limit, measured from the fragment's arrival.
     pub deadline: Duration,
@@ -66,14 +68,14 @@ pub struct Fragment {
     pub is_rule: bool,
     /// The lookback delta in ms.
     pub lookback_ms: i64,
-    /// Features that change results.
+    /// The enabled PromQL feature flags that change query results.
     pub features: Features,
     /// The query's steps, if per-step sample counts are requested.
     pub step_count_grid: Option<StepGrid>,
     /// The subexpressions to evaluate.
     pub parts: Vec<Part>,
-    /// The name and value of a label that is added to each series when it is read. A frontend uses
-    /// it for the region.
+    /// The name and value of a label that is added to each series when it is read. A multi-region
+    /// frontend uses it to label series with their region.
     pub extra_label: Option<(String, String)>,
 }
 
@@ -83,8 +85,8 @@ impl Fragment {
         EvalContext {
             tenant: self.tenant.clone(),
             lookback_ms: self.lookback_ms,
-            // The root has already lowered the expression, so the subquery step and the end are
-            // unused.
+            // The querying node has already lowered the expression, so the subquery step and the
+            // end time are unused here.
             subquery_step_ms: 1,
             end_ms: 0,
             is_instant: false,
@@ -115,7 +117,7 @@ impl Fragment {
         });
         writer.write_varint(saturating_millis(self.deadline));
         writer.write_varint(self.memory_bytes.min(RULE_BIT - 1) | if self.is_rule { RULE_BIT } else { 0 });
-        writer.write_signed(self.lookback_ms);
+        writer.write_signed_varint(self.lookback_ms);
 
         let Features { delayed_name_removal, type_and_unit_labels, use_start_timestamps } = self.features;
         writer.write_u8(
@@ -127,8 +129,8 @@ impl Fragment {
 
         writer.write_varint(self.step_count_grid.map_or(0, |grid| grid.count as u64));
         if let Some(grid) = self.step_count_grid {
-            writer.write_signed(grid.start);
-            writer.write_signed(grid.step);
+            writer.write_signed_varint(grid.start);
+            writer.write_signed_varint(grid.step);
         }
 
         let inputs =
@@ -153,11 +155,11 @@ impl Fragment {
                 writer.write_varint(span.end.wrapping_sub(span.start).into());
             }
             writer.write_u8(u8::from(part.text.counts_only));
-            writer.write_signed(part.grid.start);
-            writer.write_signed(part.grid.step);
+            writer.write_signed_varint(part.grid.start);
+            writer.write_signed_varint(part.grid.step);
             writer.write_varint(part.grid.count as u64);
-            writer.write_signed(part.range.after);
-            writer.write_signed(part.range.until);
+            writer.write_signed_varint(part.range.after);
+            writer.write_signed_varint(part.range.until);
         }
 
         if let Some((name, value)) = &self.extra_label {
@@ -185,7 +187,7 @@ impl Fragment {
         }
 
         let tenant = TenantId::new(&reader.read_text()?).map_err(|e| reader.corruption_error(&e))?;
-        let n_shards = reader.read_len(1)?;
+        let n_shards = reader.read_list_len(1)?;
         let mut shards: Vec<ShardId> = Vec::with_capacity(n_shards);
         let mut previous = 0u64;
         for index in 0..n_shards {
@@ -204,7 +206,7 @@ impl Fragment {
         };
         let deadline = Duration::from_millis(reader.read_varint()?);
         let memory = reader.read_varint()?;
-        let lookback_ms = reader.read_signed()?;
+        let lookback_ms = reader.read_signed_varint()?;
         let features = reader.read_u8()?;
         if lookback_ms <= 0 || features > 15 {
             return Err(reader.corruption_error("invalid evaluation context"));
@@ -216,11 +218,11 @@ impl Fragment {
         };
 
         let mut inputs = Vec::new();
-        for _ in 0..reader.read_len(2)? {
+        for _ in 0..reader.read_list_len(2)? {
             inputs.push((reader.read_varint()?, reader.read_blob()?));
         }
 
-        let n_parts = reader.read_len(9)?;
+        let n_parts = reader.read_list_len(9)?;
         let mut parts = Vec::with_capacity(n_parts);
         for _ in 0..n_parts {
             parts.push(read_part(&mut reader)?);
@@ -256,8 +258,8 @@ impl Fragment {
 
 /// Reads the start and step of a grid of `count` steps.
 fn read_step_grid(reader: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failure> {
-    let start = reader.read_signed()?;
-    let step = reader.read_signed()?;
+    let start = reader.read_signed_varint()?;
+    let step = reader.read_signed_varint()?;
     let last = step.checked_mul(count as i64).and_then(|length| start.checked_add(length));
     if step <= 0 || count == 0 || count > MAX_COUNTED_STEPS || last.is_none() {
         return Err(reader.corruption_error("invalid step grid"));
@@ -274,7 +276,7 @@ fn read_part(reader: &mut Reader<'_>) -> Result<Part, Failure> {
     };
 
     let text = reader.read_text()?;
-    let n_spans = reader.read_len(2)?;
+    let n_spans = reader.read_list_len(2)?;
     let mut spans = Vec::with_capacity(n_spans);
     for _ in 0..n_spans {
         let start = reader.read_varint()?;
@@ -286,15 +288,15 @@ fn read_part(reader: &mut Reader<'_>) -> Result<Part, Failure> {
     }
 
     let counts_only = reader.read_flag()?;
-    let start = reader.read_signed()?;
-    let step = reader.read_signed()?;
+    let start = reader.read_signed_varint()?;
+    let step = reader.read_signed_varint()?;
     let count = reader.read_varint()?;
     let last = step.checked_mul(count as i64).and_then(|length| start.checked_add(length));
     if step <= 0 || count == 0 || count > MAX_STEPS || last.is_none() {
         return Err(reader.corruption_error("invalid step grid"));
     }
 
-    let range = TimeRange { after: reader.read_signed()?, until: reader.read_signed()? };
+    let range = TimeRange { after: reader.read_signed_varint()?, until: reader.read_signed_varint()? };
     Ok(Part {
         kind,
         text: PartText { text, spans, counts_only },
@@ -311,13 +313,14 @@ fn saturating_millis(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::distribute::{Pushdown, plan};
+    use crate::distribute::{Pushdown, plan_query};
     use proptest::prelude::*;
 
     fn fragment_for_query(query: &str) -> Fragment {
         let expr = promql::parse(query, &promql::ParseOptions::ALL).unwrap();
-        let ctx = EvalContext::range(TenantId::anonymous(), 600_000, QueryBudget::unlimited());
-        let plan = plan(&expr, StepGrid::range(0, 600_000, 15_000), &ctx, Pushdown::Everything).unwrap();
+        let ctx = EvalContext::for_range_query(TenantId::anonymous(), 600_000, QueryBudget::unlimited());
+        let plan =
+            plan_query(&expr, StepGrid::range(0, 600_000, 15_000), &ctx, Pushdown::Everything).unwrap();
         Fragment {
             tenant: TenantId::anonymous(),
             shards: vec![ShardId(0), ShardId(3), ShardId(200)],
@@ -356,7 +359,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_is_an_error_and_never_a_panic(offset in 2usize..200, byte in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decoding_a_corrupt_fragment_never_panics(offset in 2usize..200, byte in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80)) {
             let mut bytes = fragment_for_query("sum(x) + max_over_time(y[5m:1m] @ 5) > 3").encode_with_corrupt_byte(offset, byte);
             let _ = Fragment::decode(&bytes);
             bytes.truncate(2);

@@ -1,11 +1,12 @@
-//! Distributed evaluation, on the nodes that hold the series.
+//! Distributed query evaluation: runs subexpressions on the nodes that hold their series, and
+//! combines the results.
 //!
-//! [`plan()`] lowers an expression and extracts the parts that the pushdown table ([`TABLE`])
-//! allows to be pushed down. Each node runs its [`Part`]s over its local series ([`run()`]) and
-//! returns a [`Partial`]. Partials merge in any order ([`Partial::merge`]), and [`Plan::finish`]
-//! evaluates the rest over them. If a part cannot be split exactly, its series are transferred
-//! instead, so the result is bit-identical to that of [`crate::evaluate`] over all series, wherever
-//! they are.
+//! [`plan_query()`] lowers an expression and extracts the parts that the pushdown table ([`TABLE`])
+//! allows to be pushed down. Each node runs its [`Part`]s over its local series ([`run_parts()`])
+//! and returns a [`Partial`]. Partials merge in any order ([`Partial::merge`]), and
+//! [`Plan::evaluate_root`] evaluates the rest over them. If a part cannot be split exactly, its
+//! series are transferred instead, so the result is bit-identical to that of [`crate::evaluate`]
+//! over all series, wherever they are.
 //!
 //! If a node hits an evaluation error (such as duplicate series), its partial reports it, and the expression must be planned
 //! again with [`Pushdown::Nothing`]: over raw series, the error text is exactly that of a local evaluation.
@@ -25,9 +26,9 @@ mod text;
 
 pub use fragment::{Fragment, LANGUAGE_VERSION};
 pub use partial::Partial;
-pub use pushdown_table::{Row, Rule, TABLE};
+pub use pushdown_table::{PushdownRow, PushdownRule, TABLE};
 pub use recorded::{RecordedGaps, RegionMask, merge_recordings};
-pub use run::{Delegate, GroupValues, run, run_delegated};
+pub use run::{Delegate, GroupValues, run_parts, run_parts_with_delegate};
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -39,7 +40,7 @@ use promql::ast::{AggregateOp, Expr};
 
 use crate::annotations::Annotations;
 use crate::eval::{Evaluator, RemoteResults, SelectOptions, TypeLabels};
-use crate::lower::lower;
+use crate::lower::lower_to_plan;
 use crate::plan::{Kind, Node};
 use crate::{EvalContext, EvalError, EvalResult};
 use text::PartText;
@@ -47,23 +48,25 @@ use text::PartText;
 /// How much of a query is pushed down to the nodes that hold the series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pushdown {
-    /// Like [`Pushdown::Everything`], plus aggregated many-to-one joins, at one extra round trip
-    /// each: see [`Plan::inputs`].
+    /// Pushes down aggregated many-to-one joins in addition to [`Pushdown::Everything`], at one
+    /// extra round trip each: see [`Plan::broadcast_plans`].
     Joins,
-    /// Everything that the pushdown table allows. No series may be split across nodes.
+    /// Pushes down everything that the pushdown table allows. Requires that no series is split
+    /// across nodes.
     Everything,
-    /// Only selectors: raw series are transferred. A series may have samples on several nodes.
+    /// Pushes down only the selectors, and transfers their raw series. Works even if a series has
+    /// samples on several nodes.
     Nothing,
 }
 
 /// The kind of result that a [`Part`] requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartKind {
-    /// The raw series of a selector.
+    /// The node returns the raw samples of the series that match a selector.
     Series,
-    /// The columns of an expression.
+    /// The node evaluates an expression and returns one column of step values per result series.
     Columns,
-    /// The accumulators of an aggregation's groups.
+    /// The node returns the partial aggregation state of each group.
     Groups,
 }
 
@@ -87,7 +90,7 @@ pub struct Part {
     grid: StepGrid,
     /// The time range to read; only used for raw series.
     range: TimeRange,
-    /// For a broadcast join, the columns of its small side, encoded as a partial.
+    /// For a broadcast join, the evaluated "one" side of the join, encoded as a [`Partial`].
     input: Option<Arc<[u8]>>,
 }
 
@@ -113,8 +116,8 @@ impl Part {
     }
 }
 
-/// A distributed query plan: the parts to push down, and the expression that is evaluated at the
-/// root.
+/// A distributed query plan: the subexpressions (parts) to push down, and the remaining expression
+/// that the querying node (the root) evaluates.
 #[derive(Debug)]
 pub struct Plan {
     node: Node,
@@ -125,11 +128,17 @@ pub struct Plan {
     inputs: VecDeque<(usize, Plan)>,
 }
 
-/// Lowers `expr` and splits it into parts.
+/// Plans a distributed query: lowers `expr` and splits off the subexpressions that can be pushed
+/// down.
 ///
 /// # Errors
 /// The errors of [`crate::evaluate`] that do not depend on the data.
-pub fn plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext, pushdown: Pushdown) -> Result<Plan, EvalError> {
+pub fn plan_query(
+    expr: &Expr,
+    grid: StepGrid,
+    ctx: &EvalContext,
+    pushdown: Pushdown,
+) -> Result<Plan, EvalError> {
     plan_with_shared_selectors(expr, grid, ctx, pushdown, &|_| false)
 }
 
@@ -137,10 +146,11 @@ pub fn plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext, pushdown: Pushdown) 
 /// regions.
 pub type SharedSelectors<'a> = &'a dyn Fn(&[Matcher]) -> bool;
 
-/// Like [`plan()`], but the `shared` selectors transfer raw series.
+/// Plans a distributed query like [`plan_query()`], but transfers raw series for the selectors
+/// whose series may be `shared` between nodes or regions.
 ///
 /// # Errors
-/// The same errors as [`plan()`].
+/// The same errors as [`plan_query()`].
 pub fn plan_with_shared_selectors(
     expr: &Expr,
     grid: StepGrid,
@@ -148,11 +158,12 @@ pub fn plan_with_shared_selectors(
     pushdown: Pushdown,
     shared: SharedSelectors<'_>,
 ) -> Result<Plan, EvalError> {
-    planner::plan(lower(expr, grid, ctx)?, grid, ctx, pushdown, shared)
+    planner::split_into_parts(lower_to_plan(expr, grid, ctx)?, grid, ctx, pushdown, shared)
 }
 
 impl Plan {
-    /// Returns the parts. A partial has one result for each, in this order.
+    /// Returns the subexpressions to push down. A node's [`Partial`] has one result for each, in
+    /// this order.
     pub fn parts(&self) -> &[Part] {
         &self.parts
     }
@@ -163,7 +174,8 @@ impl Plan {
         text::format_outline(&self.node)
     }
 
-    /// Creates a partial without series, into which others can be merged.
+    /// Creates an empty partial result for this plan, into which the nodes' partial results can be
+    /// merged.
     pub fn empty_partial(&self, budget: &Arc<QueryBudget>) -> Partial {
         Partial::without_series(&self.parts, budget)
     }
@@ -172,7 +184,7 @@ impl Plan {
     ///
     /// # Errors
     /// The same errors as [`crate::evaluate`]. The partial must not have a [`Partial::error`].
-    pub fn finish(self, merged: Partial, ctx: &EvalContext) -> Result<EvalResult, EvalError> {
+    pub fn evaluate_root(self, merged: Partial, ctx: &EvalContext) -> Result<EvalResult, EvalError> {
         let (value, annotations) =
             self.evaluate_over_partial(merged, ctx, |eval, node| eval.evaluate_root(node))?;
         Ok(EvalResult { value, annotations })
@@ -182,7 +194,7 @@ impl Plan {
     /// Requires a plan that was made with [`Pushdown::Nothing`].
     ///
     /// # Errors
-    /// If `merged` belongs to other parts.
+    /// Fails if `merged` is not the result of this plan's parts.
     pub fn raw_series_source(&self, merged: Partial) -> Result<impl SeriesSource + use<>, EvalError> {
         Ok(merged.into_root_inputs(&self.parts)?.1)
     }
@@ -202,7 +214,7 @@ impl Plan {
             annotations: &annotations,
             grid: self.grid,
             remote_results: &remote_results,
-            sees_subset: false,
+            sees_only_series_subset: false,
             type_labels: &type_labels,
             select_options: SelectOptions::default(),
         };
@@ -220,7 +232,7 @@ fn aggregation_op(node: &Node) -> Result<AggregateOp, Failure> {
     }
 }
 
-/// Returns the remote results of a plan without pushed-down parts.
+/// Returns an empty list of remote results, for evaluating a query that pushes nothing down.
 pub(crate) fn no_remote_results() -> RemoteResults {
     RefCell::new(Vec::new())
 }

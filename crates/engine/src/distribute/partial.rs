@@ -1,7 +1,9 @@
-//! A partial: the result of a query's parts on one node, or merged over several; and its encoding.
+//! Partial results and their encoding. A partial is the result of a query's pushed-down parts on
+//! one node, or merged over several nodes.
 //!
-//! Merging is commutative and associative, down to the encoded bytes: the order and grouping of nodes make no difference.
-//! Rounding and everything else that needs the whole result come later ([`super::Plan::finish`]).
+//! Merging is commutative and associative, down to the encoded bytes: the order and grouping of
+//! nodes make no difference. Rounding and everything else that needs the whole result come later
+//! ([`super::Plan::evaluate_root`]).
 //!
 //! | bytes | content |
 //! |---|---|
@@ -32,12 +34,14 @@ use crate::histogram::ExactHistogram;
 use crate::moments::Moments;
 use crate::sum::{ExactSum, ExactSums};
 
-/// The result of one part.
+/// The result of one pushed-down subexpression of a query.
 #[derive(Debug)]
 pub(super) enum PartResult {
-    /// Raw series, each with the rank of the node that it came from.
+    /// Raw series, each with the rank of its node. Of two samples with the same timestamp, the one
+    /// with the lower rank wins.
     Series(Vec<(u32, SeriesData)>, Charge),
-    /// Columns or groups, which the root uses instead of evaluating the part.
+    /// Evaluated columns or partial aggregates, which the querying node uses in place of evaluating
+    /// the subexpression itself.
     Evaluated(RemoteResult),
 }
 
@@ -48,8 +52,8 @@ pub struct Partial {
     error: Option<String>,
     samples: u64,
     peak_bytes: u64,
-    /// The per-step sample counts of the node that evaluated the partial, which has its own budget
-    /// when it serves another node.
+    /// The per-step sample counts of the node that computed this partial result. They are sent
+    /// along because a node that serves another node's query counts in its own budget.
     step_counts: Vec<(u64, u64)>,
     transferred: (u64, u64),
 }
@@ -76,7 +80,7 @@ impl Partial {
         }
     }
 
-    pub(super) fn push(&mut self, result: PartResult, annotations: Annotations) {
+    pub(super) fn push_part_result(&mut self, result: PartResult, annotations: Annotations) {
         self.results.push((result, annotations));
     }
 
@@ -85,7 +89,7 @@ impl Partial {
         self.error = Some(error);
     }
 
-    /// Creates a partial that only reports an evaluation error; see [`Partial::error`].
+    /// Creates a partial result that only reports an evaluation error; see [`Partial::error`].
     pub fn from_error(error: String) -> Self {
         Self { error: Some(error), ..Self::empty() }
     }
@@ -95,7 +99,8 @@ impl Partial {
         self.peak_bytes = peak_bytes;
     }
 
-    /// Sets the sample counts that [`Partial::step_counts`] returns.
+    /// Sets the per-step statistics: the total and new samples that the node saw at each query
+    /// step.
     pub fn set_step_counts(&mut self, step_counts: Vec<(u64, u64)>) {
         self.step_counts = step_counts;
     }
@@ -120,7 +125,7 @@ impl Partial {
                     _ => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
                 },
             };
-            partial.push(result, Annotations::default());
+            partial.push_part_result(result, Annotations::default());
         }
         partial
     }
@@ -132,7 +137,7 @@ impl Partial {
     }
 
     /// Whether the selectors matched any sample, even if a filter then removed all of them.
-    pub fn has_data(&self) -> bool {
+    pub fn has_matched_samples(&self) -> bool {
         self.samples > 0
             || self.results.iter().any(|(result, _)| match result {
                 PartResult::Series(raw, _) => raw.iter().any(|(_, series)| !series.timestamps.is_empty()),
@@ -149,8 +154,8 @@ impl Partial {
         })
     }
 
-    /// Returns the number of samples read.
-    pub fn samples(&self) -> u64 {
+    /// Returns the number of samples that the nodes read to compute this result.
+    pub fn samples_read(&self) -> u64 {
         self.samples
     }
 
@@ -164,8 +169,8 @@ impl Partial {
         self.transferred
     }
 
-    /// Sets the rank of the partial's raw series. Of two samples with the same timestamp, the one
-    /// with the lower rank wins.
+    /// Sets the rank (merge priority) of this result's raw series. Of two samples of a series with
+    /// the same timestamp, the one with the lower rank wins.
     pub fn set_rank(&mut self, rank: u32) {
         for (result, _) in &mut self.results {
             if let PartResult::Series(series, _) = result {
@@ -176,7 +181,7 @@ impl Partial {
 
     /// Calls `merge` to fold each raw series into the one with the same labels and a lower rank,
     /// instead of interleaving their samples.
-    pub fn merge_replicas(&mut self, merge: fn(&mut SeriesData, SeriesData)) {
+    pub fn merge_duplicate_series(&mut self, merge: fn(&mut SeriesData, SeriesData)) {
         for series in self.raw_series_mut() {
             series.sort_by(|a, b| a.1.labels.cmp(&b.1.labels).then(a.0.cmp(&b.0)));
             series.dedup_by(|(_, other), (_, preferred)| {
@@ -239,8 +244,8 @@ impl Partial {
         Ok(())
     }
 
-    /// Converts the partial into the inputs of the root evaluation: the result of each part, and
-    /// the raw series as a source.
+    /// Converts the merged partial result into the inputs of the final evaluation on the querying
+    /// node: the result of each pushed-down part, and a source of the raw series.
     pub(super) fn into_root_inputs(
         self,
         parts: &[Part],
@@ -254,7 +259,7 @@ impl Partial {
         for (part, (result, annotations)) in parts.iter().zip(self.results) {
             remote_results.push(match result {
                 PartResult::Series(series, charge) => {
-                    transferred.add(part, series, charge)?;
+                    transferred.add_selector_series(part, series, charge)?;
                     None
                 }
                 PartResult::Evaluated(evaluated) => Some((evaluated, annotations)),
@@ -263,8 +268,8 @@ impl Partial {
         Ok((RefCell::new(remote_results), transferred))
     }
 
-    /// Encodes the partial. Equal partials have equal encodings, regardless of the order in which
-    /// they were merged.
+    /// Encodes the partial result. Equal results have equal encodings, regardless of the order in
+    /// which they were merged.
     pub fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
         writer.write_u8(ENCODING_VERSION);
@@ -283,13 +288,15 @@ impl Partial {
 
         for (result, annotations) in &self.results {
             match result {
-                PartResult::Series(series, _) => write_series(series, &mut writer),
+                PartResult::Series(series, _) => encode_raw_series(series, &mut writer),
                 PartResult::Evaluated(RemoteResult::Columns(columns)) => {
-                    write_columns(&columns.list, &mut writer)
+                    encode_columns(&columns.list, &mut writer)
                 }
-                PartResult::Evaluated(RemoteResult::Groups(groups)) => write_groups(groups, &mut writer),
+                PartResult::Evaluated(RemoteResult::Groups(groups)) => {
+                    encode_aggregation_groups(groups, &mut writer)
+                }
             }
-            annotations.write(&mut writer);
+            annotations.encode_into(&mut writer);
         }
         writer.bytes
     }
@@ -317,22 +324,22 @@ impl Partial {
         let peak_bytes = reader.read_varint()?;
         let mut partial = Self { results: Vec::new(), error, samples, peak_bytes, ..Self::empty() };
         budget.count_samples(samples);
-        for _ in 0..reader.read_len(2)? {
+        for _ in 0..reader.read_list_len(2)? {
             partial.step_counts.push((reader.read_varint()?, reader.read_varint()?));
         }
 
         if partial.error.is_none() {
             for part in parts {
-                budget.check()?;
+                budget.check_may_continue()?;
                 let result = match part.kind {
                     PartKind::Series => {
-                        let remaining_before = reader.remaining();
-                        let (series, charge) = read_series(&mut reader, budget)?;
+                        let remaining_before = reader.remaining_len();
+                        let (series, charge) = decode_raw_series(&mut reader, budget)?;
                         partial.transferred.0 += series.len() as u64;
-                        partial.transferred.1 += (remaining_before - reader.remaining()) as u64;
+                        partial.transferred.1 += (remaining_before - reader.remaining_len()) as u64;
                         PartResult::Series(series, charge)
                     }
-                    PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(read_columns(
+                    PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(decode_columns(
                         &mut reader,
                         part.grid.count,
                         budget,
@@ -340,10 +347,13 @@ impl Partial {
                     PartKind::Groups => {
                         let node = part.text.to_node().map_err(|e| reader.corruption_error(&e))?;
                         let groups = Groups::new(aggregation_op(&node)?, part.grid.count, budget);
-                        PartResult::Evaluated(RemoteResult::Groups(read_groups(&mut reader, groups)?))
+                        PartResult::Evaluated(RemoteResult::Groups(decode_aggregation_groups(
+                            &mut reader,
+                            groups,
+                        )?))
                     }
                 };
-                let annotations = Annotations::read(&mut reader)?;
+                let annotations = Annotations::decode_from(&mut reader)?;
                 partial.results.push((result, annotations));
             }
         }
@@ -364,7 +374,7 @@ fn check_memory_available(budget: &QueryBudget, bytes: u64) -> Result<(), Failur
     result
 }
 
-fn write_series(series: &[(u32, SeriesData)], writer: &mut Writer) {
+fn encode_raw_series(series: &[(u32, SeriesData)], writer: &mut Writer) {
     let mut sorted: Vec<&(u32, SeriesData)> = series.iter().collect();
     sorted.sort_by(|a, b| a.1.labels.cmp(&b.1.labels).then(a.0.cmp(&b.0)));
     writer.write_varint(sorted.len() as u64);
@@ -380,7 +390,7 @@ fn write_series(series: &[(u32, SeriesData)], writer: &mut Writer) {
         let mut last_delta = 0i64;
         for timestamp in &data.timestamps {
             let delta = timestamp.wrapping_sub(last);
-            writer.write_signed(delta.wrapping_sub(last_delta));
+            writer.write_signed_varint(delta.wrapping_sub(last_delta));
             (last, last_delta) = (*timestamp, delta);
         }
         writer.write_floats(&data.values);
@@ -396,7 +406,7 @@ fn write_series(series: &[(u32, SeriesData)], writer: &mut Writer) {
         writer.write_u8(u8::from(!data.starts.is_empty()));
         let mut last = 0i64;
         for start in &data.starts {
-            writer.write_signed(start.wrapping_sub(last));
+            writer.write_signed_varint(start.wrapping_sub(last));
             last = *start;
         }
     }
@@ -405,16 +415,16 @@ fn write_series(series: &[(u32, SeriesData)], writer: &mut Writer) {
 /// Raw series with the ranks of their nodes, and the reservation for their memory.
 type ChargedSeries = (Vec<(u32, SeriesData)>, Charge);
 
-fn read_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<ChargedSeries, Failure> {
+fn decode_raw_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<ChargedSeries, Failure> {
     let mut charge = Charge::new(budget);
-    let n_series = reader.read_len(5)?;
+    let n_series = reader.read_list_len(5)?;
     let mut series = Vec::with_capacity(n_series);
     let mut labels = Labels::empty();
     for _ in 0..n_series {
         labels = reader.read_labels(&labels)?;
         let rank =
             u32::try_from(reader.read_varint()?).map_err(|_| reader.corruption_error("invalid order"))?;
-        let count = reader.read_len(1)?;
+        let count = reader.read_list_len(1)?;
         let mut data = SeriesData { labels: labels.clone(), ..SeriesData::default() };
 
         check_memory_available(budget, 16 * count as u64)?;
@@ -422,7 +432,7 @@ fn read_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<Cha
         let mut last = 0i64;
         let mut delta = 0i64;
         for position in 0..count {
-            delta = delta.wrapping_add(reader.read_signed()?);
+            delta = delta.wrapping_add(reader.read_signed_varint()?);
             if position > 0 && (delta <= 0 || last.checked_add(delta).is_none()) {
                 return Err(reader.corruption_error("timestamps do not ascend"));
             }
@@ -431,7 +441,7 @@ fn read_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<Cha
         }
         data.values = reader.read_floats(count)?;
 
-        let n_histograms = reader.read_len(5)?;
+        let n_histograms = reader.read_list_len(5)?;
         let mut next = 0u64;
         for _ in 0..n_histograms {
             let position = next.saturating_add(reader.read_varint()?);
@@ -445,7 +455,7 @@ fn read_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<Cha
         if reader.read_flag()? {
             let mut last = 0i64;
             for _ in 0..count {
-                last = last.wrapping_add(reader.read_signed()?);
+                last = last.wrapping_add(reader.read_signed_varint()?);
                 data.starts.push(last);
             }
         }
@@ -456,7 +466,7 @@ fn read_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<Cha
     Ok((series, charge))
 }
 
-fn write_columns(columns: &[Column], writer: &mut Writer) {
+fn encode_columns(columns: &[Column], writer: &mut Writer) {
     let mut sorted: Vec<&Column> = columns.iter().collect();
     sorted.sort_by(|a, b| {
         a.labels.cmp(&b.labels).then_with(|| a.drop_name.cmp(&b.drop_name)).then_with(|| {
@@ -496,13 +506,13 @@ fn write_columns(columns: &[Column], writer: &mut Writer) {
     }
 }
 
-fn read_columns(
+fn decode_columns(
     reader: &mut Reader<'_>,
     steps: usize,
     budget: &Arc<QueryBudget>,
 ) -> Result<Columns, Failure> {
     let mut columns = Columns::new(budget);
-    let count = reader.read_len(3)?;
+    let count = reader.read_list_len(3)?;
     let mut labels = Labels::empty();
     for _ in 0..count {
         labels = reader.read_labels(&labels)?;
@@ -520,7 +530,7 @@ fn read_columns(
         };
 
         if flags & 2 != 0 {
-            let n_histograms = reader.read_len(2)?;
+            let n_histograms = reader.read_list_len(2)?;
             let mut next = 0u64;
             let mut previous_histogram: Option<Arc<model::Histogram>> = None;
             for _ in 0..n_histograms {
@@ -534,7 +544,7 @@ fn read_columns(
                     (true, None) => return Err(reader.corruption_error("reference to a missing histogram")),
                     (false, _) => Arc::new(reader.read_histogram()?),
                 };
-                column.put_histogram(step as usize, Arc::clone(&h));
+                column.set_histogram(step as usize, Arc::clone(&h));
                 previous_histogram = Some(h);
             }
         }
@@ -543,7 +553,7 @@ fn read_columns(
     Ok(columns)
 }
 
-fn write_groups(groups: &Groups, writer: &mut Writer) {
+fn encode_aggregation_groups(groups: &Groups, writer: &mut Writer) {
     let mut sorted: Vec<&Accumulator> = groups.accumulators.iter().collect();
     sorted.sort_by(|a, b| a.labels.cmp(&b.labels));
     writer.write_varint(sorted.len() as u64);
@@ -559,7 +569,7 @@ fn write_groups(groups: &Groups, writer: &mut Writer) {
                 | u8::from(custom.is_some()) << 2,
         );
         group.histogram_metric_names.iter().flatten().for_each(|name| writer.write_text(name));
-        write_state(&group.state, writer);
+        encode_accumulator_state(&group.state, writer);
 
         writer.write_varint(group.histograms.len() as u64);
         let mut next = 0;
@@ -571,9 +581,9 @@ fn write_groups(groups: &Groups, writer: &mut Writer) {
     }
 }
 
-fn read_groups(reader: &mut Reader<'_>, mut groups: Groups) -> Result<Groups, Failure> {
+fn decode_aggregation_groups(reader: &mut Reader<'_>, mut groups: Groups) -> Result<Groups, Failure> {
     let steps = groups.steps;
-    let count = reader.read_len(3)?;
+    let count = reader.read_list_len(3)?;
     let mut labels = Labels::empty();
     for _ in 0..count {
         labels = reader.read_labels(&labels)?;
@@ -589,9 +599,9 @@ fn read_groups(reader: &mut Reader<'_>, mut groups: Groups) -> Result<Groups, Fa
         let group = groups.get_or_insert(labels.as_bytes()).map_err(Failure::from)?;
         group.drop_name = flags & 1 != 0;
         group.histogram_metric_names = names;
-        read_state(&mut group.state, steps, reader)?;
+        decode_accumulator_state(&mut group.state, steps, reader)?;
 
-        let n_histograms = reader.read_len(3)?;
+        let n_histograms = reader.read_list_len(3)?;
         let mut next = 0u64;
         let mut histograms = BTreeMap::new();
         let mut bytes = 0;
@@ -611,13 +621,13 @@ fn read_groups(reader: &mut Reader<'_>, mut groups: Groups) -> Result<Groups, Fa
     Ok(groups)
 }
 
-fn write_counts(count: &[u32], writer: &mut Writer) {
-    writer.write_floats(&count.iter().map(|n| f64::from(*n)).collect::<Vec<_>>());
+fn encode_series_counts(counts: &[u32], writer: &mut Writer) {
+    writer.write_floats(&counts.iter().map(|n| f64::from(*n)).collect::<Vec<_>>());
 }
 
-fn read_counts(count: &mut [u32], reader: &mut Reader<'_>) -> Result<(), Failure> {
-    let values = reader.read_floats(count.len())?;
-    for (n, value) in count.iter_mut().zip(values) {
+fn decode_series_counts(counts: &mut [u32], reader: &mut Reader<'_>) -> Result<(), Failure> {
+    let values = reader.read_floats(counts.len())?;
+    for (n, value) in counts.iter_mut().zip(values) {
         if value.fract() != 0.0 || !(0.0..=f64::from(u32::MAX)).contains(&value) {
             return Err(reader.corruption_error("invalid count"));
         }
@@ -626,27 +636,27 @@ fn read_counts(count: &mut [u32], reader: &mut Reader<'_>) -> Result<(), Failure
     Ok(())
 }
 
-fn write_sums(sums: &ExactSums, count: &[u32], writer: &mut Writer) {
-    (0..count.len()).filter(|step| count[*step] > 0).for_each(|step| sums.exact_sum_at(step).write(writer));
+fn encode_exact_sums(sums: &ExactSums, counts: &[u32], writer: &mut Writer) {
+    (0..counts.len()).filter(|step| counts[*step] > 0).for_each(|step| sums.exact_sum_at(step).write(writer));
 }
 
-fn read_sums(sums: &mut ExactSums, count: &[u32], reader: &mut Reader<'_>) -> Result<(), Failure> {
-    for step in (0..count.len()).filter(|step| count[*step] > 0) {
+fn decode_exact_sums(sums: &mut ExactSums, counts: &[u32], reader: &mut Reader<'_>) -> Result<(), Failure> {
+    for step in (0..counts.len()).filter(|step| counts[*step] > 0) {
         sums.merge_at(step, &ExactSum::read(reader)?);
     }
     Ok(())
 }
 
-fn write_state(state: &State, writer: &mut Writer) {
+fn encode_accumulator_state(state: &State, writer: &mut Writer) {
     match state {
         State::Sum { sums, count } => {
-            write_counts(count, writer);
-            write_sums(sums, count, writer);
+            encode_series_counts(count, writer);
+            encode_exact_sums(sums, count, writer);
         }
         State::Extreme(best) => writer.write_floats(best),
-        State::Count(count) => write_counts(count, writer),
+        State::Count(count) => encode_series_counts(count, writer),
         State::Moments(moments) => {
-            write_counts(moments.counts(), writer);
+            encode_series_counts(moments.counts(), writer);
             moments.write(writer);
         }
         State::Values(values) => {
@@ -660,20 +670,20 @@ fn write_state(state: &State, writer: &mut Writer) {
     }
 }
 
-fn read_state(state: &mut State, steps: usize, reader: &mut Reader<'_>) -> Result<(), Failure> {
+fn decode_accumulator_state(state: &mut State, steps: usize, reader: &mut Reader<'_>) -> Result<(), Failure> {
     match state {
         State::Sum { sums, count } => {
-            read_counts(count, reader)?;
-            read_sums(sums, count, reader)
+            decode_series_counts(count, reader)?;
+            decode_exact_sums(sums, count, reader)
         }
         State::Extreme(best) => {
             *best = reader.read_floats(steps)?;
             Ok(())
         }
-        State::Count(count) => read_counts(count, reader),
+        State::Count(count) => decode_series_counts(count, reader),
         State::Moments(moments) => {
             let mut count = vec![0; steps];
-            read_counts(&mut count, reader)?;
+            decode_series_counts(&mut count, reader)?;
             *moments = Moments::read(count, reader)?;
             Ok(())
         }

@@ -1,4 +1,5 @@
-//! Splits a plan into its parts by walking it and consulting the table.
+//! Splits a query plan into the subexpressions to push down, by walking it and consulting the
+//! pushdown table.
 
 use std::collections::VecDeque;
 
@@ -6,9 +7,9 @@ use model::{Matcher, StepGrid, TimeRange};
 use promql::ast::{Extended, ValueType};
 use promql::functions::Action;
 
-use super::pushdown_table::{Rule, rule_for_construct};
+use super::pushdown_table::{PushdownRule, rule_for_construct};
 use super::shardable::{has_shardable_input, is_shardable};
-use super::text::{PartText, selector_text};
+use super::text::{PartText, format_selector};
 use super::{Part, PartKind, Plan, Pushdown, SharedSelectors, broadcast};
 use crate::eval::{info_matchers, info_time_shift, subquery_grid};
 use crate::plan::{Kind, Node, Select};
@@ -23,7 +24,7 @@ struct Planner<'c> {
 }
 
 /// Creates a part for each subexpression of `node` that can be pushed down, and marks it as remote.
-pub(super) fn plan(
+pub(super) fn split_into_parts(
     mut node: Node,
     grid: StepGrid,
     ctx: &EvalContext,
@@ -31,12 +32,12 @@ pub(super) fn plan(
     shared: SharedSelectors<'_>,
 ) -> Result<Plan, EvalError> {
     let mut planner = Planner { ctx, pushdown, shared, parts: Vec::new(), inputs: VecDeque::new() };
-    planner.plan_node(&mut node, grid)?;
+    planner.push_down_node(&mut node, grid)?;
     Ok(Plan { node, grid, parts: planner.parts, inputs: planner.inputs })
 }
 
 impl Planner<'_> {
-    fn plan_node(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
+    fn push_down_node(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
         let grid = if node.evaluate_once && grid.count > 1 { StepGrid { count: 1, ..grid } } else { grid };
         if self.pushdown != Pushdown::Nothing
             && node.value_type() == ValueType::Vector
@@ -46,8 +47,8 @@ impl Planner<'_> {
                 _ if is_shardable(node) => Some(PartKind::Columns),
                 Kind::Aggregate(aggregation) if has_shardable_input(aggregation) => {
                     match rule_for_construct(aggregation.op.as_str()) {
-                        Rule::Partial => Some(PartKind::Groups),
-                        Rule::Candidates => Some(PartKind::Columns),
+                        PushdownRule::Partial => Some(PartKind::Groups),
+                        PushdownRule::Candidates => Some(PartKind::Columns),
                         _ => None,
                     }
                 }
@@ -57,11 +58,11 @@ impl Planner<'_> {
             let mut pushed = kind.and_then(|kind| Some((kind, PartText::from_node(node)?)));
             if pushed.is_none()
                 && self.pushdown == Pushdown::Joins
-                && let Some((text, side)) = broadcast::extract_small_side(node)
+                && let Some((text, side)) = broadcast::extract_broadcast_side(node)
             {
                 self.inputs.push_back((
                     self.parts.len(),
-                    plan(side, grid, self.ctx, Pushdown::Everything, self.shared)?,
+                    split_into_parts(side, grid, self.ctx, Pushdown::Everything, self.shared)?,
                 ));
                 pushed = Some((PartKind::Groups, text));
             }
@@ -73,7 +74,7 @@ impl Planner<'_> {
                 return Ok(());
             }
         }
-        self.plan_children(node, grid)
+        self.push_down_children(node, grid)
     }
 
     fn reads_shared_series(&self, node: &Node) -> bool {
@@ -89,7 +90,7 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_children(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
+    fn push_down_children(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
         match &mut node.kind {
             Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => Ok(()),
             Kind::Select(select) => {
@@ -104,7 +105,7 @@ impl Planner<'_> {
             }
             Kind::Subquery(sub) => match subquery_grid(sub, grid) {
                 None => Ok(()),
-                Some(grid) => self.plan_node(&mut sub.inner, grid),
+                Some(grid) => self.push_down_node(&mut sub.inner, grid),
             },
             Kind::Call(call) if call.function.action == Action::Info => {
                 let matchers = info_matchers(call)?;
@@ -114,27 +115,27 @@ impl Planner<'_> {
                     until: shift.apply(grid.end()),
                 };
                 self.request_raw_series(&matchers, range, grid);
-                call.args.first_mut().map_or(Ok(()), |base| self.plan_node(base, grid))
+                call.args.first_mut().map_or(Ok(()), |base| self.push_down_node(base, grid))
             }
-            Kind::Call(call) => call.args.iter_mut().try_for_each(|arg| self.plan_node(arg, grid)),
+            Kind::Call(call) => call.args.iter_mut().try_for_each(|arg| self.push_down_node(arg, grid)),
             Kind::Aggregate(aggregation) => {
                 if let Some(param) = &mut aggregation.param {
-                    self.plan_node(param, grid)?;
+                    self.push_down_node(param, grid)?;
                 }
-                self.plan_node(&mut aggregation.inner, grid)
+                self.push_down_node(&mut aggregation.inner, grid)
             }
             Kind::Binary(binary) => {
-                self.plan_node(&mut binary.lhs, grid)?;
-                self.plan_node(&mut binary.rhs, grid)
+                self.push_down_node(&mut binary.lhs, grid)?;
+                self.push_down_node(&mut binary.rhs, grid)
             }
-            Kind::Negate(inner) | Kind::Plus(inner) => self.plan_node(inner, grid),
+            Kind::Negate(inner) | Kind::Plus(inner) => self.push_down_node(inner, grid),
         }
     }
 
     /// Adds a part that transfers raw series, or widens the time range of an existing part with the
     /// same selector.
     fn request_raw_series(&mut self, matchers: &[Matcher], range: TimeRange, grid: StepGrid) {
-        let text = PartText { text: selector_text(matchers), spans: Vec::new(), counts_only: false };
+        let text = PartText { text: format_selector(matchers), spans: Vec::new(), counts_only: false };
         let has_same_selector = |part: &&mut Part| part.kind == PartKind::Series && part.text == text;
         if let Some(part) = self.parts.iter_mut().find(has_same_selector) {
             part.range.after = part.range.after.min(range.after);

@@ -1,5 +1,5 @@
-//! The series of global rules. Several regions record them, each from the regions that it could
-//! read.
+//! Merges the series recorded by global rules. Several regions evaluate such a rule, each over the
+//! regions that it could reach.
 //!
 //! A sample that was computed without some regions stores those regions in its start timestamp, as
 //! a value far before any real time. Of two samples with the same timestamp, the more complete one
@@ -10,12 +10,12 @@ use model::seam::SeriesData;
 
 use super::Partial;
 
-/// Start timestamps just below this value encode [`RegionMask`]s. Users see them as unknown, like
-/// the receipts of OTLP deltas.
+/// The base of the start timestamps that encode a [`RegionMask`], which lie just below it. Users
+/// see them as unknown start timestamps, like the receipts of OTLP deltas.
 const MASK_BASE: i64 = -(1 << 56);
 const MASK_BITS: u64 = 48;
-/// Incomplete older samples count as a gap if at least one in this many samples of the series is
-/// incomplete.
+/// Older samples that lack a region count as a significant gap if they make up at least
+/// `1 / GAP_DIVISOR` of the series' samples.
 const GAP_DIVISOR: usize = 20;
 
 /// A set of regions, as a Bloom filter of their names, which stays valid when regions are added or
@@ -39,7 +39,7 @@ impl RegionMask {
         Self(names.into_iter().fold(0, |mask, name| mask | Self::bits_for_name(name)))
     }
 
-    /// Returns the names in `candidates` that the mask contains, with rare false positives.
+    /// Returns the region names in `candidates` that the mask contains, with rare false positives.
     pub fn matching_names(self, candidates: &[String]) -> impl Iterator<Item = &String> {
         candidates.iter().filter(move |name| Self::bits_for_name(name) & !self.0 == 0)
     }
@@ -66,7 +66,7 @@ impl RegionMask {
     }
 }
 
-/// The regions that the recorded samples of a query lack.
+/// The regions that were missing when the global rule samples read by a query were computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordedGaps {
     /// The regions missing from the newest sample of every series.
@@ -80,7 +80,8 @@ pub struct RecordedGaps {
 }
 
 impl RecordedGaps {
-    /// Computes the gaps of one series. Returns `None` if it has no samples.
+    /// Computes which regions the samples of one recorded series lack. Returns `None` if it has no
+    /// samples.
     pub fn from_series(series: &SeriesData) -> Option<Self> {
         let newest = RegionMask::from_sample(series, series.timestamps.len().checked_sub(1)?);
         let masks = (0..series.starts.len()).map(|row| RegionMask::from_sample(series, row));
@@ -91,7 +92,7 @@ impl RecordedGaps {
         Some(Self { in_all_newest: newest, in_some_newest: newest, in_many, in_any })
     }
 
-    /// Combines the gaps of two sets of series.
+    /// Combines the missing regions of two sets of recorded series.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
@@ -103,7 +104,8 @@ impl RecordedGaps {
     }
 }
 
-/// Adds the samples of another region's recording. At the same timestamp, `series` wins unless it lacks more regions.
+/// Merges into `series` the samples that another region recorded for the same rule series. At the
+/// same timestamp, the sample of `series` wins unless it lacks more regions.
 pub fn merge_recordings(series: &mut SeriesData, other: &SeriesData) {
     let missing = |series: &SeriesData, row| RegionMask::from_sample(series, row).0.count_ones();
     let mut better = SeriesData { labels: series.labels.clone(), ..SeriesData::default() };
@@ -128,9 +130,10 @@ pub fn merge_recordings(series: &mut SeriesData, other: &SeriesData) {
 }
 
 impl Partial {
-    /// Merges the raw series that have no region label; called on the merged partial of all
-    /// regions. Returns the regions that these series lack, or `None` if there are no such series.
-    pub fn merge_recorded(&mut self) -> Option<RecordedGaps> {
+    /// Merges the regions' copies of each global rule series, which are the raw series without a
+    /// region label. Must be called on the merged result of all regions. Returns the regions that
+    /// these series lack, or `None` if there are no such series.
+    pub fn merge_global_rule_series(&mut self) -> Option<RecordedGaps> {
         let mut gaps = Vec::new();
         for raw_series in self.raw_series_mut() {
             let mut recorded: Vec<_> =
@@ -153,7 +156,7 @@ impl Partial {
 
 #[cfg(test)]
 mod tests {
-    use model::seam::visible_start;
+    use model::seam::user_visible_start_timestamp;
 
     use super::*;
 
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn masks_are_hidden_from_start_timestamps_and_survive_region_changes() {
+    fn region_masks_are_hidden_from_users_and_survive_region_changes() {
         let regions = ["ap", "eu", "eu-west-1", "eu-west-2", "us", "us-east-1", "za"].map(str::to_owned);
         let mask = RegionMask::from_names([&regions[0], &regions[2]]);
         let series = SeriesData {
@@ -201,7 +204,7 @@ mod tests {
             [0, 1, 2].map(|row| RegionMask::from_sample(&series, row)),
             [mask, RegionMask(0), RegionMask(0)]
         );
-        assert_eq!(visible_start(mask.to_start_timestamp()), 0);
+        assert_eq!(user_visible_start_timestamp(mask.to_start_timestamp()), 0);
         assert!(mask.matching_names(&regions).eq([&regions[0], &regions[2]]));
         assert!(mask.matching_names(&regions[1..]).eq([&regions[2]]));
         assert_eq!(RegionMask::from_names([&regions[1]]), RegionMask(0x4000_4000_0002));

@@ -1,4 +1,4 @@
-//! Evaluates a fragment's parts over the series of one node.
+//! Evaluates the pushed-down subexpressions of a query over the series of one node.
 
 use std::cell::RefCell;
 
@@ -23,21 +23,21 @@ use crate::{EvalContext, EvalError};
 /// # Errors
 /// If the source or the budget fails, or a part is invalid. An evaluation error is not returned
 /// here, but reported in [`Partial::error`].
-pub fn run(
+pub fn run_parts(
     parts: &[Part],
     source: &dyn SeriesSource,
     ctx: &EvalContext,
     rank: u32,
 ) -> Result<Partial, Failure> {
-    run_delegated(parts, source, ctx, rank, &|_| Ok(None))
+    run_parts_with_delegate(parts, source, ctx, rank, &|_| Ok(None))
 }
 
 /// A partial aggregate of one group, with one entry per step.
 #[derive(Debug)]
 pub struct GroupValues {
-    /// The labels of the group.
+    /// The grouping labels of the aggregation group.
     pub labels: Labels,
-    /// The sum, minimum or maximum.
+    /// The group's sum, minimum or maximum at each step, depending on the aggregation.
     pub values: Vec<Option<f64>>,
     /// The number of series at each step. Only `avg` and `count` need the exact number; the others
     /// only whether it is zero.
@@ -62,18 +62,19 @@ fn result_from_delegate(
     Ok(PartResult::Evaluated(RemoteResult::Groups(groups)))
 }
 
-/// Like [`run`], but offers each aggregation to `delegate` first.
+/// Evaluates `parts` like [`run_parts`], but first offers each aggregation to `delegate`, which may
+/// compute it in another engine.
 ///
 /// # Errors
-/// The errors of [`run`] and of `delegate`.
-pub fn run_delegated(
+/// The errors of [`run_parts`] and of `delegate`.
+pub fn run_parts_with_delegate(
     parts: &[Part],
     source: &dyn SeriesSource,
     ctx: &EvalContext,
     rank: u32,
     delegate: Delegate<'_>,
 ) -> Result<Partial, Failure> {
-    let samples_before = ctx.budget.samples();
+    let samples_before = ctx.budget.samples_read();
     let mut partial = Partial::empty();
 
     for part in parts {
@@ -83,7 +84,7 @@ pub fn run_delegated(
             || evaluate_part(part, source, ctx, rank, &annotations),
             |values| result_from_delegate(part, values, ctx),
         ) {
-            Ok(result) => partial.push(result, annotations.into_inner()),
+            Ok(result) => partial.push_part_result(result, annotations.into_inner()),
             Err(EvalError::Source(failure)) => return Err(failure),
             Err(error) => {
                 partial.set_error(error.to_string());
@@ -92,8 +93,8 @@ pub fn run_delegated(
         }
     }
 
-    partial.set_stats(ctx.budget.samples() - samples_before, ctx.budget.peak_bytes());
-    partial.set_step_counts(ctx.step_counts.as_deref().map(StepCounts::counts).unwrap_or_default());
+    partial.set_stats(ctx.budget.samples_read() - samples_before, ctx.budget.peak_bytes());
+    partial.set_step_counts(ctx.step_counts.as_deref().map(StepCounts::counts_by_step).unwrap_or_default());
     Ok(partial)
 }
 
@@ -115,7 +116,7 @@ fn evaluate_part(
     retry_on_type_labels(annotations, |type_labels| {
         let mut node = part.text.to_node().map_err(invalid)?;
         let remote_results = match &part.input {
-            Some(input) => super::broadcast::bind_input(part, input, &mut node, ctx)?,
+            Some(input) => super::broadcast::bind_broadcast_input(part, input, &mut node, ctx)?,
             None => no_remote_results(),
         };
         let select_options = SelectOptions::default();
@@ -125,7 +126,7 @@ fn evaluate_part(
             annotations,
             grid: part.grid,
             remote_results: &remote_results,
-            sees_subset: true,
+            sees_only_series_subset: true,
             type_labels,
             select_options,
         };
@@ -162,7 +163,7 @@ fn read_raw_series(
     let mut iter = source.select(&request)?;
     let mut data = SeriesData::default();
     while iter.next_series(&mut data)? {
-        ctx.budget.check()?;
+        ctx.budget.check_may_continue()?;
         if !data.timestamps.is_empty() {
             charge.reserve(super::partial::series_bytes(&data))?;
             series.push((rank, std::mem::take(&mut data)));

@@ -3,7 +3,7 @@
 
 use promql::ast::ValueType;
 
-use super::pushdown_table::{Rule, construct, rule_for_construct, rule_for_function};
+use super::pushdown_table::{PushdownRule, construct, rule_for_construct, rule_for_function};
 use crate::plan::{AggregateNode, BinaryNode, Call, Kind, Node};
 
 /// Whether a scalar or string expression reads no series.
@@ -12,10 +12,11 @@ pub(super) fn reads_no_series(node: &Node) -> bool {
         Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => true,
         Kind::Select(_) | Kind::Matrix(..) | Kind::Subquery(_) | Kind::Aggregate(_) => false,
         Kind::Call(call) => {
-            rule_for_function(call.function) == Rule::Anywhere && call.args.iter().all(reads_no_series)
+            rule_for_function(call.function) == PushdownRule::Anywhere
+                && call.args.iter().all(reads_no_series)
         }
         Kind::Binary(binary) => {
-            rule_for_construct(construct::SCALARS) == Rule::Anywhere
+            rule_for_construct(construct::SCALARS) == PushdownRule::Anywhere
                 && reads_no_series(&binary.lhs)
                 && reads_no_series(&binary.rhs)
         }
@@ -23,8 +24,8 @@ pub(super) fn reads_no_series(node: &Node) -> bool {
     }
 }
 
-fn is_evaluated_locally(rule: Rule) -> bool {
-    matches!(rule, Rule::EachSeries | Rule::Together)
+fn is_evaluated_locally(rule: PushdownRule) -> bool {
+    matches!(rule, PushdownRule::EachSeries | PushdownRule::Together)
 }
 
 /// Whether each output series of `node` is computed from series with a single placement key, and so
@@ -76,7 +77,7 @@ fn has_shardable_args(call: &Call) -> bool {
     let all_shardable = call.args.iter().all(|arg| match arg.value_type() {
         ValueType::Vector | ValueType::Matrix => {
             has_series_arg = true;
-            // A range selector is pushed with the function around it.
+            // A range selector is pushed down together with the function that encloses it.
             matches!(arg.kind, Kind::Matrix(..)) || is_shardable(arg)
         }
         ValueType::Scalar | ValueType::String => reads_no_series(arg),

@@ -1,4 +1,4 @@
-//! Raw series that were transferred to the root, as the source for the evaluation there.
+//! A series source over the raw series that other nodes transferred to the querying node.
 
 use model::seam::{SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource};
 use model::{Code, Failure, Labels, Matcher, MetricMetadata, TenantId, TimeRange};
@@ -7,7 +7,7 @@ use super::Part;
 use crate::EvalError;
 use crate::column::Charge;
 
-/// The series of one selector.
+/// The transferred raw series that match one selector.
 #[derive(Debug)]
 struct SelectorSeries {
     matchers: Vec<Matcher>,
@@ -16,15 +16,16 @@ struct SelectorSeries {
     _charge: Charge,
 }
 
-/// The raw series that were transferred to the root, by selector.
+/// The raw series that were transferred to the querying node, grouped by selector.
 #[derive(Debug, Default)]
 pub(super) struct TransferredSeries {
     selectors: Vec<SelectorSeries>,
 }
 
 impl TransferredSeries {
-    /// Adds the series of `part`, each with the rank of the node that it came from.
-    pub(super) fn add(
+    /// Adds the raw series of the selector `part`, merging those with equal labels. At equal
+    /// timestamps, the sample from the node with the lower rank wins.
+    pub(super) fn add_selector_series(
         &mut self,
         part: &Part,
         mut ranked: Vec<(u32, SeriesData)>,
@@ -46,7 +47,7 @@ impl TransferredSeries {
         Ok(())
     }
 
-    fn find_selector(&self, request: &SelectRequest) -> Result<&SelectorSeries, Failure> {
+    fn find_covering_selector(&self, request: &SelectRequest) -> Result<&SelectorSeries, Failure> {
         let covers_request = |s: &&SelectorSeries| {
             s.range.after <= request.range.after
                 && s.range.until >= request.range.until
@@ -91,7 +92,7 @@ impl SeriesIter for TransferredIter<'_> {
 
 impl SeriesSource for TransferredSeries {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let selected = self.find_selector(request)?;
+        let selected = self.find_covering_selector(request)?;
         Ok(Box::new(TransferredIter { remaining: selected.series.iter(), request: request.clone() }))
     }
 

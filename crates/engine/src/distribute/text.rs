@@ -12,13 +12,13 @@ use promql::ast::{
 };
 use promql::{ParseOptions, parse};
 
-use crate::lower::lower_part;
+use crate::lower::lower_pushed_down_part;
 use crate::plan::{Kind, Node, Select, TimeShift};
 
-/// The wire form of a part of a query.
+/// A pushed-down subexpression of a query, in the form in which it is sent to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PartText {
-    /// The canonical PromQL text.
+    /// The subexpression as canonical PromQL text.
     pub(crate) text: String,
     /// The spans of the subexpressions in the original query, in pre-order.
     pub(crate) spans: Vec<Span>,
@@ -27,9 +27,10 @@ pub(crate) struct PartText {
 }
 
 impl PartText {
-    /// Converts `node` to text. Returns `None` if the text would not parse back to the same plan.
+    /// Converts the plan `node` to canonical PromQL text. Returns `None` if the text would not
+    /// parse back to the same plan.
     pub(crate) fn from_node(node: &Node) -> Option<Self> {
-        let expr = to_expr(node, None)?;
+        let expr = to_ast_expr(node, None)?;
         let mut spans = Vec::new();
         collect_spans(&expr, &mut spans);
         let text = expr.to_string();
@@ -39,24 +40,24 @@ impl PartText {
         })
     }
 
-    /// Parses the text back into a plan.
+    /// Parses the PromQL text back into a plan node, with the spans of the original query.
     pub(crate) fn to_node(&self) -> Result<Node, String> {
         let mut expr = parse(&self.text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
         let mut spans = self.spans.iter();
         if !set_spans(&mut expr, &mut spans) || spans.next().is_some() {
             return Err("the spans do not match the expression".into());
         }
-        lower_part(&expr, self.counts_only).map_err(|e| e.to_string())
+        lower_pushed_down_part(&expr, self.counts_only).map_err(|e| e.to_string())
     }
 }
 
 /// Formats `node` for display, with its pushed-down parts as `part_0`, `part_1` ….
 pub(crate) fn format_outline(node: &Node) -> String {
-    to_expr(node, Some(())).map_or_else(|| "?".to_owned(), |expr| expr.to_string())
+    to_ast_expr(node, Some(())).map_or_else(|| "?".to_owned(), |expr| expr.to_string())
 }
 
 /// Formats `matchers` as a selector without modifiers.
-pub(crate) fn selector_text(matchers: &[Matcher]) -> String {
+pub(crate) fn format_selector(matchers: &[Matcher]) -> String {
     let selector = Selector {
         name: metric_name_from_matchers(matchers),
         matchers: matchers.to_vec(),
@@ -73,21 +74,21 @@ fn metric_name_from_matchers(matchers: &[Matcher]) -> String {
     }
 }
 
-fn to_selector(select: &Select) -> Selector {
+fn to_ast_selector(select: &Select) -> Selector {
     Selector {
         name: metric_name_from_matchers(&select.matchers),
         matchers: select.matchers.clone(),
-        modifiers: to_modifiers(select.time),
+        modifiers: to_ast_modifiers(select.time),
         extended: select.extended,
     }
 }
 
-fn to_modifiers(time: TimeShift) -> Modifiers {
+fn to_ast_modifiers(time: TimeShift) -> Modifiers {
     Modifiers { offset_ms: time.offset, offset_expr: None, at: time.at.map(At::Time) }
 }
 
-fn to_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
-    let convert_child = |node: &Node| to_expr(node, outline);
+fn to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
+    let convert_child = |node: &Node| to_ast_expr(node, outline);
     // Adds parentheses wherever operator precedence could matter.
     let parenthesized = |node: &Node| {
         let expr = convert_child(node)?;
@@ -115,9 +116,9 @@ fn to_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
         Kind::Number(value) => ExprKind::Number { value: *value, is_duration: false },
         Kind::Text(text) => ExprKind::String(text.clone()),
         Kind::Bytes(bytes) => ExprKind::Bytes(bytes.clone()),
-        Kind::Select(select) => ExprKind::Selector(Box::new(to_selector(select))),
+        Kind::Select(select) => ExprKind::Selector(Box::new(to_ast_selector(select))),
         Kind::Matrix(select, range) => ExprKind::Matrix(Box::new(MatrixSelector {
-            selector: to_selector(select),
+            selector: to_ast_selector(select),
             selector_span: node.span,
             range_ms: *range,
             range_expr: None,
@@ -128,7 +129,7 @@ fn to_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
             range_expr: None,
             step_ms: sub.step,
             step_expr: None,
-            modifiers: to_modifiers(sub.time),
+            modifiers: to_ast_modifiers(sub.time),
         })),
         Kind::Call(call) => ExprKind::Call(Box::new(CallExpr {
             function: call.function,
@@ -232,8 +233,8 @@ mod tests {
 
     fn assert_round_trip(query: &str, expected: &str) {
         let expr = parse(query, &ParseOptions::ALL).unwrap();
-        let ctx = EvalContext::range(TenantId::anonymous(), 7_200_000, QueryBudget::unlimited());
-        let node = lower::lower(&expr, StepGrid::range(-1000, 7_200_000, 60_000), &ctx).unwrap();
+        let ctx = EvalContext::for_range_query(TenantId::anonymous(), 7_200_000, QueryBudget::unlimited());
+        let node = lower::lower_to_plan(&expr, StepGrid::range(-1000, 7_200_000, 60_000), &ctx).unwrap();
         let part = PartText::from_node(&node).unwrap_or_else(|| panic!("{query} does not round-trip"));
         assert_eq!(part.text, expected);
         assert!(plans_equal(&part.to_node().unwrap(), &node));
@@ -266,8 +267,8 @@ mod tests {
     #[test]
     fn part_inside_histogram_count_is_marked_counts_only() {
         let expr = parse("histogram_count(sum(h))", &ParseOptions::ALL).unwrap();
-        let ctx = EvalContext::instant(TenantId::anonymous(), 0, QueryBudget::unlimited());
-        let node = lower::lower(&expr, StepGrid::instant(0), &ctx).unwrap();
+        let ctx = EvalContext::for_instant_query(TenantId::anonymous(), 0, QueryBudget::unlimited());
+        let node = lower::lower_to_plan(&expr, StepGrid::instant(0), &ctx).unwrap();
         let Kind::Call(call) = &node.kind else { panic!("a call") };
         let part = PartText::from_node(&call.args[0]).unwrap();
         assert!(part.counts_only);

@@ -10,7 +10,7 @@ use super::{Evaluator, SelectOptions, Sink};
 use crate::EvalError;
 use crate::distribute::shardable::is_shardable;
 use crate::groups::{AggregationSite, Groups};
-use crate::label_set::raw_pairs;
+use crate::label_set::raw_label_pairs;
 use crate::plan::{AggregateNode, Kind, Node};
 
 /// The `by` or `without` clause of an aggregation.
@@ -35,12 +35,12 @@ impl<'g> Grouping<'g> {
 
     /// Writes the group key of a series to `bytes`: the canonical encoding of its grouping labels.
     /// `has_name` is false if the series' metric name has been dropped.
-    pub(super) fn write_key(&self, labels: &Labels, has_name: bool, bytes: &mut Vec<u8>) {
+    pub(super) fn write_group_key(&self, labels: &Labels, has_name: bool, bytes: &mut Vec<u8>) {
         bytes.clear();
         if !self.without && self.labels.is_empty() {
             return;
         }
-        for (name, _, pair) in raw_pairs(labels) {
+        for (name, _, pair) in raw_label_pairs(labels) {
             if self.keeps_label(name, has_name) {
                 bytes.extend_from_slice(pair);
             }
@@ -58,7 +58,7 @@ impl Evaluator<'_> {
     ) -> Result<(), EvalError> {
         match aggregation.op {
             AggregateOp::Topk | AggregateOp::Bottomk | AggregateOp::Limitk | AggregateOp::LimitRatio => {
-                self.stream_selection(aggregation, span, sink)
+                self.stream_selecting_aggregation(aggregation, span, sink)
             }
             AggregateOp::CountValues => {
                 let groups = self.count_values(aggregation)?;
@@ -71,8 +71,8 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Computes the unfinished accumulators of an aggregation, which are the result of a
-    /// pushed-down part.
+    /// Computes the partial aggregation state of each group, which a node returns for a pushed-down
+    /// aggregation.
     pub(crate) fn compute_partial_groups(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
         if aggregation.op == AggregateOp::CountValues {
             self.count_values(aggregation)
@@ -107,7 +107,8 @@ impl Evaluator<'_> {
     /// Whether `node` yields one column per series and reads no labels other than the metric name,
     /// type and unit.
     fn allows_label_projection(&self, node: &Node) -> bool {
-        let is_plain_range = |arg: &Node| matches!(arg.kind, Kind::Matrix(..)) && !self.may_collide(arg);
+        let is_plain_range =
+            |arg: &Node| matches!(arg.kind, Kind::Matrix(..)) && !self.may_collide_after_name_removal(arg);
         match &node.kind {
             Kind::Select(_) => true,
             Kind::Call(call) => {
@@ -127,16 +128,16 @@ impl Evaluator<'_> {
         let mut key = Vec::new();
         self.stream_vector(&aggregation.inner, &mut |column| {
             let has_name = self.delays_name_removal() || !column.drop_name;
-            grouping.write_key(&column.labels, has_name, &mut key);
-            // Only annotations about histograms name the metric.
+            grouping.write_group_key(&column.labels, has_name, &mut key);
+            // The metric name is needed only for annotations about histograms.
             let name =
                 if has_name && !column.histograms.is_empty() { column.labels.metric_name() } else { "" };
             groups.add_column(&key, column, name, site, &mut self.annotations.borrow_mut())
         })
     }
 
-    /// Finishes the complete accumulators of an aggregation and passes the resulting columns to
-    /// `sink`.
+    /// Computes the final values of an aggregation from its fully merged accumulators, and passes
+    /// the resulting columns to `sink`.
     pub(crate) fn finish_aggregation(
         &self,
         aggregation: &AggregateNode,
@@ -153,7 +154,7 @@ impl Evaluator<'_> {
         };
 
         let site = AggregationSite { span: aggregation.inner.span };
-        for mut column in groups.finish(&quantiles, site, self.annotations) {
+        for mut column in groups.into_columns(&quantiles, site, self.annotations) {
             if !column.is_empty() {
                 sink(&mut column)?;
             }
@@ -163,15 +164,15 @@ impl Evaluator<'_> {
 
     fn annotate_invalid_quantile_bounds(&self, values: &[f64], span: Span) {
         let (low, high) = values.iter().fold((f64::MAX, f64::MIN), |(l, h), v| (l.min(*v), h.max(*v)));
-        self.annotate(|annotations| {
+        self.with_annotations(|annotations| {
             if values.iter().any(|v| v.is_nan()) {
-                annotations.invalid_quantile(f64::NAN, span);
+                annotations.add_invalid_quantile_warning(f64::NAN, span);
             }
             if high > 1.0 {
-                annotations.invalid_quantile(high, span);
+                annotations.add_invalid_quantile_warning(high, span);
             }
             if low < 0.0 {
-                annotations.invalid_quantile(low, span);
+                annotations.add_invalid_quantile_warning(low, span);
             }
         });
     }

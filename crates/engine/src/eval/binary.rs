@@ -10,7 +10,7 @@ use crate::plan::{BinaryNode, Node};
 
 impl Evaluator<'_> {
     /// Evaluates a binary operation with at least one vector operand.
-    pub(super) fn stream_binary(
+    pub(super) fn stream_binary_operation(
         &self,
         binary: &BinaryNode,
         span: Span,
@@ -88,7 +88,7 @@ impl Evaluator<'_> {
         }
 
         for (step, value) in scalar.iter().enumerate() {
-            let Some(cell) = column.cell(step) else { continue };
+            let Some(cell) = column.value_at(step) else { continue };
             let number = Cell::Float(*value);
             let outcome = if swapped {
                 self.apply_to_cells(op, &number, &cell, span)
@@ -96,17 +96,18 @@ impl Evaluator<'_> {
                 self.apply_to_cells(op, &cell, &number, span)
             };
             match outcome {
-                None => column.remove(step),
+                None => column.remove_value(step),
                 Some(outcome) if binary.return_bool => {
-                    column.remove(step);
+                    column.remove_value(step);
                     column.floats[step] = f64::from(u8::from(outcome.keep));
                 }
-                Some(outcome) if !outcome.keep => column.remove(step),
-                // A comparison always keeps the vector's value.
+                Some(outcome) if !outcome.keep => column.remove_value(step),
+                // A comparison that holds keeps the vector's value, even if the vector is the right
+                // operand.
                 Some(_) if is_comparison(op) => {}
                 Some(outcome) => {
-                    column.remove(step);
-                    column.put(step, outcome.value);
+                    column.remove_value(step);
+                    column.set_value(step, outcome.value);
                 }
             }
         }

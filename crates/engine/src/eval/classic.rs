@@ -14,10 +14,12 @@ use crate::EvalError;
 use crate::column::{Column, Columns};
 use crate::plan::{Call, Node};
 use crate::quantile::{
-    ClassicBucket, NanEffect, classic_fraction, classic_quantile, native_fraction, native_quantile,
+    ClassicBucket, NanEffect, classic_histogram_fraction, classic_histogram_quantile,
+    native_histogram_fraction, native_histogram_quantile,
 };
 
-/// The series that form one histogram.
+/// The input series that form one histogram: its classic `le` buckets and any native histogram
+/// series with the same labels.
 #[derive(Debug)]
 struct HistogramSeries {
     labels: Labels,
@@ -29,32 +31,35 @@ struct HistogramSeries {
 
 /// The statistic to compute for each histogram.
 enum Statistic {
-    /// A quantile, with one φ per step.
+    /// A quantile, with the requested φ for each step.
     Quantile(Vec<f64>),
     /// The fraction of observations between a lower and an upper bound, each with one value per
     /// step.
     Fraction(Vec<f64>, Vec<f64>),
 }
 
-/// A statistic, with the label that is added to its results.
+/// A histogram statistic, with the label name and value, if any, that is added to its result
+/// series.
 type LabeledStatistic = (Option<(String, String)>, Statistic);
 
 impl Evaluator<'_> {
     pub(super) fn histogram_quantile(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [quantile, vector] = call.args.as_slice() else { return unexpected_arguments(call) };
+        let [quantile, vector] = call.args.as_slice() else { return unexpected_arguments_error(call) };
         let values = self.evaluate_scalar(quantile)?;
         self.annotate_each_invalid_quantile(&values, quantile.span);
         self.stream_histogram_statistics(vector, &[(None, Statistic::Quantile(values))], sink)
     }
 
     pub(super) fn histogram_quantiles(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [vector, label, quantiles @ ..] = call.args.as_slice() else { return unexpected_arguments(call) };
-        let Some(label) = string_argument(label) else { return unexpected_arguments(call) };
+        let [vector, label, quantiles @ ..] = call.args.as_slice() else {
+            return unexpected_arguments_error(call);
+        };
+        let Some(label) = string_argument(label) else { return unexpected_arguments_error(call) };
         let mut statistics = Vec::new();
         for quantile in quantiles {
             let values = self.evaluate_scalar(quantile)?;
             self.annotate_each_invalid_quantile(&values, quantile.span);
-            // A quantile that changes from step to step yields one series for each of its values.
+            // If φ changes from step to step, each of its distinct values yields a separate series.
             let mut distinct: Vec<f64> = values.clone();
             distinct.sort_unstable_by(f64::total_cmp);
             distinct.dedup_by(|a, b| a.to_bits() == b.to_bits());
@@ -73,14 +78,14 @@ impl Evaluator<'_> {
     }
 
     pub(super) fn histogram_fraction(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [lower, upper, vector] = call.args.as_slice() else { return unexpected_arguments(call) };
+        let [lower, upper, vector] = call.args.as_slice() else { return unexpected_arguments_error(call) };
         let statistic = Statistic::Fraction(self.evaluate_scalar(lower)?, self.evaluate_scalar(upper)?);
         self.stream_histogram_statistics(vector, &[(None, statistic)], sink)
     }
 
     fn annotate_each_invalid_quantile(&self, values: &[f64], span: Span) {
         for value in values.iter().filter(|q| q.is_nan() || !(0.0..=1.0).contains(*q)) {
-            self.annotate(|n| n.invalid_quantile(*value, span));
+            self.with_annotations(|n| n.add_invalid_quantile_warning(*value, span));
         }
     }
 
@@ -96,12 +101,12 @@ impl Evaluator<'_> {
             let mut buckets = Vec::new();
             let conflicts: Vec<Vec<bool>> = histograms
                 .iter()
-                .map(|histogram| self.find_mixed_steps(histogram, &columns, vector.span))
+                .map(|histogram| self.find_mixed_classic_native_steps(histogram, &columns, vector.span))
                 .collect();
 
             for (label, statistic) in statistics {
                 for (histogram, conflicts) in histograms.iter().zip(&conflicts) {
-                    self.ctx.budget.check()?;
+                    self.ctx.budget.check_may_continue()?;
                     let mut labels = histogram.labels.clone();
                     if let Some((name, value)) = label {
                         let mut builder = LabelsBuilder::from_labels(&labels);
@@ -109,7 +114,7 @@ impl Evaluator<'_> {
                         labels = builder.build().map_err(|e| EvalError::Execution(e.to_string()))?;
                     }
 
-                    let mut column = Column::absent(labels, self.num_steps());
+                    let mut column = Column::without_values(labels, self.num_steps());
                     column.drop_name = true;
                     for step in (0..self.num_steps()).filter(|step| !conflicts[*step]) {
                         self.compute_statistic_at_step(
@@ -146,10 +151,9 @@ impl Evaluator<'_> {
             if column.histograms.iter().any(Option::is_some) {
                 let index = index_for(labels.clone().into_owned(), &mut histograms);
                 let existing = histograms[index].native;
-                histograms[index].native = Some(
-                    existing
-                        .map_or(column_index, |existing| later_by_labels(columns, existing, column_index)),
-                );
+                histograms[index].native = Some(existing.map_or(column_index, |existing| {
+                    column_with_greater_labels(columns, existing, column_index)
+                }));
             }
             if column.floats.iter().all(|v| crate::column::is_absent(*v)) {
                 continue;
@@ -163,7 +167,7 @@ impl Evaluator<'_> {
                 }
                 _ => {
                     let name = if self.delays_name_removal() { labels.metric_name() } else { "" };
-                    self.annotate(|n| n.bad_bucket_label(name, le, span));
+                    self.with_annotations(|n| n.add_bad_bucket_label_warning(name, le, span));
                 }
             }
         }
@@ -181,7 +185,12 @@ impl Evaluator<'_> {
 
     /// Returns for each step whether the histogram has both classic buckets and a native sample.
     /// Such steps have no result.
-    fn find_mixed_steps(&self, histogram: &HistogramSeries, columns: &Columns, span: Span) -> Vec<bool> {
+    fn find_mixed_classic_native_steps(
+        &self,
+        histogram: &HistogramSeries,
+        columns: &Columns,
+        span: Span,
+    ) -> Vec<bool> {
         let mut steps = vec![false; self.num_steps()];
         let Some(native) = histogram.native.filter(|_| !histogram.buckets.is_empty()) else { return steps };
         for (step, conflict) in steps.iter_mut().enumerate() {
@@ -189,9 +198,9 @@ impl Evaluator<'_> {
                 .buckets
                 .iter()
                 .any(|(_, index)| !crate::column::is_absent(columns.list[*index].floats[step]));
-            if classic && columns.list[native].histogram(step).is_some() {
+            if classic && columns.list[native].histogram_at(step).is_some() {
                 let name = if self.delays_name_removal() { histogram.labels.metric_name() } else { "" };
-                self.annotate(|n| n.mixed_classic_native(name, span));
+                self.with_annotations(|n| n.add_mixed_classic_native_warning(name, span));
                 *conflict = true;
             }
         }
@@ -210,20 +219,22 @@ impl Evaluator<'_> {
         out: &mut Column,
     ) {
         let name = if self.delays_name_removal() { histogram.labels.metric_name() } else { "" };
-        if let Some(h) = histogram.native.and_then(|index| columns.list[index].histogram(step)) {
+        if let Some(h) = histogram.native.and_then(|index| columns.list[index].histogram_at(step)) {
             let (value, nan_effect) = match statistic {
                 Statistic::Quantile(q) if q[step].to_bits() == SKIPPED_QUANTILE => return,
-                Statistic::Quantile(q) => native_quantile(q[step], h),
-                Statistic::Fraction(lower, upper) => native_fraction(lower[step], upper[step], h),
+                Statistic::Quantile(q) => native_histogram_quantile(q[step], h),
+                Statistic::Fraction(lower, upper) => native_histogram_fraction(lower[step], upper[step], h),
             };
             match (nan_effect, statistic) {
                 (NanEffect::None, _) => {}
-                (NanEffect::ResultIsNan, _) => self.annotate(|n| n.quantile_nan_result(name, span)),
+                (NanEffect::ResultIsNan, _) => {
+                    self.with_annotations(|n| n.add_quantile_nan_result_info(name, span))
+                }
                 (NanEffect::Skewed, Statistic::Quantile(_)) => {
-                    self.annotate(|n| n.quantile_nan_skew(name, span))
+                    self.with_annotations(|n| n.add_quantile_nan_skew_info(name, span))
                 }
                 (NanEffect::Skewed, Statistic::Fraction(..)) => {
-                    self.annotate(|n| n.fraction_nans(name, span))
+                    self.with_annotations(|n| n.add_fraction_nans_info(name, span))
                 }
             }
             out.floats[step] = value;
@@ -244,23 +255,27 @@ impl Evaluator<'_> {
         out.floats[step] = match statistic {
             Statistic::Quantile(q) if q[step].to_bits() == SKIPPED_QUANTILE => return,
             Statistic::Quantile(q) => {
-                let (value, forced) = classic_quantile(q[step], buckets);
+                let (value, forced) = classic_histogram_quantile(q[step], buckets);
                 if let Some(forced) = forced {
-                    self.annotate(|n| n.forced_monotonicity(name, self.grid.time_at(step), forced, span));
+                    self.with_annotations(|n| {
+                        n.add_forced_monotonicity_info(name, self.grid.time_at(step), forced, span)
+                    });
                 }
                 value
             }
-            Statistic::Fraction(lower, upper) => classic_fraction(lower[step], upper[step], buckets),
+            Statistic::Fraction(lower, upper) => {
+                classic_histogram_fraction(lower[step], upper[step], buckets)
+            }
         };
     }
 }
 
 /// Returns the index of whichever of two columns sorts later by labels.
-fn later_by_labels(columns: &Columns, a: usize, b: usize) -> usize {
+fn column_with_greater_labels(columns: &Columns, a: usize, b: usize) -> usize {
     if columns.list[a].labels > columns.list[b].labels { a } else { b }
 }
 
-/// Marks a step at which a quantile is not computed.
+/// The placeholder φ for a step at which a quantile is not computed.
 const SKIPPED_QUANTILE: u64 = model::STALE_NAN_BITS;
 
 /// Formats a float like OpenMetrics does in labels: always with a decimal point or an exponent.
@@ -269,6 +284,6 @@ fn format_openmetrics_float(value: f64) -> String {
     if value.is_finite() && !text.contains(['.', 'e']) { format!("{text}.0") } else { text }
 }
 
-fn unexpected_arguments(call: &Call) -> Result<(), EvalError> {
+fn unexpected_arguments_error(call: &Call) -> Result<(), EvalError> {
     Err(EvalError::Invalid(format!("unexpected arguments in call to function {:?}", call.function.name)))
 }

@@ -1,4 +1,4 @@
-//! `count_values`: how many series of a group have each value.
+//! The `count_values` aggregation, which counts how many series of a group have each value.
 
 use model::LabelsBuilder;
 use promql::quote::{quote, quote_bytes};
@@ -36,13 +36,13 @@ impl Evaluator<'_> {
             let mut builder = LabelsBuilder::from_labels(&labels);
             let mut previous_bits: Option<u64> = None;
             for step in 0..steps {
-                let (text, bits) = match column.histogram(step) {
+                let (text, bits) = match column.histogram_at(step) {
                     Some(h) => (format_histogram(h), None),
                     None if is_absent(column.floats[step]) => continue,
                     None => {
                         let bits = column.floats[step].to_bits();
                         if previous_bits == Some(bits) {
-                            increment_count(&mut groups, &key, step)?;
+                            increment_group_count(&mut groups, &key, step)?;
                             continue;
                         }
                         (model::number::format_float(column.floats[step]), Some(bits))
@@ -51,8 +51,8 @@ impl Evaluator<'_> {
 
                 builder.set(label, &text);
                 let labels_with_value = builder.build().map_err(|e| EvalError::Execution(e.to_string()))?;
-                grouping.write_key(&labels_with_value, true, &mut key);
-                increment_count(&mut groups, &key, step)?;
+                grouping.write_group_key(&labels_with_value, true, &mut key);
+                increment_group_count(&mut groups, &key, step)?;
                 previous_bits = bits;
             }
             Ok(())
@@ -62,7 +62,7 @@ impl Evaluator<'_> {
 }
 
 /// Increments the count of the group `key` at `step`.
-fn increment_count(groups: &mut Groups, key: &[u8], step: usize) -> Result<(), EvalError> {
+fn increment_group_count(groups: &mut Groups, key: &[u8], step: usize) -> Result<(), EvalError> {
     if let State::Count(counts) = &mut groups.get_or_insert(key)?.state {
         counts[step] += 1;
     }

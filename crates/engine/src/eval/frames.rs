@@ -13,7 +13,7 @@ use crate::kahan;
 use crate::plan::TimeShift;
 use crate::window::Extrapolation;
 
-/// The position of the windows relative to the steps.
+/// The length of a range function's windows, and their position relative to the query's steps.
 #[derive(Clone, Copy)]
 pub(super) struct WindowSlide {
     pub(super) time: TimeShift,
@@ -24,7 +24,8 @@ pub(super) struct WindowSlide {
     pub(super) after: i64,
 }
 
-/// The windows of one call over plain floats: no histograms, no start timestamps, no extended ends.
+/// The windows of one range function call over plain floats: without histograms, start timestamps,
+/// or the `anchored` and `smoothed` modifiers.
 ///
 /// The series of a target arrive consecutively and share their timestamps, so results that depend
 /// only on the timestamps are cached.
@@ -36,26 +37,27 @@ pub(super) struct FloatWindows {
     windows: Vec<Range<usize>>,
     /// For each step, the extrapolation of a rate; `None` if the window has too few samples.
     extrapolations: Vec<Option<Extrapolation>>,
-    /// For each index, the sum of the values before it.
+    /// For each sample index, the sum of the sample values before that index.
     prefix_sums: Vec<f64>,
 }
 
 impl FloatWindows {
-    /// Returns the memory size in bytes for a grid of `steps` steps.
+    /// Returns the memory, in bytes, that the cached windows need for a query with `steps` steps.
     pub(super) fn memory_bytes(steps: usize) -> u64 {
         (steps * (size_of::<Range<usize>>() + size_of::<Option<Extrapolation>>())) as u64
     }
 
-    /// Writes the result of each step that has one to `out`. Returns `false` if `func` has no fast
-    /// path. Fails if the budget stops the query.
+    /// Evaluates `func` over `series` and writes the result of each step to `out`, skipping steps
+    /// without a result. Returns `false` if `func` has no fast path. Fails if the query budget
+    /// stops the query.
     ///
     /// `func`, `grid` and `slide` must be the same in every call.
-    pub(super) fn evaluate_into(
+    pub(super) fn evaluate_fast_path(
         &mut self,
         func: RangeFn,
         (grid, slide): (StepGrid, WindowSlide),
         series: &SplitSamples,
-        never_drops: bool,
+        never_decreases: bool,
         out: &mut [f64],
         mut meter: Meter<'_>,
     ) -> Result<bool, Failure> {
@@ -72,12 +74,16 @@ impl FloatWindows {
                     out.iter_mut().zip(&self.windows).zip(&self.extrapolations)
                 {
                     if let Some(extrapolation) = extrapolation {
-                        // Only the scan for resets reads the whole window; otherwise its two ends
-                        // suffice.
-                        if is_counter && !never_drops {
+                        // The work is metered only if the whole window is scanned for counter
+                        // resets. Otherwise a rate reads just the first and last sample.
+                        if is_counter && !never_decreases {
                             meter.record_work(window.len())?;
                         }
-                        *out = extrapolation.apply(&values[window.clone()], is_counter, never_drops);
+                        *out = extrapolation.extrapolate_values(
+                            &values[window.clone()],
+                            is_counter,
+                            never_decreases,
+                        );
                     }
                 }
             }
@@ -88,13 +94,13 @@ impl FloatWindows {
                     (self.prefix_sums[w.end] - self.prefix_sums[w.start]) / divisor(&w)
                 });
             }
-            RangeFn::SumOverTime => self.map_window_values(values, out, meter, kahan::sum)?,
-            RangeFn::AvgOverTime => self.map_window_values(values, out, meter, kahan::mean)?,
+            RangeFn::SumOverTime => self.map_window_values(values, out, meter, kahan::compensated_sum)?,
+            RangeFn::AvgOverTime => self.map_window_values(values, out, meter, kahan::compensated_mean)?,
             RangeFn::MinOverTime => {
-                self.map_window_values(values, out, meter, |w| best_value(w, |v, best| v < best))?
+                self.map_window_values(values, out, meter, |w| extreme_value(w, |v, best| v < best))?
             }
             RangeFn::MaxOverTime => {
-                self.map_window_values(values, out, meter, |w| best_value(w, |v, best| v > best))?
+                self.map_window_values(values, out, meter, |w| extreme_value(w, |v, best| v > best))?
             }
             RangeFn::CountOverTime => self.map_window_ranges(out, |w| w.len() as f64),
             RangeFn::PresentOverTime => self.map_window_ranges(out, |_| 1.0),
@@ -145,22 +151,23 @@ impl FloatWindows {
         }
     }
 
-    /// Computes `prefix_sums` and returns whether they are exact, as they are for bytes and counts.
-    /// The sum of a window is then the difference of two prefix sums, bit-identical to compensated
-    /// summation.
+    /// Computes the prefix sums of `values` and returns whether they are free of rounding, as they
+    /// are for byte sizes and counts. The sum of a window is then the difference of two prefix
+    /// sums, bit-identical to compensated summation.
     fn compute_exact_prefix_sums(&mut self, values: &[f64]) -> bool {
-        let largest = (1u64 << 53) / (values.len() as u64 + 1);
+        let max_magnitude = (1u64 << 53) / (values.len() as u64 + 1);
         let mut sum = 0;
         self.prefix_sums.resize(values.len() + 1, 0.0);
         values.iter().zip(&mut self.prefix_sums[1..]).all(|(value, prefix_sum)| {
             let integer = *value as i64;
             sum = integer.wrapping_add(sum);
             *prefix_sum = sum as f64;
-            integer as f64 == *value && integer.unsigned_abs() <= largest
+            integer as f64 == *value && integer.unsigned_abs() <= max_magnitude
         })
     }
 
-    /// Writes `f` of the index range of every non-empty window to `out`.
+    /// Applies `f` to the sample index range of every non-empty window, and writes the results to
+    /// `out`.
     #[inline(always)]
     fn map_window_ranges(&self, out: &mut [f64], f: impl Fn(Range<usize>) -> f64) {
         for (out, window) in out.iter_mut().zip(&self.windows).filter(|(_, w)| w.start < w.end) {
@@ -168,7 +175,8 @@ impl FloatWindows {
         }
     }
 
-    /// Writes `f` of the values of every non-empty window to `out`, and meters the work.
+    /// Applies `f` to the sample values of every non-empty window, writes the results to `out`, and
+    /// charges the work to the query budget.
     #[inline(always)]
     fn map_window_values(
         &self,
@@ -185,12 +193,13 @@ impl FloatWindows {
     }
 }
 
-/// Returns the value that `better` prefers. Any number replaces NaN.
+/// Returns the minimum or maximum of `values`, as defined by `is_better`. Any number is preferred
+/// to NaN.
 #[inline(always)]
-fn best_value(values: &[f64], better: impl Fn(f64, f64) -> bool) -> f64 {
+fn extreme_value(values: &[f64], is_better: impl Fn(f64, f64) -> bool) -> f64 {
     let mut best = values[0];
     for value in values {
-        if better(*value, best) || best.is_nan() {
+        if is_better(*value, best) || best.is_nan() {
             best = *value;
         }
     }
@@ -221,10 +230,10 @@ mod tests {
             let budget = QueryBudget::unlimited();
 
             for func in [RangeFn::SumOverTime, RangeFn::AvgOverTime] {
-                let reference = if func == RangeFn::SumOverTime { kahan::sum } else { kahan::mean };
+                let reference = if func == RangeFn::SumOverTime { kahan::compensated_sum } else { kahan::compensated_mean };
                 let mut out = vec![0.0; grid.count];
                 let meter = Meter::new(&budget);
-                prop_assert!(FloatWindows::default().evaluate_into(func, (grid, slide), &series, false, &mut out, meter).unwrap());
+                prop_assert!(FloatWindows::default().evaluate_fast_path(func, (grid, slide), &series, false, &mut out, meter).unwrap());
                 for (step, actual) in out.iter().enumerate() {
                     prop_assert_eq!(actual.to_bits(), reference(&series.values[step.saturating_sub(4)..=step]).to_bits());
                 }

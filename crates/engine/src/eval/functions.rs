@@ -15,7 +15,7 @@ use crate::kahan::compensated_add;
 use crate::math;
 use crate::plan::{Call, Kind, Node};
 
-/// Returns the implementation of a function of one float.
+/// Returns the implementation of an element-wise PromQL math function, such as `abs` or `ln`.
 fn float_function(function: FloatFn) -> fn(f64) -> f64 {
     match function {
         FloatFn::Abs => f64::abs,
@@ -72,7 +72,7 @@ fn histogram_function(function: HistogramFn) -> fn(&model::Histogram) -> f64 {
 fn histogram_variance(h: &model::Histogram) -> f64 {
     let mean = h.sum / h.count;
     let mut variance = 0.0;
-    let mut c = 0.0;
+    let mut compensation = 0.0;
     for bucket in all_buckets(h).iter().filter(|b| b.count != 0.0) {
         let midpoint = if h.has_custom_buckets() {
             (bucket.upper + bucket.lower) / 2.0
@@ -83,9 +83,9 @@ fn histogram_variance(h: &model::Histogram) -> f64 {
             if bucket.upper < 0.0 { -root } else { root }
         };
         let delta = midpoint - mean;
-        (variance, c) = compensated_add(bucket.count * delta * delta, variance, c);
+        (variance, compensation) = compensated_add(bucket.count * delta * delta, variance, compensation);
     }
-    (variance + c) / h.count
+    (variance + compensation) / h.count
 }
 
 fn wrong_return_type_error(call: &Call) -> EvalError {
@@ -97,14 +97,14 @@ impl Evaluator<'_> {
     pub(super) fn stream_call(&self, call: &Call, span: Span, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         match call.function.action {
             Action::Range(function) => self.stream_range_call(call, function, sink),
-            Action::AbsentOverTime => self.absent_over_time(call, sink),
+            Action::AbsentOverTime => self.stream_absent_over_time(call, sink),
             Action::Float(function) => {
                 let f = float_function(function);
-                self.map_floats(&call.args[0], sink, |_, v| f(v))
+                self.map_float_samples(&call.args[0], sink, |_, v| f(v))
             }
             Action::Date(function) => self.stream_date_function(call, date_function(function), sink),
             Action::Histogram(function) => {
-                self.map_histograms(&call.args[0], histogram_function(function), sink)
+                self.map_histogram_samples(&call.args[0], histogram_function(function), sink)
             }
             // Unreachable in practice: the parser rejects a scalar where a vector is expected.
             Action::Scalar(_) | Action::Query(_) => Err(wrong_return_type_error(call)),
@@ -112,23 +112,23 @@ impl Evaluator<'_> {
                 let floats = self.evaluate_scalar(&call.args[0])?;
                 sink(&mut Column { floats, ..Column::default() })
             }
-            Action::Absent => self.absent(&call.args[0], sink),
+            Action::Absent => self.stream_absent(&call.args[0], sink),
             Action::Timestamp => self.stream_timestamps(call, SampleProperty::Time, sink),
             Action::StartTimestamp => self.stream_timestamps(call, SampleProperty::Start, sink),
-            Action::Round => self.round(call, sink),
-            Action::Clamp => self.clamp(Some(&call.args[1]), Some(&call.args[2]), &call.args[0], sink),
-            Action::ClampMin => self.clamp(Some(&call.args[1]), None, &call.args[0], sink),
-            Action::ClampMax => self.clamp(None, Some(&call.args[1]), &call.args[0], sink),
-            Action::Sort => self.sort(call, SortKey::Value, false, span, sink),
-            Action::SortDesc => self.sort(call, SortKey::Value, true, span, sink),
-            Action::SortByLabel => self.sort(call, SortKey::Labels, false, span, sink),
-            Action::SortByLabelDesc => self.sort(call, SortKey::Labels, true, span, sink),
+            Action::Round => self.stream_round(call, sink),
+            Action::Clamp => self.stream_clamp(Some(&call.args[1]), Some(&call.args[2]), &call.args[0], sink),
+            Action::ClampMin => self.stream_clamp(Some(&call.args[1]), None, &call.args[0], sink),
+            Action::ClampMax => self.stream_clamp(None, Some(&call.args[1]), &call.args[0], sink),
+            Action::Sort => self.stream_sorted(call, SortKey::Value, false, span, sink),
+            Action::SortDesc => self.stream_sorted(call, SortKey::Value, true, span, sink),
+            Action::SortByLabel => self.stream_sorted(call, SortKey::Labels, false, span, sink),
+            Action::SortByLabelDesc => self.stream_sorted(call, SortKey::Labels, true, span, sink),
             Action::LabelReplace => self.label_replace(call, sink),
             Action::LabelJoin => self.label_join(call, sink),
             Action::HistogramQuantile => self.histogram_quantile(call, sink),
             Action::HistogramQuantiles => self.histogram_quantiles(call, sink),
             Action::HistogramFraction => self.histogram_fraction(call, sink),
-            Action::Info => self.info(call, sink),
+            Action::Info => self.stream_info(call, sink),
         }
     }
 
@@ -162,8 +162,9 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Applies `f` to each step and float of all columns of `input`. Histograms are dropped.
-    fn map_floats(
+    /// Replaces every float in the columns of `input` with `f(step, value)`. Histograms are
+    /// dropped.
+    fn map_float_samples(
         &self,
         input: &Node,
         sink: &mut Sink<'_>,
@@ -182,7 +183,7 @@ impl Evaluator<'_> {
         })
     }
 
-    fn map_histograms(
+    fn map_histogram_samples(
         &self,
         input: &Node,
         f: fn(&model::Histogram) -> f64,
@@ -191,7 +192,7 @@ impl Evaluator<'_> {
         self.with_collisions_merged(input, sink, |sink| {
             self.stream_vector(input, &mut |column| {
                 for step in 0..column.floats.len() {
-                    column.floats[step] = column.histogram(step).map_or(ABSENT, |h| f(h));
+                    column.floats[step] = column.histogram_at(step).map_or(ABSENT, |h| f(h));
                 }
                 column.histograms.clear();
                 column.drop_name = true;
@@ -200,16 +201,19 @@ impl Evaluator<'_> {
         })
     }
 
-    fn round(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        // The inverse causes fewer rounding errors.
+    fn stream_round(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+        // Multiplying by the inverse of `to_nearest` causes fewer rounding errors than dividing by
+        // it.
         let inverse: Vec<f64> = match call.args.get(1) {
             None => vec![1.0; self.num_steps()],
             Some(to_nearest) => self.evaluate_scalar(to_nearest)?.iter().map(|v| 1.0 / v).collect(),
         };
-        self.map_floats(&call.args[0], sink, |step, v| (v * inverse[step] + 0.5).floor() / inverse[step])
+        self.map_float_samples(&call.args[0], sink, |step, v| {
+            (v * inverse[step] + 0.5).floor() / inverse[step]
+        })
     }
 
-    fn clamp(
+    fn stream_clamp(
         &self,
         low: Option<&Node>,
         high: Option<&Node>,
@@ -221,9 +225,9 @@ impl Evaluator<'_> {
         };
         let low = bound(low, f64::NEG_INFINITY)?;
         let high = bound(high, f64::INFINITY)?;
-        self.map_floats(input, sink, |step, v| {
-            // As with Go's `Min` and `Max`, a NaN bound yields NaN unless an infinity determines
-            // the result.
+        self.map_float_samples(input, sink, |step, v| {
+            // As with Go's `math.Min` and `math.Max`, clamping to a NaN bound yields NaN unless an
+            // infinity determines the result.
             if high[step] < low[step] { ABSENT } else { math::max(low[step], math::min(high[step], v)) }
         })
     }
@@ -238,10 +242,10 @@ impl Evaluator<'_> {
             let floats = step_times(self.grid).map(|t| f(CivilTime::from_ms(t)) as f64).collect();
             return sink(&mut Column { floats, ..Column::default() });
         };
-        self.map_floats(input, sink, |_, v| f(CivilTime::from_seconds(math::go_int64(v))) as f64)
+        self.map_float_samples(input, sink, |_, v| f(CivilTime::from_seconds(math::go_int64(v))) as f64)
     }
 
-    fn absent(&self, arg: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    fn stream_absent(&self, arg: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let mut missing = vec![1.0; self.num_steps()];
         self.stream_vector(arg, &mut |column| {
             for (step, missing) in missing.iter_mut().enumerate() {

@@ -19,7 +19,7 @@ struct InfoSeries {
     sample_times: Vec<Option<i64>>,
 }
 
-/// The data label matchers of `info`, excluding those on the metric name.
+/// The matchers in the selector argument of `info()`, excluding those on the metric name.
 struct DataLabelMatchers {
     matchers: Vec<Matcher>,
 }
@@ -29,7 +29,7 @@ impl DataLabelMatchers {
         self.matchers.is_empty() || self.matchers.iter().any(|m| m.name() == label)
     }
 
-    fn all_match_empty(&self) -> bool {
+    fn all_match_empty_value(&self) -> bool {
         self.matchers.iter().all(Matcher::matches_empty)
     }
 }
@@ -50,7 +50,7 @@ pub fn info_name_matchers(matchers: Vec<Matcher>) -> Result<Vec<Matcher>, EvalEr
 }
 
 /// Splits the selector of an `info` call into name matchers and data label matchers.
-fn split_matchers(call: &Call) -> Result<(Vec<Matcher>, Vec<Matcher>), EvalError> {
+fn split_info_matchers(call: &Call) -> Result<(Vec<Matcher>, Vec<Matcher>), EvalError> {
     let matchers: &[Matcher] = match call.args.get(1).map(|arg| &arg.kind) {
         Some(Kind::Select(select)) => &select.matchers,
         _ => &[],
@@ -62,37 +62,37 @@ fn split_matchers(call: &Call) -> Result<(Vec<Matcher>, Vec<Matcher>), EvalError
 
 /// Returns the matchers of all info series that an `info` call may read, regardless of its targets.
 pub(crate) fn info_matchers(call: &Call) -> Result<Vec<Matcher>, EvalError> {
-    let (name_matchers, data) = split_matchers(call)?;
+    let (name_matchers, data) = split_info_matchers(call)?;
     Ok([name_matchers, data].concat())
 }
 
-/// Returns the time shift at which an `info` call reads its info series.
+/// Returns the `@` time or offset at which an `info` call reads its info series.
 pub(crate) fn info_time_shift(call: &Call) -> TimeShift {
-    match call.args.first().map(Node::reference_time) {
+    match call.args.first().map(Node::selector_evaluation_time) {
         Some(ReferenceTime::Fixed(time)) => TimeShift { at: Some(time), offset: 0 },
         Some(ReferenceTime::Before(offset)) => TimeShift { at: None, offset },
         _ => TimeShift { at: None, offset: 0 },
     }
 }
 
-/// Returns the values of the identifying labels of a series, in order.
-fn identifying_values(labels: &Labels) -> [String; 2] {
+/// Returns the values of the `instance` and `job` labels of a series, in that order.
+fn identifying_label_values(labels: &Labels) -> [String; 2] {
     IDENTIFYING_LABELS.map(|name| labels.get(name).unwrap_or("").to_owned())
 }
 
 impl Evaluator<'_> {
-    pub(super) fn info(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn stream_info(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let [base, ..] = call.args.as_slice() else {
             return Err(EvalError::Invalid("expected an argument in call to function \"info\"".into()));
         };
         let shift = info_time_shift(call);
-        let (name_matchers, data) = split_matchers(call)?;
+        let (name_matchers, data) = split_info_matchers(call)?;
         let data_matchers = DataLabelMatchers { matchers: data };
 
         let mut columns = self.collect_vector(base)?;
         columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
 
-        // Info series themselves are not enriched.
+        // Input series that are info series themselves get no labels added.
         let is_info = |c: &Column| {
             let labels = self.effective_labels(c);
             name_matchers.iter().all(|m| m.matches(labels.metric_name()))
@@ -101,31 +101,31 @@ impl Evaluator<'_> {
             .list
             .iter()
             .filter(|c| !is_info(c))
-            .map(|c| identifying_values(&self.effective_labels(c)))
+            .map(|c| identifying_label_values(&self.effective_labels(c)))
             .collect();
         let infos = self.read_info_series(&targets, &name_matchers, &data_matchers, shift)?;
 
         let mut by_target: HashMap<[String; 2], Vec<usize>> = HashMap::new();
         for (index, info) in infos.iter().enumerate() {
-            by_target.entry(identifying_values(&info.labels)).or_default().push(index);
+            by_target.entry(identifying_label_values(&info.labels)).or_default().push(index);
         }
 
         let mut out = Columns::new(&self.ctx.budget);
         for column in &columns.list {
-            self.ctx.budget.check()?;
+            self.ctx.budget.check_may_continue()?;
             if is_info(column) {
                 out.push(column.clone())?;
                 continue;
             }
             let candidates = by_target
-                .get(&identifying_values(&self.effective_labels(column)))
+                .get(&identifying_label_values(&self.effective_labels(column)))
                 .map_or(&[][..], Vec::as_slice);
             self.add_info_labels(column, candidates, &infos, &data_matchers, &mut out)?;
         }
         self.merge_equal_label_sets(out)?.list.iter_mut().try_for_each(sink)
     }
 
-    /// Reads the info series of `targets`.
+    /// Reads the info series of the given targets, each identified by its `instance` and `job`.
     fn read_info_series(
         &self,
         targets: &[[String; 2]],
@@ -142,8 +142,8 @@ impl Evaluator<'_> {
             let mut values: Vec<&str> = targets.iter().map(|t| t[index].as_str()).collect();
             values.sort_unstable();
             values.dedup();
-            // A long alternation costs more than it saves: series of other targets are filtered out
-            // later anyway.
+            // With many values, a regex matcher for this label costs more than it saves: series of
+            // other targets are filtered out later anyway.
             if values.len() == 1 {
                 matchers.push(Matcher::equal(*name, values[0]));
             } else if values.len() <= 200 {
@@ -190,7 +190,7 @@ impl Evaluator<'_> {
             if let Some(counts) = self.step_counts() {
                 for (step, _) in sample_times.iter().enumerate().filter(|(_, timestamp)| timestamp.is_some())
                 {
-                    counts.add(step, 1, 1);
+                    counts.add_samples(step, 1, 1);
                 }
             }
             if sample_times.iter().any(Option::is_some) {
@@ -216,9 +216,9 @@ impl Evaluator<'_> {
         let base = self.effective_labels(column).into_owned();
         let mut variants: Vec<(Vec<usize>, Column)> = Vec::new();
         for step in 0..self.num_steps() {
-            let Some(cell) = column.cell(step) else { continue };
-            let chosen = select_newest_infos(candidates, infos, step)?;
-            if chosen.is_empty() && !data_matchers.all_match_empty() {
+            let Some(cell) = column.value_at(step) else { continue };
+            let chosen = select_newest_info_series(candidates, infos, step)?;
+            if chosen.is_empty() && !data_matchers.all_match_empty_value() {
                 continue;
             }
 
@@ -226,13 +226,15 @@ impl Evaluator<'_> {
                 Some(index) => index,
                 None => {
                     let labels = merge_info_labels(&base, &chosen, infos, data_matchers)?;
-                    let empty =
-                        Column { drop_name: column.drop_name, ..Column::absent(labels, self.num_steps()) };
+                    let empty = Column {
+                        drop_name: column.drop_name,
+                        ..Column::without_values(labels, self.num_steps())
+                    };
                     variants.push((chosen, empty));
                     variants.len() - 1
                 }
             };
-            variants[index].1.put(step, cell);
+            variants[index].1.set_value(step, cell);
         }
 
         for (_, column) in variants {
@@ -244,7 +246,7 @@ impl Evaluator<'_> {
 
 /// Selects the info series that apply at `step`: for each metric name, the one with the newest
 /// sample.
-fn select_newest_infos(
+fn select_newest_info_series(
     candidates: &[usize],
     infos: &[InfoSeries],
     step: usize,

@@ -1,4 +1,4 @@
-//! Functions of labels: `label_replace`, `label_join`; the labels of `absent`.
+//! The PromQL functions `label_replace` and `label_join`, and the result labels of `absent`.
 
 use model::{Labels, LabelsBuilder, MatchOp, Matcher};
 
@@ -26,7 +26,7 @@ pub(super) fn labels_for_absent(matchers: &[Matcher]) -> Result<Labels, EvalErro
 }
 
 /// Replaces `$1`, `$name`, `${name}` and `$$` in a template, as Go's `Regexp.Expand` does.
-fn expand_template(template: &str, captures: &regex::Captures<'_>, out: &mut String) {
+fn expand_replacement_template(template: &str, captures: &regex::Captures<'_>, out: &mut String) {
     let mut rest = template;
     while let Some(dollar) = rest.find('$') {
         out.push_str(&rest[..dollar]);
@@ -68,12 +68,12 @@ fn expand_template(template: &str, captures: &regex::Captures<'_>, out: &mut Str
 
 impl Evaluator<'_> {
     pub(super) fn label_replace(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [vector, rest @ ..] = call.args.as_slice() else { return invalid_string_arguments(call) };
+        let [vector, rest @ ..] = call.args.as_slice() else { return reject_string_arguments(call) };
         let texts: Vec<&str> = rest.iter().filter_map(string_argument).collect();
         let [destination, replacement, source_label, pattern] = texts[..] else {
-            return invalid_string_arguments(call);
+            return reject_string_arguments(call);
         };
-        let Ok(regex) = model::regex::Regex::anchored(pattern) else {
+        let Ok(regex) = model::regex::Regex::compile_anchored(pattern) else {
             let text = format!("invalid regular expression in label_replace(): {pattern}");
             return Err(EvalError::Execution(text));
         };
@@ -84,20 +84,20 @@ impl Evaluator<'_> {
         }
 
         let mut value = String::new();
-        self.relabel(vector, sink, |labels| {
+        self.stream_relabeled(vector, sink, |labels| {
             let source = labels.get(source_label).unwrap_or("");
             let captures = regex.captures(source)?;
             value.clear();
-            expand_template(replacement, &captures, &mut value);
+            expand_replacement_template(replacement, &captures, &mut value);
             Some((destination, value.clone()))
         })
     }
 
     pub(super) fn label_join(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [vector, rest @ ..] = call.args.as_slice() else { return invalid_string_arguments(call) };
+        let [vector, rest @ ..] = call.args.as_slice() else { return reject_string_arguments(call) };
         let texts: Vec<&str> = rest.iter().filter_map(string_argument).collect();
         let [destination, separator, sources @ ..] = &texts[..] else {
-            return invalid_string_arguments(call);
+            return reject_string_arguments(call);
         };
         if let Some(invalid) = sources.iter().find(|name| name.is_empty()) {
             return Err(EvalError::Execution(format!(
@@ -110,15 +110,15 @@ impl Evaluator<'_> {
             )));
         }
 
-        self.relabel(vector, sink, |labels| {
+        self.stream_relabeled(vector, sink, |labels| {
             let values: Vec<&str> = sources.iter().map(|name| labels.get(name).unwrap_or("")).collect();
             Some((destination, values.join(separator)))
         })
     }
 
-    /// Sets the label that `change` returns on each column, then merges columns that now have the
-    /// same labels.
-    fn relabel<'t>(
+    /// Sets one label, whose name and value `change` returns, on each column of `vector`. Then
+    /// merges columns that now have the same labels.
+    fn stream_relabeled<'t>(
         &self,
         vector: &crate::plan::Node,
         sink: &mut Sink<'_>,
@@ -148,7 +148,7 @@ impl Evaluator<'_> {
     }
 }
 
-fn invalid_string_arguments(call: &Call) -> Result<(), EvalError> {
+fn reject_string_arguments(call: &Call) -> Result<(), EvalError> {
     let bytes = call.args.iter().find_map(|arg| match &arg.kind {
         crate::plan::Kind::Bytes(bytes) => Some(promql::quote::quote_bytes(bytes)),
         _ => None,

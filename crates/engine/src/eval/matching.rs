@@ -4,15 +4,15 @@ use hashbrown::HashMap;
 use model::Labels;
 use promql::ast::{BinaryOp, Cardinality, Span, VectorMatching};
 
-use super::name_removal::{is_metadata_label, without_name};
+use super::name_removal::{is_metadata_label, without_metadata_labels};
 use super::operators::{ComparisonMode, apply_to_floats, is_arithmetic, is_comparison};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Cell, Column, Columns};
-use crate::label_set::{format_labels, raw_pairs};
+use crate::label_set::{format_labels, raw_label_pairs};
 use crate::plan::BinaryNode;
 
-/// The indices of the columns on both sides that share a signature.
+/// The indices of the left and right operand columns that have the same matching labels.
 #[derive(Debug, Default)]
 struct MatchGroup {
     left: Vec<usize>,
@@ -23,14 +23,14 @@ struct MatchGroup {
 /// `has_name` is false if the series' metric name has been dropped.
 fn write_signature(labels: &Labels, has_name: bool, matching: &VectorMatching, bytes: &mut Vec<u8>) {
     bytes.clear();
-    for (name, _, pair) in raw_pairs(labels) {
+    for (name, _, pair) in raw_label_pairs(labels) {
         if is_matching_label(name, matching) && (has_name || !is_metadata_label(name)) {
             bytes.extend_from_slice(pair);
         }
     }
 }
 
-/// Whether label `name` takes part in the match.
+/// Whether the label `name` is used for vector matching, according to `on` or `ignoring`.
 fn is_matching_label(name: &[u8], matching: &VectorMatching) -> bool {
     let listed = matching.labels.iter().any(|l| l.as_bytes() == name);
     if matching.on { listed } else { !listed && !is_metadata_label(name) }
@@ -90,7 +90,7 @@ impl Evaluator<'_> {
             present
         };
         let retain_steps = |column: &mut Column, keep: &dyn Fn(usize) -> bool| {
-            (0..column.floats.len()).filter(|step| !keep(*step)).for_each(|step| column.remove(step));
+            (0..column.floats.len()).filter(|step| !keep(*step)).for_each(|step| column.remove_value(step));
         };
 
         for group in &groups {
@@ -125,7 +125,7 @@ impl Evaluator<'_> {
         result.list.iter_mut().try_for_each(sink)
     }
 
-    /// Evaluates arithmetic, comparison and trimming between two vectors.
+    /// Evaluates an arithmetic, comparison or histogram trim operator between two vectors.
     pub(super) fn stream_vector_operation(
         &self,
         binary: &BinaryNode,
@@ -137,11 +137,11 @@ impl Evaluator<'_> {
         let mut rhs = self.collect_vector(&binary.rhs)?;
         let mut joined = self.join_vectors(binary, matching, span, (&lhs, &rhs), false);
         if matches!(joined, Err(EvalError::Execution(_))) {
-            // The first error found depends on the series order, so redo the join and report the
-            // one with the smallest message.
+            // Which matching error is found first depends on the series order. For a deterministic
+            // result, redo the join and report the error whose message sorts first.
             for side in [&mut lhs, &mut rhs] {
-                // Sort by effective labels: a dropped name may still be present in the columns of
-                // one node but not of another.
+                // Sort by the labels without dropped metric names, because one node may already
+                // have removed such a name from its columns while another has not.
                 side.list.sort_by_cached_key(|column| self.effective_labels(column).into_owned());
             }
             joined = self.join_vectors(binary, matching, span, (&lhs, &rhs), true);
@@ -150,21 +150,21 @@ impl Evaluator<'_> {
         out.list.iter_mut().try_for_each(sink)
     }
 
-    /// Applies the operator to all matching pairs. With `all_errors`, continues after errors and
-    /// returns the one with the smallest message.
+    /// Applies the binary operator to all matching pairs of series. With `continue_after_errors`,
+    /// visits all match groups and returns the error whose message sorts first.
     fn join_vectors(
         &self,
         binary: &BinaryNode,
         matching: &VectorMatching,
         span: Span,
         (lhs, rhs): (&Columns, &Columns),
-        all_errors: bool,
+        continue_after_errors: bool,
     ) -> Result<Columns, EvalError> {
         let swapped = matching.cardinality == Cardinality::OneToMany;
         let (many, one) = if swapped { (rhs, lhs) } else { (lhs, rhs) };
         let loses_label =
             |column: &Column| matching.include.iter().any(|name| column.labels.get(name).is_some());
-        if self.sees_subset && many.list.iter().any(loses_label) {
+        if self.sees_only_series_subset && many.list.iter().any(loses_label) {
             return Err(EvalError::Invalid("series on other nodes may get the same labels".into()));
         }
 
@@ -189,9 +189,9 @@ impl Evaluator<'_> {
 
         let mut smallest_error: Option<String> = None;
         for group in self.group_by_signature(many, one, matching) {
-            self.ctx.budget.check()?;
-            match join.join_group(&group) {
-                Err(EvalError::Execution(text)) if all_errors => {
+            self.ctx.budget.check_may_continue()?;
+            match join.join_match_group(&group) {
+                Err(EvalError::Execution(text)) if continue_after_errors => {
                     smallest_error =
                         Some(smallest_error.map_or(text.clone(), |smallest_error| smallest_error.min(text)));
                 }
@@ -205,55 +205,57 @@ impl Evaluator<'_> {
     }
 }
 
-/// The state of a vector join. Several series of `many` may match one series of `one`.
+/// The state of a vector join, in which several series of the "many" side may match one series of
+/// the "one" side.
 struct Join<'j, 'e> {
     eval: &'j Evaluator<'e>,
     binary: &'j BinaryNode,
     matching: &'j VectorMatching,
     span: Span,
-    /// Whether `one` is the left operand.
+    /// Whether the "one" side of the join is the left operand, as with `group_right`.
     swapped: bool,
     fill_one: Option<f64>,
     fill_many: Option<f64>,
     many: &'j Columns,
     one: &'j Columns,
-    /// For each step, whether any series of `many` has a value.
+    /// For each step, whether any series on the "many" side of the join has a value.
     many_has_value: Option<Vec<bool>>,
     out: Columns,
 }
 
 impl Join<'_, '_> {
-    fn join_group(&mut self, group: &MatchGroup) -> Result<(), EvalError> {
+    fn join_match_group(&mut self, group: &MatchGroup) -> Result<(), EvalError> {
         if group.right.len() > 1 {
             self.check_one_side_is_unique(&group.right)?;
         }
 
         let steps = self.eval.num_steps();
         let is_single_match = group.left.len() == 1 && self.fill_one.is_none() && self.fill_many.is_none();
-        // The steps at which this group has had a match, overall and per result label set.
+        // The steps at which this match group has already produced a match: in total, and for each
+        // result label set.
         let mut matched = vec![false; if is_single_match { 0 } else { steps }];
-        let mut results = HashMap::new();
+        let mut matched_by_labels = HashMap::new();
 
         for left in &group.left {
             for right in &group.right {
-                self.eval.ctx.budget.check()?;
+                self.eval.ctx.budget.check_may_continue()?;
                 let l = &self.many.list[*left];
                 let r = &self.one.list[*right];
                 let labels =
                     self.result_labels(&self.eval.effective_labels(l), &self.eval.effective_labels(r));
                 let (column, hits) = self.apply_to_columns(l, r, labels, !is_single_match);
-                self.record_matches(&mut matched, &mut results, &column, hits)?;
+                self.record_matches(&mut matched, &mut matched_by_labels, &column, hits)?;
                 self.push_if_not_empty(column)?;
             }
             if let Some(fill) = self.fill_one {
                 let l = &self.many.list[*left];
                 let labels = self.eval.effective_labels(l);
-                let mut filler = Column::absent(matched_labels(&labels, self.matching), steps);
+                let mut filler = Column::without_values(matched_labels(&labels, self.matching), steps);
                 let needs_fill = |step: usize| !group.right.iter().any(|r| self.one.list[*r].has_value(step));
                 (0..steps).filter(|step| needs_fill(*step)).for_each(|step| filler.floats[step] = fill);
                 let result = self.result_labels(&labels, &filler.labels);
                 let (column, hits) = self.apply_to_columns(l, &filler, result, true);
-                self.record_matches(&mut matched, &mut results, &column, hits)?;
+                self.record_matches(&mut matched, &mut matched_by_labels, &column, hits)?;
                 self.push_if_not_empty(column)?;
             }
         }
@@ -262,7 +264,7 @@ impl Join<'_, '_> {
             for right in &group.right {
                 let r = &self.one.list[*right];
                 let labels = self.eval.effective_labels(r);
-                let mut filler = Column::absent(matched_labels(&labels, self.matching), steps);
+                let mut filler = Column::without_values(matched_labels(&labels, self.matching), steps);
                 (0..steps).filter(|step| !matched[*step]).for_each(|step| filler.floats[step] = fill);
                 let result = self.result_labels(&filler.labels, &labels);
                 let (column, _) = self.apply_to_columns(&filler, r, result, false);
@@ -279,8 +281,8 @@ impl Join<'_, '_> {
         Ok(())
     }
 
-    /// Fails if two series of `one` with the same signature both have a value at a step where
-    /// `many` has any value.
+    /// Fails if two series of a match group on the "one" side of the join both have a value at a
+    /// step where the "many" side has any value.
     fn check_one_side_is_unique(&mut self, right: &[usize]) -> Result<(), EvalError> {
         let many = self.many;
         let steps = self.eval.num_steps();
@@ -288,9 +290,10 @@ impl Join<'_, '_> {
             (0..steps).map(|step| many.list.iter().any(|column| column.has_value(step))).collect()
         });
 
-        // If only a subset of the series is visible, another node may have a series of `many` at
-        // any step.
-        let check_all_steps = self.fill_one.is_some() || self.fill_many.is_some() || self.eval.sees_subset;
+        // If this evaluator sees only a subset of the series, another node may have a series on the
+        // "many" side at any step, so all steps are checked.
+        let check_all_steps =
+            self.fill_one.is_some() || self.fill_many.is_some() || self.eval.sees_only_series_subset;
         for step in (0..steps).filter(|step| many_has_value[*step] || check_all_steps) {
             let mut present = right.iter().map(|index| &self.one.list[*index]).filter(|c| c.has_value(step));
             let (Some(first), Some(second)) = (present.next(), present.next()) else { continue };
@@ -308,12 +311,12 @@ impl Join<'_, '_> {
         Ok(())
     }
 
-    /// Records the steps at which a pair matched. Fails if that conflicts with an earlier match of
-    /// the group.
+    /// Records the steps at which a pair of series matched. Fails if an earlier pair of the same
+    /// match group has a conflicting match at one of these steps.
     fn record_matches(
         &self,
         matched: &mut [bool],
-        results: &mut HashMap<Labels, Vec<bool>>,
+        matched_by_labels: &mut HashMap<Labels, Vec<bool>>,
         column: &Column,
         hits: Vec<bool>,
     ) -> Result<(), EvalError> {
@@ -334,9 +337,9 @@ impl Join<'_, '_> {
             return Ok(());
         }
 
-        match results.get_mut(&column.labels) {
+        match matched_by_labels.get_mut(&column.labels) {
             None => {
-                results.insert(column.labels.clone(), hits);
+                matched_by_labels.insert(column.labels.clone(), hits);
             }
             Some(before) => {
                 if before.iter().zip(&hits).any(|(a, b)| *a && *b) {
@@ -380,7 +383,7 @@ impl Join<'_, '_> {
             hits = vec![false; l.floats.len()];
         }
         for step in 0..l.floats.len() {
-            let (Some(a), Some(b)) = (l.cell(step), r.cell(step)) else { continue };
+            let (Some(a), Some(b)) = (l.value_at(step), r.value_at(step)) else { continue };
             let Some(outcome) = self.eval.apply_to_cells(op, &a, &b, self.span) else { continue };
             if let Some(hit) = hits.get_mut(step) {
                 *hit = true;
@@ -390,19 +393,19 @@ impl Join<'_, '_> {
             } else if outcome.keep {
                 match outcome.value {
                     Cell::Float(value) => column.floats[step] = value,
-                    Cell::Histogram(h) => column.put_histogram(step, h),
+                    Cell::Histogram(h) => column.set_histogram(step, h),
                 }
             }
         }
         (column, hits)
     }
 
-    /// Returns the labels of the result of a match.
+    /// Returns the labels of the series that results from joining two matching series.
     fn result_labels(&self, many: &Labels, one: &Labels) -> Labels {
         let matching = self.matching;
         let drop_name =
             is_arithmetic(self.binary.op) || (self.binary.return_bool && !self.eval.delays_name_removal());
-        let labels = if drop_name { without_name(many) } else { many.clone() };
+        let labels = if drop_name { without_metadata_labels(many) } else { many.clone() };
         let base = if matching.cardinality == Cardinality::OneToOne {
             labels.filter_by_name(|name| matching.labels.iter().any(|l| l == name) == matching.on)
         } else {

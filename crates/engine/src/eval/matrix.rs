@@ -50,7 +50,7 @@ impl Evaluator<'_> {
                 let histograms: u64 =
                     series.histograms.iter().map(|p| histogram_sample_weight(&p.histogram)).sum();
                 let total = series.floats.len() as u64 + histograms;
-                counts.add(0, total, total);
+                counts.add_samples(0, total, total);
             }
             if !series.floats.is_empty() || !series.histograms.is_empty() {
                 self.ctx.budget.charge_memory(series_memory_bytes(&series))?;
@@ -72,8 +72,8 @@ fn series_memory_bytes(series: &Series) -> u64 {
     (size_of::<Series>() + series.labels.as_bytes().len() + floats + histograms) as u64
 }
 
-/// Returns the samples of a range plus one at each boundary, copied from the nearest sample or
-/// interpolated.
+/// Returns the samples inside an `anchored` or `smoothed` range, plus one sample at each boundary,
+/// which is copied from the nearest sample or interpolated.
 fn add_boundary_samples(floats: &[Point], start: i64, end: i64, smoothed: bool) -> Vec<Point> {
     let Some(mut last) = floats.len().checked_sub(1) else { return Vec::new() };
     let first = floats[..last].partition_point(|p| p.timestamp <= start).saturating_sub(1);

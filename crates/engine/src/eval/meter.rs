@@ -1,5 +1,5 @@
-//! Budget checks within a single series or group, whose work (steps times samples per step) can
-//! take hours.
+//! Periodic checks of the query budget while a single series or group is evaluated, because that
+//! work alone (steps times samples per step) can take hours.
 
 use model::Failure;
 use model::seam::QueryBudget;
@@ -12,14 +12,16 @@ pub(super) struct Meter<'b> {
 
 impl<'b> Meter<'b> {
     const SAMPLES_PER_CHECK: usize = 1 << 14;
-    /// An estimate that converts samples to series, the unit in which the budget counts work.
+    /// The assumed number of samples per series. The query budget counts work in series, so sample
+    /// counts are divided by this.
     const SAMPLES_PER_SERIES: usize = 1 << 10;
 
     pub(super) fn new(budget: &'b QueryBudget) -> Self {
         Self { budget, samples_since_check: 0 }
     }
 
-    /// Records upcoming work on `samples` samples. Fails if the budget stops the query.
+    /// Records that `samples` samples are about to be processed. Fails if the query budget stops
+    /// the query.
     #[inline(always)]
     pub(super) fn record_work(&mut self, samples: usize) -> Result<(), Failure> {
         self.samples_since_check += samples;

@@ -48,7 +48,8 @@ use crate::{EvalContext, EvalError};
 /// memory.
 const MAX_STEPS: usize = 20_000_000;
 
-/// Receives the columns of a vector one at a time. It may move the contents out of the column.
+/// A callback that receives the columns of a vector one at a time. It may move the contents out of
+/// the column.
 pub(crate) type Sink<'s> = dyn FnMut(&mut Column) -> Result<(), EvalError> + 's;
 
 /// Whether series carry `__type__` or `__unit__`, which are dropped with the metric name.
@@ -57,16 +58,18 @@ pub(crate) type Sink<'s> = dyn FnMut(&mut Column) -> Result<(), EvalError> + 's;
 /// dropped. An evaluation therefore assumes that they are absent, and restarts if it finds one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TypeLabels {
-    /// No type label has been seen so far. The evaluation aborts at the first one.
+    /// No series with `__type__` or `__unit__` has been seen so far. The evaluation aborts at the
+    /// first one.
     Unseen,
-    /// A type label was seen, and the evaluation aborted.
+    /// A series with `__type__` or `__unit__` was seen, and the evaluation aborted so that it can
+    /// restart.
     Seen,
-    /// Series may have type labels, so the evaluation checks for collisions.
+    /// Series may have `__type__` or `__unit__`, so the evaluation checks for label set collisions.
     Allowed,
 }
 
-/// Runs `evaluate`. If it aborts at a series with a type label, clears `annotations` and runs it
-/// again with such labels allowed.
+/// Runs `evaluate`. If it aborts at a series with a `__type__` or `__unit__` label, clears
+/// `annotations` and runs it again with such labels allowed.
 pub(crate) fn retry_on_type_labels<T>(
     annotations: &RefCell<Annotations>,
     evaluate: impl Fn(&Cell<TypeLabels>) -> Result<T, EvalError>,
@@ -91,9 +94,9 @@ pub(crate) struct Evaluator<'a> {
     pub(crate) grid: StepGrid,
     /// The results of the parts that were evaluated on other nodes.
     pub(crate) remote_results: &'a RemoteResults,
-    /// Whether only a subset of the series is visible. A situation that the other series could turn
-    /// into an error is then an error.
-    pub(crate) sees_subset: bool,
+    /// Whether the evaluator sees only a subset of the series, as on one node or shard. It then
+    /// reports an error wherever the unseen series could cause one.
+    pub(crate) sees_only_series_subset: bool,
     /// Whether series carry `__type__` or `__unit__` labels.
     pub(crate) type_labels: &'a Cell<TypeLabels>,
     /// The options for reading series from the source.
@@ -117,7 +120,7 @@ impl<'a> Evaluator<'a> {
     /// Fails if the query is cancelled or timed out, or if a column of this grid does not fit into
     /// the budget.
     pub(crate) fn check_budget(&self) -> Result<(), EvalError> {
-        self.ctx.budget.check()?;
+        self.ctx.budget.check_may_continue()?;
         self.check_column_fits()
     }
 
@@ -145,7 +148,7 @@ impl<'a> Evaluator<'a> {
             .then(|| self.with_grid(StepGrid { start: self.grid.start, step: self.grid.step, count: 1 }))
     }
 
-    fn annotate<R>(&self, add: impl FnOnce(&mut Annotations) -> R) -> R {
+    fn with_annotations<R>(&self, add: impl FnOnce(&mut Annotations) -> R) -> R {
         add(&mut self.annotations.borrow_mut())
     }
 
@@ -193,7 +196,8 @@ impl<'a> Evaluator<'a> {
             return Ok(self.scalar_to_matrix(&self.evaluate_scalar(node)?));
         }
 
-        // A series has twice the size of its column, which is freed as soon as it is converted.
+        // The result series takes twice the memory of its column, but each column is freed as soon
+        // as it is converted.
         let columns = self.collect_final_columns(node)?.into_result();
         let mut matrix = Vec::with_capacity(columns.len());
         for column in columns {
@@ -205,7 +209,7 @@ impl<'a> Evaluator<'a> {
                 series.floats.extend(present.map(|(timestamp, value)| Point { timestamp, value: *value }));
             }
             for (step, timestamp) in step_times(self.grid).enumerate().take(column.histograms.len()) {
-                if let Some(histogram) = column.histogram(step) {
+                if let Some(histogram) = column.histogram_at(step) {
                     series.histograms.push(HistogramPoint { timestamp, histogram: histogram.clone() });
                 } else if !crate::column::is_absent(column.floats[step]) {
                     series.floats.push(Point { timestamp, value: column.floats[step] });
@@ -225,7 +229,7 @@ impl<'a> Evaluator<'a> {
         let timestamp = self.grid.start;
         let mut samples = Vec::with_capacity(columns.list.len());
         for column in &columns.list {
-            let value = match column.cell(0) {
+            let value = match column.value_at(0) {
                 None => continue,
                 Some(crate::column::Cell::Float(value)) => SampleValue::Float(value),
                 Some(crate::column::Cell::Histogram(histogram)) => SampleValue::Histogram(histogram),
@@ -242,7 +246,7 @@ impl<'a> Evaluator<'a> {
         let mut columns = self.collect_vector(node)?;
         let mut any_name_dropped = false;
         for column in columns.list.iter_mut().filter(|c| c.drop_name) {
-            column.labels = name_removal::without_name(&column.labels);
+            column.labels = name_removal::without_metadata_labels(&column.labels);
             any_name_dropped = true;
         }
 
@@ -296,7 +300,7 @@ impl<'a> Evaluator<'a> {
             Kind::Select(select) => self.stream_selector(select, node.span, sink),
             Kind::Call(call) => self.stream_call(call, node.span, sink),
             Kind::Aggregate(aggregation) => self.stream_aggregation(aggregation, node.span, sink),
-            Kind::Binary(binary) => self.stream_binary(binary, node.span, sink),
+            Kind::Binary(binary) => self.stream_binary_operation(binary, node.span, sink),
             Kind::Plus(inner) => self.stream_vector(inner, sink),
             Kind::Negate(inner) => self.with_collisions_merged(inner, sink, |sink| {
                 self.stream_vector(inner, &mut |column| {

@@ -9,7 +9,7 @@ use promql::functions::{Action, RangeFn};
 use super::{Evaluator, Sink, TypeLabels};
 use crate::EvalError;
 use crate::column::{Column, Columns};
-use crate::label_set::raw_pairs;
+use crate::label_set::raw_label_pairs;
 use crate::plan::{Kind, Node};
 
 /// Whether `label` is `__name__`, or a label that is dropped together with it.
@@ -18,14 +18,15 @@ pub(super) fn is_metadata_label(label: impl AsRef<[u8]>) -> bool {
 }
 
 /// Returns `labels` without `__name__`, `__type__` and `__unit__`.
-pub(super) fn without_name(labels: &Labels) -> Labels {
+pub(super) fn without_metadata_labels(labels: &Labels) -> Labels {
     labels.filter_by_name(|name| !is_metadata_label(name))
 }
 
 /// Whether `labels` has `__type__` or `__unit__`.
 fn has_type_or_unit(labels: &Labels) -> bool {
-    // Label names are sorted, and nearly all start with a lowercase letter, which sorts after `_`.
-    let mut leading = raw_pairs(labels).take_while(|(name, ..)| name.first() <= Some(&b'_'));
+    // Only the first labels need checking: label names are sorted, and nearly all start with a
+    // lowercase letter, which sorts after `_`.
+    let mut leading = raw_label_pairs(labels).take_while(|(name, ..)| name.first() <= Some(&b'_'));
     leading.any(|(name, ..)| name != METRIC_NAME.as_bytes() && is_metadata_label(name))
 }
 
@@ -34,11 +35,11 @@ pub(super) fn same_labelset_error() -> EvalError {
 }
 
 impl Evaluator<'_> {
-    /// Returns the labels that functions see: without the metric name if it is dropped and removal
-    /// is not delayed.
+    /// Returns the labels of `column` as PromQL functions see them: without the metric name if the
+    /// name is marked as dropped and name removal is not delayed.
     pub(super) fn effective_labels<'c>(&self, column: &'c Column) -> Cow<'c, Labels> {
         if column.drop_name && !self.delays_name_removal() {
-            Cow::Owned(without_name(&column.labels))
+            Cow::Owned(without_metadata_labels(&column.labels))
         } else {
             Cow::Borrowed(&column.labels)
         }
@@ -56,7 +57,7 @@ impl Evaluator<'_> {
             return produce(sink);
         }
 
-        if !self.may_collide(input) {
+        if !self.may_collide_after_name_removal(input) {
             return produce(&mut |column| {
                 if self.type_labels.get() == TypeLabels::Unseen && has_type_or_unit(&column.labels) {
                     self.type_labels.set(TypeLabels::Seen);
@@ -78,7 +79,7 @@ impl Evaluator<'_> {
     }
 
     /// Whether columns of `node` may have the same labels once their metric names are dropped.
-    pub(super) fn may_collide(&self, node: &Node) -> bool {
+    pub(super) fn may_collide_after_name_removal(&self, node: &Node) -> bool {
         let may_have_type_labels =
             self.ctx.features.type_and_unit_labels || self.type_labels.get() == TypeLabels::Allowed;
         match &node.kind {
@@ -87,9 +88,10 @@ impl Evaluator<'_> {
                     |m: &model::Matcher| m.name() == METRIC_NAME && m.op() == model::MatchOp::Equal;
                 may_have_type_labels || !select.matchers.iter().any(is_exact_name)
             }
-            Kind::Subquery(sub) => self.may_collide(&sub.inner),
-            Kind::Plus(inner) => self.may_collide(inner),
-            // A negation has already dropped the names and merged the collisions.
+            Kind::Subquery(sub) => self.may_collide_after_name_removal(&sub.inner),
+            Kind::Plus(inner) => self.may_collide_after_name_removal(inner),
+            // Unary minus has already dropped the metric names and merged columns with equal
+            // labels.
             Kind::Negate(_) => false,
             Kind::Call(call) => !matches!(
                 call.function.action,
@@ -102,7 +104,7 @@ impl Evaluator<'_> {
             Kind::Aggregate(aggregation) => {
                 use promql::ast::AggregateOp::{Bottomk, LimitRatio, Limitk, Topk};
                 if matches!(aggregation.op, Topk | Bottomk | Limitk | LimitRatio) {
-                    self.may_collide(&aggregation.inner)
+                    self.may_collide_after_name_removal(&aggregation.inner)
                 } else {
                     !aggregation.without && aggregation.labels.iter().any(is_metadata_label)
                 }
@@ -136,15 +138,18 @@ impl Evaluator<'_> {
 
 /// Copies the values of `from` into `into`. Fails if both have a value at the same step.
 fn merge_column_into(into: &mut Column, from: &Column) -> Result<(), EvalError> {
-    if from.first_step().is_some_and(|first| into.first_step().is_none_or(|f| first < f)) {
+    if from
+        .first_step_with_value()
+        .is_some_and(|first| into.first_step_with_value().is_none_or(|f| first < f))
+    {
         into.drop_name = from.drop_name;
     }
     for step in 0..from.floats.len() {
-        if let Some(cell) = from.cell(step) {
+        if let Some(cell) = from.value_at(step) {
             if into.has_value(step) {
                 return Err(same_labelset_error());
             }
-            into.put(step, cell);
+            into.set_value(step, cell);
         }
     }
     Ok(())

@@ -9,7 +9,10 @@ use super::Evaluator;
 use crate::EvalError;
 use crate::annotations::Operation;
 use crate::column::{ABSENT, Cell, Column, is_absent};
-use crate::histogram::{add, compact, div, equals, mul, sub, trim};
+use crate::histogram::{
+    add_histogram, compact_histogram, divide_histogram, histograms_equal, multiply_histogram,
+    subtract_histogram, trim_histogram,
+};
 use crate::math::pow;
 
 /// Returns the PromQL symbol of the operator.
@@ -60,7 +63,8 @@ fn comparison_holds(op: BinaryOp, l: f64, r: f64) -> bool {
     }
 }
 
-/// Calls `$run!` with the float function of an arithmetic operator, so that loops are compiled for each.
+/// Calls `$run!` with the float function of an arithmetic operator, so that the compiler generates
+/// a separate loop for each operator.
 macro_rules! arithmetic {
     ($op:expr, $run:ident, $other:expr) => {
         match $op {
@@ -94,18 +98,25 @@ pub(super) fn apply_to_scalars(op: BinaryOp, lhs: &mut [f64], rhs: &[f64]) -> Re
     Ok(())
 }
 
-/// The value that a comparison yields at a step.
+/// The kind of result that a comparison operator yields: a filtered value or a boolean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ComparisonMode {
-    /// The operand's value if the comparison holds, and no value otherwise.
+    /// The comparison yields the operand's value if it holds, and no value otherwise.
     Filter,
-    /// 1 or 0, as with the `bool` modifier.
+    /// The comparison yields 1 or 0, as with the `bool` modifier.
     Bool,
 }
 
-/// Computes `lhs op rhs` for float columns, into `lhs`. The result is absent where either operand
-/// is. If `right` is set, a comparison keeps the right value instead of the left.
-pub(super) fn apply_to_floats(op: BinaryOp, lhs: &mut [f64], rhs: &[f64], keep: ComparisonMode, right: bool) {
+/// Computes `lhs op rhs` for float columns and stores the result in `lhs`. The result is absent at
+/// steps where either operand is absent. With `keep_right_value`, a comparison keeps the right
+/// value instead of the left.
+pub(super) fn apply_to_floats(
+    op: BinaryOp,
+    lhs: &mut [f64],
+    rhs: &[f64],
+    mode: ComparisonMode,
+    keep_right_value: bool,
+) {
     macro_rules! run {
         ($f:expr) => {{
             let f = $f;
@@ -122,10 +133,10 @@ pub(super) fn apply_to_floats(op: BinaryOp, lhs: &mut [f64], rhs: &[f64], keep: 
                 continue;
             }
             let holds = comparison_holds(op, *l, *r);
-            *l = match keep {
+            *l = match mode {
                 ComparisonMode::Bool => f64::from(u8::from(holds)),
                 ComparisonMode::Filter if !holds => ABSENT,
-                ComparisonMode::Filter if right => *r,
+                ComparisonMode::Filter if keep_right_value => *r,
                 ComparisonMode::Filter => *l,
             };
         }
@@ -139,16 +150,17 @@ pub(super) fn negate_column(column: &mut Column) {
     }
     for histogram in column.histograms.iter_mut().flatten() {
         let mut h = (**histogram).clone();
-        mul(&mut h, -1.0);
+        multiply_histogram(&mut h, -1.0);
         *histogram = Arc::new(h);
     }
 }
 
 /// The result of a binary operator on two values.
 pub(super) struct CellOutcome {
-    /// The resulting value; set even if a comparison does not hold.
+    /// The value that the operator yields; set even if the operator is a comparison that does not
+    /// hold.
     pub(super) value: Cell,
-    /// Whether the comparison holds. Always true for other operators.
+    /// Whether the value is kept: false only if the operator is a comparison that does not hold.
     pub(super) keep: bool,
 }
 
@@ -165,7 +177,7 @@ impl Evaluator<'_> {
         let kept = |value: Cell| Some(CellOutcome { value, keep: true });
         let compacted = |h: model::Histogram| {
             let mut h = h;
-            compact(&mut h);
+            compact_histogram(&mut h);
             kept(Cell::Histogram(Arc::new(h)))
         };
 
@@ -184,7 +196,7 @@ impl Evaluator<'_> {
             (Cell::Float(l), Cell::Histogram(r)) => {
                 if op == BinaryOp::Mul {
                     let mut h = (**r).clone();
-                    mul(&mut h, *l);
+                    multiply_histogram(&mut h, *l);
                     return compacted(h);
                 }
                 ("float", "histogram")
@@ -192,15 +204,15 @@ impl Evaluator<'_> {
             (Cell::Histogram(l), Cell::Float(r)) => {
                 let mut h = (**l).clone();
                 match op {
-                    BinaryOp::Mul => mul(&mut h, *r),
-                    BinaryOp::Div => div(&mut h, *r),
+                    BinaryOp::Mul => multiply_histogram(&mut h, *r),
+                    BinaryOp::Div => divide_histogram(&mut h, *r),
                     BinaryOp::TrimUpper | BinaryOp::TrimLower => {
-                        trim(&mut h, *r, op == BinaryOp::TrimUpper);
+                        trim_histogram(&mut h, *r, op == BinaryOp::TrimUpper);
                         return kept(Cell::Histogram(Arc::new(h)));
                     }
                     _ => {
-                        self.annotate(|n| {
-                            n.incompatible_types("histogram", operator_symbol(op), "float", span)
+                        self.with_annotations(|n| {
+                            n.add_incompatible_types_info("histogram", operator_symbol(op), "float", span)
                         });
                         return None;
                     }
@@ -208,23 +220,30 @@ impl Evaluator<'_> {
                 return compacted(h);
             }
             (Cell::Histogram(l), Cell::Histogram(r)) => match op {
-                BinaryOp::Eq => return Some(CellOutcome { value: lhs.clone(), keep: equals(l, r) }),
-                BinaryOp::Ne => return Some(CellOutcome { value: lhs.clone(), keep: !equals(l, r) }),
+                BinaryOp::Eq => {
+                    return Some(CellOutcome { value: lhs.clone(), keep: histograms_equal(l, r) });
+                }
+                BinaryOp::Ne => {
+                    return Some(CellOutcome { value: lhs.clone(), keep: !histograms_equal(l, r) });
+                }
                 BinaryOp::Add | BinaryOp::Sub => {
                     let mut h = (**l).clone();
                     let adding = op == BinaryOp::Add;
-                    let outcome = if adding { add(&mut h, r) } else { sub(&mut h, r) };
+                    let outcome =
+                        if adding { add_histogram(&mut h, r) } else { subtract_histogram(&mut h, r) };
                     let Ok(outcome) = outcome else {
-                        self.annotate(|n| n.incompatible_buckets(operator_symbol(op), span));
+                        self.with_annotations(|n| {
+                            n.add_incompatible_buckets_warning(operator_symbol(op), span)
+                        });
                         return None;
                     };
 
                     let operation = if adding { Operation::Addition } else { Operation::Subtraction };
                     if outcome.bounds_reconciled {
-                        self.annotate(|n| n.mismatched_custom_buckets(operation, span));
+                        self.with_annotations(|n| n.add_mismatched_custom_buckets_info(operation, span));
                     }
                     if outcome.resets_collide {
-                        self.annotate(|n| n.reset_collision(operation, span));
+                        self.with_annotations(|n| n.add_counter_reset_collision_warning(operation, span));
                     }
                     if !adding {
                         h.reset_hint = ResetHint::Gauge;
@@ -235,7 +254,7 @@ impl Evaluator<'_> {
             },
         };
 
-        self.annotate(|n| n.incompatible_types(left, operator_symbol(op), right, span));
+        self.with_annotations(|n| n.add_incompatible_types_info(left, operator_symbol(op), right, span));
         None
     }
 }

@@ -17,14 +17,14 @@ use crate::plan::{Call, Kind, Node, SubqueryNode};
 use crate::steps::StepCounts;
 use crate::window::{AnnotationSite, Evaluate as _, Window};
 
-/// The estimated cost of a histogram in a window, in floats. It only affects how often the budget
-/// is checked.
+/// The estimated cost of evaluating one histogram sample in a window, as a number of float samples.
+/// It only affects how often the query budget is checked.
 const HISTOGRAM_WORK: usize = 64;
 
 /// The state of one range function call, reused for all its series.
 struct RangeCallState<'r> {
     func: RangeFn,
-    /// The scalar arguments, each with one value per step.
+    /// The scalar arguments of the range function, each with one value per step.
     params: Vec<Vec<f64>>,
     slide: WindowSlide,
     span: Span,
@@ -102,10 +102,15 @@ impl Evaluator<'_> {
                     && !with_starts
                     && self.step_counts().is_none();
                 let windows = self.source_window_hint(state.slide, is_increase);
-                self.read_selector(select, self.window_range(state.slide), (false, windows), &mut |data| {
-                    state.samples.load_series(data, with_starts);
-                    self.evaluate_windows(&mut state, &data.labels, false)
-                })
+                self.read_selector_series(
+                    select,
+                    self.range_covering_windows(state.slide),
+                    (false, windows),
+                    &mut |data| {
+                        state.samples.load_series(data, with_starts);
+                        self.evaluate_windows(&mut state, &data.labels, false)
+                    },
+                )
             }
             Kind::Subquery(sub) => {
                 let Some(grid) = self.subquery_grid(sub) else { return Ok(()) };
@@ -142,8 +147,8 @@ impl Evaluator<'_> {
         Ok(WindowSlide { time, range, extended, before, after })
     }
 
-    /// Returns the time range that covers all windows.
-    fn window_range(&self, slide: WindowSlide) -> TimeRange {
+    /// Returns the time range that covers the windows of a range function at all steps.
+    fn range_covering_windows(&self, slide: WindowSlide) -> TimeRange {
         let first = slide.time.apply(self.grid.start);
         let last = slide.time.apply(self.grid.end());
         TimeRange {
@@ -152,8 +157,8 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Returns the windows as a hint for the source, or `None` if samples outside them are needed
-    /// too.
+    /// Returns the windows of a range function as a read hint for the storage, or `None` if samples
+    /// outside the windows are needed too.
     fn source_window_hint(&self, slide: WindowSlide, is_increase: bool) -> Option<Windows> {
         let ends = (slide.time.apply(self.grid.start), slide.time.apply(self.grid.end()));
         let mut windows = Windows::new(ends, self.grid.step, slide.range)?;
@@ -166,7 +171,8 @@ impl Evaluator<'_> {
         let floats = series.timestamps.iter().map(|time| (*time, 1));
         let histograms =
             series.histograms.iter().map(|point| (point.time, histogram_sample_weight(&point.value)));
-        // Floats and histograms get separate prefix sums, because they are only sorted separately.
+        // Floats and histograms get separate prefix sums, because each list is sorted by time but
+        // their concatenation is not.
         for samples in [floats.collect::<Vec<(i64, u64)>>(), histograms.collect()] {
             let prefix_sums: Vec<u64> = std::iter::once(0)
                 .chain(samples.iter().scan(0, |sum, (_, weight)| {
@@ -181,7 +187,7 @@ impl Evaluator<'_> {
                 let from = samples.partition_point(|(time, _)| *time <= end.saturating_sub(slide.range));
                 let to = samples.partition_point(|(time, _)| *time <= end).max(from);
                 if to > from {
-                    counts.add(
+                    counts.add_samples(
                         step,
                         prefix_sums[to] - prefix_sums[from],
                         prefix_sums[to] - prefix_sums[previous_to.clamp(from, to)],
@@ -219,9 +225,9 @@ impl Evaluator<'_> {
             self.count_window_samples(counts, *slide, samples);
         }
         column.reset(labels.clone(), steps);
-        column.drop_name = name_dropped || !func.keeps_name();
+        column.drop_name = name_dropped || !func.keeps_metric_name();
 
-        // No early exit, so that the comparisons can be vectorized.
+        // The scan for a decreasing value has no early exit, so that the compiler can vectorize it.
         let has_decrease = || samples.values.windows(2).fold(false, |any, pair| any | (pair[1] < pair[0]));
         let is_counter = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Resets);
         let never_decreases = is_counter && samples.start_timestamps.is_empty() && !has_decrease();
@@ -230,7 +236,7 @@ impl Evaluator<'_> {
             && slide.extended == Extended::None;
         if only_plain_floats
             && params.is_empty()
-            && float_windows.evaluate_into(
+            && float_windows.evaluate_fast_path(
                 *func,
                 (self.grid, *slide),
                 samples,
@@ -311,17 +317,17 @@ impl Evaluator<'_> {
             if !params.is_empty() {
                 step_params.clear();
                 step_params.extend(params.iter().map(|p| p[step]));
-                check_params(*func, step_params)?;
+                validate_scalar_arguments(*func, step_params)?;
             }
 
-            match func.apply(&window, step_params, &mut site) {
+            match func.evaluate_window(&window, step_params, &mut site) {
                 None => {}
                 Some(crate::column::Cell::Float(value)) => {
                     column.floats[step] = value;
                     (any_value, any_float) = (true, true);
                 }
                 Some(crate::column::Cell::Histogram(h)) => {
-                    column.put_histogram(step, h);
+                    column.set_histogram(step, h);
                     any_value = true;
                 }
             }
@@ -350,12 +356,12 @@ impl Evaluator<'_> {
         if self.ctx.features.type_and_unit_labels {
             let kind = labels.get(model::TYPE_LABEL).unwrap_or("");
             if kind != "counter" && kind != "histogram" {
-                annotations.possible_non_counter_type(name, kind, span);
+                annotations.add_non_counter_type_label_info(name, kind, span);
             }
         } else if last_annotated_name != name
             && !["_total", "_sum", "_count", "_bucket"].iter().any(|s| name.ends_with(s))
         {
-            annotations.possible_non_counter(name, span);
+            annotations.add_possible_non_counter_info(name, span);
             name.clone_into(last_annotated_name);
         }
     }
@@ -366,7 +372,7 @@ impl Evaluator<'_> {
         subquery_grid(sub, self.grid)
     }
 
-    pub(super) fn absent_over_time(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn stream_absent_over_time(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let arg = &call.args[0];
         let mut missing = vec![1.0; self.num_steps()];
         let slide = self.window_slide_for(arg, call.function.name, RangeFn::PresentOverTime)?;
@@ -398,7 +404,7 @@ impl Evaluator<'_> {
         let mut samples = SplitSamples::default();
         let labels = match &arg.kind {
             Kind::Matrix(select, _) => {
-                self.read_series(&select.matchers, self.window_range(slide), &mut |data| {
+                self.read_series(&select.matchers, self.range_covering_windows(slide), &mut |data| {
                     samples.load_series(data, false);
                     mark_present(&samples);
                     Ok(())
@@ -437,7 +443,7 @@ pub(crate) fn subquery_grid(sub: &SubqueryNode, grid: StepGrid) -> Option<StepGr
 }
 
 /// Fails if a scalar argument is outside the function's valid range.
-fn check_params(func: RangeFn, params: &[f64]) -> Result<(), EvalError> {
+fn validate_scalar_arguments(func: RangeFn, params: &[f64]) -> Result<(), EvalError> {
     if func == RangeFn::DoubleExponentialSmoothing {
         for (name, symbol, value) in [("smoothing", "sf", params[0]), ("trend", "tf", params[1])] {
             if value <= 0.0 || value >= 1.0 {

@@ -1,5 +1,5 @@
-//! Results of parts that were evaluated on other nodes. Their columns and groups replace a local
-//! evaluation.
+//! Results of query parts (subexpressions) that were evaluated on other nodes. Their columns and
+//! aggregation groups replace a local evaluation.
 
 use std::cell::RefCell;
 
@@ -12,7 +12,7 @@ use crate::column::Columns;
 use crate::groups::Groups;
 use crate::plan::{Kind, Node};
 
-/// The result of a part that was evaluated on other nodes.
+/// The result of a query part that was evaluated on other nodes.
 #[derive(Debug)]
 pub(crate) enum RemoteResult {
     /// The columns of an expression. For an aggregation that selects series, such as `topk`, these
@@ -22,11 +22,12 @@ pub(crate) enum RemoteResult {
     Groups(Groups),
 }
 
-/// The result and annotations of each part, by part index; `None` once consumed.
+/// The remote result and annotations of each query part, by part index; `None` once consumed.
 pub(crate) type RemoteResults = RefCell<Vec<Option<(RemoteResult, Annotations)>>>;
 
 impl Evaluator<'_> {
-    /// Passes the remote result of `node`, the part with index `part_index`, to `sink`.
+    /// Passes the result that other nodes computed for `node`, the query part with index
+    /// `part_index`, to `sink`.
     pub(super) fn stream_remote_result(
         &self,
         node: &Node,
@@ -38,7 +39,7 @@ impl Evaluator<'_> {
         else {
             return Err(EvalError::Invalid(format!("part {part_index} of the query was not evaluated")));
         };
-        self.annotate(|collected| collected.merge(annotations));
+        self.with_annotations(|collected| collected.merge(annotations));
 
         match (result, &node.kind) {
             (RemoteResult::Groups(groups), Kind::Aggregate(aggregation)) => {

@@ -10,7 +10,7 @@ use super::{Evaluator, Sink, step_times};
 use crate::EvalError;
 use crate::annotations::Annotations;
 use crate::column::{Column, histogram_bytes, is_absent};
-use crate::histogram::is_reset;
+use crate::histogram::is_counter_reset;
 use crate::plan::Select;
 use crate::steps::StepCounts;
 use crate::window::{TimedHistogram, interpolate, interpolate_histograms};
@@ -18,7 +18,7 @@ use crate::window::{TimedHistogram, interpolate, interpolate_histograms};
 /// The property of a sample that becomes the selector's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SampleProperty {
-    /// The sample's value.
+    /// The selector yields the sample's value.
     Value,
     /// The sample's timestamp in seconds.
     Time,
@@ -26,7 +26,7 @@ pub(super) enum SampleProperty {
     Start,
 }
 
-/// The cost of looking up a series, in samples.
+/// The cost of looking up a series, expressed as the equivalent number of samples read.
 const SERIES_WORK: u64 = 64;
 /// The number of samples to accumulate before updating the budget's counter, which threads share.
 const SAMPLE_COUNT_BATCH: u64 = 16_384;
@@ -36,7 +36,7 @@ const SAMPLE_COUNT_BATCH: u64 = 16_384;
 pub(crate) struct SelectOptions<'a> {
     /// The only labels that the query needs; `None` for all labels.
     pub(super) labels: Option<&'a Arc<[String]>>,
-    /// Called with the amount of work done, in samples.
+    /// A callback that is given the amount of work done for each series read, measured in samples.
     pub(super) progress: Option<&'a dyn Fn(u64)>,
     /// Whether per-shard evaluation was already used or attempted for an enclosing expression.
     pub(super) sharding_attempted: bool,
@@ -50,12 +50,12 @@ impl Evaluator<'_> {
         range: TimeRange,
         each: &mut dyn FnMut(&mut SeriesData) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
-        self.read_projected(matchers, range, (false, None), each)
+        self.read_projected_series(matchers, range, (false, None), each)
     }
 
-    /// Calls `each` for every matching series, with a projection. With `newest_only`, the last
-    /// sample of each series suffices.
-    fn read_projected(
+    /// Calls `each` for every matching series, and passes the storage hints on which labels and
+    /// samples are needed. With `newest_only`, the last sample of each series suffices.
+    fn read_projected_series(
         &self,
         matchers: &[Matcher],
         range: TimeRange,
@@ -75,9 +75,9 @@ impl Evaluator<'_> {
         let mut data = SeriesData::default();
         let mut uncounted = 0;
         while series.next_series(&mut data)? {
-            self.ctx.budget.check()?;
+            self.ctx.budget.check_may_continue()?;
             let samples = data.timestamps.len() as u64;
-            self.ctx.budget.announce_work(self.num_steps() as u64)?;
+            self.ctx.budget.charge_inline_work(self.num_steps() as u64)?;
             if let Some(progress) = self.select_options.progress {
                 progress(SERIES_WORK + samples);
             }
@@ -97,14 +97,14 @@ impl Evaluator<'_> {
 
     /// Calls `each` for every series of a selector. With `newest_only`, only the last sample of
     /// each series is needed.
-    pub(super) fn read_selector(
+    pub(super) fn read_selector_series(
         &self,
         select: &Select,
         range: TimeRange,
         (newest_only, windows): (bool, Option<Windows>),
         each: &mut dyn FnMut(&mut SeriesData) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
-        self.read_projected(
+        self.read_projected_series(
             &select.matchers,
             range,
             (newest_only && !select.histogram_stats_only, windows),
@@ -144,18 +144,20 @@ impl Evaluator<'_> {
 
         let mut column = Column::default();
         let windows = Windows::new((first, last), self.grid.step, lookback).filter(|_| !smoothed);
-        self.read_selector(select, range, (first == until, windows), &mut |data| {
+        self.read_selector_series(select, range, (first == until, windows), &mut |data| {
             column.reset(data.labels.clone(), self.num_steps());
             if smoothed {
-                self.annotate(|annotations| self.fill_smoothed(select, data, &mut column, annotations, span));
+                self.with_annotations(|annotations| {
+                    self.fill_column_with_smoothed_samples(select, data, &mut column, annotations, span)
+                });
             } else {
-                self.fill_instant(select, data, property, &mut column);
+                self.fill_column_with_latest_samples(select, data, property, &mut column);
             }
 
             if let Some(counts) = self.step_counts() {
                 for step in (0..self.num_steps()).filter(|step| column.has_value(*step)) {
-                    let weight = column.histogram(step).map_or(1, |h| histogram_sample_weight(h));
-                    counts.add(step, weight, weight);
+                    let weight = column.histogram_at(step).map_or(1, |h| histogram_sample_weight(h));
+                    counts.add_samples(step, weight, weight);
                 }
             }
             if column.is_empty() { Ok(()) } else { sink(&mut column) }
@@ -168,7 +170,7 @@ impl Evaluator<'_> {
         self.ctx.step_counts.as_deref().filter(|counts| counts.grid() == self.grid)
     }
 
-    fn fill_instant(
+    fn fill_column_with_latest_samples(
         &self,
         select: &Select,
         data: &SeriesData,
@@ -221,12 +223,14 @@ impl Evaluator<'_> {
             match (property, histogram) {
                 (SampleProperty::Value, None) => column.floats[step] = data.values[index],
                 (SampleProperty::Value, Some((_, histogram))) => {
-                    column.put_histogram(step, Arc::clone(histogram))
+                    column.set_histogram(step, Arc::clone(histogram))
                 }
                 (SampleProperty::Time, _) => column.floats[step] = timestamps[index] as f64 / 1000.0,
                 (SampleProperty::Start, _) => {
                     column.floats[step] =
-                        data.starts.get(index).copied().map_or(0, model::seam::visible_start) as f64 / 1000.0;
+                        data.starts.get(index).copied().map_or(0, model::seam::user_visible_start_timestamp)
+                            as f64
+                            / 1000.0;
                 }
             }
         }
@@ -235,7 +239,7 @@ impl Evaluator<'_> {
 
     /// Fills `column` for a `smoothed` selector, by interpolating between the samples around each
     /// step.
-    fn fill_smoothed(
+    fn fill_column_with_smoothed_samples(
         &self,
         select: &Select,
         data: &SeriesData,
@@ -266,7 +270,9 @@ impl Evaluator<'_> {
 
             match (near_floats.is_empty(), near_histograms.is_empty()) {
                 (true, true) => {}
-                (false, false) => annotations.mixed_floats_histograms(data.labels.metric_name(), span),
+                (false, false) => {
+                    annotations.add_mixed_floats_histograms_warning(data.labels.metric_name(), span)
+                }
                 (false, true) => {
                     let next = near_floats.partition_point(|p| p.0 < time);
                     match (next.checked_sub(1).map(|index| near_floats[index]), near_floats.get(next)) {
@@ -280,8 +286,8 @@ impl Evaluator<'_> {
                 }
                 (true, false) => {
                     let name = data.labels.metric_name();
-                    if let Some(h) = smooth_histogram(near_histograms, time, name, annotations, span) {
-                        column.put_histogram(step, Arc::new(h));
+                    if let Some(h) = smoothed_histogram_at(near_histograms, time, name, annotations, span) {
+                        column.set_histogram(step, Arc::new(h));
                     }
                 }
             }
@@ -301,21 +307,22 @@ fn fill_reset_hints(data: &mut SeriesData) {
     for (_, h) in data.histograms.iter_mut().filter(|(_, h)| !h.is_stale()) {
         let original = Arc::clone(h);
         if let Some(previous) = previous.filter(|_| h.reset_hint == Unknown) {
-            let hint = if is_reset(h, &previous) { Reset } else { NotReset };
+            let hint = if is_counter_reset(h, &previous) { Reset } else { NotReset };
             *h = Arc::new(model::Histogram { reset_hint: hint, ..(**h).clone() });
         }
         previous = Some(original);
     }
 }
 
-/// Returns the items with `after < time <= until`.
+/// Returns the slice of `items`, which are sorted by time, whose times are in the range
+/// `(after, until]`.
 fn slice_by_time<T>(items: &[T], after: i64, until: i64, time: impl Fn(&T) -> i64) -> &[T] {
     let from = items.partition_point(|p| time(p) <= after);
     let to = items.partition_point(|p| time(p) <= until);
     &items[from..to.max(from)]
 }
 
-fn smooth_histogram(
+fn smoothed_histogram_at(
     near: &[TimedHistogram],
     time: i64,
     name: &str,
@@ -329,14 +336,14 @@ fn smooth_histogram(
         (Some(before), Some(after)) => {
             let is_counter = before.value.reset_hint != Gauge || after.value.reset_hint != Gauge;
             let mixed = before.value.has_custom_buckets() != after.value.has_custom_buckets();
-            let reset = is_counter && !mixed && is_reset(&after.value, &before.value);
+            let reset = is_counter && !mixed && is_counter_reset(&after.value, &before.value);
             let interpolated = if mixed {
                 Err(crate::histogram::Incompatible)
             } else {
                 interpolate_histograms(before, after, time, reset, annotations, span)
             };
             if interpolated.is_err() {
-                annotations.mixed_exponential_custom(name, span);
+                annotations.add_mixed_bucket_schemas_warning(name, span);
             }
             interpolated.ok()
         }

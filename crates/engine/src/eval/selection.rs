@@ -9,7 +9,7 @@ use xxhash_rust::xxh64::xxh64;
 
 use super::aggregate::Grouping;
 use super::meter::Meter;
-use super::name_removal::without_name;
+use super::name_removal::without_metadata_labels;
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Column, Columns, is_absent};
@@ -48,7 +48,7 @@ fn compare_for_rank(op: AggregateOp, a: f64, b: f64) -> Ordering {
 }
 
 impl Evaluator<'_> {
-    pub(super) fn stream_selection(
+    pub(super) fn stream_selecting_aggregation(
         &self,
         aggregation: &AggregateNode,
         span: Span,
@@ -57,8 +57,9 @@ impl Evaluator<'_> {
         self.select_among_candidates(aggregation, span, sink, || self.collect_vector(&aggregation.inner))
     }
 
-    /// Selects series among the columns that `candidates` returns. These are evaluated even if
-    /// nothing will be selected, because their errors and annotations must still be reported.
+    /// Evaluates `topk`, `bottomk`, `limitk` or `limit_ratio` over the columns that `candidates`
+    /// returns. The candidates are evaluated even if nothing will be selected, because their errors
+    /// and annotations must still be reported.
     pub(super) fn select_among_candidates(
         &self,
         aggregation: &AggregateNode,
@@ -82,12 +83,12 @@ impl Evaluator<'_> {
             if has_nan {
                 return Err(EvalError::Execution("Ratio value is NaN".into()));
             }
-            self.annotate(|annotations| {
+            self.with_annotations(|annotations| {
                 if high > 1.0 {
-                    annotations.invalid_ratio(high, 1.0, param.span);
+                    annotations.add_invalid_ratio_warning(high, 1.0, param.span);
                 }
                 if low < -1.0 {
-                    annotations.invalid_ratio(low, -1.0, param.span);
+                    annotations.add_invalid_ratio_warning(low, -1.0, param.span);
                 }
             });
         } else {
@@ -109,11 +110,11 @@ impl Evaluator<'_> {
             retain_top_k_candidates(aggregation.op, *k as usize, &mut columns.list);
         }
 
-        // The selection depends on labels, so remove dropped names first, whether or not the
-        // columns were merged.
+        // Which series are selected depends on their labels, so first remove the metric names that
+        // are marked as dropped, whether or not columns with equal labels were merged.
         if !self.delays_name_removal() {
             for column in columns.list.iter_mut().filter(|column| column.drop_name) {
-                column.labels = without_name(&column.labels);
+                column.labels = without_metadata_labels(&column.labels);
             }
         }
         columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
@@ -122,7 +123,7 @@ impl Evaluator<'_> {
         let mut kept: Vec<Option<Column>> = columns.list.iter().map(|_| None).collect();
         let mut order: Vec<usize> = Vec::new();
         for members in &groups {
-            self.ctx.budget.check()?;
+            self.ctx.budget.check_may_continue()?;
             match aggregation.op {
                 AggregateOp::LimitRatio => select_limit_ratio(members, &params, &columns.list, &mut kept),
                 AggregateOp::Limitk => select_limitk(members, &params, &columns.list, &mut kept),
@@ -157,9 +158,13 @@ impl Evaluator<'_> {
         let mut key = Vec::new();
 
         for (column_index, column) in columns.iter().enumerate() {
-            grouping.write_key(&column.labels, self.delays_name_removal() || !column.drop_name, &mut key);
+            grouping.write_group_key(
+                &column.labels,
+                self.delays_name_removal() || !column.drop_name,
+                &mut key,
+            );
             let group_index = *index_by_key.entry_ref(key.as_slice()).or_insert_with(|| {
-                // The key is made of pairs of canonical labels.
+                // Decoding cannot fail: the group key consists of canonically encoded label pairs.
                 groups.push((Labels::from_canonical(&key).unwrap_or_else(|_| Labels::empty()), Vec::new()));
                 groups.len() - 1
             });
@@ -183,7 +188,7 @@ impl Evaluator<'_> {
     ) -> Result<(), EvalError> {
         if members.iter().any(|index| columns[*index].histograms.iter().any(Option::is_some)) {
             let name = if op == AggregateOp::Topk { "topk" } else { "bottomk" };
-            self.annotate(|n| n.ignored_in_aggregation(name, span));
+            self.with_annotations(|n| n.add_histogram_ignored_in_aggregation_info(name, span));
         }
 
         let mut candidates: Vec<usize> = Vec::with_capacity(members.len());
@@ -198,7 +203,7 @@ impl Evaluator<'_> {
                 continue;
             }
 
-            // Ties are broken by index, which is the order of the labels.
+            // Equal values are ranked by column index, which follows the order of the labels.
             let compare = |a: &usize, b: &usize| {
                 compare_for_rank(op, columns[*a].floats[step], columns[*b].floats[step]).then(a.cmp(b))
             };
@@ -212,15 +217,15 @@ impl Evaluator<'_> {
             }
 
             for index in &candidates {
-                copy_step(&mut kept[*index], &columns[*index], step);
+                copy_value_at_step(&mut kept[*index], &columns[*index], step);
             }
         }
         Ok(())
     }
 }
 
-/// For a single group and step, removes the floats that rank below `k` (at least 1) others, so that
-/// their labels need no processing.
+/// For `topk` or `bottomk` with a single group and step, removes the float series that are
+/// outranked by `k` others, so that their labels need no processing. `k` must be at least 1.
 fn retain_top_k_candidates(op: AggregateOp, k: usize, columns: &mut Vec<Column>) {
     let mut values: Vec<f64> = columns.iter().map(|c| c.floats[0]).filter(|v| !is_absent(*v)).collect();
     if matches!(op, AggregateOp::Topk | AggregateOp::Bottomk) && k < values.len() {
@@ -230,13 +235,13 @@ fn retain_top_k_candidates(op: AggregateOp, k: usize, columns: &mut Vec<Column>)
 }
 
 /// Copies the value of `from` at `step` into the output column, creating it if needed.
-fn copy_step(kept: &mut Option<Column>, from: &Column, step: usize) {
+fn copy_value_at_step(kept: &mut Option<Column>, from: &Column, step: usize) {
     let column = kept.get_or_insert_with(|| Column {
         drop_name: from.drop_name,
-        ..Column::absent(from.labels.clone(), from.floats.len())
+        ..Column::without_values(from.labels.clone(), from.floats.len())
     });
-    if let Some(cell) = from.cell(step) {
-        column.put(step, cell);
+    if let Some(cell) = from.value_at(step) {
+        column.set_value(step, cell);
     }
 }
 
@@ -244,7 +249,7 @@ fn select_limitk(members: &[usize], params: &[f64], columns: &[Column], kept: &m
     for (step, k) in params.iter().enumerate() {
         let k = (*k as i64).clamp(0, members.len() as i64) as usize;
         for index in members.iter().filter(|index| columns[**index].has_value(step)).take(k) {
-            copy_step(&mut kept[*index], &columns[*index], step);
+            copy_value_at_step(&mut kept[*index], &columns[*index], step);
         }
     }
 }
@@ -255,7 +260,7 @@ fn select_limit_ratio(members: &[usize], params: &[f64], columns: &[Column], kep
         for (step, limit) in params.iter().enumerate().filter(|(step, _)| columns[*index].has_value(*step)) {
             let limit = limit.clamp(-1.0, 1.0);
             if (limit > 0.0 && hash_ratio < limit) || (limit < 0.0 && hash_ratio >= 1.0 + limit) {
-                copy_step(&mut kept[*index], &columns[*index], step);
+                copy_value_at_step(&mut kept[*index], &columns[*index], step);
             }
         }
     }

@@ -1,5 +1,6 @@
-//! Evaluation shard by shard, which the source may run in parallel: any part that can be pushed down to a
-//! node (`distribute`) can be pushed to a thread, with bit-identical results.
+//! Evaluates a query shard by shard, in parallel if the storage supports that. Any query part that
+//! can be pushed down to a node (see `distribute`) can also run on a separate thread, with
+//! bit-identical results.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,14 +10,15 @@ use super::{Evaluator, SelectOptions, TypeLabels};
 use crate::annotations::Annotations;
 use crate::{EvalContext, EvalError};
 
-/// The amount of work, in samples, that takes several times as long as starting a thread.
+/// The amount of work, in samples, after which more threads are requested. It takes several times
+/// as long as starting a thread.
 const MIN_WORK_FOR_MORE_THREADS: u64 = 8_192;
 
 /// The result of one thread over the shards that it evaluated.
 struct ThreadResult<T> {
     value: T,
     annotations: RefCell<Annotations>,
-    /// The work done so far, in samples.
+    /// The work that the thread has done so far, measured in samples.
     work: Cell<u64>,
     error: Option<EvalError>,
 }
@@ -37,7 +39,7 @@ impl Evaluator<'_> {
             !self.select_options.sharding_attempted && !self.ctx.budget.is_inline() && can_split();
         let thread_results = if should_split { self.run_on_shards(&new, &fill)? } else { Vec::new() };
         let mut values = thread_results.into_iter().map(|result| {
-            self.annotate(|annotations| annotations.merge(result.annotations.into_inner()));
+            self.with_annotations(|annotations| annotations.merge(result.annotations.into_inner()));
             result.value
         });
 
@@ -97,7 +99,7 @@ impl Evaluator<'_> {
                 annotations,
                 grid,
                 remote_results,
-                sees_subset: true,
+                sees_only_series_subset: true,
                 type_labels,
                 select_options,
             };
@@ -116,8 +118,8 @@ impl Evaluator<'_> {
                 self.type_labels.set(TypeLabels::Seen);
                 Err(error)
             }
-            // Each thread has separate groups and pages, so a single thread may still fit into the
-            // memory limit.
+            // The memory limit was exceeded. Each thread holds its own groups and storage pages, so
+            // a retry on a single thread may still fit.
             Some(EvalError::Source(failure)) if failure.code == model::Code::TooMany && results.len() > 1 => {
                 Ok(Vec::new())
             }

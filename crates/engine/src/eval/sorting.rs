@@ -1,4 +1,4 @@
-//! `sort`, `sort_desc`, `sort_by_label` and `sort_by_label_desc`, which only reorder an instant
+//! `stream_sorted`, `sort_desc`, `sort_by_label` and `sort_by_label_desc`, which only reorder an instant
 //! vector.
 
 use std::cmp::Ordering;
@@ -27,9 +27,9 @@ pub(super) fn has_significant_order(node: &Node) -> bool {
 /// The key by which an instant vector is sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SortKey {
-    /// The sample values. Histograms are dropped.
+    /// Sorts by sample value. Histograms are dropped.
     Value,
-    /// The labels named in the remaining arguments.
+    /// Sorts by the labels that the function's remaining arguments name.
     Labels,
 }
 
@@ -68,7 +68,7 @@ fn split_digit_runs(text: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Evaluator<'_> {
-    pub(super) fn sort(
+    pub(super) fn stream_sorted(
         &self,
         call: &Call,
         key: SortKey,
@@ -77,7 +77,7 @@ impl Evaluator<'_> {
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
         if !self.ctx.is_instant || self.num_steps() > 1 {
-            self.annotate(|n| n.sort_in_range_query(span));
+            self.with_annotations(|n| n.add_sort_in_range_query_warning(span));
         }
 
         let mut columns = self.collect_vector(&call.args[0])?;

@@ -18,12 +18,12 @@ pub(super) struct SplitSamples {
     pub(super) start_timestamps: Vec<i64>,
     pub(super) histograms: Vec<TimedHistogram>,
     pub(super) histogram_starts: Vec<i64>,
-    /// See [`SeriesData::omitted`].
+    /// Where the storage left out samples, and how many. See [`SeriesData::omitted`].
     pub(super) omitted: Vec<(i64, usize)>,
 }
 
 impl SplitSamples {
-    /// Takes over the samples of `data`, leaving its old buffers there for reuse.
+    /// Takes the samples out of `data`. Buffers are swapped, so that `data` can reuse the old ones.
     pub(super) fn load_series(&mut self, data: &mut SeriesData, with_starts: bool) {
         self.histograms.clear();
         self.histogram_starts.clear();
@@ -72,7 +72,7 @@ impl SplitSamples {
         self.values.clear();
 
         for (step, time) in step_times(grid).enumerate() {
-            if let Some(h) = column.histogram(step) {
+            if let Some(h) = column.histogram_at(step) {
                 // Reset hints refer to the preceding sample, which the subquery may have skipped.
                 let value = match h.reset_hint {
                     ResetHint::Reset | ResetHint::NotReset => {

@@ -9,26 +9,28 @@ use super::sum::CompensationTerms;
 use super::zero::reconcile_zero_buckets;
 use crate::kahan::compensated_add;
 
-/// One histogram has exponential buckets and the other custom ones.
+/// The error for combining a histogram that has exponential buckets with one that has custom
+/// buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Incompatible;
 
 /// Conditions during an addition or subtraction that call for an annotation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddOutcome {
-    /// One operand had the hint `Reset` and the other `NotReset`.
+    /// Whether one histogram had the counter reset hint `Reset` and the other `NotReset`.
     pub(crate) resets_collide: bool,
-    /// The custom bounds differed and were reduced to the common ones.
+    /// Whether the custom bucket bounds of the histograms differed and were reduced to the common
+    /// ones.
     pub(crate) bounds_reconciled: bool,
 }
 
-/// Adds `other` to `h`.
-pub(crate) fn add(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
+/// Adds the histogram `other` to `h`, reconciling their bucket layouts.
+pub(crate) fn add_histogram(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
     add_with_sign(h, other, 1.0)
 }
 
-/// Subtracts `other` from `h`.
-pub(crate) fn sub(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
+/// Subtracts the histogram `other` from `h`, reconciling their bucket layouts.
+pub(crate) fn subtract_histogram(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
     add_with_sign(h, other, -1.0)
 }
 
@@ -129,8 +131,8 @@ pub(super) fn same_bounds(a: &[f64], b: &[f64]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(x, y)| x == y)
 }
 
-/// Adds `sign` times the other buckets to `buckets`. Leading other buckets whose index satisfies
-/// `skip` are left out.
+/// Adds `other_buckets`, multiplied by `sign`, to `buckets`. Leading entries of `other_buckets`
+/// whose index satisfies `skip` are left out.
 fn add_buckets(
     spans: &mut Vec<Span>,
     buckets: &mut Vec<f64>,
@@ -165,8 +167,8 @@ fn add_buckets(
     (*spans, *buckets) = (layout.spans, layout.counts);
 }
 
-/// Adds `sign` times `other`, whose custom bounds differ, and reduces the result to the bounds that
-/// both have.
+/// Adds `other`, multiplied by `sign`, to `h` when their custom bucket bounds differ. The result
+/// has only the bounds that both histograms share.
 pub(super) fn add_with_common_bounds(
     h: &mut Histogram,
     other: &Histogram,

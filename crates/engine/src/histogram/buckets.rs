@@ -48,7 +48,8 @@ pub(super) fn index_in_coarser_schema(index: i32, from: i8, to: i8) -> i32 {
     ((index.wrapping_sub(1)) >> (i32::from(from) - i32::from(to)).clamp(0, 31)).wrapping_add(1)
 }
 
-/// Builds spans and parallel columns of counts from entries in ascending order of the index.
+/// Builds the spans and bucket counts of a native histogram from buckets given in ascending index
+/// order.
 #[derive(Debug, Default)]
 pub(super) struct LayoutBuilder {
     pub(super) spans: Vec<Span>,
@@ -106,12 +107,12 @@ pub(crate) fn copy_to_schema(h: &Histogram, to: i8) -> Histogram {
 }
 
 /// Removes empty buckets and joins neighbouring spans.
-pub(crate) fn compact(h: &mut Histogram) {
-    compact_side(&mut h.positive_spans, &mut h.positive_buckets);
-    compact_side(&mut h.negative_spans, &mut h.negative_buckets);
+pub(crate) fn compact_histogram(h: &mut Histogram) {
+    compact_buckets(&mut h.positive_spans, &mut h.positive_buckets);
+    compact_buckets(&mut h.negative_spans, &mut h.negative_buckets);
 }
 
-fn compact_side(spans: &mut Vec<Span>, buckets: &mut Vec<f64>) {
+fn compact_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>) {
     let is_compact = buckets.iter().all(|b| *b != 0.0)
         && spans.iter().all(|s| s.length > 0)
         && spans.iter().skip(1).all(|s| s.offset > 0);

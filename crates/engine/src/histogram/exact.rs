@@ -23,16 +23,16 @@ use crate::sum::ExactSum;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ExactHistogram {
     histogram_count: u64,
-    /// The histogram itself, as long as only one has been added.
+    /// The only histogram added so far, kept unchanged; `None` once a second one has been added.
     single: Option<Arc<Histogram>>,
-    /// The reset hints seen so far, as a bit set; see `hint_bit`.
+    /// The counter reset hints seen so far, as a bit set; see `reset_hint_bit`.
     hints: u8,
     count: ExactSum,
     sum: ExactSum,
     layouts: Vec<LayoutSum>,
 }
 
-/// The sum of histograms of one layout.
+/// The exact sum of all added histograms that have the same bucket layout.
 #[derive(Clone, Debug)]
 struct LayoutSum {
     schema: i8,
@@ -50,7 +50,7 @@ struct BucketSums {
     buckets: Vec<ExactSum>,
 }
 
-fn hint_bit(hint: ResetHint) -> u8 {
+fn reset_hint_bit(hint: ResetHint) -> u8 {
     match hint {
         ResetHint::Unknown => 1,
         ResetHint::Reset => 2,
@@ -68,7 +68,7 @@ impl BucketSums {
         let other: Vec<(i32, ExactSum)> = indexed_buckets(spans, buckets)
             .map(|(index, count)| (index, ExactSum::from_value(count)))
             .collect();
-        self.merge_indexed(other.iter().map(|(index, exact)| (*index, exact)));
+        self.merge_indexed_sums(other.iter().map(|(index, exact)| (*index, exact)));
     }
 
     fn merge(&mut self, other: &Self) {
@@ -76,18 +76,18 @@ impl BucketSums {
             self.buckets.iter_mut().zip(&other.buckets).for_each(|(sum, b)| sum.merge(b));
             return;
         }
-        self.merge_indexed(other.indexed_sums());
+        self.merge_indexed_sums(other.indexed_bucket_sums());
     }
 
-    fn indexed_sums(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
+    fn indexed_bucket_sums(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
         let placeholders: Vec<f64> = vec![0.0; self.buckets.len()];
         let indices: Vec<i32> = indexed_buckets(&self.spans, &placeholders).map(|(index, _)| index).collect();
         indices.into_iter().zip(&self.buckets)
     }
 
-    fn merge_indexed<'e>(&mut self, other: impl Iterator<Item = (i32, &'e ExactSum)>) {
+    fn merge_indexed_sums<'e>(&mut self, other: impl Iterator<Item = (i32, &'e ExactSum)>) {
         let mut by_index: BTreeMap<i32, ExactSum> =
-            self.indexed_sums().map(|(index, sum)| (index, sum.clone())).collect();
+            self.indexed_bucket_sums().map(|(index, sum)| (index, sum.clone())).collect();
         for (index, exact) in other {
             by_index.entry(index).or_default().merge(exact);
         }
@@ -117,7 +117,7 @@ impl LayoutSum {
         }
     }
 
-    fn is_custom(&self) -> bool {
+    fn has_custom_buckets(&self) -> bool {
         self.schema == CUSTOM_BUCKETS_SCHEMA
     }
 
@@ -148,23 +148,23 @@ impl LayoutSum {
 impl ExactHistogram {
     /// Adds one histogram to the sum.
     pub(crate) fn add(&mut self, h: &Arc<Histogram>) {
-        self.hints |= hint_bit(h.reset_hint);
+        self.hints |= reset_hint_bit(h.reset_hint);
         self.histogram_count += 1;
         if self.histogram_count == 1 {
             self.single = Some(Arc::clone(h));
             return;
         }
-        self.accumulate_single();
-        self.accumulate(h);
+        self.accumulate_deferred_histogram();
+        self.accumulate_histogram(h);
     }
 
-    fn accumulate_single(&mut self) {
+    fn accumulate_deferred_histogram(&mut self) {
         if let Some(single) = self.single.take() {
-            self.accumulate(&single);
+            self.accumulate_histogram(&single);
         }
     }
 
-    fn accumulate(&mut self, h: &Histogram) {
+    fn accumulate_histogram(&mut self, h: &Histogram) {
         self.count.add(h.count);
         self.sum.add(h.sum);
 
@@ -182,7 +182,7 @@ impl ExactHistogram {
         layout.negative.add(&h.negative_spans, &h.negative_buckets);
     }
 
-    /// Adds the sum `other`.
+    /// Merges another exact histogram sum into this one.
     pub(crate) fn merge(&mut self, mut other: Self) {
         if other.histogram_count == 0 {
             return;
@@ -192,8 +192,8 @@ impl ExactHistogram {
             return;
         }
 
-        self.accumulate_single();
-        other.accumulate_single();
+        self.accumulate_deferred_histogram();
+        other.accumulate_deferred_histogram();
         self.histogram_count += other.histogram_count;
         self.hints |= other.hints;
         self.count.merge(&other.count);
@@ -212,25 +212,25 @@ impl ExactHistogram {
     }
 
     /// Whether exponential and custom buckets were mixed, in which case the sum is undefined.
-    pub(crate) fn is_incompatible(&self) -> bool {
-        let customs = self.layouts.iter().filter(|l| l.is_custom()).count();
+    pub(crate) fn mixes_exponential_and_custom(&self) -> bool {
+        let customs = self.layouts.iter().filter(|l| l.has_custom_buckets()).count();
         customs > 0 && customs < self.layouts.len()
     }
 
     /// Whether histograms with different custom bounds were added.
     pub(crate) fn has_mismatched_bounds(&self) -> bool {
-        let mut customs = self.layouts.iter().filter(|l| l.is_custom());
+        let mut customs = self.layouts.iter().filter(|l| l.has_custom_buckets());
         let Some(first) = customs.next() else { return false };
         customs.any(|l| !add::same_bounds(l.custom_bounds(), first.custom_bounds()))
     }
 
-    /// Whether both `Reset` and `NotReset` hints were seen.
-    pub(crate) fn resets_collide(&self) -> bool {
+    /// Whether the added histograms include both a `Reset` and a `NotReset` counter reset hint.
+    pub(crate) fn has_conflicting_reset_hints(&self) -> bool {
         self.hints & 6 == 6
     }
 
-    /// Returns the sum, or the mean if `mean` is set, without compacting it. The result is
-    /// meaningless if [`ExactHistogram::is_incompatible`].
+    /// Returns the summed histogram, or the mean if `mean` is set, without removing empty buckets.
+    /// The result is meaningless if [`ExactHistogram::mixes_exponential_and_custom`].
     pub(crate) fn finish(&self, mean: bool) -> Histogram {
         if let Some(single) = &self.single {
             let mut h = (**single).clone();
@@ -239,7 +239,7 @@ impl ExactHistogram {
         }
 
         let divisor = self.histogram_count as f64;
-        let round = |sum: &ExactSum| if mean { sum.mean(divisor) } else { sum.sum() };
+        let round = |sum: &ExactSum| if mean { sum.mean(divisor) } else { sum.rounded_sum() };
         let mut h = Histogram {
             reset_hint: match self.hints {
                 hints if hints & 8 != 0 => ResetHint::Gauge,
@@ -253,7 +253,7 @@ impl ExactHistogram {
         };
 
         let mut zero = ExactSum::default();
-        let (positive, negative) = if self.layouts.iter().any(LayoutSum::is_custom) {
+        let (positive, negative) = if self.layouts.iter().any(LayoutSum::has_custom_buckets) {
             h.schema = CUSTOM_BUCKETS_SCHEMA;
             self.merge_custom_layouts(&mut h)
         } else {
@@ -287,7 +287,7 @@ impl ExactHistogram {
 
         let mut by_index: BTreeMap<i32, ExactSum> = BTreeMap::new();
         for layout in &self.layouts {
-            for (index, exact) in layout.positive.indexed_sums() {
+            for (index, exact) in layout.positive.indexed_bucket_sums() {
                 let upper = usize::try_from(index).ok().and_then(|i| layout.custom_bounds().get(i));
                 let target = upper.map_or(common.len(), |upper| common.partition_point(|c| c < upper));
                 by_index.entry(target as i32).or_default().merge(exact);
@@ -314,14 +314,16 @@ impl ExactHistogram {
             return (only.positive.clone(), only.negative.clone());
         }
 
-        // The zero bucket grows to the end of any populated bucket that it would cut.
+        // Widen the zero bucket until its threshold does not fall inside any populated bucket.
         loop {
             let previous_threshold = threshold;
             for layout in self.layouts.iter().filter(|l| l.zero_threshold < previous_threshold) {
-                for (index, exact) in layout.positive.indexed_sums().chain(layout.negative.indexed_sums()) {
+                for (index, exact) in
+                    layout.positive.indexed_bucket_sums().chain(layout.negative.indexed_bucket_sums())
+                {
                     let lower = exponential_bound(index.wrapping_sub(1), layout.schema);
                     let upper = exponential_bound(index, layout.schema);
-                    if lower < threshold && upper > threshold && exact.sum() != 0.0 {
+                    if lower < threshold && upper > threshold && exact.rounded_sum() != 0.0 {
                         threshold = upper;
                     }
                 }
@@ -335,7 +337,7 @@ impl ExactHistogram {
         let mut sides = [BTreeMap::new(), BTreeMap::new()];
         for layout in &self.layouts {
             for (side, by_index) in [&layout.positive, &layout.negative].into_iter().zip(&mut sides) {
-                for (index, exact) in side.indexed_sums() {
+                for (index, exact) in side.indexed_bucket_sums() {
                     let lower = exponential_bound(index.wrapping_sub(1), layout.schema);
                     if layout.zero_threshold < threshold && lower < threshold {
                         zero.merge(exact);
@@ -390,8 +392,8 @@ impl ExactHistogram {
             for side in [&layout.positive, &layout.negative] {
                 writer.write_varint(side.buckets.len() as u64);
                 let mut next = 0i64;
-                for (index, exact) in side.indexed_sums() {
-                    writer.write_signed(i64::from(index) - next);
+                for (index, exact) in side.indexed_bucket_sums() {
+                    writer.write_signed_varint(i64::from(index) - next);
                     next = i64::from(index) + 1;
                     exact.write(writer);
                 }
@@ -413,7 +415,7 @@ impl ExactHistogram {
 
         let count = ExactSum::read(reader)?;
         let sum = ExactSum::read(reader)?;
-        let n_layouts = reader.read_len(13)?;
+        let n_layouts = reader.read_list_len(13)?;
         let mut layouts: Vec<LayoutSum> = Vec::with_capacity(n_layouts);
         for _ in 0..n_layouts {
             let schema = reader.read_u8()? as i8;
@@ -424,11 +426,11 @@ impl ExactHistogram {
 
             let mut sides = [BucketSums::default(), BucketSums::default()];
             for side in &mut sides {
-                let n_buckets = reader.read_len(2)?;
+                let n_buckets = reader.read_list_len(2)?;
                 let mut by_index = BTreeMap::new();
                 let mut next = 0i64;
                 for _ in 0..n_buckets {
-                    let index = next.saturating_add(reader.read_signed()?);
+                    let index = next.saturating_add(reader.read_signed_varint()?);
                     let Ok(index) = i32::try_from(index) else {
                         return Err(reader.corruption_error("a bucket's index beyond 32 bits"));
                     };

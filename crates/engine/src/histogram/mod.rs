@@ -14,19 +14,19 @@ mod text;
 mod trim;
 mod zero;
 
-pub(crate) use add::{AddOutcome, Incompatible, add, sub};
-pub(crate) use buckets::{Bucket, all_buckets, compact, copy_to_schema, fraction_below};
+pub(crate) use add::{AddOutcome, Incompatible, add_histogram, subtract_histogram};
+pub(crate) use buckets::{Bucket, all_buckets, compact_histogram, copy_to_schema, fraction_below};
 pub(crate) use exact::ExactHistogram;
-pub(crate) use reset::{equals, is_reset};
+pub(crate) use reset::{histograms_equal, is_counter_reset};
 pub(crate) use sum::{HistogramMean, HistogramSum};
 pub(crate) use text::format_histogram;
-pub(crate) use trim::trim;
+pub(crate) use trim::trim_histogram;
 
 use model::Histogram;
 use model::histogram::ResetHint;
 
 /// Multiplies all counts and the sum by `factor`. A negative factor makes the histogram a gauge.
-pub(crate) fn mul(h: &mut Histogram, factor: f64) {
+pub(crate) fn multiply_histogram(h: &mut Histogram, factor: f64) {
     h.integer = false;
     h.zero_count *= factor;
     h.count *= factor;
@@ -39,7 +39,7 @@ pub(crate) fn mul(h: &mut Histogram, factor: f64) {
 
 /// Divides all counts and the sum by `divisor`. Division by zero removes all buckets; a negative
 /// divisor makes the histogram a gauge.
-pub(crate) fn div(h: &mut Histogram, divisor: f64) {
+pub(crate) fn divide_histogram(h: &mut Histogram, divisor: f64) {
     h.integer = false;
     h.zero_count /= divisor;
     h.count /= divisor;

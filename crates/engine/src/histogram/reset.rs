@@ -10,7 +10,7 @@ use super::zero::zero_count_for_threshold;
 
 /// Whether there is a counter reset between `previous` and `h`. An explicit hint decides. Otherwise
 /// it is a reset if a count decreased, a populated bucket vanished, or the resolution increased.
-pub(crate) fn is_reset(h: &Histogram, previous: &Histogram) -> bool {
+pub(crate) fn is_counter_reset(h: &Histogram, previous: &Histogram) -> bool {
     match h.reset_hint {
         ResetHint::Reset => return true,
         ResetHint::NotReset => return false,
@@ -128,7 +128,7 @@ fn has_reset_on_common_bounds(h: &Histogram, previous: &Histogram) -> bool {
 
 /// Whether two histograms have bit-identical data in the same bucket layout. Reset hints are not
 /// compared.
-pub(crate) fn equals(a: &Histogram, b: &Histogram) -> bool {
+pub(crate) fn histograms_equal(a: &Histogram, b: &Histogram) -> bool {
     let same_bits = |x: f64, y: f64| x.to_bits() == y.to_bits();
     a.schema == b.schema
         && same_bits(a.count, b.count)

@@ -7,7 +7,7 @@ use model::histogram::{Span, exponential_bound};
 use super::add::{AddOutcome, Incompatible, add_with_common_bounds, merge_reset_hints, same_bounds};
 use super::buckets::{LayoutBuilder, index_in_coarser_schema, indexed_buckets};
 use super::zero::reconcile_zero_buckets;
-use super::{custom_bounds, div, mul};
+use super::{custom_bounds, divide_histogram, multiply_histogram};
 use crate::kahan::compensated_add;
 
 /// The Kahan compensation terms of a histogram, in the same bucket layout.
@@ -33,7 +33,7 @@ impl HistogramSum {
         Self { sum: first.clone(), terms: None }
     }
 
-    /// Adds `other`. After an error, the sum is meaningless.
+    /// Adds the histogram `other` to the sum. After an error, the sum is meaningless.
     pub(crate) fn add(&mut self, other: &Histogram) -> Result<AddOutcome, Incompatible> {
         if self.sum.has_custom_buckets() != other.has_custom_buckets() {
             return Err(Incompatible);
@@ -110,8 +110,8 @@ impl HistogramSum {
         Ok(outcome)
     }
 
-    fn mul(&mut self, factor: f64) {
-        mul(&mut self.sum, factor);
+    fn multiply_by(&mut self, factor: f64) {
+        multiply_histogram(&mut self.sum, factor);
         if let Some(t) = &mut self.terms {
             t.zero *= factor;
             t.count *= factor;
@@ -120,8 +120,8 @@ impl HistogramSum {
         }
     }
 
-    fn div(&mut self, divisor: f64) {
-        div(&mut self.sum, divisor);
+    fn divide_by(&mut self, divisor: f64) {
+        divide_histogram(&mut self.sum, divisor);
         if let Some(t) = &mut self.terms {
             t.zero /= divisor;
             t.count /= divisor;
@@ -130,7 +130,8 @@ impl HistogramSum {
         }
     }
 
-    /// Returns the sum, without compacting it.
+    /// Returns the summed histogram with the compensation terms applied, without removing empty
+    /// buckets.
     pub(crate) fn finish(self) -> Histogram {
         let mut h = self.sum;
         if let Some(t) = self.terms {
@@ -243,33 +244,33 @@ impl HistogramMean {
                 return Ok(outcome);
             }
             self.incremental = true;
-            self.state.div(self.count - 1.0);
+            self.state.divide_by(self.count - 1.0);
         }
 
-        self.state.mul((self.count - 1.0) / self.count);
+        self.state.multiply_by((self.count - 1.0) / self.count);
         let mut scaled = other.clone();
-        div(&mut scaled, self.count);
+        divide_histogram(&mut scaled, self.count);
         self.state.add(&scaled)
     }
 
-    /// Returns the mean, without compacting it.
+    /// Returns the mean histogram, without removing empty buckets.
     pub(crate) fn finish(mut self) -> Histogram {
         if !self.incremental {
-            self.state.div(self.count);
+            self.state.divide_by(self.count);
         }
         self.state.finish()
     }
 }
 
-fn any_value(h: &Histogram, test: impl Fn(f64) -> bool) -> bool {
+fn any_count_or_sum_matches(h: &Histogram, test: impl Fn(f64) -> bool) -> bool {
     [h.zero_count, h.count, h.sum].into_iter().any(&test)
         || h.positive_buckets.iter().chain(&h.negative_buckets).any(|b| test(*b))
 }
 
 fn is_near_overflow(h: &Histogram) -> bool {
-    any_value(h, |v| v.abs() > 1e300)
+    any_count_or_sum_matches(h, |v| v.abs() > 1e300)
 }
 
 fn has_overflowed(h: &Histogram) -> bool {
-    any_value(h, f64::is_infinite) || custom_bounds(h).iter().any(|v| v.is_infinite())
+    any_count_or_sum_matches(h, f64::is_infinite) || custom_bounds(h).iter().any(|v| v.is_infinite())
 }

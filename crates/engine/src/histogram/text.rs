@@ -13,19 +13,19 @@ pub(crate) fn format_histogram(h: &Histogram) -> String {
     let mut out = format!("{{count:{}, sum:{}", general(h.count), general(h.sum));
     let negative: Vec<Bucket> = negative_buckets(h).filter(|b| b.count != 0.0).collect();
     for bucket in negative.iter().rev() {
-        push_bucket(&mut out, bucket);
+        append_bucket_text(&mut out, bucket);
     }
     if !h.has_custom_buckets() && h.zero_count != 0.0 {
-        push_bucket(&mut out, &zero_bucket(h));
+        append_bucket_text(&mut out, &zero_bucket(h));
     }
     for bucket in positive_buckets(h).filter(|b| b.count != 0.0) {
-        push_bucket(&mut out, &bucket);
+        append_bucket_text(&mut out, &bucket);
     }
     out.push('}');
     out
 }
 
-fn push_bucket(out: &mut String, bucket: &Bucket) {
+fn append_bucket_text(out: &mut String, bucket: &Bucket) {
     let open = if bucket.lower_inclusive { '[' } else { '(' };
     let close = if bucket.upper_inclusive { ']' } else { ')' };
     // Writing to a string cannot fail.

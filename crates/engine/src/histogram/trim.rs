@@ -2,12 +2,14 @@
 
 use model::Histogram;
 
-use super::buckets::{Bucket, compact, fraction_below, negative_buckets, positive_buckets, zero_bucket};
+use super::buckets::{
+    Bucket, compact_histogram, fraction_below, negative_buckets, positive_buckets, zero_bucket,
+};
 
 /// Keeps the observations below `cutoff` if `trim_upper` is set, or else those above it,
 /// interpolating within the bucket that contains it. If anything was removed, count and sum are
 /// recomputed from the remaining buckets.
-pub(crate) fn trim(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
+pub(crate) fn trim_histogram(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
     let custom = h.has_custom_buckets();
     let mut count = 0.0;
     let mut sum = 0.0;
@@ -19,7 +21,7 @@ pub(crate) fn trim(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
             let keeps_whole = if trim_upper { bucket.upper <= cutoff } else { bucket.lower >= cutoff };
             let keeps_part = if trim_upper { bucket.lower < cutoff } else { bucket.upper > cutoff };
             let (keep, middle) = if keeps_whole {
-                (bucket.count, midpoint(bucket.lower, bucket.upper, positive, custom))
+                (bucket.count, bucket_midpoint(bucket.lower, bucket.upper, positive, custom))
             } else if keeps_part {
                 trim_bucket(&bucket, cutoff, trim_upper, positive, custom)
             } else {
@@ -59,7 +61,7 @@ pub(crate) fn trim(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
         h.integer = false;
         h.count = count;
         h.sum = sum;
-        compact(h);
+        compact_histogram(h);
     }
 }
 
@@ -77,9 +79,9 @@ fn trim_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool, positive: bool, c
         bucket.count * fraction_below(bucket, cutoff, custom)
     };
     if trim_upper {
-        (count_below, midpoint(bucket.lower, cutoff, positive, custom))
+        (count_below, bucket_midpoint(bucket.lower, cutoff, positive, custom))
     } else {
-        (bucket.count - count_below, midpoint(cutoff, bucket.upper, positive, custom))
+        (bucket.count - count_below, bucket_midpoint(cutoff, bucket.upper, positive, custom))
     }
 }
 
@@ -135,7 +137,7 @@ fn trim_zero_bucket(
 }
 
 /// Returns the midpoint of an interval: arithmetic if `linear`, else geometric.
-fn midpoint(lower: f64, upper: f64, positive: bool, linear: bool) -> f64 {
+fn bucket_midpoint(lower: f64, upper: f64, positive: bool, linear: bool) -> f64 {
     match (lower.is_infinite(), upper.is_infinite()) {
         (true, true) => 0.0,
         (true, false) => {

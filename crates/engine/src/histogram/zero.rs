@@ -3,20 +3,24 @@
 use model::Histogram;
 use model::histogram::Span;
 
-use super::buckets::{LayoutBuilder, compact, indexed_buckets, negative_buckets, positive_buckets};
+use super::buckets::{LayoutBuilder, compact_histogram, indexed_buckets, negative_buckets, positive_buckets};
 use super::sum::CompensationTerms;
 use crate::kahan::compensated_add;
 
-/// Computes the zero count that `h` would have with the zero threshold `larger`. A threshold inside
-/// a populated bucket is widened to the end of that bucket. Returns (count, threshold,
-/// compensation).
-fn widened_zero_count(h: &Histogram, larger: f64, terms: Option<&CompensationTerms>) -> (f64, f64, f64) {
+/// Computes the zero count that `h` would have with the larger zero threshold `new_threshold`. A
+/// threshold inside a populated bucket is widened to the end of that bucket. Returns the count, the
+/// threshold and the Kahan compensation term.
+fn widened_zero_count(
+    h: &Histogram,
+    new_threshold: f64,
+    terms: Option<&CompensationTerms>,
+) -> (f64, f64, f64) {
     let initial_term = terms.map_or(0.0, |t| t.zero);
-    if larger <= h.zero_threshold {
+    if new_threshold <= h.zero_threshold {
         return (h.zero_count, h.zero_threshold, initial_term);
     }
 
-    let mut threshold = larger;
+    let mut threshold = new_threshold;
     'again: loop {
         let mut count = h.zero_count;
         let mut c = initial_term;
@@ -48,7 +52,7 @@ fn widened_zero_count(h: &Histogram, larger: f64, terms: Option<&CompensationTer
             add_bucket(position, bucket.count, terms.map(|t| &t.negative), &mut count, &mut c);
             if bucket.lower < -threshold {
                 if bucket.count != 0.0 {
-                    // The positive side was counted with a smaller threshold.
+                    // The threshold grows here, so the positive buckets must be counted again.
                     threshold = -bucket.lower;
                     continue 'again;
                 }
@@ -59,7 +63,9 @@ fn widened_zero_count(h: &Histogram, larger: f64, terms: Option<&CompensationTer
     }
 }
 
-/// Like [`widened_zero_count`] without compensation, for reset detection.
+/// Returns the zero count that `h` would have with the zero threshold `threshold`, and the
+/// threshold after widening it to a bucket boundary. Used for counter reset detection, which needs
+/// no compensation term.
 pub(super) fn zero_count_for_threshold(h: &Histogram, threshold: f64) -> (f64, f64) {
     let (count, threshold, _) = widened_zero_count(h, threshold, None);
     (count, threshold)
@@ -75,7 +81,8 @@ pub(super) fn reconcile_zero_buckets(
     let mut zero_count = other.zero_count;
     let mut threshold = other.zero_threshold;
     let mut c = 0.0;
-    // NaN thresholds never become equal; each round otherwise widens one of the two.
+    // Each iteration widens one of the two zero thresholds. NaN thresholds would never become
+    // equal, so they end the loop.
     while threshold != h.zero_threshold && !threshold.is_nan() && !h.zero_threshold.is_nan() {
         if h.zero_threshold > threshold {
             (zero_count, threshold, c) = widened_zero_count(other, h.zero_threshold, None);
@@ -99,17 +106,17 @@ fn remove_buckets_in_zero_bucket(h: &mut Histogram, terms: &mut Option<Compensat
     h.positive_buckets.iter_mut().take(positive).for_each(|b| *b = 0.0);
     h.negative_buckets.iter_mut().take(negative).for_each(|b| *b = 0.0);
     match terms {
-        None => compact(h),
+        None => compact_histogram(h),
         Some(terms) => {
             terms.positive.iter_mut().take(positive).for_each(|b| *b = 0.0);
             terms.negative.iter_mut().take(negative).for_each(|b| *b = 0.0);
-            compact_compensated(&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
-            compact_compensated(&mut h.negative_spans, &mut h.negative_buckets, &mut terms.negative);
+            compact_compensated_buckets(&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
+            compact_compensated_buckets(&mut h.negative_spans, &mut h.negative_buckets, &mut terms.negative);
         }
     }
 }
 
-fn compact_compensated(spans: &mut Vec<Span>, buckets: &mut Vec<f64>, terms: &mut Vec<f64>) {
+fn compact_compensated_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>, terms: &mut Vec<f64>) {
     let mut layout = LayoutBuilder::default();
     let mut kept_terms = Vec::with_capacity(terms.len());
     for ((index, count), term) in indexed_buckets(spans, buckets).zip(terms.iter()) {

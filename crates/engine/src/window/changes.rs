@@ -1,4 +1,4 @@
-//! `changes` and `resets`: how often adjacent samples differ, or a counter was reset.
+//! `count_changes` and `count_resets`: how often adjacent samples differ, or a counter was reset.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use promql::ast::Extended;
 
 use super::{Window, starts};
 use crate::column::Cell;
-use crate::histogram::{equals, is_reset};
+use crate::histogram::{histograms_equal, is_counter_reset};
 
 /// A float or histogram sample.
 #[derive(Clone, Copy)]
@@ -45,7 +45,7 @@ fn samples_in_time_order<'a>(w: &Window<'a>) -> Option<Vec<MixedSample<'a>>> {
     (!samples.is_empty()).then_some(samples)
 }
 
-fn count_pairs(
+fn count_adjacent_pairs(
     samples: &[MixedSample<'_>],
     differs: impl Fn(&MixedSample<'_>, &MixedSample<'_>) -> bool,
 ) -> Cell {
@@ -56,7 +56,7 @@ fn has_only_plain_floats(w: &Window<'_>) -> bool {
     w.histograms.is_empty() && w.start_timestamps.is_empty() && w.extended == Extended::None
 }
 
-pub(super) fn resets(w: &Window<'_>) -> Option<Cell> {
+pub(super) fn count_resets(w: &Window<'_>) -> Option<Cell> {
     if has_only_plain_floats(w) {
         if w.never_decreases {
             return Some(Cell::Float(0.0));
@@ -64,25 +64,25 @@ pub(super) fn resets(w: &Window<'_>) -> Option<Cell> {
         return Some(Cell::Float(w.values.windows(2).filter(|p| p[1] < p[0]).count() as f64));
     }
     let samples = samples_in_time_order(w)?;
-    Some(count_pairs(&samples, |before, now| {
-        let restarted = starts::is_reset(before.start, before.time, now.start, now.time);
+    Some(count_adjacent_pairs(&samples, |before, now| {
+        let restarted = starts::start_indicates_reset(before.start, before.time, now.start, now.time);
         match (before.histogram, now.histogram) {
             (None, None) => now.value < before.value || restarted,
-            (Some(earlier), Some(later)) => restarted || is_reset(later, earlier),
+            (Some(earlier), Some(later)) => restarted || is_counter_reset(later, earlier),
             _ => true,
         }
     }))
 }
 
-pub(super) fn changes(w: &Window<'_>) -> Option<Cell> {
+pub(super) fn count_changes(w: &Window<'_>) -> Option<Cell> {
     let changed = |before: f64, now: f64| now != before && !(now.is_nan() && before.is_nan());
     if has_only_plain_floats(w) {
         return Some(Cell::Float(w.values.windows(2).filter(|p| changed(p[0], p[1])).count() as f64));
     }
     let samples = samples_in_time_order(w)?;
-    Some(count_pairs(&samples, |before, now| match (before.histogram, now.histogram) {
+    Some(count_adjacent_pairs(&samples, |before, now| match (before.histogram, now.histogram) {
         (None, None) => changed(before.value, now.value),
-        (Some(earlier), Some(later)) => !equals(later, earlier),
+        (Some(earlier), Some(later)) => !histograms_equal(later, earlier),
         _ => true,
     }))
 }

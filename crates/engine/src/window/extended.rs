@@ -14,7 +14,10 @@ use super::rate::{add_and_annotate, sub_and_annotate};
 use super::{AnnotationSite, TimedHistogram, Window, starts};
 use crate::annotations::{Annotations, Operation};
 use crate::column::Cell;
-use crate::histogram::{Incompatible, add, compact, div, is_reset, mul, sub};
+use crate::histogram::{
+    Incompatible, add_histogram, compact_histogram, divide_histogram, is_counter_reset, multiply_histogram,
+    subtract_histogram,
+};
 
 /// Interpolates linearly between two samples at `time`. With `reset`, the counter is assumed to
 /// start from zero.
@@ -23,7 +26,8 @@ pub(crate) fn interpolate(before: (i64, f64), after: (i64, f64), time: i64, rese
     start + (after.1 - start) * (time - before.0) as f64 / (after.0 - before.0) as f64
 }
 
-/// Like [`interpolate`], for histograms.
+/// Interpolates linearly between two histogram samples at `time`. With `reset`, the counter is
+/// assumed to start from zero.
 pub(crate) fn interpolate_histograms(
     before: &TimedHistogram,
     after: &TimedHistogram,
@@ -42,22 +46,22 @@ pub(crate) fn interpolate_histograms(
     let fraction = (time - before.time) as f64 / (after.time - before.time) as f64;
     let mut h = (*after.value).clone();
     if reset {
-        mul(&mut h, fraction);
+        multiply_histogram(&mut h, fraction);
         return Ok(h);
     }
 
-    if sub(&mut h, &before.value)?.bounds_reconciled {
-        annotations.mismatched_custom_buckets(Operation::Subtraction, span);
+    if subtract_histogram(&mut h, &before.value)?.bounds_reconciled {
+        annotations.add_mismatched_custom_buckets_info(Operation::Subtraction, span);
     }
-    mul(&mut h, fraction);
-    if add(&mut h, &before.value)?.bounds_reconciled {
-        annotations.mismatched_custom_buckets(Operation::Addition, span);
+    multiply_histogram(&mut h, fraction);
+    if add_histogram(&mut h, &before.value)?.bounds_reconciled {
+        annotations.add_mismatched_custom_buckets_info(Operation::Addition, span);
     }
     Ok(h)
 }
 
-/// Returns the indices of the first and last sample to use, or `None` if no sample lies in the
-/// range.
+/// Returns the indices of the first and last sample that an `anchored` or `smoothed` window uses,
+/// or `None` if no sample lies in the range.
 fn boundary_indices<T>(points: &[T], time: impl Fn(&T) -> i64, w: &Window<'_>) -> Option<(usize, usize)> {
     let mut last = points.len().checked_sub(1)?;
     let first = points[..last].partition_point(|p| time(p) <= w.start).saturating_sub(1);
@@ -69,9 +73,9 @@ fn boundary_indices<T>(points: &[T], time: impl Fn(&T) -> i64, w: &Window<'_>) -
     (!is_empty).then_some((first, last))
 }
 
-/// Inserts a zero sample wherever a start timestamp indicates that the counter started. `zero`
-/// builds it from that time and the following sample. The start of the first sample counts only if
-/// it is later than `after`.
+/// Returns `points` with a zero sample inserted wherever a start timestamp indicates that the
+/// counter started. The callback `zero` builds that sample from the start timestamp and the
+/// following sample. The first sample's start timestamp counts only if it is later than `after`.
 fn insert_zero_samples<T: Clone>(
     points: &[T],
     time: impl Fn(&T) -> i64,
@@ -83,9 +87,12 @@ fn insert_zero_samples<T: Clone>(
     for (index, point) in points.iter().enumerate() {
         let start = start_timestamps[index];
         let started = match index.checked_sub(1) {
-            Some(before) => {
-                starts::is_reset(start_timestamps[before], time(&points[before]), start, time(point))
-            }
+            Some(before) => starts::start_indicates_reset(
+                start_timestamps[before],
+                time(&points[before]),
+                start,
+                time(point),
+            ),
             None => start != 0 && start < time(point) && start > after,
         };
         if started {
@@ -97,7 +104,7 @@ fn insert_zero_samples<T: Clone>(
 }
 
 /// Evaluates `rate`, `increase` or `delta` over an `anchored` or `smoothed` window of floats.
-pub(super) fn rate(w: &Window<'_>, is_counter: bool, per_second: bool) -> Option<Cell> {
+pub(super) fn extended_float_rate(w: &Window<'_>, is_counter: bool, per_second: bool) -> Option<Cell> {
     let mut points: Vec<(i64, f64)> = w.timestamps.iter().copied().zip(w.values.iter().copied()).collect();
     if is_counter && !w.start_timestamps.is_empty() {
         points = insert_zero_samples(
@@ -143,7 +150,7 @@ pub(super) fn rate(w: &Window<'_>, is_counter: bool, per_second: bool) -> Option
 }
 
 /// Evaluates `rate`, `increase` or `delta` over an `anchored` or `smoothed` window of histograms.
-pub(super) fn histogram_rate(
+pub(super) fn extended_histogram_rate(
     w: &Window<'_>,
     is_counter: bool,
     per_second: bool,
@@ -171,15 +178,16 @@ pub(super) fn histogram_rate(
     let custom = points[first].value.has_custom_buckets();
     for point in &points[first..=last] {
         if point.value.has_custom_buckets() != custom {
-            site.annotations.mixed_exponential_custom(site.labels.metric_name(), site.span);
+            site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
             return None;
         }
         if is_counter && point.value.reset_hint == ResetHint::Gauge {
-            site.annotations.histogram_not_counter(site.labels.metric_name(), site.span);
+            site.annotations.add_histogram_not_counter_warning(site.labels.metric_name(), site.span);
         }
     }
 
-    let is_reset_at = |index: usize| is_counter && is_reset(&points[index].value, &points[index - 1].value);
+    let is_reset_at =
+        |index: usize| is_counter && is_counter_reset(&points[index].value, &points[index - 1].value);
     let interpolates_left = smoothed && points[first].time < w.start && first + 1 < points.len();
     let interpolates_right = smoothed && last > 0 && points[last].time > w.end;
     let mut interpolate_after = |index: usize, time: i64, reset: bool| {
@@ -192,7 +200,7 @@ pub(super) fn histogram_rate(
             site.span,
         );
         if interpolated.is_err() {
-            site.annotations.mixed_exponential_custom(site.labels.metric_name(), site.span);
+            site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
         }
         interpolated.ok()
     };
@@ -208,7 +216,7 @@ pub(super) fn histogram_rate(
         (*points[last].value).clone()
     };
     if !is_counter && [&left, &right].iter().any(|h| h.reset_hint != ResetHint::Gauge) {
-        site.annotations.histogram_not_gauge(site.labels.metric_name(), site.span);
+        site.annotations.add_histogram_not_gauge_warning(site.labels.metric_name(), site.span);
     }
 
     let mut result = right.clone();
@@ -221,15 +229,19 @@ pub(super) fn histogram_rate(
         let mut from = first + 1;
         let mut previous = &left;
         if interpolates_left && is_reset_at(first + 1) {
-            // The interpolated left boundary already accounts for this reset.
+            // Skip the counter reset between the first two samples: the interpolated left boundary
+            // already accounts for it.
             previous = &points[first + 1].value;
             from += 1;
         }
-        // If `from` is past the last sample, both boundaries lie between the same two samples.
+        // If `from` is past the last sample, both ends of the range lie between the same two
+        // samples, and there are no further resets to correct.
         if from <= last {
             let inside = points[from..last].iter().map(|p| &*p.value);
             for current in inside.chain([&right]) {
-                if is_reset(current, previous) && !add_to_correction(&mut correction, previous, site) {
+                if is_counter_reset(current, previous)
+                    && !add_to_reset_correction(&mut correction, previous, site)
+                {
                     return None;
                 }
                 previous = current;
@@ -241,14 +253,18 @@ pub(super) fn histogram_rate(
     }
 
     if per_second {
-        div(&mut result, w.duration_seconds());
+        divide_histogram(&mut result, w.duration_seconds());
     }
     result.reset_hint = ResetHint::Gauge;
-    compact(&mut result);
+    compact_histogram(&mut result);
     Some(Cell::Histogram(Arc::new(result)))
 }
 
-fn add_to_correction(sum: &mut Option<Histogram>, h: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
+fn add_to_reset_correction(
+    sum: &mut Option<Histogram>,
+    h: &Histogram,
+    site: &mut AnnotationSite<'_>,
+) -> bool {
     match sum {
         None => {
             *sum = Some(h.clone());

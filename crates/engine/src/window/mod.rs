@@ -33,7 +33,7 @@ pub(crate) struct TimedHistogram {
 /// by time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window<'a> {
-    /// The step's time, ms.
+    /// The evaluation time of the step that the window belongs to, in ms.
     pub(crate) step: i64,
     /// The exclusive start of the range in ms. With `anchored` and `smoothed`, the samples may
     /// extend beyond the range.
@@ -42,10 +42,11 @@ pub(crate) struct Window<'a> {
     pub(crate) end: i64,
     pub(crate) timestamps: &'a [i64],
     pub(crate) values: &'a [f64],
-    /// Start timestamps of the floats; empty where they are not known or not to be used.
+    /// The start timestamp of each float sample; empty if start timestamps are unknown or not used.
     pub(crate) start_timestamps: &'a [i64],
     pub(crate) histograms: &'a [TimedHistogram],
-    /// Start timestamps of the histograms; empty where they are not known or not to be used.
+    /// The start timestamp of each histogram sample; empty if start timestamps are unknown or not
+    /// used.
     pub(crate) histogram_starts: &'a [i64],
     /// Whether no float in the whole series is less than its predecessor.
     pub(crate) never_decreases: bool,
@@ -57,11 +58,12 @@ pub(crate) struct Window<'a> {
 
 impl Window<'_> {
     fn duration_seconds(&self) -> f64 {
-        // Prometheus divides nanoseconds by 1e9; the quotient is the same.
+        // Prometheus converts the range from nanoseconds rather than ms, which gives the same
+        // number of seconds.
         (self.end - self.start) as f64 / 1000.0
     }
 
-    fn is_mixed(&self) -> bool {
+    fn has_floats_and_histograms(&self) -> bool {
         !self.histograms.is_empty() && !self.values.is_empty()
     }
 }
@@ -70,40 +72,40 @@ impl Window<'_> {
 pub(crate) struct AnnotationSite<'a> {
     /// The labels of the series, including its metric name.
     pub(crate) labels: &'a Labels,
-    /// The span of the first argument.
+    /// The position in the query text of the function's first argument.
     pub(crate) span: Span,
-    /// The span of all arguments.
+    /// The position in the query text that covers all of the function's arguments.
     pub(crate) all_args: Span,
     pub(crate) annotations: &'a mut Annotations,
-    /// A buffer that is reused by functions that sort.
+    /// A scratch buffer for range functions that sort values, such as `quantile_over_time`.
     pub(crate) scratch: &'a mut Vec<f64>,
 }
 
 impl AnnotationSite<'_> {
     fn annotate_mixed_types(&mut self) {
-        self.annotations.mixed_floats_histograms(self.labels.metric_name(), self.span);
+        self.annotations.add_mixed_floats_histograms_warning(self.labels.metric_name(), self.span);
     }
 
     fn annotate_ignored_histograms(&mut self) {
-        self.annotations.ignored_in_mixed_range(self.labels.metric_name(), self.span);
+        self.annotations.add_histogram_ignored_in_range_info(self.labels.metric_name(), self.span);
     }
 }
 
 /// The evaluation of a range function.
 pub(crate) trait Evaluate {
-    /// Whether the result keeps the metric name.
-    fn keeps_name(self) -> bool;
+    /// Whether the result of the range function keeps the metric name.
+    fn keeps_metric_name(self) -> bool;
 
-    /// Whether start timestamps change the result.
+    /// Whether the range function takes the start timestamps of samples into account.
     fn uses_start_timestamps(self) -> bool;
 
     /// Evaluates the function over the non-empty window `w`. `params` are the scalar arguments at
     /// this step.
-    fn apply(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell>;
+    fn evaluate_window(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell>;
 }
 
 impl Evaluate for RangeFn {
-    fn keeps_name(self) -> bool {
+    fn keeps_metric_name(self) -> bool {
         matches!(self, Self::FirstOverTime | Self::LastOverTime)
     }
 
@@ -112,7 +114,7 @@ impl Evaluate for RangeFn {
     }
 
     #[inline]
-    fn apply(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell> {
+    fn evaluate_window(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell> {
         let param = |index: usize| params.get(index).copied();
         match self {
             Self::Rate => rate::extrapolated_rate(w, true, true, site),
@@ -120,30 +122,38 @@ impl Evaluate for RangeFn {
             Self::Delta => rate::extrapolated_rate(w, false, false, site),
             Self::Irate => rate::irate_or_idelta(w, true, site),
             Self::Idelta => rate::irate_or_idelta(w, false, site),
-            Self::SumOverTime => over_time::sum(w, site),
-            Self::AvgOverTime => over_time::avg(w, site),
-            Self::MinOverTime => over_time::min_or_max(w, false, site, |v, best| v < best || best.is_nan()),
-            Self::MaxOverTime => over_time::min_or_max(w, false, site, |v, best| v > best || best.is_nan()),
-            Self::TsOfMin => over_time::min_or_max(w, true, site, |v, best| v <= best || best.is_nan()),
-            Self::TsOfMax => over_time::min_or_max(w, true, site, |v, best| v >= best || best.is_nan()),
+            Self::SumOverTime => over_time::sum_over_time(w, site),
+            Self::AvgOverTime => over_time::avg_over_time(w, site),
+            Self::MinOverTime => {
+                over_time::min_or_max_over_time(w, false, site, |v, best| v < best || best.is_nan())
+            }
+            Self::MaxOverTime => {
+                over_time::min_or_max_over_time(w, false, site, |v, best| v > best || best.is_nan())
+            }
+            Self::TsOfMin => {
+                over_time::min_or_max_over_time(w, true, site, |v, best| v <= best || best.is_nan())
+            }
+            Self::TsOfMax => {
+                over_time::min_or_max_over_time(w, true, site, |v, best| v >= best || best.is_nan())
+            }
             Self::CountOverTime => Some(Cell::Float((w.values.len() + w.histograms.len()) as f64)),
             Self::PresentOverTime => Some(Cell::Float(1.0)),
-            Self::FirstOverTime => over_time::first(w),
-            Self::LastOverTime => over_time::last(w),
+            Self::FirstOverTime => over_time::first_over_time(w),
+            Self::LastOverTime => over_time::last_over_time(w),
             Self::TsOfFirst => over_time::first_timestamp(w),
             Self::TsOfLast => over_time::last_timestamp(w),
             Self::MadOverTime => over_time::median_absolute_deviation(w, site),
-            Self::QuantileOverTime => over_time::quantile(w, param(0)?, site),
-            Self::StddevOverTime => over_time::variance(w, site).map(|v| Cell::Float(v.sqrt())),
-            Self::StdvarOverTime => over_time::variance(w, site).map(Cell::Float),
+            Self::QuantileOverTime => over_time::quantile_over_time(w, param(0)?, site),
+            Self::StddevOverTime => over_time::variance_over_time(w, site).map(|v| Cell::Float(v.sqrt())),
+            Self::StdvarOverTime => over_time::variance_over_time(w, site).map(Cell::Float),
             Self::Deriv => trend::deriv(w, site),
             Self::PredictLinear => trend::predict_linear(w, param(0)?, site),
             Self::DoubleExponentialSmoothing => {
                 trend::double_exponential_smoothing(w, param(0)?, param(1)?, site)
             }
             Self::Integral => trend::integral(w, param(0), site),
-            Self::Resets => changes::resets(w),
-            Self::Changes => changes::changes(w),
+            Self::Resets => changes::count_resets(w),
+            Self::Changes => changes::count_changes(w),
         }
     }
 }

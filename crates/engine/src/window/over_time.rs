@@ -1,4 +1,4 @@
-//! The `…_over_time` family.
+//! The PromQL functions that aggregate a range, such as `sum_over_time` and `quantile_over_time`.
 
 use std::sync::Arc;
 
@@ -12,9 +12,9 @@ use crate::histogram::{AddOutcome, HistogramMean, HistogramSum, Incompatible};
 use crate::{kahan, quantile as quantiles};
 
 #[inline]
-pub(super) fn sum(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn sum_over_time(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.histograms.is_empty() {
-        return Some(Cell::Float(kahan::sum(w.values)));
+        return Some(Cell::Float(kahan::compensated_sum(w.values)));
     }
     let first = first_histogram_if_unmixed(w, site)?;
     let mut total = HistogramSum::new(first);
@@ -23,9 +23,9 @@ pub(super) fn sum(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell>
 }
 
 #[inline]
-pub(super) fn avg(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn avg_over_time(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.histograms.is_empty() {
-        return (!w.values.is_empty()).then(|| Cell::Float(kahan::mean(w.values)));
+        return (!w.values.is_empty()).then(|| Cell::Float(kahan::compensated_mean(w.values)));
     }
     let first = first_histogram_if_unmixed(w, site)?;
     let mut mean = HistogramMean::new(first);
@@ -54,7 +54,7 @@ fn accumulate_histograms(
         match add(value) {
             Ok(outcome) => reconciled |= outcome.bounds_reconciled,
             Err(_) => {
-                site.annotations.mixed_exponential_custom(site.labels.metric_name(), site.span);
+                site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
                 return None;
             }
         }
@@ -62,16 +62,16 @@ fn accumulate_histograms(
 
     let seen = |hint: ResetHint| points.iter().any(|p| p.value.reset_hint == hint);
     if seen(ResetHint::Reset) && seen(ResetHint::NotReset) {
-        site.annotations.reset_collision(Operation::Aggregation, site.span);
+        site.annotations.add_counter_reset_collision_warning(Operation::Aggregation, site.span);
     }
     if reconciled {
-        site.annotations.mismatched_custom_buckets(Operation::Aggregation, site.span);
+        site.annotations.add_mismatched_custom_buckets_info(Operation::Aggregation, site.span);
     }
     Some(())
 }
 
-/// Returns the window's floats, or `None` if there are none. Adds an info if histograms next to
-/// them are ignored.
+/// Returns the window's floats, or `None` if there are none. If the window also has histograms,
+/// adds an info annotation that they are ignored.
 fn floats_ignoring_histograms<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a [f64]> {
     if w.values.is_empty() {
         return None;
@@ -82,27 +82,27 @@ fn floats_ignoring_histograms<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>)
     Some(w.values)
 }
 
-/// Returns the float that `better` prefers, or its timestamp in seconds if `return_timestamp` is
-/// set.
+/// Returns the window's minimum or maximum float, as defined by `is_better`, or that sample's
+/// timestamp in seconds if `return_timestamp` is set.
 #[inline]
-pub(super) fn min_or_max(
+pub(super) fn min_or_max_over_time(
     w: &Window<'_>,
     return_timestamp: bool,
     site: &mut AnnotationSite<'_>,
-    better: impl Fn(f64, f64) -> bool,
+    is_better: impl Fn(f64, f64) -> bool,
 ) -> Option<Cell> {
     let values = floats_ignoring_histograms(w, site)?;
     let mut best = values[0];
     let mut best_index = 0;
     for (index, value) in values.iter().enumerate() {
-        if better(*value, best) {
+        if is_better(*value, best) {
             (best, best_index) = (*value, index);
         }
     }
     Some(Cell::Float(if return_timestamp { w.timestamps[best_index] as f64 / 1000.0 } else { best }))
 }
 
-pub(super) fn first(w: &Window<'_>) -> Option<Cell> {
+pub(super) fn first_over_time(w: &Window<'_>) -> Option<Cell> {
     match (w.timestamps.first(), w.histograms.first()) {
         (Some(time), Some(h)) if *time >= h.time => Some(Cell::Histogram(Arc::clone(&h.value))),
         (None, Some(h)) => Some(Cell::Histogram(Arc::clone(&h.value))),
@@ -111,7 +111,7 @@ pub(super) fn first(w: &Window<'_>) -> Option<Cell> {
 }
 
 #[inline]
-pub(super) fn last(w: &Window<'_>) -> Option<Cell> {
+pub(super) fn last_over_time(w: &Window<'_>) -> Option<Cell> {
     match (w.timestamps.last(), w.histograms.last()) {
         (Some(time), Some(h)) if *time <= h.time => Some(Cell::Histogram(Arc::clone(&h.value))),
         (None, Some(h)) => Some(Cell::Histogram(Arc::clone(&h.value))),
@@ -142,12 +142,12 @@ pub(super) fn median_absolute_deviation(w: &Window<'_>, site: &mut AnnotationSit
     Some(Cell::Float(quantiles::quantile_of_values(0.5, scratch)))
 }
 
-pub(super) fn quantile(w: &Window<'_>, q: f64, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn quantile_over_time(w: &Window<'_>, q: f64, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.values.is_empty() {
         return None;
     }
     if q.is_nan() || !(0.0..=1.0).contains(&q) {
-        site.annotations.invalid_quantile(q, site.span);
+        site.annotations.add_invalid_quantile_warning(q, site.span);
     }
     let values = floats_ignoring_histograms(w, site)?;
     site.scratch.clear();
@@ -155,7 +155,7 @@ pub(super) fn quantile(w: &Window<'_>, q: f64, site: &mut AnnotationSite<'_>) ->
     Some(Cell::Float(quantiles::quantile_of_values(q, site.scratch)))
 }
 
-pub(super) fn variance(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<f64> {
+pub(super) fn variance_over_time(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<f64> {
     let values = floats_ignoring_histograms(w, site)?;
     let mut count = 0.0;
     let mut mean = 0.0;

@@ -9,7 +9,10 @@ use promql::ast::Extended;
 use super::{AnnotationSite, TimedHistogram, Window, extended, starts};
 use crate::annotations::Operation;
 use crate::column::Cell;
-use crate::histogram::{add, compact, copy_to_schema, div, is_reset, mul, sub};
+use crate::histogram::{
+    add_histogram, compact_histogram, copy_to_schema, divide_histogram, is_counter_reset, multiply_histogram,
+    subtract_histogram,
+};
 
 /// Returns the difference over the window, extrapolated to the ends of the range. It is corrected
 /// for resets if `is_counter`, and divided by the range if `per_second`.
@@ -20,16 +23,16 @@ pub(super) fn extrapolated_rate(
     per_second: bool,
     site: &mut AnnotationSite<'_>,
 ) -> Option<Cell> {
-    if w.is_mixed() {
+    if w.has_floats_and_histograms() {
         site.annotate_mixed_types();
         return None;
     }
 
     if w.extended != Extended::None {
         return if w.histograms.is_empty() {
-            extended::rate(w, is_counter, per_second)
+            extended::extended_float_rate(w, is_counter, per_second)
         } else {
-            extended::histogram_rate(w, is_counter, per_second, site)
+            extended::extended_histogram_rate(w, is_counter, per_second, site)
         };
     }
 
@@ -57,8 +60,8 @@ pub(crate) struct Extrapolation {
     to_start: f64,
     to_end: f64,
     divisor: f64,
-    /// The factor for the difference, unless the counter extrapolates to zero after the start of
-    /// the range.
+    /// The factor that turns the difference between the last and first value into the result. It
+    /// does not apply if the counter extrapolates to zero after the start of the range.
     factor: f64,
 }
 
@@ -101,9 +104,10 @@ impl Extrapolation {
         ratio / self.divisor
     }
 
-    /// Returns the extrapolated result for `values`, which belong to the window's timestamps.
+    /// Returns the extrapolated rate, increase or delta of `values`, the samples of the window that
+    /// this extrapolation was computed for.
     #[inline(always)]
-    pub(crate) fn apply(&self, values: &[f64], is_counter: bool, never_decreases: bool) -> f64 {
+    pub(crate) fn extrapolate_values(&self, values: &[f64], is_counter: bool, never_decreases: bool) -> f64 {
         let first = values[0];
         let mut difference = values[values.len() - 1] - first;
         if is_counter && !never_decreases {
@@ -150,11 +154,19 @@ fn correct_for_resets(w: &Window<'_>, mut difference: f64, site: &mut Annotation
         let now = w.values[index];
         let before_start = w.start_timestamps[index - 1];
         let start = w.start_timestamps[index];
-        if !overlap_reported && starts::overlaps(before_start, w.timestamps[index - 1], start) {
-            site.annotations.start_time_overlap(site.labels.metric_name(), site.span);
+        if !overlap_reported
+            && starts::start_overlaps_previous_sample(before_start, w.timestamps[index - 1], start)
+        {
+            site.annotations.add_start_time_overlap_warning(site.labels.metric_name(), site.span);
             overlap_reported = true;
         }
-        if now < before || starts::is_reset(before_start, w.timestamps[index - 1], start, w.timestamps[index])
+        if now < before
+            || starts::start_indicates_reset(
+                before_start,
+                w.timestamps[index - 1],
+                start,
+                w.timestamps[index],
+            )
         {
             difference += before;
         }
@@ -244,7 +256,7 @@ fn extrapolated_histogram_rate(
             h
         }
     };
-    mul(&mut h, if per_second { factor / w.duration_seconds() } else { factor });
+    multiply_histogram(&mut h, if per_second { factor / w.duration_seconds() } else { factor });
     Some(Cell::Histogram(Arc::new(h)))
 }
 
@@ -261,7 +273,7 @@ fn histogram_difference(
     let start_timestamps = w.histogram_starts;
     let reset_at = |index: usize| {
         !start_timestamps.is_empty()
-            && starts::is_reset(
+            && starts::start_indicates_reset(
                 start_timestamps[index - 1],
                 points[index - 1].time,
                 start_timestamps[index],
@@ -271,9 +283,10 @@ fn histogram_difference(
     let is_gauge = |h: &Histogram| h.reset_hint == ResetHint::Gauge;
     let mut has_gauge = is_counter && (is_gauge(previous) || is_gauge(last));
 
-    // A reset right after the first sample makes its layout irrelevant.
+    // If the counter is reset right after the first sample, that sample's bucket layout is
+    // irrelevant, so an empty histogram replaces it.
     let empty;
-    if is_counter && (reset_at(1) || is_reset(&points[1].value, previous)) {
+    if is_counter && (reset_at(1) || is_counter_reset(&points[1].value, previous)) {
         let second = &points[1].value;
         empty = Arc::new(Histogram {
             schema: second.schema,
@@ -292,15 +305,16 @@ fn histogram_difference(
             min_schema = min_schema.min(value.schema);
             compatible &= value.has_custom_buckets() == custom;
         }
-        // If a histogram in between is incompatible, Prometheus reports only that.
+        // If a histogram inside the window has incompatible buckets, Prometheus omits the "not a
+        // counter" warning.
         has_gauge &= compatible;
     }
 
     if has_gauge {
-        site.annotations.histogram_not_counter(site.labels.metric_name(), site.span);
+        site.annotations.add_histogram_not_counter_warning(site.labels.metric_name(), site.span);
     }
     if !compatible {
-        site.annotations.mixed_exponential_custom(site.labels.metric_name(), site.span);
+        site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
         return None;
     }
 
@@ -314,43 +328,45 @@ fn histogram_difference(
             let current = &points[index].value;
             if !overlap_reported
                 && !start_timestamps.is_empty()
-                && starts::overlaps(
+                && starts::start_overlaps_previous_sample(
                     start_timestamps[index - 1],
                     points[index - 1].time,
                     start_timestamps[index],
                 )
             {
-                site.annotations.start_time_overlap(site.labels.metric_name(), site.span);
+                site.annotations.add_start_time_overlap_warning(site.labels.metric_name(), site.span);
                 overlap_reported = true;
             }
-            if (reset_at(index) || is_reset(current, previous)) && !add_and_annotate(&mut h, previous, site) {
+            if (reset_at(index) || is_counter_reset(current, previous))
+                && !add_and_annotate(&mut h, previous, site)
+            {
                 return None;
             }
             previous = current;
         }
     } else if !is_gauge(&points[0].value) || !is_gauge(last) {
-        site.annotations.histogram_not_gauge(site.labels.metric_name(), site.span);
+        site.annotations.add_histogram_not_gauge_warning(site.labels.metric_name(), site.span);
     }
 
     h.reset_hint = ResetHint::Gauge;
-    compact(&mut h);
+    compact_histogram(&mut h);
     Some(h)
 }
 
 /// Adds `other` to `h`. Returns `false` and adds a warning if exponential and custom buckets are
 /// mixed.
 pub(super) fn add_and_annotate(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
-    let outcome = add(h, other);
-    annotate_outcome(outcome, Operation::Addition, site)
+    let outcome = add_histogram(h, other);
+    annotate_histogram_arithmetic(outcome, Operation::Addition, site)
 }
 
 /// Subtracts `other` from `h`, with the result and annotations of [`add_and_annotate`].
 pub(super) fn sub_and_annotate(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
-    let outcome = sub(h, other);
-    annotate_outcome(outcome, Operation::Subtraction, site)
+    let outcome = subtract_histogram(h, other);
+    annotate_histogram_arithmetic(outcome, Operation::Subtraction, site)
 }
 
-fn annotate_outcome(
+fn annotate_histogram_arithmetic(
     outcome: Result<crate::histogram::AddOutcome, crate::histogram::Incompatible>,
     operation: Operation,
     site: &mut AnnotationSite<'_>,
@@ -358,12 +374,12 @@ fn annotate_outcome(
     match outcome {
         Ok(outcome) => {
             if outcome.bounds_reconciled {
-                site.annotations.mismatched_custom_buckets(operation, site.span);
+                site.annotations.add_mismatched_custom_buckets_info(operation, site.span);
             }
             true
         }
         Err(_) => {
-            site.annotations.mixed_exponential_custom(site.labels.metric_name(), site.span);
+            site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
             false
         }
     }
@@ -410,7 +426,7 @@ pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut Annotati
     }
 
     let seconds = interval as f64 / 1000.0;
-    let restarted = starts::is_reset(before.start, before.time, now.start, now.time);
+    let restarted = starts::start_indicates_reset(before.start, before.time, now.start, now.time);
     match (before.histogram, now.histogram) {
         (None, None) => {
             let reset = is_rate && (now.value < before.value || restarted);
@@ -421,21 +437,21 @@ pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut Annotati
             let gauges = [earlier, later].map(|h| h.reset_hint == ResetHint::Gauge);
             site.span = site.all_args;
             if is_rate && gauges.contains(&true) {
-                site.annotations.histogram_not_counter(site.labels.metric_name(), site.span);
+                site.annotations.add_histogram_not_counter_warning(site.labels.metric_name(), site.span);
             }
             if !is_rate && gauges.contains(&false) {
-                site.annotations.histogram_not_gauge(site.labels.metric_name(), site.span);
+                site.annotations.add_histogram_not_gauge_warning(site.labels.metric_name(), site.span);
             }
 
             let mut h = (**later).clone();
-            let was_reset = is_rate && (restarted || is_reset(later, earlier));
+            let was_reset = is_rate && (restarted || is_counter_reset(later, earlier));
             if !was_reset && !sub_and_annotate(&mut h, earlier, site) {
                 return None;
             }
             h.reset_hint = ResetHint::Gauge;
-            compact(&mut h);
+            compact_histogram(&mut h);
             if is_rate {
-                div(&mut h, seconds);
+                divide_histogram(&mut h, seconds);
             }
             Some(Cell::Histogram(Arc::new(h)))
         }

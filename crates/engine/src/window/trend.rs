@@ -4,8 +4,9 @@ use super::{AnnotationSite, Window};
 use crate::column::Cell;
 use crate::kahan::compensated_add;
 
-/// Whether the window has at least two floats. Adds an info if histograms are ignored.
-fn check_two_floats(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> bool {
+/// Whether the window has at least two floats. Adds an info annotation if it has both floats and
+/// histograms, because the histograms are ignored.
+fn check_at_least_two_floats(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> bool {
     if !w.values.is_empty() && !w.histograms.is_empty() {
         site.annotate_ignored_histograms();
     }
@@ -29,7 +30,8 @@ fn linear_regression(w: &Window<'_>, origin: i64) -> (f64, f64) {
         xx = compensated_add(seconds * seconds, xx.0, xx.1);
     }
 
-    // A single NaN differs from itself, but Prometheus compares from the second value on.
+    // Prometheus tests for a constant series from the second value on. That would differ only for a
+    // single NaN, and the window has at least two values.
     if is_constant {
         return if first.is_infinite() { (f64::NAN, f64::NAN) } else { (0.0, first) };
     }
@@ -44,25 +46,25 @@ fn linear_regression(w: &Window<'_>, origin: i64) -> (f64, f64) {
 }
 
 pub(super) fn deriv(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
-    check_two_floats(w, site).then(|| Cell::Float(linear_regression(w, w.timestamps[0]).0))
+    check_at_least_two_floats(w, site).then(|| Cell::Float(linear_regression(w, w.timestamps[0]).0))
 }
 
 pub(super) fn predict_linear(w: &Window<'_>, seconds: f64, site: &mut AnnotationSite<'_>) -> Option<Cell> {
-    if !check_two_floats(w, site) {
+    if !check_at_least_two_floats(w, site) {
         return None;
     }
     let (slope, intercept) = linear_regression(w, w.step);
     Some(Cell::Float(slope * seconds + intercept))
 }
 
-/// Evaluates `double_exponential_smoothing`. The caller validates the factors.
+/// Evaluates `double_exponential_smoothing`. The caller validates the smoothing and trend factors.
 pub(super) fn double_exponential_smoothing(
     w: &Window<'_>,
     smoothing: f64,
     trend: f64,
     site: &mut AnnotationSite<'_>,
 ) -> Option<Cell> {
-    if !check_two_floats(w, site) {
+    if !check_at_least_two_floats(w, site) {
         return None;
     }
 
@@ -91,7 +93,7 @@ pub(super) fn integral(w: &Window<'_>, method: Option<f64>, site: &mut Annotatio
 
     let method = method.unwrap_or(2.0);
     if method != 0.0 && method != 1.0 && method != 2.0 {
-        site.annotations.invalid_integral_method(method, site.span);
+        site.annotations.add_invalid_integral_method_warning(method, site.span);
     }
 
     let nan_to_zero = |v: f64| if v.is_nan() { 0.0 } else { v };
@@ -106,8 +108,8 @@ pub(super) fn integral(w: &Window<'_>, method: Option<f64>, site: &mut Annotatio
         } else if method == 1.0 {
             (sum, c) = compensated_add(right * seconds, sum, c);
         } else {
-            // Adding the halves separately avoids overflow, and loses no precision if one is much
-            // larger.
+            // Adding half of each value separately avoids overflow, and loses no precision if one
+            // value is much larger than the other.
             (sum, c) = compensated_add(left / 2.0 * seconds, sum, c);
             (sum, c) = compensated_add(right / 2.0 * seconds, sum, c);
         }

@@ -9,33 +9,37 @@ use std::ops::AddAssign;
 use model::STALE_NAN_BITS;
 use model::seam::SeriesData;
 
-use super::{Series, positions_in_range, select_samples, start_at, value_key};
+use super::{Series, positions_in_range, select_samples, start_timestamp_at, value_fingerprint};
 
-/// Prometheus's default lookback.
+/// Prometheus's default lookback delta, in milliseconds.
 pub const LOOKBACK_MS: i64 = 300_000;
 
-/// How the samples of a source relate to the stored ones.
+/// The result of comparing the samples of an import source with the stored samples of the same
+/// series.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// The number of samples already stored with the same value.
+    /// The number of source samples that are already stored with the same value.
     pub identical: u64,
-    /// The number of samples already stored with a different value.
+    /// The number of source samples whose timestamp is already stored with a different value.
     pub conflicting: u64,
-    /// The number of samples that are not stored but are covered by another sender's samples.
+    /// The number of source samples that are not stored, but for which another scraper has stored a
+    /// sample within one scrape interval.
     pub covered: u64,
-    /// The number of samples that are neither stored nor covered.
+    /// The number of source samples that are not stored and have no other scraper's sample in their
+    /// place.
     pub missing: u64,
     /// The number of stored samples between the source's first and last sample that the source
     /// lacks.
     pub extra: u64,
-    /// The timestamp of the first missing sample.
+    /// The timestamp of the first source sample that is missing from storage.
     pub first_missing: Option<i64>,
-    /// The timestamp of the first stored sample that conflicts, covers or is extra.
+    /// The timestamp of the first stored sample that did not come from the source: one that
+    /// conflicts with a source sample, takes its place, or is absent from the source.
     pub first_other: Option<i64>,
 }
 
 impl Comparison {
-    fn record_other_sample(&mut self, timestamp: i64) {
+    fn record_sample_from_other_sender(&mut self, timestamp: i64) {
         self.first_other = min_timestamp(self.first_other, Some(timestamp));
     }
 }
@@ -56,10 +60,12 @@ impl AddAssign for Comparison {
     }
 }
 
-/// The time intervals covered by the samples of one scraper.
+/// The time intervals that one scraper's samples cover: each sample covers one scrape interval on
+/// either side.
 struct Coverage<'a> {
     timestamps: &'a [i64],
-    /// The scrape interval, or 0 if the samples are not those of a scraper.
+    /// The estimated scrape interval in milliseconds, or 0 if the samples do not come from periodic
+    /// scrapes.
     interval: u64,
 }
 
@@ -84,7 +90,8 @@ impl<'a> Coverage<'a> {
         Self { timestamps, interval }
     }
 
-    /// Returns the timestamp of a sample that covers `timestamp`, if any.
+    /// Returns the timestamp of a sample that is less than one scrape interval away from
+    /// `timestamp`, if any.
     fn find_covering_sample(&self, timestamp: i64) -> Option<i64> {
         let next = self.timestamps.partition_point(|other| *other < timestamp);
         let mut neighbours = self.timestamps.iter().skip(next.saturating_sub(1)).take(2).copied();
@@ -106,7 +113,7 @@ fn classify_samples(Series { range, data }: &Series, stored: &SeriesData) -> (Co
             others.push(stored.timestamps[next]);
             if position > 0 {
                 result.extra += 1;
-                result.record_other_sample(stored.timestamps[next]);
+                result.record_sample_from_other_sender(stored.timestamps[next]);
             }
             next += 1;
         }
@@ -114,13 +121,13 @@ fn classify_samples(Series { range, data }: &Series, stored: &SeriesData) -> (Co
             absent.push(position);
             continue;
         }
-        if value_key(data, position) == value_key(stored, next)
-            && start_at(data, position) == start_at(stored, next)
+        if value_fingerprint(data, position) == value_fingerprint(stored, next)
+            && start_timestamp_at(data, position) == start_timestamp_at(stored, next)
         {
             result.identical += 1;
         } else {
             result.conflicting += 1;
-            result.record_other_sample(*timestamp);
+            result.record_sample_from_other_sender(*timestamp);
         }
         next += 1;
     }
@@ -130,15 +137,15 @@ fn classify_samples(Series { range, data }: &Series, stored: &SeriesData) -> (Co
     absent.retain(|at| {
         let Some(other) = coverage.find_covering_sample(data.timestamps[*at]) else { return true };
         result.covered += 1;
-        result.record_other_sample(other);
+        result.record_sample_from_other_sender(other);
         false
     });
     (result, absent)
 }
 
-/// Removes the samples from `series` that are already `stored`, conflict or are covered, and
-/// returns their counts.
-pub fn remove_stored(series: &mut Series, stored: &SeriesData) -> Comparison {
+/// Removes the samples from `series` that are already `stored`, conflict with a stored sample, or
+/// are covered by another scraper's samples. Returns the number of samples of each kind.
+pub fn remove_stored_samples(series: &mut Series, stored: &SeriesData) -> Comparison {
     let (result, missing) = classify_samples(series, stored);
     if missing.len() < series.data.timestamps.len() {
         series.data = select_samples(&series.data, missing);
@@ -149,15 +156,15 @@ pub fn remove_stored(series: &mut Series, stored: &SeriesData) -> Comparison {
 /// Compares `series` with the `stored` samples, which must extend [`LOOKBACK_MS`] beyond its range.
 /// Storage drops a staleness marker if it already has a later sample within that distance, so such
 /// a marker counts as covered.
-pub fn compare(series: &Series, stored: &SeriesData) -> Comparison {
+pub fn compare_with_stored(series: &Series, stored: &SeriesData) -> Comparison {
     let (mut result, absent) = classify_samples(series, stored);
     for position in absent {
         let timestamp = series.data.timestamps[position];
         let following = stored.timestamps.get(stored.timestamps.partition_point(|other| *other <= timestamp));
         match following.filter(|next| **next <= timestamp.saturating_add(LOOKBACK_MS)) {
-            Some(next) if value_key(&series.data, position) == STALE_NAN_BITS => {
+            Some(next) if value_fingerprint(&series.data, position) == STALE_NAN_BITS => {
                 result.covered += 1;
-                result.record_other_sample(*next);
+                result.record_sample_from_other_sender(*next);
             }
             _ => {
                 result.missing += 1;

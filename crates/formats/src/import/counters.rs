@@ -10,12 +10,12 @@ use super::{histogram_at, is_stale_at};
 
 const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 
-/// A timestamp, and the counter's value or the histogram's count.
+/// A sample of a counter: its timestamp, and the float value or the histogram's observation count.
 pub type CounterSample = (i64, f64);
 
 /// Returns the counter sample at `position`, or `None` if it is a staleness marker or the series is
 /// not a counter.
-fn counter_at(data: &SeriesData, position: usize) -> Option<CounterSample> {
+fn counter_sample_at(data: &SeriesData, position: usize) -> Option<CounterSample> {
     let value = match histogram_at(data, position) {
         _ if is_stale_at(data, position) => None,
         Some(histogram) => (histogram.reset_hint != ResetHint::Gauge).then_some(histogram.count),
@@ -35,7 +35,7 @@ pub fn counter_samples(data: &SeriesData) -> Vec<CounterSample> {
     if data.histograms.is_empty() && !has_counter_name(data) {
         return Vec::new();
     }
-    (0..data.timestamps.len()).filter_map(|at| counter_at(data, at)).collect()
+    (0..data.timestamps.len()).filter_map(|at| counter_sample_at(data, at)).collect()
 }
 
 /// Returns the timestamps of the samples before and after each decrease of a counter.
@@ -44,12 +44,14 @@ pub fn counter_resets(data: &SeriesData) -> Vec<(i64, i64)> {
     samples.windows(2).filter(|pair| pair[1].1 < pair[0].1).map(|pair| (pair[0].0, pair[1].0)).collect()
 }
 
-/// Decides which samples of the other replica can be put between those of the preferred one.
+/// Decides which samples of a second HA replica can be inserted between those of the preferred
+/// replica without causing a false counter reset.
 pub(super) struct ResetGuard<'a> {
     preferred: Vec<CounterSample>,
     other: &'a SeriesData,
-    other_resets: Vec<(i64, i64)>,
-    /// Whether any sample of the other replica would cause a false counter reset.
+    other_replica_resets: Vec<(i64, i64)>,
+    /// Whether any sample of the non-preferred HA replica would cause a false counter reset if it
+    /// were inserted.
     has_mismatch: bool,
 }
 
@@ -58,7 +60,7 @@ impl<'a> ResetGuard<'a> {
         let mut guard = Self {
             preferred: counter_samples(preferred),
             other,
-            other_resets: counter_resets(other),
+            other_replica_resets: counter_resets(other),
             has_mismatch: false,
         };
         guard.has_mismatch =
@@ -66,14 +68,16 @@ impl<'a> ResetGuard<'a> {
         guard
     }
 
-    /// Returns whether the other replica's sample at `position` is safe to add. `interval` is the
-    /// scrape interval in milliseconds.
+    /// Returns whether the non-preferred replica's sample at `position` can be added without
+    /// risking a false counter reset. `interval` is the scrape interval in milliseconds.
     pub(super) fn accepts_sample(&self, position: usize, interval: u64) -> bool {
-        let Some(sample) = counter_at(self.other, position).filter(|_| self.has_mismatch) else {
+        let Some(sample) = counter_sample_at(self.other, position).filter(|_| self.has_mismatch) else {
             return true;
         };
-        match self.preferred_neighbours(sample.0) {
-            // The neighbour on the other side may be just outside the range that was read, so it cannot be compared.
+        match self.surrounding_preferred_samples(sample.0) {
+            // The preferred replica's next sample on the other side may be just outside the range
+            // that was read and cannot be compared, so accept only samples far from the known
+            // neighbour.
             [Some(neighbour), None] | [None, Some(neighbour)] => {
                 neighbour.0.abs_diff(sample.0) > interval.saturating_mul(2)
             }
@@ -81,16 +85,16 @@ impl<'a> ResetGuard<'a> {
         }
     }
 
-    fn preferred_neighbours(&self, timestamp: i64) -> [Option<CounterSample>; 2] {
+    fn surrounding_preferred_samples(&self, timestamp: i64) -> [Option<CounterSample>; 2] {
         let next = self.preferred.partition_point(|sample| sample.0 < timestamp);
         [self.preferred[..next].last().copied(), self.preferred.get(next).copied()]
     }
 
     /// Returns whether adding the sample would cause a counter reset that neither replica has.
     fn causes_false_reset(&self, (timestamp, value): CounterSample) -> bool {
-        let [Some(before), Some(after)] = self.preferred_neighbours(timestamp) else { return false };
+        let [Some(before), Some(after)] = self.surrounding_preferred_samples(timestamp) else { return false };
         before.1 <= after.1
             && (value < before.1 || value > after.1)
-            && !self.other_resets.iter().any(|(from, until)| *from < after.0 && *until > before.0)
+            && !self.other_replica_resets.iter().any(|(from, until)| *from < after.0 && *until > before.0)
     }
 }

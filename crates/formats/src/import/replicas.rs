@@ -8,7 +8,7 @@ use model::TimeRange;
 use model::seam::SeriesData;
 
 use super::counters::ResetGuard;
-use super::{is_stale_at, positions_in_range, select_samples, value_key};
+use super::{is_stale_at, positions_in_range, select_samples, value_fingerprint};
 
 /// The scrape interval in milliseconds that is assumed when each replica has a single sample.
 const UNKNOWN_INTERVAL: u64 = 2 * 3_600_000;
@@ -18,7 +18,7 @@ const SAME_WRITE_INTERVAL: u64 = 1000;
 
 /// Adds the samples of `other` to `data`. Returns the number of samples dropped because `data` has
 /// a different value at their timestamp.
-pub fn join_overlapping(data: &mut SeriesData, other: &SeriesData) -> u64 {
+pub fn merge_overlapping_series(data: &mut SeriesData, other: &SeriesData) -> u64 {
     let conflicts = compare_shared_samples(data, other).filter(|is_equal| !is_equal).count();
     data.merge_samples(other);
     conflicts as u64
@@ -28,7 +28,7 @@ pub fn join_overlapping(data: &mut SeriesData, other: &SeriesData) -> u64 {
 fn compare_shared_samples(a: &SeriesData, b: &SeriesData) -> impl Iterator<Item = bool> {
     b.timestamps.iter().enumerate().filter_map(move |(in_b, timestamp)| {
         let in_a = a.timestamps.binary_search(timestamp).ok()?;
-        Some(value_key(a, in_a) == value_key(b, in_b))
+        Some(value_fingerprint(a, in_a) == value_fingerprint(b, in_b))
     })
 }
 
@@ -38,13 +38,15 @@ pub fn fill_gaps(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
     merge_replicas(preferred, other, true)
 }
 
-/// Like [`fill_gaps`], for callers that prevent false counter resets themselves.
-pub fn fill_gaps_unguarded(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
+/// Fills the gaps of `preferred` from `other` like [`fill_gaps`], for callers that prevent false
+/// counter resets themselves.
+pub fn fill_gaps_without_reset_check(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
     merge_replicas(preferred, other, false)
 }
 
 fn merge_replicas(preferred: &SeriesData, other: &SeriesData, guards_counters: bool) -> SeriesData {
-    // The replicas of Thanos Receive hold the same writes, which need not be regular.
+    // Detect replicas that received the same writes, as those of Thanos Receive do. Their samples
+    // need not be evenly spaced.
     let identical = compare_shared_samples(preferred, other).filter(|is_equal| *is_equal).count();
     let has_same_writes = 2 * identical > preferred.timestamps.len().min(other.timestamps.len());
     let max_interval = has_same_writes.then_some(SAME_WRITE_INTERVAL);
@@ -58,10 +60,11 @@ fn merge_replicas(preferred: &SeriesData, other: &SeriesData, guards_counters: b
         let neighbours =
             [next.checked_sub(1).map(|before| value_positions[before]), value_positions.get(next).copied()];
 
-        // Where `preferred` was filled earlier, its samples are closer together than its scrape
-        // interval, so its spacing is only a fallback.
+        // Estimate the scrape interval from `other`. The spacing of `preferred` is only a fallback:
+        // where its gaps were filled earlier, its samples are closer together than its scrape
+        // interval.
         let mut interval = sample_spacing(other, position);
-        if !is_regular_at(other, position) {
+        if !is_evenly_spaced_at(other, position) {
             let preferred_interval =
                 neighbours.iter().filter_map(|neighbour| sample_spacing(preferred, (*neighbour)?)).max();
             interval = [interval, preferred_interval, max_interval].into_iter().flatten().min();
@@ -70,15 +73,16 @@ fn merge_replicas(preferred: &SeriesData, other: &SeriesData, guards_counters: b
 
         let distances =
             neighbours.map(|neighbour| Some(preferred.timestamps[neighbour?].abs_diff(timestamp)));
-        let is_in_gap = is_gap(distances, interval)
+        let is_in_gap = is_in_scrape_gap(distances, interval)
             || neighbours.contains(&None) && has_only_stale_markers_near(preferred, timestamp, interval);
         is_in_gap && reset_guard.as_ref().is_none_or(|guard| guard.accepts_sample(position, interval))
     };
 
-    let kept = (0..preferred.timestamps.len())
-        .filter(|at| !is_stale_at(preferred, *at) || !continues_after(other, preferred.timestamps[*at]));
+    let kept = (0..preferred.timestamps.len()).filter(|at| {
+        !is_stale_at(preferred, *at) || !series_continues_after(other, preferred.timestamps[*at])
+    });
     let added = (0..other.timestamps.len()).filter(|at| match is_stale_at(other, *at) {
-        true => !continues_after(preferred, other.timestamps[*at]),
+        true => !series_continues_after(preferred, other.timestamps[*at]),
         false => fills_gap(*at),
     });
     let mut merged = select_samples(preferred, kept);
@@ -88,14 +92,16 @@ fn merge_replicas(preferred: &SeriesData, other: &SeriesData, guards_counters: b
     select_samples(&merged, (0..merged.timestamps.len()).filter(|at| !is_repeated_marker(*at)))
 }
 
-/// Returns whether a time with these distances to the previous and the next sample lies in a gap.
-fn is_gap(distances: [Option<u64>; 2], interval: u64) -> bool {
+/// Returns whether a timestamp lies in a gap of a series, given its `distances` to the previous and
+/// the next sample and the scrape `interval`.
+fn is_in_scrape_gap(distances: [Option<u64>; 2], interval: u64) -> bool {
     let half = interval / 2;
     match distances {
         [Some(before), Some(after)] => {
             before + after > interval.saturating_add(half) && before > half && after >= half
         }
-        // The counterpart of a closer sample may be just outside the range that was read.
+        // With only one neighbour, require a full interval: closer than that, the preferred
+        // replica's sample for the same scrape may be just outside the range that was read.
         [Some(distance), None] | [None, Some(distance)] => distance >= interval,
         [None, None] => true,
     }
@@ -112,14 +118,15 @@ fn has_only_stale_markers_near(data: &SeriesData, timestamp: i64, interval: u64)
     !around.is_empty() && around.all(|at| is_stale_at(data, at))
 }
 
-/// Whether the three samples around a position are evenly spaced.
-fn is_regular_at(data: &SeriesData, position: usize) -> bool {
+/// Returns whether the three samples of `data` around index `position` are evenly spaced, within 10
+/// %.
+fn is_evenly_spaced_at(data: &SeriesData, position: usize) -> bool {
     let first = position.saturating_sub(1).min(data.timestamps.len().saturating_sub(3));
     let [a, b, c, ..] = data.timestamps[first..] else { return false };
     b.abs_diff(a).abs_diff(c.abs_diff(b)) <= b.abs_diff(a) / 10
 }
 
-/// Returns the distance from the sample at `position` to its nearest neighbour.
+/// Returns the time in milliseconds from the sample at `position` to its nearest neighbour.
 fn sample_spacing(data: &SeriesData, position: usize) -> Option<u64> {
     let around = &data.timestamps[position.saturating_sub(1)..data.timestamps.len().min(position + 2)];
     around.windows(2).map(|pair| pair[1].abs_diff(pair[0])).min()
@@ -127,7 +134,7 @@ fn sample_spacing(data: &SeriesData, position: usize) -> Option<u64> {
 
 /// Returns whether `data` continues with a non-stale sample after `timestamp`. If the next sample
 /// was not read, the previous one is used instead.
-fn continues_after(data: &SeriesData, timestamp: i64) -> bool {
+fn series_continues_after(data: &SeriesData, timestamp: i64) -> bool {
     let Some(last) = data.timestamps.len().checked_sub(1) else { return false };
     let position = data.timestamps.partition_point(|other| *other < timestamp).min(last);
     !is_stale_at(data, position)

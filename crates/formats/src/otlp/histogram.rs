@@ -1,18 +1,18 @@
-//! Converts histogram points to native histograms.
+//! Converts OTLP histogram data points to native histograms.
 
 use model::Histogram;
 use model::histogram::CUSTOM_BUCKETS_SCHEMA;
 
-use super::point::{Point, Side};
+use super::point::{BucketRange, Point};
 use crate::buckets::{MAX_SCHEMA, MIN_SCHEMA, build_spans};
 
-/// The zero threshold of histograms that do not specify one.
+/// The zero threshold of exponential histograms that do not specify one.
 const DEFAULT_ZERO_THRESHOLD: f64 = 1e-128;
 
 /// Converts a point with explicit bounds to a histogram with custom buckets. As in a classic
 /// histogram, the +Inf bucket gets all observations that are in no finite bucket, regardless of the
 /// number of bucket counts. The sum of the counts must not overflow.
-pub(super) fn to_custom_histogram(point: &Point<'_>) -> Result<Histogram, String> {
+pub(super) fn to_custom_buckets_histogram(point: &Point<'_>) -> Result<Histogram, String> {
     let bounds = point.bounds.strip_suffix(&[f64::INFINITY]).unwrap_or(&point.bounds);
     let finite = &point.counts[..bounds.len().min(point.counts.len())];
     let inf_count = point.count.saturating_sub(finite.iter().sum());
@@ -39,11 +39,11 @@ pub(super) fn to_exponential_histogram(point: &Point<'_>) -> Result<Histogram, S
 
     let schema = point.scale.min(i64::from(MAX_SCHEMA));
     let scale_down = (point.scale - schema).min(63) as u32;
-    let convert_side = |convert_side: &Side| {
+    let convert_side = |side: &BucketRange| {
         // OTLP bucket index i corresponds to native histogram index i + 1.
-        let counts = convert_side.counts.iter().enumerate();
-        let indexed = counts.map(|(at, count)| {
-            (((convert_side.offset.saturating_add(at as i64)) >> scale_down) + 1, *count as f64)
+        let counts = side.counts.iter().enumerate();
+        let indexed = counts.map(|(position, count)| {
+            (((side.offset.saturating_add(position as i64)) >> scale_down) + 1, *count as f64)
         });
         build_spans(indexed).ok_or_else(|| "bucket index out of range".to_owned())
     };

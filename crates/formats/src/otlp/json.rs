@@ -19,7 +19,7 @@ use crate::wire::put_varint as varint;
 const LENGTH_BYTES: usize = 5;
 
 /// Transcodes the JSON request in `body` to protobuf.
-pub(super) fn to_protobuf(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
+pub(super) fn transcode_to_protobuf(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut out = Vec::with_capacity(body.len() / 2);
     let mut reader = serde_json::Deserializer::from_slice(body);
     let read = MessageVisitor { fields: &REQUEST, out: &mut out }.deserialize(&mut reader);
@@ -31,7 +31,7 @@ pub(super) fn to_protobuf(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
     Ok(out)
 }
 
-fn put_tag(out: &mut Vec<u8>, number: u32, wire_type: u64) {
+fn write_protobuf_tag(out: &mut Vec<u8>, number: u32, wire_type: u64) {
     varint(out, u64::from(number) << 3 | wire_type);
 }
 
@@ -72,7 +72,7 @@ impl<'de> Visitor<'de> for MessageVisitor<'_> {
     }
 }
 
-/// Looks up a field by its name in `camelCase` or `snake_case`.
+/// Looks up an OTLP message field by its JSON name in `camelCase` or `snake_case`.
 struct FieldNameVisitor(&'static [Field]);
 
 impl<'de> DeserializeSeed<'de> for FieldNameVisitor {
@@ -95,7 +95,8 @@ impl<'de> Visitor<'de> for FieldNameVisitor {
     }
 }
 
-/// Whether `name` is `camel`, or the same name in snake case.
+/// Returns whether the JSON key `name` equals the camel-case field name `camel`, or its snake-case
+/// form.
 fn matches_field_name(camel: &str, name: &str) -> bool {
     let mut rest = name.bytes();
     camel.bytes().all(|wanted| match rest.next() {
@@ -124,13 +125,14 @@ impl<'de> DeserializeSeed<'de> for ValueVisitor<'_> {
 impl ValueVisitor<'_> {
     /// Writes a JSON object as a nested message with `fields`, then fills in its length.
     fn write_message<'de, A: MapAccess<'de>>(self, fields: &'static [Field], map: A) -> Result<(), A::Error> {
-        put_tag(self.out, self.field.number, 2);
+        write_protobuf_tag(self.out, self.field.number, 2);
         let start = self.out.len();
         self.out.extend_from_slice(&[0; LENGTH_BYTES]);
         MessageVisitor { fields, out: &mut *self.out }.visit_map(map)?;
+
         let mut length = self.out.len() - start - LENGTH_BYTES;
-        for (at, byte) in self.out[start..start + LENGTH_BYTES].iter_mut().enumerate() {
-            let continuation_bit = if at + 1 < LENGTH_BYTES { 0x80 } else { 0 };
+        for (position, byte) in self.out[start..start + LENGTH_BYTES].iter_mut().enumerate() {
+            let continuation_bit = if position + 1 < LENGTH_BYTES { 0x80 } else { 0 };
             *byte = (length & 0x7f) as u8 | continuation_bit;
             length >>= 7;
         }
@@ -138,13 +140,13 @@ impl ValueVisitor<'_> {
     }
 
     fn write_bytes(self, bytes: &[u8]) {
-        put_tag(self.out, self.field.number, 2);
+        write_protobuf_tag(self.out, self.field.number, 2);
         varint(self.out, bytes.len() as u64);
         self.out.extend_from_slice(bytes);
     }
 
     fn write_double(self, value: f64) {
-        put_tag(self.out, self.field.number, 1);
+        write_protobuf_tag(self.out, self.field.number, 1);
         self.out.extend_from_slice(&value.to_le_bytes());
     }
 
@@ -155,15 +157,15 @@ impl ValueVisitor<'_> {
                 return Err(E::custom("integer for a double"));
             }
             Kind::Fixed64 => {
-                put_tag(self.out, self.field.number, 1);
+                write_protobuf_tag(self.out, self.field.number, 1);
                 self.out.extend_from_slice(&bits.to_le_bytes());
             }
             Kind::Varint | Kind::Enum(_) => {
-                put_tag(self.out, self.field.number, 0);
+                write_protobuf_tag(self.out, self.field.number, 0);
                 varint(self.out, bits);
             }
             Kind::Zigzag => {
-                put_tag(self.out, self.field.number, 0);
+                write_protobuf_tag(self.out, self.field.number, 0);
                 let value = bits as i64;
                 varint(self.out, (value << 1 ^ value >> 63) as u64);
             }
@@ -195,7 +197,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
         if !matches!(self.field.kind, Kind::Bool) {
             return Err(self.unexpected_value_error("a boolean"));
         }
-        put_tag(self.out, self.field.number, 0);
+        write_protobuf_tag(self.out, self.field.number, 0);
         self.out.push(u8::from(value));
         Ok(())
     }
@@ -226,7 +228,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
                 self.write_double(value);
                 Ok(())
             }
-            // "1.0" and "1e3" are integers too.
+            // JSON numbers such as "1.0" and "1e3" are valid values for an integer field too.
             _ if value.fract() == 0.0 && value.abs() < 9.2e18 => self.write_integer(value as i64 as u64),
             _ => Err(self.unexpected_value_error("a fraction")),
         }
@@ -329,6 +331,7 @@ mod tests {
                 assert_eq!(decode_base64(form).as_deref(), Some(text.as_bytes()), "{form}");
             }
         }
+
         assert_eq!((decode_base64("A"), decode_base64("é")), (None, None));
         assert_eq!(
             (decode_base64("-_8="), decode_base64("+/8")),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use model::METRIC_NAME;
-use model::labels::push_pair;
+use model::labels::push_label_pair;
 
 use super::Settings;
 use super::names::translate_label_name;
@@ -16,10 +16,11 @@ const SERVICE_NAME: &str = "service.name";
 const SERVICE_NAMESPACE: &str = "service.namespace";
 const SERVICE_INSTANCE: &str = "service.instance.id";
 
-/// Labels by name, without the metric's name.
+/// The labels of an OTLP series, sorted by name, without `__name__`.
 pub(super) type LabelSet<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 
-/// The labels that a resource adds to its series.
+/// The labels that an OTLP resource adds to its series: `job`, `instance` and the promoted
+/// attributes.
 pub(super) struct Resource<'a> {
     job: Option<String>,
     instance: Option<String>,
@@ -106,11 +107,13 @@ pub(super) fn build_point_labels<'a>(
 ) -> Result<LabelSet<'a>, String> {
     let mut set = LabelSet::new();
     add_attributes(&mut set, &attributes.list, settings, |name| name != METRIC_NAME)?;
+
     for (name, value) in &resource.promoted {
         if set.get(name).is_none_or(|existing| existing.is_empty()) {
             set.insert(name.clone(), value.clone());
         }
     }
+
     resource.add_job_and_instance(&mut set);
     for (name, value) in &scope.labels {
         set.insert(name.clone(), value.clone());
@@ -149,7 +152,7 @@ fn add_attributes<'a>(
 
 /// Appends the canonical encoding of `set` plus the metric name and an optional `extra` label. Both
 /// override labels of the same name in `set`.
-pub(super) fn push_canonical(
+pub(super) fn push_canonical_labels(
     out: &mut Vec<u8>,
     set: &LabelSet<'_>,
     metric: &str,
@@ -163,15 +166,15 @@ pub(super) fn push_canonical(
         while let Some((added_name, added_value)) =
             added.next_if(|(added_name, _)| *added_name < name.as_ref())
         {
-            push_pair(out, added_name, added_value);
+            push_label_pair(out, added_name, added_value);
         }
         let replaced = name == METRIC_NAME || extra.is_some_and(|(added_name, _)| added_name == name);
         if !replaced && !value.is_empty() {
-            push_pair(out, name, value);
+            push_label_pair(out, name, value);
         }
     }
 
     for (added_name, added_value) in added {
-        push_pair(out, added_name, added_value);
+        push_label_pair(out, added_name, added_value);
     }
 }

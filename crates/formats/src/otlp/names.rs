@@ -9,16 +9,16 @@ use super::{Settings, Strategy};
 /// The metric types that affect the suffix of a translated name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SuffixKind {
-    /// A gauge: unit 1 becomes `_ratio`.
+    /// A gauge, whose name gets the suffix `_ratio` if its unit is `1`.
     Gauge,
-    /// A monotonic sum: `_total` is appended.
+    /// A monotonic sum, whose name gets the suffix `_total`.
     Counter,
-    /// Any other type: no type suffix is appended.
+    /// A metric that is neither a gauge nor a monotonic sum. Its name gets no type suffix.
     Other,
 }
 
 /// Returns the full name of a unit abbreviation, or `unit` itself if it is unknown.
-fn expand_unit(unit: &str) -> &str {
+fn expand_unit_abbreviation(unit: &str) -> &str {
     match unit {
         "d" => "days",
         "h" => "hours",
@@ -50,8 +50,8 @@ fn expand_unit(unit: &str) -> &str {
     }
 }
 
-/// Returns the full name of the unit after the slash, such as `second` for `s`.
-fn expand_per_unit(unit: &str) -> &str {
+/// Returns the full name of the denominator of a unit, such as `second` for the `s` in `By/s`.
+fn expand_denominator_unit(unit: &str) -> &str {
     match unit {
         "s" => "second",
         "m" => "minute",
@@ -71,8 +71,8 @@ fn unit_suffixes(unit: &str) -> (String, String) {
     let is_plain = |text: &str| !text.is_empty() && !text.contains(['{', '}']);
     let main = main.trim();
     let per = per.trim();
-    let main = if is_plain(main) { expand_unit(main).to_owned() } else { String::new() };
-    let per = if is_plain(per) { format!("per_{}", expand_per_unit(per)) } else { String::new() };
+    let main = if is_plain(main) { expand_unit_abbreviation(main).to_owned() } else { String::new() };
+    let per = if is_plain(per) { format!("per_{}", expand_denominator_unit(per)) } else { String::new() };
     (main, per)
 }
 
@@ -115,8 +115,12 @@ pub(super) fn translate_metric_name(
         return Err("metric without a name".into());
     }
     if !strategy.escapes_names() {
-        let suffixed = strategy.adds_suffixes();
-        return Ok(if suffixed { add_suffixes(name, unit, kind) } else { name.to_owned() });
+        let adds_suffixes = strategy.adds_suffixes();
+        return Ok(if adds_suffixes {
+            add_unit_and_type_suffixes(name, unit, kind)
+        } else {
+            name.to_owned()
+        });
     }
 
     let mut out = if strategy.adds_suffixes() {
@@ -167,20 +171,20 @@ fn escape_and_add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
 }
 
 /// Appends the unit and type suffixes to `name` without escaping it.
-fn add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
+fn add_unit_and_type_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
     let (main, per) = unit_suffixes(unit);
     let ratio = kind == SuffixKind::Gauge && unit == "1";
     let total = kind == SuffixKind::Counter;
 
     let mut out = name;
     if ratio {
-        out = without_suffix(out, "ratio");
+        out = strip_name_suffix(out, "ratio");
     }
     if total {
-        out = without_suffix(out, "total");
+        out = strip_name_suffix(out, "total");
     }
     if !per.is_empty() {
-        out = without_suffix(out, &per);
+        out = strip_name_suffix(out, &per);
     }
 
     let mut out = out.to_owned();
@@ -198,7 +202,7 @@ fn add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
 }
 
 /// Removes `suffix` and the character before it from `name`, unless nothing would remain.
-fn without_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {
+fn strip_name_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {
     let Some(front) = name.strip_suffix(suffix) else { return name };
     let mut chars = front.chars();
     chars.next_back();
@@ -216,8 +220,8 @@ pub(super) fn translate_label_name<'a>(name: &'a str, settings: &Settings) -> Re
     }
 
     let mut out = String::with_capacity(name.len());
-    let reserved = name.len() >= 4 && name.starts_with("__") && name.ends_with("__");
-    let inner = if reserved && !settings.keep_underscores { &name[2..name.len() - 2] } else { name };
+    let is_reserved = name.len() >= 4 && name.starts_with("__") && name.ends_with("__");
+    let inner = if is_reserved && !settings.keep_underscores { &name[2..name.len() - 2] } else { name };
     for c in inner.chars() {
         if c.is_ascii_alphanumeric() {
             out.push(c);
@@ -225,7 +229,7 @@ pub(super) fn translate_label_name<'a>(name: &'a str, settings: &Settings) -> Re
             out.push('_');
         }
     }
-    if reserved && !settings.keep_underscores {
+    if is_reserved && !settings.keep_underscores {
         out = format!("__{out}__");
     }
 

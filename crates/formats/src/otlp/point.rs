@@ -13,30 +13,31 @@ use crate::wire::{Kind, WireReader, decode_zigzag};
 const MAX_LIST_LEN: usize = 65_536;
 /// As upstream, an exemplar's attributes are dropped if its labels have more characters than this.
 const MAX_EXEMPLAR_CHARS: usize = 128;
-/// The data point flag that marks a point without a recorded value.
+/// The bit in a data point's flags that marks it as having no recorded value, OTLP's equivalent of
+/// a staleness marker.
 const NO_RECORDED_VALUE: u64 = 1;
 
 /// The protobuf message type of a metric's data points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PointType {
-    /// `NumberDataPoint`
+    /// An OTLP `NumberDataPoint`, which belongs to a gauge or a sum.
     Number,
-    /// `HistogramDataPoint`
+    /// An OTLP `HistogramDataPoint`, which has explicit bucket bounds.
     Histogram,
-    /// `ExponentialHistogramDataPoint`
+    /// An OTLP `ExponentialHistogramDataPoint`, which becomes a native histogram.
     Exponential,
-    /// `SummaryDataPoint`
+    /// An OTLP `SummaryDataPoint`, which has quantiles, a count and a sum.
     Summary,
 }
 
-/// One side of an exponential histogram.
+/// The positive or the negative buckets of an OTLP exponential histogram.
 #[derive(Debug, Default)]
-pub(super) struct Side {
+pub(super) struct BucketRange {
     pub(super) offset: i64,
     pub(super) counts: Vec<u64>,
 }
 
-/// An exemplar, or `None` if it has no value or its labels are invalid.
+/// A decoded exemplar of a data point, or `None` if it has no value or its labels are invalid.
 pub(super) type PointExemplar = Option<Exemplar>;
 
 /// A decoded OTLP data point of any type.
@@ -54,8 +55,8 @@ pub(super) struct Point<'a> {
     pub(super) scale: i64,
     pub(super) zero_count: u64,
     pub(super) zero_threshold: f64,
-    pub(super) positive: Side,
-    pub(super) negative: Side,
+    pub(super) positive: BucketRange,
+    pub(super) negative: BucketRange,
     pub(super) quantiles: Vec<(f64, f64)>,
     pub(super) exemplars: Vec<PointExemplar>,
 }
@@ -75,8 +76,8 @@ impl<'a> Point<'a> {
             scale: 0,
             zero_count: 0,
             zero_threshold: 0.0,
-            positive: Side::default(),
-            negative: Side::default(),
+            positive: BucketRange::default(),
+            negative: BucketRange::default(),
             quantiles: Vec::new(),
             exemplars: Vec::new(),
         }
@@ -117,13 +118,13 @@ impl<'a> Point<'a> {
     }
 
     /// Replaces the contents of `self` with the data point in `wire`.
-    pub(super) fn read(
+    pub(super) fn read_data_point(
         &mut self,
         point_type: PointType,
         mut wire: WireReader<'a>,
     ) -> Result<(), DecodeError> {
         self.clear();
-        while !wire.is_done() {
+        while !wire.is_at_end() {
             let (field, kind) = wire.read_tag()?;
             match point_type {
                 PointType::Number => self.read_number_field(field, kind, &mut wire)?,
@@ -189,8 +190,8 @@ impl<'a> Point<'a> {
             5 => self.sum = Some(f64::from_bits(read_fixed64(wire, kind)?)),
             6 => self.scale = read_sint32(wire, kind)?,
             7 => self.zero_count = read_fixed64(wire, kind)?,
-            8 => self.positive.read(wire, kind)?,
-            9 => self.negative.read(wire, kind)?,
+            8 => self.positive.read_buckets(wire, kind)?,
+            9 => self.negative.read_buckets(wire, kind)?,
             10 => self.flags = read_varint(wire, kind)?,
             11 => self.add_exemplar(wire, kind)?,
             14 => self.zero_threshold = f64::from_bits(read_fixed64(wire, kind)?),
@@ -220,7 +221,7 @@ impl<'a> Point<'a> {
 
     fn add_attribute(&mut self, wire: &mut WireReader<'a>, kind: Kind) -> Result<(), DecodeError> {
         let message = read_message(wire, kind, "attribute")?;
-        self.attributes.read(message)
+        self.attributes.read_attribute(message)
     }
 
     fn add_exemplar(&mut self, wire: &mut WireReader<'a>, kind: Kind) -> Result<(), DecodeError> {
@@ -230,10 +231,10 @@ impl<'a> Point<'a> {
     }
 }
 
-impl Side {
-    fn read(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+impl BucketRange {
+    fn read_buckets(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
         let mut message = read_message(wire, kind, "buckets")?;
-        while !message.is_done() {
+        while !message.is_at_end() {
             match message.read_tag()? {
                 (1, kind) => self.offset = read_sint32(&mut message, kind)?,
                 (2, kind) => message.read_varints(kind, |count| push_bounded(&mut self.counts, count))?,
@@ -244,8 +245,8 @@ impl Side {
     }
 }
 
-/// Appends `value` unless the list already exceeds its limit. The caller checks the limit
-/// afterwards.
+/// Appends `value` unless `list` is already longer than `MAX_LIST_LEN`. The caller checks that
+/// limit afterwards.
 fn push_bounded<T>(list: &mut Vec<T>, value: T) {
     if list.len() <= MAX_LIST_LEN {
         list.push(value);
@@ -284,7 +285,7 @@ fn nanos_to_millis(nanos: u64) -> i64 {
 
 fn decode_quantile(mut wire: WireReader<'_>) -> Result<(f64, f64), DecodeError> {
     let mut out = (0.0, 0.0);
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => out.0 = f64::from_bits(read_fixed64(&mut wire, kind)?),
             (2, kind) => out.1 = f64::from_bits(read_fixed64(&mut wire, kind)?),
@@ -297,19 +298,19 @@ fn decode_quantile(mut wire: WireReader<'_>) -> Result<(f64, f64), DecodeError> 
 fn decode_exemplar(mut wire: WireReader<'_>) -> Result<PointExemplar, DecodeError> {
     let mut value = None;
     let mut nanos = 0;
-    let mut trace: &[u8] = &[];
-    let mut span: &[u8] = &[];
+    let mut trace_id: &[u8] = &[];
+    let mut span_id: &[u8] = &[];
     let mut attributes = Attributes::new();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (2, kind) => nanos = read_fixed64(&mut wire, kind)?,
             (3, kind) => value = Some(f64::from_bits(read_fixed64(&mut wire, kind)?)),
             (6, kind) => value = Some(read_fixed64(&mut wire, kind)? as i64 as f64),
             (field @ (4 | 5), Kind::Bytes) => {
                 let range = wire.read_byte_range()?;
-                *(if field == 4 { &mut span } else { &mut trace }) = &wire.buf[range];
+                *(if field == 4 { &mut span_id } else { &mut trace_id }) = &wire.buf[range];
             }
-            (7, kind) => attributes.read(read_message(&mut wire, kind, "exemplar attribute")?)?,
+            (7, kind) => attributes.read_attribute(read_message(&mut wire, kind, "exemplar attribute")?)?,
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -321,7 +322,7 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<PointExemplar, DecodeErro
         })
     };
     let mut pairs: Vec<(Cow<'_, str>, Cow<'_, str>)> =
-        id_label("trace_id", trace).into_iter().chain(id_label("span_id", span)).collect();
+        id_label("trace_id", trace_id).into_iter().chain(id_label("span_id", span_id)).collect();
 
     let count_chars = |name: &str, value: &str| name.chars().count() + value.chars().count();
     let total_chars = pairs.iter().map(|(n, v)| count_chars(n, v)).sum::<usize>()

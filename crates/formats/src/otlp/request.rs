@@ -10,8 +10,8 @@ use model::text::truncate_for_message;
 use model::{Exemplar, Histogram, MetricKind, MetricMetadata, Sample, TYPE_LABEL, UNIT_LABEL, stale_nan};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
-use super::histogram::{to_custom_histogram, to_exponential_histogram};
-use super::labels::{LabelSet, Resource, Scope, build_point_labels, push_canonical};
+use super::histogram::{to_custom_buckets_histogram, to_exponential_histogram};
+use super::labels::{LabelSet, Resource, Scope, build_point_labels, push_canonical_labels};
 use super::names::{SuffixKind, translate_metric_name, translate_unit};
 use super::point::{Point, PointType};
 use super::value::Attributes;
@@ -21,18 +21,18 @@ use crate::limits::DecodedSize;
 use crate::wire::{Kind, WireReader};
 
 /// The maximum number of error messages kept per request.
-const MAX_REASONS: usize = 5;
+const MAX_ERROR_MESSAGES: usize = 5;
 /// The maximum number of `target_info` samples per resource and request, about two days at the
 /// default step.
-const MAX_TARGET_INFO: i64 = 1000;
+const MAX_TARGET_INFO_SAMPLES: i64 = 1000;
 /// Exemplars more than this many milliseconds in the future are dropped.
-const MAX_AHEAD_MS: i64 = 10 * 60 * 1000;
+const MAX_EXEMPLAR_FUTURE_MS: i64 = 10 * 60 * 1000;
 const TARGET_INFO: &str = "target_info";
-/// Values of `AggregationTemporality`.
+/// The values of OTLP's `AggregationTemporality` enum for delta and cumulative metrics.
 const DELTA: u64 = 1;
 const CUMULATIVE: u64 = 2;
 
-pub(super) fn translate(
+pub(super) fn translate_protobuf_request(
     body: &[u8],
     context: &Context,
     settings: &Settings,
@@ -52,7 +52,7 @@ pub(super) fn translate(
             bytes: 0,
         },
         point: Point::new(),
-        families: HashSet::new(),
+        seen_metadata_hashes: HashSet::new(),
         target_infos: HashSet::new(),
         size: DecodedSize::new(&context.limits),
         time_bounds: None,
@@ -62,13 +62,13 @@ pub(super) fn translate(
     };
 
     let mut wire = WireReader::new(body, "request");
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
                 let message = wire.read_message("resource metrics")?;
                 translator.translate_resource(message)?;
             }
-            (1, _) => return Err(wire.error("wrong wire type for the field")),
+            (1, _) => return Err(wire.error_at_position("wrong wire type for the field")),
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -89,7 +89,7 @@ struct Translator<'a> {
     context: &'a Context,
     out: TranslatedRequest,
     point: Point<'a>,
-    families: HashSet<u128>,
+    seen_metadata_hashes: HashSet<u128>,
     /// The (label hash, timestamp) of each `target_info` sample added so far.
     target_infos: HashSet<(u128, i64)>,
     size: DecodedSize,
@@ -99,13 +99,14 @@ struct Translator<'a> {
     /// identify the sender of a delta, including by attributes that do not become labels.
     resource_hash: u64,
     scope_hash: u64,
-    /// How often each delta has occurred, by a hash of its sender, metric and data point.
+    /// The number of times that each delta point has occurred in the request, by a hash of its
+    /// sender, metric and encoded data point.
     delta_occurrences: HashMap<u64, u64>,
 }
 
-/// The properties shared by all points of a metric.
+/// The properties shared by all data points of an OTLP metric.
 struct Metric<'a, 'b> {
-    /// The metric name before translation.
+    /// The OTLP metric name, before translation to a Prometheus name.
     original_name: &'a str,
     /// The translated metric name, or the reason for rejecting the metric.
     name: Result<String, String>,
@@ -115,14 +116,15 @@ struct Metric<'a, 'b> {
     /// Whether the metric is a sum. Exemplars are kept for sums but not for gauges.
     is_sum: bool,
     is_monotonic: bool,
-    /// The handling of deltas, or `None` if the metric does not have delta temporality.
+    /// How the metric's delta points are handled, or `None` if the metric does not have delta
+    /// temporality.
     delta_mode: Option<DeltaMode>,
     is_temporality_accepted: bool,
     resource: &'b Result<Resource<'a>, String>,
     scope: &'b Result<Scope<'a>, String>,
 }
 
-/// The fields of a metric's message.
+/// The top-level fields of an OTLP `Metric` message, with its data points still encoded.
 #[derive(Default)]
 struct MetricFields<'a> {
     name: &'a str,
@@ -136,15 +138,15 @@ impl<'a> Translator<'a> {
         let mut attributes = Attributes::new();
         self.resource_hash = 0;
         let mut reader = wire;
-        while !reader.is_done() {
+        while !reader.is_at_end() {
             match reader.read_tag()? {
                 (1, Kind::Bytes) => {
                     let mut message = reader.read_message("resource")?;
-                    self.resource_hash = hash_message(message, self.resource_hash);
-                    while !message.is_done() {
+                    self.resource_hash = hash_encoded_message(message, self.resource_hash);
+                    while !message.is_at_end() {
                         match message.read_tag()? {
                             (1, Kind::Bytes) => {
-                                attributes.read(message.read_message("resource attribute")?)?
+                                attributes.read_attribute(message.read_message("resource attribute")?)?
                             }
                             (_, kind) => message.skip_value(kind)?,
                         }
@@ -157,13 +159,13 @@ impl<'a> Translator<'a> {
         let resource = Resource::new(&attributes, self.settings);
         self.time_bounds = None;
         let mut reader = wire;
-        while !reader.is_done() {
+        while !reader.is_at_end() {
             match reader.read_tag()? {
                 (2, Kind::Bytes) => {
                     let message = reader.read_message("scope metrics")?;
                     self.translate_scope(message, &resource)?;
                 }
-                (2, _) => return Err(reader.error("wrong wire type for the field")),
+                (2, _) => return Err(reader.error_at_position("wrong wire type for the field")),
                 (_, kind) => reader.skip_value(kind)?,
             }
         }
@@ -185,16 +187,18 @@ impl<'a> Translator<'a> {
         self.scope_hash = self.resource_hash;
         let mut attributes = Attributes::new();
         let mut reader = wire;
-        while !reader.is_done() {
+        while !reader.is_at_end() {
             match reader.read_tag()? {
                 (1, Kind::Bytes) => {
                     let mut message = reader.read_message("scope")?;
-                    self.scope_hash = hash_message(message, self.scope_hash);
-                    while !message.is_done() {
+                    self.scope_hash = hash_encoded_message(message, self.scope_hash);
+                    while !message.is_at_end() {
                         match message.read_tag()? {
                             (1, Kind::Bytes) => name = message.read_string()?,
                             (2, Kind::Bytes) => version = message.read_string()?,
-                            (3, Kind::Bytes) => attributes.read(message.read_message("scope attribute")?)?,
+                            (3, Kind::Bytes) => {
+                                attributes.read_attribute(message.read_message("scope attribute")?)?
+                            }
                             (_, kind) => message.skip_value(kind)?,
                         }
                     }
@@ -206,13 +210,13 @@ impl<'a> Translator<'a> {
 
         let scope = Scope::new((name, version, schema_url), &attributes, self.settings);
         let mut reader = wire;
-        while !reader.is_done() {
+        while !reader.is_at_end() {
             match reader.read_tag()? {
                 (2, Kind::Bytes) => {
                     let message = reader.read_message("metric")?;
                     self.translate_metric(message, resource, &scope)?;
                 }
-                (2, _) => return Err(reader.error("wrong wire type for the field")),
+                (2, _) => return Err(reader.error_at_position("wrong wire type for the field")),
                 (_, kind) => reader.skip_value(kind)?,
             }
         }
@@ -267,13 +271,13 @@ impl<'a> Translator<'a> {
 
         let mut has_stored_points = false;
         let mut reader = data;
-        while !reader.is_done() {
+        while !reader.is_at_end() {
             match reader.read_tag()? {
                 (1, Kind::Bytes) => {
                     let message = reader.read_message("data point")?;
                     has_stored_points |= self.translate_point(message, &metric)?;
                 }
-                (1, _) => return Err(reader.error("wrong wire type for the field")),
+                (1, _) => return Err(reader.error_at_position("wrong wire type for the field")),
                 (_, kind) => reader.skip_value(kind)?,
             }
         }
@@ -291,7 +295,7 @@ impl<'a> Translator<'a> {
         metric: &Metric<'a, '_>,
     ) -> Result<bool, DecodeError> {
         let mut point = std::mem::replace(&mut self.point, Point::new());
-        let read = point.read(metric.point_type, wire);
+        let read = point.read_data_point(metric.point_type, wire);
         let outcome = read.and_then(|()| {
             self.out.points += 1;
             if point.time_nanos != 0 {
@@ -300,9 +304,9 @@ impl<'a> Translator<'a> {
                 self.time_bounds = Some((first.min(timestamp), last.max(timestamp)));
             }
             if metric.delta_mode == Some(DeltaMode::Accumulate) {
-                return self.store_delta(&mut point, wire, metric);
+                return self.add_delta_to_batch(&mut point, wire, metric);
             }
-            self.store_point(&mut point, metric)
+            self.add_point_to_batch(&mut point, metric)
         });
         self.point = point;
 
@@ -315,22 +319,23 @@ impl<'a> Translator<'a> {
                     (true, true) => "no_value",
                     (true, false) => "invalid_point",
                 };
-                self.message(kind, reason);
+                self.record_dropped_item(kind, reason);
                 Ok(false)
             }
         }
     }
 
-    fn message(&mut self, kind: &'static str, reason: String) {
-        self.out.skipped.entry(kind).or_insert_with(|| (0, reason.clone())).0 += 1;
-        if self.out.reasons.len() < MAX_REASONS && !self.out.reasons.contains(&reason) {
+    fn record_dropped_item(&mut self, category: &'static str, reason: String) {
+        self.out.skipped.entry(category).or_insert_with(|| (0, reason.clone())).0 += 1;
+        if self.out.reasons.len() < MAX_ERROR_MESSAGES && !self.out.reasons.contains(&reason) {
             self.out.reasons.push(reason);
         }
     }
 
-    /// Like [`Self::store_point`], but adds to the batch of deltas. `wire` is the encoded point,
-    /// which is identical in a retry.
-    fn store_delta(
+    /// Adds a delta point to the batch of deltas, as [`Self::add_point_to_batch`] does for other
+    /// points. `wire` is the encoded point; its hash identifies the delta, because a retry sends
+    /// the same bytes.
+    fn add_delta_to_batch(
         &mut self,
         point: &mut Point<'a>,
         wire: WireReader<'a>,
@@ -355,17 +360,18 @@ impl<'a> Translator<'a> {
 
         let previous_lens = (self.out.deltas.starts.len(), self.out.deltas.histogram_starts.len());
         std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
-        let outcome = self.store_point(point, metric);
+        let outcome = self.add_point_to_batch(point, metric);
         std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
 
-        // Identical points within one request, as after a collector has removed an attribute, are
-        // not retries of each other.
+        // Include the occurrence count in the delta's hash: identical points within one request, as
+        // after a collector has removed an attribute, are not retries of each other.
         let metric_hash = xxh3_64_with_seed(metric.original_name.as_bytes(), self.scope_hash);
-        let occurrences = self.delta_occurrences.entry(hash_message(wire, metric_hash)).or_default();
+        let occurrences = self.delta_occurrences.entry(hash_encoded_message(wire, metric_hash)).or_default();
         let seed = self.scope_hash.wrapping_add(*occurrences);
         *occurrences += 1;
         let origin =
-            DeltaOrigin::new(point.start_timestamp(), point.timestamp(), hash_message(wire, seed)).pack();
+            DeltaOrigin::new(point.start_timestamp(), point.timestamp(), hash_encoded_message(wire, seed))
+                .to_start_timestamp();
         self.out.deltas.starts[previous_lens.0..].fill(origin);
         self.out.deltas.histogram_starts[previous_lens.1..].fill(origin);
         outcome
@@ -373,7 +379,7 @@ impl<'a> Translator<'a> {
 
     /// Adds a point to the batch, or rejects the whole point and returns the reason as the inner
     /// error.
-    fn store_point(
+    fn add_point_to_batch(
         &mut self,
         point: &mut Point<'a>,
         metric: &Metric<'a, '_>,
@@ -396,8 +402,8 @@ impl<'a> Translator<'a> {
             Ok(labels) => labels,
             Err(reason) => return Ok(Err(with_metric_name(reason))),
         };
-        // Bounds the work spent on points that inherit many labels from their resource and are then
-        // rejected.
+        // Charge the labels to the size limit now. This bounds the work spent on points that
+        // inherit many labels from their resource and are then rejected.
         self.size.add_bytes(4 * labels.len())?;
         if let Some((kind, unit)) = &metric.type_and_unit {
             if *kind != MetricKind::Unknown {
@@ -412,7 +418,14 @@ impl<'a> Translator<'a> {
         match metric.point_type {
             PointType::Number => {
                 let exemplars = if metric.is_sum { exemplars } else { Vec::new() };
-                self.add_float(point, &labels, name, None, point.value.unwrap_or(stale_nan()), exemplars)?;
+                self.add_float_series(
+                    point,
+                    &labels,
+                    name,
+                    None,
+                    point.value.unwrap_or(stale_nan()),
+                    exemplars,
+                )?;
             }
             PointType::Summary => self.add_summary(point, &labels, name)?,
             _ if point.counts.iter().try_fold(0u64, |sum, count| sum.checked_add(*count)).is_none() => {
@@ -423,7 +436,7 @@ impl<'a> Translator<'a> {
             }
             PointType::Histogram | PointType::Exponential => {
                 let convert = if metric.point_type == PointType::Histogram {
-                    to_custom_histogram
+                    to_custom_buckets_histogram
                 } else {
                     to_exponential_histogram
                 };
@@ -440,15 +453,15 @@ impl<'a> Translator<'a> {
         Ok(Ok(()))
     }
 
-    /// Takes the exemplars of a point, sorted by time. Invalid exemplars and those too far in the
-    /// future are dropped and recorded.
+    /// Removes and returns the exemplars of a point, sorted by time. Invalid exemplars and those
+    /// too far in the future are dropped, and the reason is recorded.
     fn take_exemplars(&mut self, point: &mut Point<'_>, metric: &Metric<'_, '_>) -> Vec<Exemplar> {
         let point_timestamp = point.timestamp();
-        let latest = self.context.now_ms.saturating_add(MAX_AHEAD_MS);
+        let max_timestamp = self.context.now_ms.saturating_add(MAX_EXEMPLAR_FUTURE_MS);
         let mut kept = Vec::new();
         for exemplar in point.exemplars.drain(..) {
             match exemplar {
-                Some(mut exemplar) if exemplar.timestamp <= latest => {
+                Some(mut exemplar) if exemplar.timestamp <= max_timestamp => {
                     if exemplar.timestamp == 0 {
                         exemplar.timestamp = point_timestamp;
                     }
@@ -461,7 +474,10 @@ impl<'a> Translator<'a> {
                         "has no value or no label set"
                     };
                     let name = truncate_for_message(metric.original_name);
-                    self.message("invalid_exemplar", format!("metric {name:?}: an exemplar {reason}"));
+                    self.record_dropped_item(
+                        "invalid_exemplar",
+                        format!("metric {name:?}: an exemplar {reason}"),
+                    );
                 }
             }
         }
@@ -471,7 +487,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Adds a float series for a gauge, a sum, or one series of a classic histogram or summary.
-    fn add_float(
+    fn add_float_series(
         &mut self,
         point: &Point<'_>,
         labels: &LabelSet<'_>,
@@ -529,7 +545,7 @@ impl<'a> Translator<'a> {
         let batch = &mut self.out.batch;
         let buffer: &mut Vec<u8> = &mut batch.buffer;
         let start = buffer.len();
-        push_canonical(buffer, labels, name, extra);
+        push_canonical_labels(buffer, labels, name, extra);
         series.labels = start as u32..buffer.len() as u32;
 
         let first = batch.exemplars.len() as u32;
@@ -548,12 +564,13 @@ impl<'a> Translator<'a> {
         exemplars: Vec<Exemplar>,
     ) -> Result<(), DecodeError> {
         if let Some(sum) = point.sum {
-            self.add_float(point, labels, &format!("{name}_sum"), None, sum, Vec::new())?;
+            self.add_float_series(point, labels, &format!("{name}_sum"), None, sum, Vec::new())?;
         }
         let count = point.count as f64;
-        self.add_float(point, labels, &format!("{name}_count"), None, count, Vec::new())?;
+        self.add_float_series(point, labels, &format!("{name}_count"), None, count, Vec::new())?;
 
-        // The exemplars are sorted by time, so those of each bucket are too.
+        // Assign each exemplar to its bucket. The input is sorted by time, so each bucket's
+        // exemplars stay sorted.
         let mut bucket_exemplars: Vec<Vec<Exemplar>> = vec![Vec::new(); point.bounds.len() + 1];
         for exemplar in exemplars {
             let bucket = point.bounds.partition_point(|bound| exemplar.value > *bound);
@@ -571,18 +588,18 @@ impl<'a> Translator<'a> {
                 inf_exemplars.append(&mut exemplars);
                 continue;
             }
-            self.add_float(
+            self.add_float_series(
                 point,
                 labels,
                 &bucket_name,
-                Some(("le", &format_label_value(*bound))),
+                Some(("le", &format_bound_or_quantile(*bound))),
                 cumulative as f64,
                 exemplars,
             )?;
         }
 
         inf_exemplars.extend(bucket_exemplars.flatten());
-        self.add_float(point, labels, &bucket_name, Some(("le", "+Inf")), count, inf_exemplars)
+        self.add_float_series(point, labels, &bucket_name, Some(("le", "+Inf")), count, inf_exemplars)
     }
 
     fn add_summary(
@@ -592,14 +609,14 @@ impl<'a> Translator<'a> {
         name: &str,
     ) -> Result<(), DecodeError> {
         let sum = point.sum.unwrap_or(0.0);
-        self.add_float(point, labels, &format!("{name}_sum"), None, sum, Vec::new())?;
-        self.add_float(point, labels, &format!("{name}_count"), None, point.count as f64, Vec::new())?;
+        self.add_float_series(point, labels, &format!("{name}_sum"), None, sum, Vec::new())?;
+        self.add_float_series(point, labels, &format!("{name}_count"), None, point.count as f64, Vec::new())?;
         for (quantile, value) in &point.quantiles {
-            self.add_float(
+            self.add_float_series(
                 point,
                 labels,
                 name,
-                Some(("quantile", &format_label_value(*quantile))),
+                Some(("quantile", &format_bound_or_quantile(*quantile))),
                 *value,
                 Vec::new(),
             )?;
@@ -619,14 +636,14 @@ impl<'a> Translator<'a> {
             help: fields.description.to_owned(),
             unit: translate_unit(fields.unit),
         };
-        self.add_metadata(metadata)
+        self.add_metadata_once(metadata)
     }
 
-    fn add_metadata(&mut self, metadata: MetricMetadata) -> Result<(), DecodeError> {
+    fn add_metadata_once(&mut self, metadata: MetricMetadata) -> Result<(), DecodeError> {
         let MetricMetadata { family, kind, help, unit } = &metadata;
         let key =
             [family.as_bytes(), &[0xff, *kind as u8], help.as_bytes(), &[0xff], unit.as_bytes()].concat();
-        if self.families.insert(xxh3_128(&key)) {
+        if self.seen_metadata_hashes.insert(xxh3_128(&key)) {
             self.size.add_metadata(&metadata)?;
             self.out.batch.metadata.push(metadata);
         }
@@ -645,17 +662,17 @@ impl<'a> Translator<'a> {
             Ok(Some(labels)) => labels,
             Ok(None) => return Ok(()),
             Err(reason) => {
-                self.message("invalid_target_info", format!("{TARGET_INFO}: {reason}"));
+                self.record_dropped_item("invalid_target_info", format!("{TARGET_INFO}: {reason}"));
                 return Ok(());
             }
         };
 
         let mut bytes = Vec::new();
-        push_canonical(&mut bytes, &labels, TARGET_INFO, None);
+        push_canonical_labels(&mut bytes, &labels, TARGET_INFO, None);
         let hash = xxh3_128(&bytes);
 
         let step = i64::try_from(self.settings.lookback.as_millis() / 2).unwrap_or(i64::MAX).max(1);
-        let mut next_timestamp = first.max(last.saturating_sub(step.saturating_mul(MAX_TARGET_INFO)));
+        let mut next_timestamp = first.max(last.saturating_sub(step.saturating_mul(MAX_TARGET_INFO_SAMPLES)));
         loop {
             let timestamp = next_timestamp.min(last);
             if self.target_infos.insert((hash, timestamp)) {
@@ -668,7 +685,7 @@ impl<'a> Translator<'a> {
             next_timestamp = next_timestamp.saturating_add(step);
         }
 
-        self.add_metadata(MetricMetadata {
+        self.add_metadata_once(MetricMetadata {
             family: TARGET_INFO.into(),
             kind: MetricKind::Gauge,
             help: "Target metadata".into(),
@@ -677,18 +694,18 @@ impl<'a> Translator<'a> {
     }
 }
 
-fn hash_message(message: WireReader<'_>, seed: u64) -> u64 {
+fn hash_encoded_message(message: WireReader<'_>, seed: u64) -> u64 {
     xxh3_64_with_seed(&message.buf[message.position..message.end], seed)
 }
 
 /// Formats a bucket bound or quantile as a label value, without an exponent.
-fn format_label_value(number: f64) -> String {
+fn format_bound_or_quantile(number: f64) -> String {
     if number.is_finite() { format!("{number}") } else { crate::format_float(number) }
 }
 
 fn decode_metric_fields(mut wire: WireReader<'_>) -> Result<MetricFields<'_>, DecodeError> {
     let mut fields = MetricFields::default();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => fields.name = wire.read_string()?,
             (2, Kind::Bytes) => fields.description = wire.read_string()?,
@@ -696,7 +713,9 @@ fn decode_metric_fields(mut wire: WireReader<'_>) -> Result<MetricFields<'_>, De
             (field @ (5 | 7 | 9 | 10 | 11), Kind::Bytes) => {
                 fields.data = Some((field, wire.read_message("metric data")?));
             }
-            (1 | 2 | 3 | 5 | 7 | 9 | 10 | 11, _) => return Err(wire.error("wrong wire type for the field")),
+            (1 | 2 | 3 | 5 | 7 | 9 | 10 | 11, _) => {
+                return Err(wire.error_at_position("wrong wire type for the field"));
+            }
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -706,7 +725,7 @@ fn decode_metric_fields(mut wire: WireReader<'_>) -> Result<MetricFields<'_>, De
 /// Returns the aggregation temporality and whether a sum is monotonic.
 fn decode_temporality(mut wire: WireReader<'_>) -> Result<(u64, bool), DecodeError> {
     let mut out = (0, false);
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (2, Kind::Varint) => out.0 = wire.read_varint()?,
             (3, Kind::Varint) => out.1 = wire.read_varint()? != 0,

@@ -2,28 +2,28 @@
 //! in part, and `google.rpc.Status` otherwise.
 
 use super::OtlpEncoding;
-use crate::wire::{put_text, put_varint_field};
+use crate::wire::{put_string_field, put_varint_field};
 
-/// The numbers of `google.rpc.Code` that responses use.
+/// The values of `google.rpc.Code` that OTLP error responses use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum StatusCode {
-    /// The request is invalid and should not be retried.
+    /// The OTLP request is invalid and should not be retried.
     InvalidArgument = 3,
     /// The user may not write to the tenant.
     PermissionDenied = 7,
-    /// A limit is exceeded.
+    /// The OTLP request was rejected because a limit is exceeded.
     ResourceExhausted = 8,
-    /// The compression is not supported.
+    /// The compression of the OTLP request body is not supported.
     Unimplemented = 12,
-    /// An internal error.
+    /// The OTLP request failed because of an internal server error.
     Internal = 13,
-    /// The request should be retried later.
+    /// The server cannot handle the OTLP request now; the client should retry later.
     Unavailable = 14,
 }
 
 impl OtlpEncoding {
-    /// Returns the media type of this encoding.
+    /// Returns the `Content-Type` of OTLP messages in this encoding.
     pub fn media_type(self) -> &'static str {
         match self {
             Self::Protobuf => "application/x-protobuf",
@@ -40,10 +40,10 @@ pub fn encode_partial_success(encoding: OtlpEncoding, rejected: u64, message: &s
         OtlpEncoding::Protobuf => {
             let mut inner = Vec::new();
             put_varint_field(&mut inner, 1, rejected);
-            put_text(&mut inner, 2, message);
+            put_string_field(&mut inner, 2, message);
             let mut out = Vec::new();
             if has_details {
-                crate::wire::put_bytes(&mut out, 1, &inner);
+                crate::wire::put_bytes_field(&mut out, 1, &inner);
             }
             out
         }
@@ -59,13 +59,13 @@ pub fn encode_partial_success(encoding: OtlpEncoding, rejected: u64, message: &s
     }
 }
 
-/// Encodes the response to a failed request.
-pub fn encode_status(encoding: OtlpEncoding, code: StatusCode, message: &str) -> Vec<u8> {
+/// Encodes the `google.rpc.Status` response to a failed OTLP request.
+pub fn encode_error_status(encoding: OtlpEncoding, code: StatusCode, message: &str) -> Vec<u8> {
     match encoding {
         OtlpEncoding::Protobuf => {
             let mut out = Vec::new();
             put_varint_field(&mut out, 1, code as u64);
-            put_text(&mut out, 2, message);
+            put_string_field(&mut out, 2, message);
             out
         }
         OtlpEncoding::Json => {

@@ -2,22 +2,22 @@
 //! `opentelemetry-proto` 1.x. The protobuf reader (`request`, `point`, `value`) uses the same
 //! numbers.
 
-/// A field of a protobuf message.
+/// The schema of one field of an OTLP message: its protobuf number, JSON name and type.
 #[derive(Debug)]
 pub(super) struct Field {
     pub(super) number: u32,
-    /// The field's name in JSON.
+    /// The field's name in OTLP's JSON encoding, in camel case.
     pub(super) name: &'static str,
     pub(super) kind: Kind,
     pub(super) repeated: bool,
-    /// Whether null stands for NaN, not for an absent value.
+    /// Whether a JSON null in this field stands for NaN instead of an absent value.
     pub(super) null_is_nan: bool,
 }
 
 /// The representation of a field's value in JSON and in protobuf.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
-    /// A string.
+    /// A string in JSON, length-delimited UTF-8 in protobuf.
     Text,
     /// `true` or `false` in JSON, a varint in protobuf.
     Bool,
@@ -29,13 +29,14 @@ pub(super) enum Kind {
     Varint,
     /// An integer or a decimal string in JSON, a zigzag varint in protobuf.
     Zigzag,
-    /// A number or one of these names (numbered from 0) in JSON, a varint in protobuf.
+    /// An enum: its number or one of the listed names (numbered from 0) in JSON, a varint in
+    /// protobuf.
     Enum(&'static [&'static str]),
-    /// Bytes, as hexadecimal digits.
+    /// A string of hexadecimal digits in JSON, raw bytes in protobuf.
     Hex,
-    /// Bytes, as base64.
+    /// A base64 string in JSON, raw bytes in protobuf.
     Base64,
-    /// A nested message with these fields.
+    /// An object in JSON, a nested message with the listed fields in protobuf.
     Message(&'static [Field]),
 }
 

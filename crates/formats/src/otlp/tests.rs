@@ -53,10 +53,10 @@ fn format_batch(batch: &WriteBatch) -> Vec<String> {
             &batch.exemplars[series.exemplars.start as usize..series.exemplars.end as usize],
         );
 
-        for at in series.samples.start as usize..series.samples.end as usize {
-            let sample = batch.samples[at];
+        for index in series.samples.start as usize..series.samples.end as usize {
+            let sample = batch.samples[index];
             let value = if model::is_stale(sample.value) { "stale".into() } else { sample.value.to_string() };
-            let start = batch.starts.get(at).filter(|start| **start != 0);
+            let start = batch.starts.get(index).filter(|start| **start != 0);
             let start = start.map_or(String::new(), |start| format!(" start={start}"));
             lines.push(format!("{labels} {value}@{}{start}{exemplars}", sample.timestamp));
         }
@@ -73,9 +73,9 @@ fn format_batch(batch: &WriteBatch) -> Vec<String> {
 /// rejections.
 fn translate_to_lines(json: &str, settings: &Settings) -> Vec<String> {
     let results = [
-        translate(json.as_bytes(), OtlpEncoding::Json, &test_context(), settings),
-        translate(
-            &json::to_protobuf(json.as_bytes()).unwrap(),
+        translate_otlp_request(json.as_bytes(), OtlpEncoding::Json, &test_context(), settings),
+        translate_otlp_request(
+            &json::transcode_to_protobuf(json.as_bytes()).unwrap(),
             OtlpEncoding::Protobuf,
             &test_context(),
             settings,
@@ -108,9 +108,9 @@ fn string_attribute(key: &str, value: &str) -> String {
     format!(r#"{{"key":"{key}","value":{{"stringValue":"{value}"}}}}"#)
 }
 
-fn gauge_json(name: &str, attributes: &str, at_ms: i64) -> String {
+fn gauge_json(name: &str, attributes: &str, timestamp_ms: i64) -> String {
     format!(
-        r#"{{"name":"{name}","gauge":{{"dataPoints":[{{"timeUnixNano":"{at_ms}000000","asDouble":1.5,
+        r#"{{"name":"{name}","gauge":{{"dataPoints":[{{"timeUnixNano":"{timestamp_ms}000000","asDouble":1.5,
             "attributes":[{attributes}]}}]}}}}"#
     )
 }
@@ -118,13 +118,16 @@ fn gauge_json(name: &str, attributes: &str, at_ms: i64) -> String {
 #[test]
 fn type_and_unit_become_labels() {
     let settings = Settings { type_and_unit_labels: true, ..Settings::default() };
-    let sent = gauge_json("a", &string_attribute("x", "1"), 1000).replacen(
+    let gauge_with_unit = gauge_json("a", &string_attribute("x", "1"), 1000).replacen(
         "\"name\"",
         "\"unit\":\"By\",\"name\"",
         1,
     );
     assert_eq!(
-        translate_to_lines(&request_json("", &format!("{sent},{}", gauge_json("b", "", 1000))), &settings),
+        translate_to_lines(
+            &request_json("", &format!("{gauge_with_unit},{}", gauge_json("b", "", 1000))),
+            &settings
+        ),
         ["__name__=a_bytes,__type__=gauge,__unit__=bytes,x=1 1.5@1000", "__name__=b,__type__=gauge 1.5@1000"]
     );
 }
@@ -158,7 +161,8 @@ fn gauges_and_sums_are_translated() {
         ]
     );
 
-    let translated = translate(json.as_bytes(), OtlpEncoding::Json, &test_context(), &settings).unwrap();
+    let translated =
+        translate_otlp_request(json.as_bytes(), OtlpEncoding::Json, &test_context(), &settings).unwrap();
     let metadata: Vec<String> = translated
         .batch
         .metadata
@@ -289,34 +293,37 @@ fn labels_come_from_resource_scope_and_point() {
         ]
     );
 
-    let first = |settings: Settings| translate_to_lines(&json, &settings).swap_remove(0);
-    let last = |settings: Settings| translate_to_lines(&json, &settings).pop().unwrap();
+    let first_line = |settings: Settings| translate_to_lines(&json, &settings).swap_remove(0);
+    let last_line = |settings: Settings| translate_to_lines(&json, &settings).pop().unwrap();
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     assert_eq!(
-        first(Settings {
+        first_line(Settings {
             promote: PromotedAttributes::Only(names(&["host.name", "absent"])),
             ..base.clone()
         }),
         "__name__=m,a_b=1;2,host_name=h1,instance=i-1,job=eu/shop 1.5@400000"
     );
     assert_eq!(
-        first(Settings { promote: PromotedAttributes::AllExcept(names(&["host.name"])), ..base.clone() }),
+        first_line(Settings {
+            promote: PromotedAttributes::AllExcept(names(&["host.name"])),
+            ..base.clone()
+        }),
         "__name__=m,a_b=1;2,instance=i-1,job=eu/shop,k8s_pod=p,service_instance_id=i-1,service_name=shop,service_namespace=eu 1.5@400000"
     );
     assert_eq!(
-        first(Settings { promote_scope: true, ..base.clone() }),
+        first_line(Settings { promote_scope: true, ..base.clone() }),
         "__name__=m,a_b=1;2,instance=i-1,job=eu/shop,otel_scope_name=lib,otel_scope_version=1 1.5@400000"
     );
     assert_eq!(
-        first(Settings { strategy: Strategy::NoTranslation, ..base.clone() }),
+        first_line(Settings { strategy: Strategy::NoTranslation, ..base.clone() }),
         "__name__=m,a.b=1,a/b=2,instance=i-1,job=eu/shop 1.5@400000"
     );
     assert_eq!(
-        last(Settings { keep_identifying: true, ..base.clone() }),
+        last_line(Settings { keep_identifying: true, ..base.clone() }),
         "__name__=target_info,host_name=h1,instance=i-1,job=eu/shop,k8s_pod=p,service_instance_id=i-1,service_name=shop,service_namespace=eu 1@1000000"
     );
 
-    // A resource with only identifying attributes, or without any, gets no `target_info`.
+    // A resource with only identifying attributes, or with none of them, gets no `target_info`.
     for resource in [string_attribute("service.name", "x"), string_attribute("host.name", "x"), String::new()]
     {
         assert_eq!(
@@ -326,12 +333,12 @@ fn labels_come_from_resource_scope_and_point() {
         );
     }
 
-    // A huge time range yields a bounded number of samples.
-    let far = request_json(
+    // Points spread over a huge time range yield a bounded number of `target_info` samples.
+    let wide_range_request = request_json(
         &[string_attribute("service.name", "x"), string_attribute("a", "b")].join(","),
         &(gauge_json("m", "", 1) + "," + &gauge_json("m", "", 9_000_000_000_000)),
     );
-    assert_eq!(translate_to_lines(&far, &base).len(), 2 + 1001);
+    assert_eq!(translate_to_lines(&wide_range_request, &base).len(), 2 + 1001);
 }
 
 #[test]
@@ -362,7 +369,7 @@ fn attribute_values_become_label_values() {
 }
 
 #[test]
-fn bounds_and_counts_need_not_match() {
+fn histograms_with_mismatched_bounds_and_counts_are_accepted() {
     for (bounds, counts, classic, native) in [
         ("1,2", "1,2", "1=1 2=3 +Inf=5", "[0:1 1:2 2:2] [1.0, 2.0]"),
         (r#"1,"Infinity""#, "1,4", "1=1 +Inf=5", "[0:1 1:4] [1.0]"),
@@ -390,14 +397,14 @@ fn bounds_and_counts_need_not_match() {
 }
 
 #[test]
-fn deltas_follow_the_mode() {
+fn delta_points_are_accumulated_stored_or_rejected_by_delta_mode() {
     let metrics = r#"{"name":"d","sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[
             {"startTimeUnixNano":1000000,"timeUnixNano":2000000,"asInt":1},{"asInt":-1},{"asDouble":"NaN"},{"flags":1}]}},
         {"name":"e","exponentialHistogram":{"aggregationTemporality":1,"dataPoints":[{"count":1,"zeroCount":1}]}}"#;
     let body = request_json("", &[metrics, &gauge_json("m", "", 1)].join(","));
     let translated = |delta_mode| {
         let settings = Settings { delta_mode, type_and_unit_labels: true, ..Settings::default() };
-        translate(body.as_bytes(), OtlpEncoding::Json, &test_context(), &settings).unwrap()
+        translate_otlp_request(body.as_bytes(), OtlpEncoding::Json, &test_context(), &settings).unwrap()
     };
     let kinds = |request: &TranslatedRequest| {
         request.batch.metadata.iter().map(|metadata| metadata.kind.as_str()).collect::<Vec<_>>()
@@ -407,7 +414,7 @@ fn deltas_follow_the_mode() {
     assert_eq!(format_batch(&accumulated.batch), ["__name__=m,__type__=gauge 1.5@1"]);
     assert!(accumulated.deltas.is_delta && !accumulated.batch.is_delta);
     assert!(format_batch(&accumulated.deltas)[0].starts_with("__name__=d_total,__type__=counter 1@2 start="));
-    assert_eq!(model::seam::DeltaOrigin::unpack(accumulated.deltas.starts[0], 2).age_ms, 1);
+    assert_eq!(model::seam::DeltaOrigin::from_start_timestamp(accumulated.deltas.starts[0], 2).age_ms, 1);
     assert_eq!(
         (accumulated.deltas.series.len(), kinds(&accumulated)),
         (2, vec!["counter", "histogram", "gauge"])
@@ -479,12 +486,12 @@ fn long_exemplars_lose_their_attributes() {
 }
 
 fn translation_error(body: &[u8], encoding: OtlpEncoding) -> String {
-    translate(body, encoding, &test_context(), &Settings::default()).unwrap_err().to_string()
+    translate_otlp_request(body, encoding, &test_context(), &Settings::default()).unwrap_err().to_string()
 }
 
-fn bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
+fn encode_bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    crate::wire::put_bytes(&mut out, u32::from(number), bytes);
+    crate::wire::put_bytes_field(&mut out, u32::from(number), bytes);
     out
 }
 
@@ -505,7 +512,10 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
     }
 
     let got = translation_error(
-        &bytes_field(1, &bytes_field(2, &bytes_field(2, &bytes_field(1, b"\xff")))),
+        &encode_bytes_field(
+            1,
+            &encode_bytes_field(2, &encode_bytes_field(2, &encode_bytes_field(1, b"\xff"))),
+        ),
         OtlpEncoding::Protobuf,
     );
     assert!(got.contains("text that is not UTF-8 in metric"), "{got}");
@@ -513,35 +523,40 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
     assert!(translation_error(&[0x08, 1], OtlpEncoding::Protobuf).contains("wrong wire type"));
 
     // Lists nested 10,000 levels deep must not overflow the stack in either encoding.
-    let mut value = bytes_field(1, b"x");
+    let mut value = encode_bytes_field(1, b"x");
     for _ in 0..10_000 {
-        value = bytes_field(5, &bytes_field(1, &value));
+        value = encode_bytes_field(5, &encode_bytes_field(1, &value));
     }
-    let attribute = [bytes_field(1, b"k"), bytes_field(2, &value)].concat();
-    let nested = bytes_field(1, &bytes_field(1, &bytes_field(1, &attribute)));
+    let attribute = [encode_bytes_field(1, b"k"), encode_bytes_field(2, &value)].concat();
+    let nested = encode_bytes_field(1, &encode_bytes_field(1, &encode_bytes_field(1, &attribute)));
     assert!(translation_error(&nested, OtlpEncoding::Protobuf).contains("more than 64 levels"));
     let json = r#"{"arrayValue":{"values":["#.repeat(10_000);
     let json = format!(r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"k","value":{json}"#);
     assert!(translation_error(json.as_bytes(), OtlpEncoding::Json).contains("recursion limit exceeded"));
 
-    let many_points = bytes_field(
+    let many_points = encode_bytes_field(
         1,
-        &bytes_field(
+        &encode_bytes_field(
             2,
-            &bytes_field(
+            &encode_bytes_field(
                 2,
-                &[bytes_field(1, b"m"), bytes_field(5, &bytes_field(1, b"").repeat(100_001))].concat(),
+                &[
+                    encode_bytes_field(1, b"m"),
+                    encode_bytes_field(5, &encode_bytes_field(1, b"").repeat(100_001)),
+                ]
+                .concat(),
             ),
         ),
     );
     assert_eq!(
-        translate(&many_points, OtlpEncoding::Protobuf, &test_context(), &Settings::default())
+        translate_otlp_request(&many_points, OtlpEncoding::Protobuf, &test_context(), &Settings::default())
             .unwrap()
             .points,
         100_001
     );
 
-    let many_attributes = bytes_field(1, &bytes_field(1, &bytes_field(1, b"").repeat(5000)));
+    let many_attributes =
+        encode_bytes_field(1, &encode_bytes_field(1, &encode_bytes_field(1, b"").repeat(5000)));
     assert_eq!(
         translation_error(&many_attributes, OtlpEncoding::Protobuf),
         "attributes of one list: 4097 is over the limit of 4096"
@@ -549,25 +564,42 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
 
     // A small body that expands greatly: a long attribute is repeated on many series.
     let point = [
-        bytes_field(9, &[bytes_field(1, b"k"), bytes_field(2, &bytes_field(1, &[b'x'; 1 << 20]))].concat()),
-        bytes_field(6, &1u64.to_le_bytes().repeat(101)),
-        bytes_field(7, &(0..100u64).flat_map(|i| (i as f64).to_le_bytes()).collect::<Vec<_>>()),
+        encode_bytes_field(
+            9,
+            &[encode_bytes_field(1, b"k"), encode_bytes_field(2, &encode_bytes_field(1, &[b'x'; 1 << 20]))]
+                .concat(),
+        ),
+        encode_bytes_field(6, &1u64.to_le_bytes().repeat(101)),
+        encode_bytes_field(7, &(0..100u64).flat_map(|i| (i as f64).to_le_bytes()).collect::<Vec<_>>()),
     ]
     .concat();
-    let histogram = [bytes_field(1, &point), vec![0x10, 2]].concat();
-    let fan_out = bytes_field(
+    let histogram = [encode_bytes_field(1, &point), vec![0x10, 2]].concat();
+    let fan_out = encode_bytes_field(
         1,
-        &bytes_field(2, &bytes_field(2, &[bytes_field(1, b"m"), bytes_field(9, &histogram)].concat())),
+        &encode_bytes_field(
+            2,
+            &encode_bytes_field(
+                2,
+                &[encode_bytes_field(1, b"m"), encode_bytes_field(9, &histogram)].concat(),
+            ),
+        ),
     );
     let small = Context { limits: RequestLimits { max_bytes: 2 << 20 }, ..test_context() };
-    let error = translate(&fan_out, OtlpEncoding::Protobuf, &small, &Settings::default()).unwrap_err();
+    let error =
+        translate_otlp_request(&fan_out, OtlpEncoding::Protobuf, &small, &Settings::default()).unwrap_err();
     assert_eq!(error, DecodeError::Expansion { limit: 16 << 20 });
 
-    let buckets = [bytes_field(8, &bytes_field(2, &vec![1; 70_000]))].concat();
-    let exponential = [bytes_field(1, &buckets), vec![0x10, 2]].concat();
-    let wide = bytes_field(
+    let buckets = [encode_bytes_field(8, &encode_bytes_field(2, &vec![1; 70_000]))].concat();
+    let exponential = [encode_bytes_field(1, &buckets), vec![0x10, 2]].concat();
+    let wide = encode_bytes_field(
         1,
-        &bytes_field(2, &bytes_field(2, &[bytes_field(1, b"m"), bytes_field(10, &exponential)].concat())),
+        &encode_bytes_field(
+            2,
+            &encode_bytes_field(
+                2,
+                &[encode_bytes_field(1, b"m"), encode_bytes_field(10, &exponential)].concat(),
+            ),
+        ),
     );
     assert_eq!(
         translation_error(&wide, OtlpEncoding::Protobuf),
@@ -597,7 +629,8 @@ fn responses_are_encoded_as_protobuf_and_json() {
         b"\x0a\x07\x08\x03\x12\x03why"
     );
 
-    let status = |encoding| response::encode_status(encoding, response::StatusCode::InvalidArgument, "no");
+    let status =
+        |encoding| response::encode_error_status(encoding, response::StatusCode::InvalidArgument, "no");
     assert_eq!(status(OtlpEncoding::Protobuf), b"\x08\x03\x12\x02no");
     assert_eq!(status(OtlpEncoding::Json), br#"{"code":3,"message":"no"}"#);
 }
@@ -611,9 +644,11 @@ fn a_missing_value_is_never_stored_as_zero() {
         {"name":"s","summary":{"dataPoints":[{"count":2,"sum":null,"quantileValues":[{"quantile":0.5,"value":null}]}]}}
     ]}]}]}"#;
 
-    let out = translate(body.as_bytes(), OtlpEncoding::Json, &test_context(), &Settings::default()).unwrap();
+    let out =
+        translate_otlp_request(body.as_bytes(), OtlpEncoding::Json, &test_context(), &Settings::default())
+            .unwrap();
     let values: Vec<u64> = out.batch.samples.iter().map(|sample| sample.value.to_bits()).collect();
     assert_eq!(values, [7.0, 0.0, model::stale_nan(), f64::NAN, 2.0, f64::NAN].map(f64::to_bits));
-    let left_out: Vec<_> = out.skipped.iter().map(|(reason, (count, _))| (*reason, *count)).collect();
-    assert_eq!((out.rejected, left_out), (5, vec![("no_value", 4), ("temporality", 1)]));
+    let skipped_counts: Vec<_> = out.skipped.iter().map(|(reason, (count, _))| (*reason, *count)).collect();
+    assert_eq!((out.rejected, skipped_counts), (5, vec![("no_value", 4), ("temporality", 1)]));
 }

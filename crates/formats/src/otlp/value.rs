@@ -11,11 +11,12 @@ use base64::engine::general_purpose::STANDARD;
 use crate::DecodeError;
 use crate::wire::{Kind, WireReader};
 
-/// The maximum nesting depth of lists and maps.
+/// The maximum nesting depth of lists and maps in an OTLP attribute value.
 const MAX_DEPTH: usize = 64;
 /// The byte budget for rendering all list and map values of one attribute list as JSON.
 const MAX_JSON_BYTES: usize = 4 << 20;
-/// The bytes charged for a map entry in addition to its text.
+/// The bytes that each entry of a map attribute counts against [`MAX_JSON_BYTES`], in addition to
+/// its text.
 const ENTRY_COST: usize = 64;
 
 /// An attribute's original name and its value as a string.
@@ -47,8 +48,8 @@ impl<'a> Attributes<'a> {
         self.list.iter().find(|(other, _)| *other == name).map(|(_, value)| value.as_ref())
     }
 
-    /// Decodes one `KeyValue` and appends it to the list.
-    pub(super) fn read(&mut self, wire: WireReader<'a>) -> Result<(), DecodeError> {
+    /// Decodes one OTLP `KeyValue` message and appends it to the attribute list.
+    pub(super) fn read_attribute(&mut self, wire: WireReader<'a>) -> Result<(), DecodeError> {
         let (key, value) = decode_key_value(wire)?;
         let text = match value {
             None => Cow::Borrowed(""),
@@ -65,7 +66,7 @@ impl<'a> Attributes<'a> {
             AnyValue::Text(text) => Cow::Borrowed(text),
             AnyValue::Bool(value) => Cow::Borrowed(if value { "true" } else { "false" }),
             AnyValue::Int(value) => Cow::Owned(value.to_string()),
-            AnyValue::Double(value) => Cow::Owned(format_double(value)),
+            AnyValue::Double(value) => Cow::Owned(format_double_as_go_json(value)),
             AnyValue::Bytes(bytes) => Cow::Owned(STANDARD.encode(bytes)),
             AnyValue::List(_) | AnyValue::Map(_) => {
                 let mut json = JsonWriter { out: String::new(), remaining_bytes: self.remaining_bytes };
@@ -91,11 +92,11 @@ enum AnyValue<'a> {
 fn decode_key_value(mut wire: WireReader<'_>) -> Result<(&str, Option<WireReader<'_>>), DecodeError> {
     let mut key = "";
     let mut value = None;
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => key = wire.read_string()?,
             (2, Kind::Bytes) => value = Some(wire.read_message("attribute value")?),
-            (1 | 2, _) => return Err(wire.error("wrong wire type for the field")),
+            (1 | 2, _) => return Err(wire.error_at_position("wrong wire type for the field")),
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -104,7 +105,7 @@ fn decode_key_value(mut wire: WireReader<'_>) -> Result<(&str, Option<WireReader
 
 fn decode_any_value(mut wire: WireReader<'_>) -> Result<AnyValue<'_>, DecodeError> {
     let mut value = AnyValue::Empty;
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         value = match wire.read_tag()? {
             (1, Kind::Bytes) => AnyValue::Text(wire.read_string()?),
             (2, Kind::Varint) => AnyValue::Bool(wire.read_varint()? != 0),
@@ -116,7 +117,7 @@ fn decode_any_value(mut wire: WireReader<'_>) -> Result<AnyValue<'_>, DecodeErro
                 let range = wire.read_byte_range()?;
                 AnyValue::Bytes(&wire.buf[range])
             }
-            (1..=7, _) => return Err(wire.error("wrong wire type for the field")),
+            (1..=7, _) => return Err(wire.error_at_position("wrong wire type for the field")),
             (_, kind) => {
                 wire.skip_value(kind)?;
                 value
@@ -133,7 +134,7 @@ struct JsonWriter {
 }
 
 impl JsonWriter {
-    fn charge_bytes(&mut self, bytes: usize) -> Result<(), DecodeError> {
+    fn consume_byte_budget(&mut self, bytes: usize) -> Result<(), DecodeError> {
         match self.remaining_bytes.checked_sub(bytes) {
             Some(remaining_bytes) => {
                 self.remaining_bytes = remaining_bytes;
@@ -155,57 +156,59 @@ impl JsonWriter {
             AnyValue::Text(text) => self.write_string(text)?,
             AnyValue::Bool(value) => self.out.push_str(if value { "true" } else { "false" }),
             AnyValue::Int(value) => self.out.push_str(&value.to_string()),
-            AnyValue::Double(value) if value.is_finite() => self.out.push_str(&format_double(value)),
+            AnyValue::Double(value) if value.is_finite() => {
+                self.out.push_str(&format_double_as_go_json(value))
+            }
             AnyValue::Double(_) => self.out.push_str("null"),
             AnyValue::Bytes(bytes) => {
-                self.charge_bytes(bytes.len())?;
+                self.consume_byte_budget(bytes.len())?;
                 self.write_string(&STANDARD.encode(bytes))?;
             }
             AnyValue::List(wire) => return self.write_list(wire, depth),
             AnyValue::Map(wire) => return self.write_map(wire, depth),
         }
-        self.charge_bytes(self.out.len() - previous_len)
+        self.consume_byte_budget(self.out.len() - previous_len)
     }
 
     fn write_list(&mut self, mut wire: WireReader<'_>, depth: usize) -> Result<(), DecodeError> {
         if depth == MAX_DEPTH {
-            return Err(wire.error("lists and maps nested more than 64 levels deep"));
+            return Err(wire.error_at_position("lists and maps nested more than 64 levels deep"));
         }
 
         self.out.push('[');
-        let mut first = true;
-        while !wire.is_done() {
+        let mut is_first = true;
+        while !wire.is_at_end() {
             match wire.read_tag()? {
                 (1, Kind::Bytes) => {
-                    if !std::mem::take(&mut first) {
+                    if !std::mem::take(&mut is_first) {
                         self.out.push(',');
                     }
-                    self.charge_bytes(1)?;
+                    self.consume_byte_budget(1)?;
                     let value = decode_any_value(wire.read_message("list value")?)?;
                     self.write_value(value, depth + 1)?;
                 }
-                (1, _) => return Err(wire.error("wrong wire type for the field")),
+                (1, _) => return Err(wire.error_at_position("wrong wire type for the field")),
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
         self.out.push(']');
-        self.charge_bytes(2)
+        self.consume_byte_budget(2)
     }
 
     fn write_map(&mut self, mut wire: WireReader<'_>, depth: usize) -> Result<(), DecodeError> {
         if depth == MAX_DEPTH {
-            return Err(wire.error("lists and maps nested more than 64 levels deep"));
+            return Err(wire.error_at_position("lists and maps nested more than 64 levels deep"));
         }
 
         let mut entries = BTreeMap::new();
-        while !wire.is_done() {
+        while !wire.is_at_end() {
             match wire.read_tag()? {
                 (1, Kind::Bytes) => {
-                    self.charge_bytes(ENTRY_COST)?;
+                    self.consume_byte_budget(ENTRY_COST)?;
                     let (key, value) = decode_key_value(wire.read_message("map value")?)?;
                     entries.insert(key, value);
                 }
-                (1, _) => return Err(wire.error("wrong wire type for the field")),
+                (1, _) => return Err(wire.error_at_position("wrong wire type for the field")),
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
@@ -221,12 +224,12 @@ impl JsonWriter {
             self.write_value(value, depth + 1)?;
         }
         self.out.push('}');
-        self.charge_bytes(2)
+        self.consume_byte_budget(2)
     }
 
     fn write_string(&mut self, text: &str) -> Result<(), DecodeError> {
         // Escaping can expand a character to six bytes, so check the budget before writing.
-        self.charge_bytes(text.len())?;
+        self.consume_byte_budget(text.len())?;
 
         self.out.push('"');
         for c in text.chars() {
@@ -252,7 +255,7 @@ impl JsonWriter {
 
 /// Formats a double as Go's `encoding/json` does. NaN and the infinities, which JSON lacks, use
 /// Prometheus's format.
-fn format_double(value: f64) -> String {
+fn format_double_as_go_json(value: f64) -> String {
     if !value.is_finite() {
         return crate::format_float(value);
     }
@@ -281,7 +284,7 @@ mod tests {
             (f64::NAN, "NaN"),
             (f64::INFINITY, "+Inf"),
         ] {
-            assert_eq!(format_double(value), text);
+            assert_eq!(format_double_as_go_json(value), text);
         }
     }
 }

@@ -12,8 +12,8 @@ use crate::DecodeError;
 use crate::buckets::{
     ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, build_spans, indexed_buckets, reduce_resolution,
 };
-use crate::float::format_boundary;
-use crate::series_text::push_series;
+use crate::float::format_bucket_boundary;
+use crate::series_text::push_series_text;
 use crate::wire::{Kind, WireReader, decode_zigzag};
 
 /// The maximum number of buckets, spans, quantiles or exemplars of a metric. No reasonable metric
@@ -22,17 +22,18 @@ const MAX_LIST_LEN: usize = 65_536;
 /// The maximum size of an exemplar's labels in bytes. Upstream drops exemplars with more than 128
 /// characters.
 const MAX_EXEMPLAR_LABEL_BYTES: usize = 4096;
-/// The finest schema that upstream accepts. It is reduced to a coarser one for storage.
+/// The finest histogram schema that Prometheus accepts in a scrape. Schemas above [`MAX_SCHEMA`]
+/// are reduced for storage.
 const MAX_READ_SCHEMA: i64 = 52;
 
-/// Buffers that are reused across metrics.
+/// String buffers for metric names and series, reused across metrics to avoid allocations.
 #[derive(Debug, Default)]
-pub(super) struct Scratch {
+pub(super) struct SeriesBuffers {
     name: String,
     series: String,
 }
 
-/// The fields of a metric. Only the fields for its family's type are used.
+/// A decoded `io.prometheus.client.Metric`. Only the fields for the type of its family are used.
 #[derive(Default)]
 pub(super) struct Metric<'a> {
     labels: Vec<(&'a str, &'a str)>,
@@ -58,12 +59,12 @@ struct Summary {
     start: i64,
 }
 
-/// Counts of one side of a native histogram.
+/// The spans and counts of the positive or the negative buckets of a native histogram.
 #[derive(Default)]
-struct Side {
+struct NativeBuckets {
     spans: Vec<Span>,
     last_count: i64,
-    /// Absolute integer counts, accumulated from the deltas.
+    /// The absolute bucket counts of an integer histogram, accumulated from the deltas on the wire.
     integers: Vec<f64>,
     floats: Vec<f64>,
 }
@@ -85,8 +86,8 @@ struct RawHistogram<'a> {
     zero_threshold: f64,
     zero_count: u64,
     zero_count_float: f64,
-    negative: Side,
-    positive: Side,
+    negative: NativeBuckets,
+    positive: NativeBuckets,
     exemplars: Vec<WireReader<'a>>,
 }
 
@@ -116,7 +117,7 @@ fn read_timestamp(wire: &mut WireReader<'_>, kind: Kind) -> Result<i64, DecodeEr
     let mut message = read_message(wire, kind, "timestamp")?;
     let mut seconds = 0;
     let mut nanos = 0;
-    while !message.is_done() {
+    while !message.is_at_end() {
         match message.read_tag()? {
             (1, kind) => seconds = read_varint(&mut message, kind)? as i64,
             (2, kind) => nanos = read_varint(&mut message, kind)? as i64,
@@ -129,16 +130,16 @@ fn read_timestamp(wire: &mut WireReader<'_>, kind: Kind) -> Result<i64, DecodeEr
 fn decode_label<'a>(mut wire: WireReader<'a>) -> Result<(&'a str, &'a str), DecodeError> {
     let mut name = "";
     let mut value = "";
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => name = wire.read_string()?,
             (2, Kind::Bytes) => value = wire.read_string()?,
-            (1 | 2, _) => return Err(wire.error("wrong wire type for the field")),
+            (1 | 2, _) => return Err(wire.error_at_position("wrong wire type for the field")),
             (_, kind) => wire.skip_value(kind)?,
         }
     }
     if name.is_empty() {
-        return Err(wire.error("label without a name"));
+        return Err(wire.error_at_position("label without a name"));
     }
     Ok((name, value))
 }
@@ -149,7 +150,7 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, D
     let mut length = 0;
     let mut value = 0.0;
     let mut timestamp = None;
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => {
                 let (name, text) = decode_label(read_message(&mut wire, kind, "exemplar label")?)?;
@@ -168,15 +169,15 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, D
 }
 
 impl<'a> Metric<'a> {
-    pub(super) fn read(mut wire: WireReader<'a>) -> Result<Self, DecodeError> {
+    pub(super) fn decode(mut wire: WireReader<'a>) -> Result<Self, DecodeError> {
         let mut out = Self::default();
-        while !wire.is_done() {
+        while !wire.is_at_end() {
             match wire.read_tag()? {
                 (1, kind) => out.labels.push(decode_label(read_message(&mut wire, kind, "label")?)?),
                 (2 | 5, kind) => {
-                    out.simple.value = decode_simple_metric(read_message(&mut wire, kind, "gauge")?)?.value
+                    out.simple.value = decode_counter_or_gauge(read_message(&mut wire, kind, "gauge")?)?.value
                 }
-                (3, kind) => out.simple = decode_simple_metric(read_message(&mut wire, kind, "counter")?)?,
+                (3, kind) => out.simple = decode_counter_or_gauge(read_message(&mut wire, kind, "counter")?)?,
                 (4, kind) => out.summary = decode_summary(read_message(&mut wire, kind, "summary")?)?,
                 (6, kind) => out.timestamp = read_varint(&mut wire, kind)? as i64,
                 (7, kind) => out.histogram = decode_histogram(read_message(&mut wire, kind, "histogram")?)?,
@@ -191,26 +192,27 @@ impl<'a> Metric<'a> {
         self,
         family: &Family<'_>,
         histograms: HistogramOptions,
-        scratch: &mut Scratch,
+        scratch: &mut SeriesBuffers,
         on_sample: &mut dyn FnMut(ParsedSample<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let Self { labels, timestamp, simple, summary, histogram } = self;
-        // This format cannot distinguish a timestamp of 0 from an absent one.
+        // The protobuf exposition cannot distinguish a timestamp of 0 from an absent one.
         let timestamp = (timestamp != 0).then_some(timestamp);
-        let mut out = SampleEmitter { family: family.name, labels: &labels, timestamp, scratch, on_sample };
+        let mut emitter =
+            SampleEmitter { family: family.name, labels: &labels, timestamp, scratch, on_sample };
 
         match family.kind {
-            FamilyKind::Gauge | FamilyKind::Untyped => out.emit_float("", None, simple.value, 0, None),
+            FamilyKind::Gauge | FamilyKind::Untyped => emitter.emit_float("", None, simple.value, 0, None),
             FamilyKind::Counter => {
                 let exemplar = simple.exemplar.map(decode_exemplar).transpose()?.flatten();
-                out.emit_float("", None, simple.value, simple.start, exemplar)
+                emitter.emit_float("", None, simple.value, simple.start, exemplar)
             }
             FamilyKind::Summary => {
-                out.emit_float("_count", None, summary.count as f64, summary.start, None)?;
-                out.emit_float("_sum", None, summary.sum, summary.start, None)?;
+                emitter.emit_float("_count", None, summary.count as f64, summary.start, None)?;
+                emitter.emit_float("_sum", None, summary.sum, summary.start, None)?;
                 for (quantile, value) in &summary.quantiles {
-                    let label = ("quantile", format_boundary(*quantile));
-                    out.emit_float("", Some(&label), *value, summary.start, None)?;
+                    let label = ("quantile", format_bucket_boundary(*quantile));
+                    emitter.emit_float("", Some(&label), *value, summary.start, None)?;
                 }
                 Ok(())
             }
@@ -219,7 +221,7 @@ impl<'a> Metric<'a> {
                 let is_native = histograms.native && histogram.is_native();
                 if is_native {
                     let converted = histogram.to_native_histogram(family.name, is_gauge)?;
-                    out.emit_native_histogram(
+                    emitter.emit_native_histogram(
                         converted,
                         histogram.start,
                         histogram.timestamped_exemplars()?,
@@ -231,12 +233,12 @@ impl<'a> Metric<'a> {
                     false => histograms.keep_classic || !histograms.convert,
                 };
                 if needs_classic {
-                    out.emit_classic_histogram(&histogram)?;
+                    emitter.emit_classic_histogram(&histogram)?;
                 }
 
                 if !is_native && histograms.convert {
-                    let converted = histogram.to_custom_histogram(family.name, is_gauge)?;
-                    out.emit_native_histogram(
+                    let converted = histogram.to_custom_buckets_histogram(family.name, is_gauge)?;
+                    emitter.emit_native_histogram(
                         converted,
                         histogram.start,
                         histogram.timestamped_exemplars()?,
@@ -253,7 +255,7 @@ struct SampleEmitter<'a, 'b, E> {
     family: &'b str,
     labels: &'b [(&'a str, &'a str)],
     timestamp: Option<i64>,
-    scratch: &'b mut Scratch,
+    scratch: &'b mut SeriesBuffers,
     on_sample: &'b mut dyn FnMut(ParsedSample<'_>) -> Result<(), E>,
 }
 
@@ -266,13 +268,13 @@ impl<E: From<DecodeError>> SampleEmitter<'_, '_, E> {
         start: i64,
         exemplars: Vec<ParsedExemplar>,
     ) -> Result<(), E> {
-        let Scratch { name, series } = &mut *self.scratch;
+        let SeriesBuffers { name, series } = &mut *self.scratch;
         name.clear();
         name.push_str(self.family);
         name.push_str(suffix);
         series.clear();
         let extra = extra.into_iter().map(|(name, value)| (*name, value.as_str()));
-        push_series(series, name, self.labels.iter().copied().chain(extra));
+        push_series_text(series, name, self.labels.iter().copied().chain(extra));
         (self.on_sample)(ParsedSample { series, value, timestamp: self.timestamp, start, exemplars })
     }
 
@@ -303,7 +305,7 @@ impl<E: From<DecodeError>> SampleEmitter<'_, '_, E> {
         self.emit_float("_sum", None, histogram.sum, start, None)?;
         for bucket in &histogram.buckets {
             let exemplar = bucket.exemplar.map(decode_exemplar).transpose()?.flatten();
-            let label = ("le", format_boundary(bucket.boundary));
+            let label = ("le", format_bucket_boundary(bucket.boundary));
             self.emit_float("_bucket", Some(&label), bucket.count, start, exemplar)?;
             if bucket.boundary == f64::INFINITY {
                 return Ok(());
@@ -328,10 +330,10 @@ impl RawHistogram<'_> {
         if self.count_float != 0.0 { self.count_float } else { self.count as f64 }
     }
 
-    /// Returns whether the counts are floats. For an empty histogram, this depends on which field
-    /// holds its zero counts.
-    fn is_float(&self) -> bool {
-        let has_only_floats = |side: &Side| !side.floats.is_empty() && side.integers.is_empty();
+    /// Returns whether this is a float histogram. If all its counts are 0, that depends on whether
+    /// the float or the integer fields hold them.
+    fn is_float_histogram(&self) -> bool {
+        let has_only_floats = |side: &NativeBuckets| !side.floats.is_empty() && side.integers.is_empty();
         self.count_float > 0.0
             || self.zero_count_float > 0.0
             || (self.count == 0 && (has_only_floats(&self.positive) || has_only_floats(&self.negative)))
@@ -346,15 +348,15 @@ impl RawHistogram<'_> {
             return Err(invalid(format!("unknown schema {}", self.schema)));
         }
 
-        let is_float = self.is_float();
-        let convert_side = |convert_side: &Side, name: &str| {
-            let counts = if is_float { &convert_side.floats } else { &convert_side.integers };
-            let required: u64 = convert_side.spans.iter().map(|span| u64::from(span.length)).sum();
+        let is_float = self.is_float_histogram();
+        let convert_side = |side: &NativeBuckets, name: &str| {
+            let counts = if is_float { &side.floats } else { &side.integers };
+            let required: u64 = side.spans.iter().map(|span| u64::from(span.length)).sum();
             if required != counts.len() as u64 {
-                let have = counts.len();
-                return Err(invalid(format!("{name} side: spans require {required} buckets, have {have}")));
+                let actual = counts.len();
+                return Err(invalid(format!("{name} side: spans require {required} buckets, have {actual}")));
             }
-            build_spans(indexed_buckets(&convert_side.spans, counts))
+            build_spans(indexed_buckets(&side.spans, counts))
                 .ok_or_else(|| invalid(format!("{name} side: bucket index out of range")))
         };
         let (positive_spans, positive_buckets) = convert_side(&self.positive, "positive")?;
@@ -378,7 +380,7 @@ impl RawHistogram<'_> {
         Ok(histogram)
     }
 
-    fn to_custom_histogram(&self, family: &str, is_gauge: bool) -> Result<Histogram, DecodeError> {
+    fn to_custom_buckets_histogram(&self, family: &str, is_gauge: bool) -> Result<Histogram, DecodeError> {
         let mut classic = ClassicBuckets::default();
         classic.set_count(self.total_count());
         classic.set_sum(self.sum);
@@ -412,9 +414,9 @@ impl RawHistogram<'_> {
     }
 }
 
-fn decode_simple_metric(mut wire: WireReader<'_>) -> Result<SimpleMetric<'_>, DecodeError> {
+fn decode_counter_or_gauge(mut wire: WireReader<'_>) -> Result<SimpleMetric<'_>, DecodeError> {
     let mut out = SimpleMetric::default();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => out.value = read_double(&mut wire, kind)?,
             (2, kind) => out.exemplar = Some(read_message(&mut wire, kind, "exemplar")?),
@@ -427,7 +429,7 @@ fn decode_simple_metric(mut wire: WireReader<'_>) -> Result<SimpleMetric<'_>, De
 
 fn decode_summary(mut wire: WireReader<'_>) -> Result<Summary, DecodeError> {
     let mut out = Summary::default();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => out.count = read_varint(&mut wire, kind)?,
             (2, kind) => out.sum = read_double(&mut wire, kind)?,
@@ -435,7 +437,7 @@ fn decode_summary(mut wire: WireReader<'_>) -> Result<Summary, DecodeError> {
                 let mut message = read_message(&mut wire, kind, "quantile")?;
                 let mut quantile = 0.0;
                 let mut value = 0.0;
-                while !message.is_done() {
+                while !message.is_at_end() {
                     match message.read_tag()? {
                         (1, kind) => quantile = read_double(&mut message, kind)?,
                         (2, kind) => value = read_double(&mut message, kind)?,
@@ -454,7 +456,7 @@ fn decode_summary(mut wire: WireReader<'_>) -> Result<Summary, DecodeError> {
 
 fn decode_histogram(mut wire: WireReader<'_>) -> Result<RawHistogram<'_>, DecodeError> {
     let mut out = RawHistogram::default();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         let (field, kind) = wire.read_tag()?;
         match field {
             1 => out.count = read_varint(&mut wire, kind)?,
@@ -469,10 +471,10 @@ fn decode_histogram(mut wire: WireReader<'_>) -> Result<RawHistogram<'_>, Decode
             7 => out.zero_count = read_varint(&mut wire, kind)?,
             8 => out.zero_count_float = read_double(&mut wire, kind)?,
             9 => out.negative.read_span(read_message(&mut wire, kind, "bucket span")?)?,
-            10 => out.negative.read_deltas(&mut wire, kind)?,
+            10 => out.negative.read_bucket_deltas(&mut wire, kind)?,
             11 => out.negative.read_float_counts(&mut wire, kind)?,
             12 => out.positive.read_span(read_message(&mut wire, kind, "bucket span")?)?,
-            13 => out.positive.read_deltas(&mut wire, kind)?,
+            13 => out.positive.read_bucket_deltas(&mut wire, kind)?,
             14 => out.positive.read_float_counts(&mut wire, kind)?,
             15 => out.start = read_timestamp(&mut wire, kind)?,
             16 => {
@@ -489,7 +491,7 @@ fn decode_bucket(mut wire: WireReader<'_>) -> Result<Bucket<'_>, DecodeError> {
     let mut count = 0;
     let mut count_float = 0.0;
     let mut out = Bucket { boundary: 0.0, count: 0.0, exemplar: None };
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => count = read_varint(&mut wire, kind)?,
             (2, kind) => out.boundary = read_double(&mut wire, kind)?,
@@ -502,11 +504,11 @@ fn decode_bucket(mut wire: WireReader<'_>) -> Result<Bucket<'_>, DecodeError> {
     Ok(out)
 }
 
-impl Side {
+impl NativeBuckets {
     fn read_span(&mut self, mut wire: WireReader<'_>) -> Result<(), DecodeError> {
         let mut span = Span { offset: 0, length: 0 };
-        while !wire.is_done() {
-            let out_of_range = |wire: &WireReader<'_>| wire.error("histogram span out of range");
+        while !wire.is_at_end() {
+            let out_of_range = |wire: &WireReader<'_>| wire.error_at_position("histogram span out of range");
             match wire.read_tag()? {
                 (1, kind) => {
                     let offset = decode_zigzag(read_varint(&mut wire, kind)?);
@@ -524,7 +526,7 @@ impl Side {
         crate::check_limit("spans of a histogram", self.spans.len(), MAX_LIST_LEN)
     }
 
-    fn read_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+    fn read_bucket_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
         wire.read_varints(kind, |delta| {
             self.last_count = self.last_count.saturating_add(decode_zigzag(delta));
             if self.integers.len() <= MAX_LIST_LEN {

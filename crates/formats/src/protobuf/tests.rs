@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::buckets::indexed_buckets;
-use crate::wire::put_bytes;
+use crate::wire::put_bytes_field;
 
 fn encode_varint(value: u64) -> Vec<u8> {
     let mut out = Vec::new();
@@ -17,7 +17,7 @@ fn string_field(field: u32, text: &str) -> Vec<u8> {
 
 fn message_field(field: u32, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    put_bytes(&mut out, field, bytes);
+    put_bytes_field(&mut out, field, bytes);
     out
 }
 
@@ -62,7 +62,7 @@ fn exemplar_field(field: u32, value: f64, seconds: Option<u64>) -> Vec<u8> {
 
 fn parse_to_lines(body: &[u8], histograms: HistogramOptions) -> Vec<String> {
     let mut lines = Vec::new();
-    let result: Result<(), DecodeError> = read(body, histograms, |item| {
+    let result: Result<(), DecodeError> = parse_exposition(body, histograms, |item| {
         lines.push(match item {
             Item::Family { name, kind, help, unit } => format!("{name} {} {help} {unit}", kind.as_str()),
             Item::Sample(sample) => {
@@ -90,7 +90,7 @@ fn parse_to_lines(body: &[u8], histograms: HistogramOptions) -> Vec<String> {
                     }
                 };
 
-                let at = sample.timestamp.map_or(String::new(), |at| format!("@{at}"));
+                let timestamp = sample.timestamp.map_or(String::new(), |timestamp| format!("@{timestamp}"));
                 let start =
                     if sample.start == 0 { String::new() } else { format!(" start={}", sample.start) };
                 let exemplars: String = sample
@@ -98,7 +98,7 @@ fn parse_to_lines(body: &[u8], histograms: HistogramOptions) -> Vec<String> {
                     .iter()
                     .map(|e| format!(" #{:?} {} {:?}", e.labels, e.value, e.timestamp))
                     .collect();
-                format!("{} {value}{at}{start}{exemplars}", sample.series)
+                format!("{} {value}{timestamp}{start}{exemplars}", sample.series)
             }
         });
         Ok(())
@@ -174,8 +174,8 @@ fn counters_gauges_and_summaries_are_parsed() {
 
 /// Encodes a histogram that has both classic and native buckets.
 fn classic_and_native_histogram() -> Vec<u8> {
-    let bucket = |bound: f64, count: u64, more: Vec<u8>| {
-        message_field(3, &[varint_field(1, count), double_field(2, bound), more].concat())
+    let bucket = |bound: f64, count: u64, extra_fields: Vec<u8>| {
+        message_field(3, &[varint_field(1, count), double_field(2, bound), extra_fields].concat())
     };
     let histogram = [
         varint_field(1, 9),
@@ -241,7 +241,7 @@ fn float_and_gauge_histograms_are_parsed() {
         ["g gaugehistogram Help. s", "g float Gauge schema=0 count=2.5 sum=0 zero=0.5/0 [] [1:2] []"]
     );
 
-    // All counts are 0 and are encoded in the float fields.
+    // A histogram whose counts are all 0 is a float histogram if the float fields hold them.
     let zeros =
         [zigzag_field(5, 0), span_field(12, 1, 2), double_field(14, 0.0), double_field(14, 0.0)].concat();
     assert!(
@@ -256,7 +256,7 @@ fn float_and_gauge_histograms_are_parsed() {
             .starts_with("g int Unknown schema=3 count=0")
     );
 
-    // A schema that is too fine is reduced.
+    // A histogram schema finer than 8 is reduced to 8.
     let fine = [
         varint_field(1, 3),
         zigzag_field(5, 10),
@@ -331,8 +331,8 @@ fn malformed_input_yields_descriptive_errors() {
         "buckets of a histogram: 65537 is over the limit",
     );
 
-    let long = message_field(3, &message_field(2, &label_field(1, "x", &"y".repeat(5000))));
-    check(encode_family("c", 0, &[long]), NATIVE, "bytes of an exemplar's labels");
+    let long_exemplar = message_field(3, &message_field(2, &label_field(1, "x", &"y".repeat(5000))));
+    check(encode_family("c", 0, &[long_exemplar]), NATIVE, "bytes of an exemplar's labels");
 
     // A large number of empty families is skipped without recursion.
     assert!(parse_to_lines(&[0].repeat(1_000_000), NATIVE).is_empty());

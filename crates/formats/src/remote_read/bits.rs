@@ -14,7 +14,8 @@ pub(super) struct BitWriter {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct XorColumn {
     value: u64,
-    /// The numbers of leading and trailing zero bits, or `None` until the value first changes.
+    /// The numbers of leading and trailing zero bits of the XOR window, or `None` until the
+    /// column's value first changes.
     window: Option<(u32, u32)>,
 }
 
@@ -30,8 +31,8 @@ impl BitWriter {
         Self { bytes: header.to_vec(), free_bits: 0 }
     }
 
-    /// Returns the bytes, with the last byte padded with zeros.
-    pub(super) fn finish(self) -> Vec<u8> {
+    /// Returns the written bytes. The last byte is padded with zero bits.
+    pub(super) fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }
 
@@ -67,7 +68,7 @@ impl BitWriter {
     }
 
     /// Writes `value` as the XOR with the previous value of its column.
-    pub(super) fn write_xor(&mut self, column: &mut XorColumn, value: f64) {
+    pub(super) fn write_xor_float(&mut self, column: &mut XorColumn, value: f64) {
         let difference = value.to_bits() ^ column.value;
         column.value = value.to_bits();
         if difference == 0 {
@@ -91,7 +92,7 @@ impl BitWriter {
         self.write_bits(1, 1);
         self.write_bits(u64::from(leading), 5);
         let significant = 64 - leading - trailing;
-        // 64 does not fit in 6 bits and is encoded as 0.
+        // A count of 64 significant bits does not fit in the 6-bit field and is encoded as 0.
         self.write_bits(u64::from(significant), 6);
         self.write_bits(difference >> trailing, significant);
     }
@@ -101,7 +102,7 @@ impl BitWriter {
         if value == 0 {
             return self.write_bits(0, 1);
         }
-        for (index, width) in WIDTHS.into_iter().enumerate() {
+        for (index, width) in VARBIT_WIDTHS.into_iter().enumerate() {
             if fits_in_bits(value, width) {
                 self.write_width_prefix(index);
                 return self.write_bits(value as u64, width);
@@ -116,7 +117,7 @@ impl BitWriter {
         if value == 0 {
             return self.write_bits(0, 1);
         }
-        for (index, width) in WIDTHS.into_iter().enumerate() {
+        for (index, width) in VARBIT_WIDTHS.into_iter().enumerate() {
             if value >> width == 0 {
                 self.write_width_prefix(index);
                 return self.write_bits(value, width);
@@ -126,14 +127,14 @@ impl BitWriter {
         self.write_bits(value, 64);
     }
 
-    /// Writes the prefix that selects `WIDTHS[index]`: `index + 1` ones and a zero.
+    /// Writes the `varbit` prefix that selects `VARBIT_WIDTHS[index]`: `index + 1` ones and a zero.
     fn write_width_prefix(&mut self, index: usize) {
         self.write_bits((1 << (index + 2)) - 2, index as u32 + 2);
     }
 }
 
 /// The bit widths of the `varbit` encoding. A value that fits none of them takes 64 bits.
-const WIDTHS: [u32; 7] = [3, 6, 9, 12, 18, 25, 56];
+const VARBIT_WIDTHS: [u32; 7] = [3, 6, 9, 12, 18, 25, 56];
 
 /// Returns whether `value` is in −(2^(width−1) − 1) ..= 2^(width−1), the two's complement range
 /// shifted up by one.

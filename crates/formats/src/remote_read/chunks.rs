@@ -19,22 +19,22 @@ const SAMPLES_PER_CHUNK: usize = 120;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ChunkKind {
-    /// XOR-compressed float samples.
+    /// Prometheus's `XOR` chunk encoding, for float samples.
     Xor = 1,
-    /// Integer histograms.
+    /// Prometheus's `HISTOGRAM` chunk encoding, for native histograms with integer counts.
     Histogram = 2,
-    /// Float histograms.
+    /// Prometheus's `FLOAT_HISTOGRAM` chunk encoding, for native histograms with float counts.
     FloatHistogram = 3,
 }
 
 /// An encoded chunk of one series' samples.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
-    /// The first timestamp in milliseconds.
+    /// The timestamp of the chunk's first sample, in milliseconds.
     pub min_time: i64,
-    /// The last timestamp in milliseconds.
+    /// The timestamp of the chunk's last sample, in milliseconds.
     pub max_time: i64,
-    /// The encoding of `bytes`.
+    /// The Prometheus chunk encoding that `bytes` is in.
     pub kind: ChunkKind,
     /// The encoded samples, including the header with the sample count.
     pub bytes: Vec<u8>,
@@ -50,7 +50,7 @@ pub fn encode_chunks(data: &SeriesData) -> Vec<Chunk> {
             histograms.first().map_or(data.timestamps.len(), |(position, _)| *position as usize);
         if start < next_histogram {
             let end = next_histogram.min(start + SAMPLES_PER_CHUNK);
-            out.push(encode_floats(&data.timestamps[start..end], &data.values[start..end]));
+            out.push(encode_xor_chunk(&data.timestamps[start..end], &data.values[start..end]));
             start = end;
             continue;
         }
@@ -58,15 +58,15 @@ pub fn encode_chunks(data: &SeriesData) -> Vec<Chunk> {
         // Count the consecutive histograms before the next float.
         let adjacent =
             histograms.iter().enumerate().take_while(|(n, (p, _))| *p as usize == start + n).count();
-        let count = count_appendable(&histograms[..adjacent.min(SAMPLES_PER_CHUNK)]);
-        out.push(encode_histograms(&data.timestamps[start..start + count], &histograms[..count]));
+        let count = count_histograms_for_chunk(&histograms[..adjacent.min(SAMPLES_PER_CHUNK)]);
+        out.push(encode_histogram_chunk(&data.timestamps[start..start + count], &histograms[..count]));
         histograms = &histograms[count..];
         start += count;
     }
     out
 }
 
-fn encode_floats(timestamps: &[i64], values: &[f64]) -> Chunk {
+fn encode_xor_chunk(timestamps: &[i64], values: &[f64]) -> Chunk {
     let mut out = BitWriter::with_header(&(timestamps.len() as u16).to_be_bytes());
     let mut column = XorColumn::new(values[0]);
     let mut previous_delta = 0u64;
@@ -104,26 +104,26 @@ fn encode_floats(timestamps: &[i64], values: &[f64]) -> Chunk {
         }
 
         previous_delta = delta;
-        out.write_xor(&mut column, *value);
+        out.write_xor_float(&mut column, *value);
     }
     finish_chunk(timestamps, ChunkKind::Xor, out)
 }
 
 fn finish_chunk(timestamps: &[i64], kind: ChunkKind, out: BitWriter) -> Chunk {
     let last = timestamps[timestamps.len() - 1];
-    Chunk { min_time: timestamps[0], max_time: last, kind, bytes: out.finish() }
+    Chunk { min_time: timestamps[0], max_time: last, kind, bytes: out.into_bytes() }
 }
 
 /// Returns how many of the leading `histograms` can share a chunk.
-fn count_appendable(histograms: &[(u32, Arc<Histogram>)]) -> usize {
-    let joins = |pair: &[(u32, Arc<Histogram>)]| is_appendable(&pair[0].1, &pair[1].1);
-    1 + histograms.windows(2).take_while(|pair| joins(pair)).count()
+fn count_histograms_for_chunk(histograms: &[(u32, Arc<Histogram>)]) -> usize {
+    let shares_chunk = |pair: &[(u32, Arc<Histogram>)]| can_share_chunk(&pair[0].1, &pair[1].1);
+    1 + histograms.windows(2).take_while(|pair| shares_chunk(pair)).count()
 }
 
 /// Returns whether `next` can follow `previous` in the same chunk. Readers assume that all
 /// histograms of a chunk share the layout of the first, and that there is no counter reset between
 /// them.
-fn is_appendable(previous: &Histogram, next: &Histogram) -> bool {
+fn can_share_chunk(previous: &Histogram, next: &Histogram) -> bool {
     if previous.is_stale() || next.is_stale() {
         return previous.is_stale()
             && next.is_stale()
@@ -156,7 +156,7 @@ fn is_appendable(previous: &Histogram, next: &Histogram) -> bool {
         && is_non_decreasing(&previous.negative_buckets, &next.negative_buckets)
 }
 
-fn encode_histograms(timestamps: &[i64], histograms: &[(u32, Arc<Histogram>)]) -> Chunk {
+fn encode_histogram_chunk(timestamps: &[i64], histograms: &[(u32, Arc<Histogram>)]) -> Chunk {
     let samples: Vec<&Histogram> = histograms.iter().map(|(_, histogram)| histogram.as_ref()).collect();
     let hint = match samples[0].reset_hint {
         ResetHint::Unknown => 0b0000_0000,
@@ -169,19 +169,19 @@ fn encode_histograms(timestamps: &[i64], histograms: &[(u32, Arc<Histogram>)]) -
 
     // A staleness marker is written without buckets, even if it has some.
     let marker = Histogram { sum: samples[0].sum, ..Histogram::default() };
-    put_layout(&mut out, if samples[0].is_stale() { &marker } else { samples[0] });
+    write_bucket_layout(&mut out, if samples[0].is_stale() { &marker } else { samples[0] });
 
     let is_integer = is_integer_histogram(samples[0]);
     if is_integer {
-        put_integer_histograms(&mut out, timestamps, &samples);
+        write_integer_histograms(&mut out, timestamps, &samples);
     } else {
-        put_float_histograms(&mut out, timestamps, &samples);
+        write_float_histograms(&mut out, timestamps, &samples);
     }
     finish_chunk(timestamps, if is_integer { ChunkKind::Histogram } else { ChunkKind::FloatHistogram }, out)
 }
 
-fn put_layout(out: &mut BitWriter, histogram: &Histogram) {
-    put_zero_threshold(out, histogram.zero_threshold);
+fn write_bucket_layout(out: &mut BitWriter, histogram: &Histogram) {
+    write_zero_threshold(out, histogram.zero_threshold);
     out.write_varbit(i64::from(histogram.schema));
     for spans in [&histogram.positive_spans, &histogram.negative_spans] {
         out.write_varbit_unsigned(spans.len() as u64);
@@ -194,14 +194,14 @@ fn put_layout(out: &mut BitWriter, histogram: &Histogram) {
         let bounds = histogram.custom_values.as_deref().unwrap_or(&[]);
         out.write_varbit_unsigned(bounds.len() as u64);
         for bound in bounds {
-            put_bound(out, *bound);
+            write_custom_bound(out, *bound);
         }
     }
 }
 
 /// Writes a zero threshold: one byte for zero and for powers of two from 2^-243 to 2^10, otherwise
 /// nine bytes.
-fn put_zero_threshold(out: &mut BitWriter, threshold: f64) {
+fn write_zero_threshold(out: &mut BitWriter, threshold: f64) {
     let bits = threshold.to_bits();
     let exponent = (bits >> 52) as i64 - 1022;
     if threshold == 0.0 {
@@ -216,7 +216,7 @@ fn put_zero_threshold(out: &mut BitWriter, threshold: f64) {
 
 /// Writes a custom bucket bound. A multiple of 0.001 up to 33,554.43 takes at most four bytes, and
 /// any other value takes one bit plus eight bytes.
-fn put_bound(out: &mut BitWriter, bound: f64) {
+fn write_custom_bound(out: &mut BitWriter, bound: f64) {
     let thousandths = bound * 1000.0;
     if (0.0..=33_554_430.0).contains(&thousandths) && thousandths.round() / 1000.0 == bound {
         out.write_varbit_unsigned(thousandths.round() as u64 + 1);
@@ -234,14 +234,14 @@ struct IntegerColumn {
 }
 
 impl IntegerColumn {
-    fn write_next(&mut self, out: &mut BitWriter, value: i64) {
+    fn write_delta_of_delta(&mut self, out: &mut BitWriter, value: i64) {
         let delta = value.wrapping_sub(self.value);
         out.write_varbit(delta.wrapping_sub(self.delta));
         *self = Self { value, delta };
     }
 }
 
-fn put_integer_histograms(out: &mut BitWriter, timestamps: &[i64], histograms: &[&Histogram]) {
+fn write_integer_histograms(out: &mut BitWriter, timestamps: &[i64], histograms: &[&Histogram]) {
     let buckets = |h: &Histogram| -> Vec<i64> {
         bucket_deltas(&h.positive_buckets).chain(bucket_deltas(&h.negative_buckets)).collect()
     };
@@ -265,23 +265,23 @@ fn put_integer_histograms(out: &mut BitWriter, timestamps: &[i64], histograms: &
     }
 
     for (timestamp, histogram) in timestamps.iter().zip(histograms).skip(1) {
-        time.write_next(out, *timestamp);
+        time.write_delta_of_delta(out, *timestamp);
         if is_stale {
             out.write_varbit(0);
             out.write_varbit(0);
-            out.write_xor(&mut sum, histogram.sum);
+            out.write_xor_float(&mut sum, histogram.sum);
             continue;
         }
-        count.write_next(out, histogram.count as i64);
-        zero.write_next(out, histogram.zero_count as i64);
-        out.write_xor(&mut sum, histogram.sum);
+        count.write_delta_of_delta(out, histogram.count as i64);
+        zero.write_delta_of_delta(out, histogram.zero_count as i64);
+        out.write_xor_float(&mut sum, histogram.sum);
         for (bucket, value) in columns.iter_mut().zip(buckets(histogram)) {
-            bucket.write_next(out, value);
+            bucket.write_delta_of_delta(out, value);
         }
     }
 }
 
-fn put_float_histograms(out: &mut BitWriter, timestamps: &[i64], histograms: &[&Histogram]) {
+fn write_float_histograms(out: &mut BitWriter, timestamps: &[i64], histograms: &[&Histogram]) {
     let values = |h: &Histogram| -> Vec<f64> {
         if h.is_stale() {
             return vec![0.0, 0.0, h.sum];
@@ -301,9 +301,9 @@ fn put_float_histograms(out: &mut BitWriter, timestamps: &[i64], histograms: &[&
         .collect();
 
     for (timestamp, histogram) in timestamps.iter().zip(histograms).skip(1) {
-        time.write_next(out, *timestamp);
+        time.write_delta_of_delta(out, *timestamp);
         for (column, value) in columns.iter_mut().zip(values(histogram)) {
-            out.write_xor(column, value);
+            out.write_xor_float(column, value);
         }
     }
 }

@@ -1,13 +1,14 @@
-//! The client side of remote read.
+//! The client side of remote read: encodes requests and decodes non-streamed responses.
 
 use model::{MatchOp, Matcher, TenantId, TimeRange};
 
-use crate::remote_write::{DecodedRequest, decode_v1_limited};
+use crate::remote_write::{DecodedRequest, decode_v1_with_limits};
 use crate::wire::{Kind, WireReader};
 use crate::wire_write::WireWriter;
 use crate::{DecodeError, RequestLimits, snappy};
 
-/// Encodes and compresses a request for all samples in `range` of the series that match `matchers`.
+/// Encodes and compresses a remote read request for all samples in `range` of the series that match
+/// `matchers`.
 ///
 /// # Errors
 /// The request is too long to compress.
@@ -15,13 +16,15 @@ pub fn encode_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>,
     snappy::compress(&encode_query(range, matchers).out)
 }
 
-/// Like [`encode_request`], but prefers a streamed response with chunks.
+/// Encodes a remote read request like [`encode_request`], but one that prefers a streamed response
+/// with chunks.
 ///
 /// # Errors
 /// The request is too long to compress.
 pub fn encode_streamed_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
     let mut writer = encode_query(range, matchers);
-    // STREAMED_XOR_CHUNKS, then SAMPLES.
+    // The accepted response types in order of preference: STREAMED_XOR_CHUNKS (1), then SAMPLES
+    // (0).
     writer.write_packed_varints(2, [1, 0]);
     snappy::compress(&writer.out)
 }
@@ -57,7 +60,7 @@ pub fn decode_response(body: &[u8], limit: usize) -> Result<DecodedRequest, Deco
     let body = snappy::decompress(body, limit)?;
     let mut wire = WireReader::new(&body, "read response");
     let mut result: &[u8] = &[];
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
                 let inner = wire.read_message("results")?;
@@ -69,5 +72,5 @@ pub fn decode_response(body: &[u8], limit: usize) -> Result<DecodedRequest, Deco
 
     // A query result encodes its series like a remote write 1.0 request.
     let limits = RequestLimits { max_bytes: usize::MAX };
-    decode_v1_limited(result.to_vec(), TenantId::anonymous(), &limits)
+    decode_v1_with_limits(result.to_vec(), TenantId::anonymous(), &limits)
 }

@@ -1,4 +1,4 @@
-//! The request of a remote read (`prometheus.ReadRequest`).
+//! Decodes remote read requests (`prometheus.ReadRequest`).
 
 use model::text::truncate_for_message;
 use model::{MatchOp, Matcher, TimeRange};
@@ -6,16 +6,16 @@ use model::{MatchOp, Matcher, TimeRange};
 use crate::wire::{Kind, WireReader};
 use crate::{DecodeError, check_limit};
 
-/// The maximum number of queries in one request.
+/// The maximum number of queries in one remote read request.
 pub const MAX_QUERIES: usize = 100;
 
-/// The maximum number of matchers in one query.
+/// The maximum number of label matchers in one query of a remote read request.
 pub const MAX_MATCHERS: usize = 1_000;
 
 /// A decoded remote read request.
 #[derive(Clone, Debug)]
 pub struct ReadRequest {
-    /// The queries, at most [`MAX_QUERIES`].
+    /// The queries of the remote read request, at most [`MAX_QUERIES`].
     pub queries: Vec<ReadQuery>,
     /// The first supported response type among those that the client accepts.
     pub response: ResponseKind,
@@ -24,18 +24,19 @@ pub struct ReadRequest {
 /// One query of a remote read request. Its hints are ignored, since they never change the result.
 #[derive(Clone, Debug)]
 pub struct ReadQuery {
-    /// From the first to the last timestamp, both included.
+    /// The time range to read, from the query's start to its end timestamp, both included.
     pub range: TimeRange,
-    /// The matchers, at most [`MAX_MATCHERS`]. An empty list matches all series.
+    /// The label matchers that select the series, at most [`MAX_MATCHERS`]. An empty list matches
+    /// all series.
     pub matchers: Vec<Matcher>,
 }
 
 /// The type of a remote read response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseKind {
-    /// Samples in one snappy block.
+    /// The `SAMPLES` response type: all samples in one snappy block.
     Samples,
-    /// A stream of frames with chunks.
+    /// The `STREAMED_XOR_CHUNKS` response type: a stream of frames with encoded chunks.
     Chunks,
 }
 
@@ -45,7 +46,7 @@ pub fn decode(body: &[u8]) -> Result<ReadRequest, DecodeError> {
     let mut wire = WireReader::new(body, "read request");
     let mut queries = Vec::new();
     let mut accepted = Vec::new();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         let (field, kind) = wire.read_tag()?;
         match field {
             1 => {
@@ -88,7 +89,7 @@ fn decode_query(mut wire: WireReader<'_>) -> Result<ReadQuery, DecodeError> {
     let mut start = 0;
     let mut end = 0;
     let mut matchers = Vec::new();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         let (field, kind) = wire.read_tag()?;
         match field {
             1 | 2 => {
@@ -115,7 +116,7 @@ fn decode_matcher(mut wire: WireReader<'_>) -> Result<Matcher, DecodeError> {
     let mut op = MatchOp::Equal;
     let mut name = "";
     let mut value = "";
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         let (field, kind) = wire.read_tag()?;
         match field {
             1 => {
@@ -125,7 +126,7 @@ fn decode_matcher(mut wire: WireReader<'_>) -> Result<Matcher, DecodeError> {
                     1 => MatchOp::NotEqual,
                     2 => MatchOp::Regex,
                     3 => MatchOp::NotRegex,
-                    _ => return Err(wire.error("invalid matcher type")),
+                    _ => return Err(wire.error_at_position("invalid matcher type")),
                 };
             }
             2 | 3 => {
@@ -142,7 +143,7 @@ fn decode_matcher(mut wire: WireReader<'_>) -> Result<Matcher, DecodeError> {
     }
 
     if name.is_empty() {
-        return Err(wire.error("matcher without a label name"));
+        return Err(wire.error_at_position("matcher without a label name"));
     }
     Matcher::new(name, op, value).map_err(|error| {
         let short_name = truncate_for_message(name);

@@ -9,15 +9,16 @@ use crate::tsdb::{BlockError, decode_chunk};
 use crate::wire::{Kind, WireReader};
 use crate::{DecodeError, check_limit};
 
-/// The maximum frame size, slightly more than Prometheus accepts by default.
+/// The maximum size in bytes of a frame in a streamed remote read response, slightly more than
+/// Prometheus accepts by default.
 const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// The chunks of one series. A long series is split across consecutive frames.
 #[derive(Clone, Debug)]
 pub struct ChunkedSeries {
-    /// The labels of the series.
+    /// The labels of the series that the chunks belong to.
     pub labels: Labels,
-    /// Encoding and bytes of each chunk.
+    /// The series' chunks, each as its Prometheus encoding number and its encoded bytes.
     pub chunks: Vec<(u64, Vec<u8>)>,
 }
 
@@ -26,7 +27,7 @@ impl ChunkedSeries {
     ///
     /// # Errors
     /// A chunk is corrupt or has an unknown encoding.
-    pub fn decode(&self, limit: usize, range: TimeRange) -> Result<SeriesData, BlockError> {
+    pub fn decode_samples(&self, limit: usize, range: TimeRange) -> Result<SeriesData, BlockError> {
         let mut data = SeriesData { labels: self.labels.clone(), ..SeriesData::default() };
         for (encoding, bytes) in &self.chunks {
             let mut part = SeriesData::default();
@@ -61,14 +62,16 @@ fn append_samples(data: &mut SeriesData, mut part: SeriesData) {
 /// The frame is corrupt or too long.
 pub fn read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSeries>, usize)>, DecodeError> {
     let corrupt = |problem| DecodeError::Wire { place: "frame", offset: 0, problem };
-    let (length, header) = match varint::read(bytes) {
-        Ok((length, header)) => (usize::try_from(length).unwrap_or(usize::MAX), header),
+    let (length, header_len) = match varint::read(bytes) {
+        Ok((length, header_len)) => (usize::try_from(length).unwrap_or(usize::MAX), header_len),
         Err(VarintError::Truncated) => return Ok(None),
         Err(VarintError::Overflow) => return Err(corrupt("invalid length")),
     };
     check_limit("frame in bytes", length, MAX_FRAME_BYTES)?;
 
-    let Some((checksum, body)) = bytes.get(header..header + 4 + length).map(|frame| frame.split_at(4)) else {
+    let Some((checksum, body)) =
+        bytes.get(header_len..header_len + 4 + length).map(|frame| frame.split_at(4))
+    else {
         return Ok(None);
     };
     if crc32c::crc32c(body).to_be_bytes() != checksum {
@@ -77,19 +80,19 @@ pub fn read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSeries>, usize)>, D
 
     let mut wire = WireReader::new(body, "chunked read response");
     let mut series = Vec::new();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => series.push(decode_chunked_series(wire.read_message("chunked_series")?)?),
             (_, kind) => wire.skip_value(kind)?,
         }
     }
-    Ok(Some((series, header + 4 + length)))
+    Ok(Some((series, header_len + 4 + length)))
 }
 
 fn decode_chunked_series(mut wire: WireReader<'_>) -> Result<ChunkedSeries, DecodeError> {
     let mut label_fields = Vec::new();
     let mut chunks = Vec::new();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         let start = wire.position;
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
@@ -105,13 +108,13 @@ fn decode_chunked_series(mut wire: WireReader<'_>) -> Result<ChunkedSeries, Deco
 
     let mut builder = LabelsBuilder::new();
     let labels = decode_labels_v1(&label_fields, &mut builder).and_then(|()| builder.build());
-    Ok(ChunkedSeries { labels: labels.map_err(|_| wire.error("invalid labels"))?, chunks })
+    Ok(ChunkedSeries { labels: labels.map_err(|_| wire.error_at_position("invalid labels"))?, chunks })
 }
 
 fn decode_chunk_message(mut wire: WireReader<'_>) -> Result<(u64, Vec<u8>), DecodeError> {
     let mut encoding = 0;
     let mut bytes = Vec::new();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (3, Kind::Varint) => encoding = wire.read_varint()?,
             (4, Kind::Bytes) => bytes = wire.buf[wire.read_byte_range()?].to_vec(),

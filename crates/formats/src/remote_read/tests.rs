@@ -29,7 +29,7 @@ impl BitReader<'_> {
         value
     }
 
-    fn read_signed(&mut self, width: usize) -> i64 {
+    fn read_signed_bits(&mut self, width: usize) -> i64 {
         let raw = self.read_bits(width);
         if width < 64 && raw > 1 << (width - 1) { raw.wrapping_sub(1 << width) as i64 } else { raw as i64 }
     }
@@ -54,12 +54,12 @@ impl BitReader<'_> {
         let width = [0, 3, 6, 9, 12, 18, 25, 56, 64][self.count_ones(8)];
         match (width, signed) {
             (0, _) => 0,
-            (_, true) => self.read_signed(width),
+            (_, true) => self.read_signed_bits(width),
             (_, false) => self.read_bits(width) as i64,
         }
     }
 
-    fn read_xor(&mut self, value: &mut f64, window: &mut (usize, usize)) {
+    fn read_xor_float(&mut self, value: &mut f64, window: &mut (usize, usize)) {
         if self.read_bits(1) == 0 {
             return;
         }
@@ -76,7 +76,7 @@ impl BitReader<'_> {
     }
 }
 
-fn read_floats(chunk: &Chunk) -> Vec<(i64, u64)> {
+fn decode_xor_chunk(chunk: &Chunk) -> Vec<(i64, u64)> {
     let count = u16::from_be_bytes([chunk.bytes[0], chunk.bytes[1]]);
     let mut bits = BitReader { bytes: &chunk.bytes, position: 16 };
     let mut time = 0i64;
@@ -94,12 +94,12 @@ fn read_floats(chunk: &Chunk) -> Vec<(i64, u64)> {
             1 => delta = bits.read_uvarint() as i64,
             _ => {
                 let width = [0, 14, 17, 20, 64][bits.count_ones(4)];
-                delta = delta.wrapping_add(if width == 0 { 0 } else { bits.read_signed(width) });
+                delta = delta.wrapping_add(if width == 0 { 0 } else { bits.read_signed_bits(width) });
             }
         }
         if index > 0 {
             time = time.wrapping_add(delta);
-            bits.read_xor(&mut value, &mut window);
+            bits.read_xor_float(&mut value, &mut window);
         }
         out.push((time, value.to_bits()));
     }
@@ -108,7 +108,7 @@ fn read_floats(chunk: &Chunk) -> Vec<(i64, u64)> {
     out
 }
 
-fn read_histograms(chunk: &Chunk) -> Vec<(i64, Histogram)> {
+fn decode_histogram_chunk(chunk: &Chunk) -> Vec<(i64, Histogram)> {
     let count = u16::from_be_bytes([chunk.bytes[0], chunk.bytes[1]]);
     let hint = [ResetHint::Unknown, ResetHint::NotReset, ResetHint::Reset, ResetHint::Gauge]
         [usize::from(chunk.bytes[2] >> 6)];
@@ -160,7 +160,7 @@ fn read_histograms(chunk: &Chunk) -> Vec<(i64, Histogram)> {
                 if index == 0 {
                     sum.0 = f64::from_bits(bits.read_bits(64))
                 } else {
-                    bits.read_xor(&mut sum.0, &mut sum.1)
+                    bits.read_xor_float(&mut sum.0, &mut sum.1)
                 }
             }
             if layout.integer && index == 0 {
@@ -173,14 +173,14 @@ fn read_histograms(chunk: &Chunk) -> Vec<(i64, Histogram)> {
                 if index == 0 {
                     *value = f64::from_bits(bits.read_bits(64))
                 } else {
-                    bits.read_xor(value, window)
+                    bits.read_xor_float(value, window)
                 }
             }
             if column == 1 && !layout.integer {
                 if index == 0 {
                     sum.0 = f64::from_bits(bits.read_bits(64))
                 } else {
-                    bits.read_xor(&mut sum.0, &mut sum.1)
+                    bits.read_xor_float(&mut sum.0, &mut sum.1)
                 }
             }
         }
@@ -188,7 +188,7 @@ fn read_histograms(chunk: &Chunk) -> Vec<(i64, Histogram)> {
             if index == 0 {
                 sum.0 = f64::from_bits(bits.read_bits(64))
             } else {
-                bits.read_xor(&mut sum.0, &mut sum.1)
+                bits.read_xor_float(&mut sum.0, &mut sum.1)
             }
         }
 
@@ -252,19 +252,19 @@ proptest! {
         start in -(1i64 << 50)..1i64 << 50,
         samples in proptest::collection::vec((1i64..2_000_000, any::<u64>(), any::<bool>()), 1..400),
     ) {
-        let mut stamps = Vec::new();
+        let mut timestamps = Vec::new();
         let mut values = Vec::new();
         let mut time = start;
         for (step, bits, regular) in samples {
             time += if regular { 15_000 } else { step };
-            stamps.push(time);
+            timestamps.push(time);
             values.push(if regular { (bits % 1000) as f64 } else { f64::from_bits(bits) });
         }
 
-        let data = test_series(stamps, values);
+        let data = test_series(timestamps, values);
         let chunks = encode_chunks(&data);
         prop_assert_eq!(chunks.len(), data.timestamps.len().div_ceil(120));
-        let found: Vec<_> = chunks.iter().flat_map(read_floats).collect();
+        let found: Vec<_> = chunks.iter().flat_map(decode_xor_chunk).collect();
         let expected: Vec<_> = data.timestamps.iter().copied().zip(data.values.iter().map(|v| v.to_bits())).collect();
         prop_assert_eq!(found, expected);
     }
@@ -302,14 +302,14 @@ proptest! {
         for chunk in encode_chunks(&data) {
             prop_assert_eq!(chunk.min_time, data.timestamps[position]);
             if chunk.kind == ChunkKind::Xor {
-                position += read_floats(&chunk).len();
+                position += decode_xor_chunk(&chunk).len();
                 continue;
             }
             let mut previous: Option<Histogram> = None;
-            for (time, found) in read_histograms(&chunk) {
+            for (time, found) in decode_histogram_chunk(&chunk) {
                 prop_assert_eq!(time, data.timestamps[position]);
-                let at = data.histograms.iter().position(|(p, _)| *p as usize == position).expect("a histogram");
-                let expected = &data.histograms[at].1;
+                let index = data.histograms.iter().position(|(p, _)| *p as usize == position).expect("a histogram");
+                let expected = &data.histograms[index].1;
                 if expected.is_stale() {
                     prop_assert_eq!(found.sum.to_bits(), stale_nan().to_bits());
                 } else {
@@ -330,7 +330,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_random_read_requests_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode(&bytes);
     }
 }
@@ -344,9 +344,9 @@ fn xor_chunk_has_the_expected_bytes() {
 
     let expected = [
         0,
-        3, // three samples
+        3, // chunk header: three samples
         0xd0,
-        0x0f, // zigzag of 1000
+        0x0f, // first timestamp: 1000 as a zigzag varint
         0x3f,
         0xf0,
         0,
@@ -354,10 +354,11 @@ fn xor_chunk_has_the_expected_bytes() {
         0,
         0,
         0,
-        0, // 1.0
+        0, // first value: 1.0 as 64 raw bits
         0x90,
-        0x4e, // difference 10000
-        // 0 = same value; 0 = same difference; 11 = new window, 00001 leading, 001011 significant, eleven ones
+        0x4e, // delta to the second timestamp: 10000 as a varint
+        // Second sample: 0 = same value. Third sample: 0 = same timestamp delta; 11 = new XOR
+        // window, 00001 leading zeros, 001011 significant bits, then eleven ones.
         0b0011_0000,
         0b1001_0111,
         0b1111_1111,
@@ -366,7 +367,7 @@ fn xor_chunk_has_the_expected_bytes() {
     assert_eq!(chunk.bytes, expected);
 }
 
-fn build_request(queries: &[&[(u64, &str, &str)]], accepted: &[u64]) -> Vec<u8> {
+fn build_read_request(queries: &[&[(u64, &str, &str)]], accepted: &[u64]) -> Vec<u8> {
     let mut writer = WireWriter::default();
     for matchers in queries {
         writer.write_message(1, |query| {
@@ -388,28 +389,31 @@ fn build_request(queries: &[&[(u64, &str, &str)]], accepted: &[u64]) -> Vec<u8> 
 
 #[test]
 fn requests_are_decoded_or_rejected_with_a_reason() {
-    let good =
-        decode(&build_request(&[&[(0, "__name__", "up"), (3, "job", "a.*")], &[]], &[7, 1, 0])).unwrap();
-    assert_eq!(good.response, ResponseKind::Chunks);
-    assert_eq!(good.queries.len(), 2);
-    assert_eq!(good.queries[0].range, model::TimeRange::closed(1_000, 2_000));
-    assert_eq!(good.queries[0].matchers[1].op(), MatchOp::NotRegex);
-    assert_eq!(decode(&build_request(&[], &[])).unwrap().response, ResponseKind::Samples);
+    let request =
+        decode(&build_read_request(&[&[(0, "__name__", "up"), (3, "job", "a.*")], &[]], &[7, 1, 0])).unwrap();
+    assert_eq!(request.response, ResponseKind::Chunks);
+    assert_eq!(request.queries.len(), 2);
+    assert_eq!(request.queries[0].range, model::TimeRange::closed(1_000, 2_000));
+    assert_eq!(request.queries[0].matchers[1].op(), MatchOp::NotRegex);
+    assert_eq!(decode(&build_read_request(&[], &[])).unwrap().response, ResponseKind::Samples);
 
     let decode_error = |body: &[u8]| decode(body).unwrap_err().to_string();
     assert!(
-        decode_error(&build_request(&[], &[9]))
+        decode_error(&build_read_request(&[], &[9]))
             .contains("does not support any of the requested response types: [9]")
     );
-    assert!(decode_error(&build_request(&[&[(4, "a", "b")]], &[])).contains("invalid matcher type"));
-    assert!(decode_error(&build_request(&[&[(0, "", "b")]], &[])).contains("without a label name"));
-    assert!(decode_error(&build_request(&[&[(2, "a", "(")]], &[])).contains("matcher of label \"a\""));
+    assert!(decode_error(&build_read_request(&[&[(4, "a", "b")]], &[])).contains("invalid matcher type"));
+    assert!(decode_error(&build_read_request(&[&[(0, "", "b")]], &[])).contains("without a label name"));
+    assert!(decode_error(&build_read_request(&[&[(2, "a", "(")]], &[])).contains("matcher of label \"a\""));
 
     let too_many_queries: Vec<&[(u64, &str, &str)]> = vec![&[]; 101];
-    assert!(decode_error(&build_request(&too_many_queries, &[])).contains("101 is over the limit of 100"));
+    assert!(
+        decode_error(&build_read_request(&too_many_queries, &[])).contains("101 is over the limit of 100")
+    );
     let too_many_matchers = vec![(0, "a", "b"); 1_001];
     assert!(
-        decode_error(&build_request(&[&too_many_matchers], &[])).contains("1001 is over the limit of 1000")
+        decode_error(&build_read_request(&[&too_many_matchers], &[]))
+            .contains("1001 is over the limit of 1000")
     );
     assert!(matches!(decode(&[0x0a, 200]), Err(DecodeError::Wire { .. })));
 }
@@ -429,7 +433,7 @@ fn responses_include_all_samples_and_external_labels() {
 
     let mut fields = Vec::new();
     let mut labels = Vec::new();
-    while !series.is_done() {
+    while !series.is_at_end() {
         let (field, kind) = series.read_tag().unwrap();
         assert_eq!(kind, Kind::Bytes);
         fields.push(field);
@@ -445,7 +449,7 @@ fn responses_include_all_samples_and_external_labels() {
     assert_eq!(fields, [1, 1, 1, 2, 4]);
     assert_eq!(labels, [("__name__", "m"), ("a", "b"), ("region", "x")]);
     assert_eq!(wire.read_tag().unwrap(), (1, Kind::Bytes));
-    assert!(wire.read_message("second").unwrap().is_done() && wire.is_done());
+    assert!(wire.read_message("second").unwrap().is_at_end() && wire.is_at_end());
 }
 
 #[test]
@@ -456,12 +460,12 @@ fn frames_have_length_checksum_and_a_bounded_size() {
     );
     let chunks = encode_chunks(&data);
     let mut out = Vec::new();
-    put_frames(&mut out, &merge_external_labels(&data.labels, &Labels::empty()), &chunks, 1, 2_000);
+    write_chunked_frames(&mut out, &merge_external_labels(&data.labels, &Labels::empty()), &chunks, 1, 2_000);
 
     let mut wire = WireReader::new(&out, "frames");
     let mut frames = 0;
-    let mut found = 0;
-    while !wire.is_done() {
+    let mut chunk_count = 0;
+    while !wire.is_at_end() {
         let length = wire.read_varint().unwrap() as usize;
         let start = wire.position + 4;
         let checksum = u32::from_be_bytes(out[start - 4..start].try_into().unwrap());
@@ -472,9 +476,9 @@ fn frames_have_length_checksum_and_a_bounded_size() {
         let mut message = WireReader::new(frame, "frame");
         message.read_tag().unwrap();
         let mut series = message.read_message("series").unwrap();
-        while !series.is_done() {
+        while !series.is_at_end() {
             let (field, kind) = series.read_tag().unwrap();
-            found += usize::from(field == 2);
+            chunk_count += usize::from(field == 2);
             series.skip_value(kind).unwrap();
         }
         assert_eq!(message.read_tag().unwrap(), (2, Kind::Varint));
@@ -483,6 +487,6 @@ fn frames_have_length_checksum_and_a_bounded_size() {
         wire.position = start + length;
     }
 
-    assert_eq!(found, chunks.len());
+    assert_eq!(chunk_count, chunks.len());
     assert!(frames > 2, "{frames}");
 }

@@ -5,17 +5,17 @@ use std::collections::HashMap;
 
 use model::{Exemplar, Histogram, Labels, METRIC_NAME, MetricMetadata, Sample};
 
-use crate::remote_read::put_histogram;
+use crate::remote_read::write_histogram_fields;
 use crate::wire::WireReader;
 use crate::wire_write::WireWriter;
 
-/// The version of the protocol.
+/// The version of the remote write protocol that a sender uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
-    /// `prometheus.WriteRequest`.
+    /// Remote write 1.0, whose message is `prometheus.WriteRequest`.
     #[default]
     V1,
-    /// `io.prometheus.write.v2.Request`.
+    /// Remote write 2.0, whose message is `io.prometheus.write.v2.Request`.
     V2,
 }
 
@@ -28,10 +28,10 @@ impl Version {
         }
     }
 
-    /// Returns the `Content-Type` of a request.
+    /// Returns the `Content-Type` of a remote write request in this version.
     pub fn content_type(self) -> &'static str {
         match self {
-            // The 1.0 specification omits the message name.
+            // Remote write 1.0 specifies a content type without the `proto` parameter.
             Self::V1 => "application/x-protobuf",
             Self::V2 => "application/x-protobuf;proto=io.prometheus.write.v2.Request",
         }
@@ -50,12 +50,12 @@ impl Version {
 /// versions.
 pub fn encode_histogram(timestamp: i64, histogram: &Histogram) -> Vec<u8> {
     let mut writer = WireWriter::default();
-    put_histogram(&mut writer, timestamp, histogram);
+    write_histogram_fields(&mut writer, timestamp, histogram);
     writer.out
 }
 
 /// Decodes the output of [`encode_histogram`]. Returns `None` if it is corrupt.
-pub fn read_histogram(encoded: &[u8]) -> Option<Histogram> {
+pub fn decode_histogram(encoded: &[u8]) -> Option<Histogram> {
     super::histogram::decode(WireReader::new(encoded, "histogram")).ok().map(|(histogram, ..)| histogram)
 }
 
@@ -63,8 +63,8 @@ pub fn read_histogram(encoded: &[u8]) -> Option<Histogram> {
 #[derive(Clone, Debug)]
 pub struct PreparedSeries {
     labels: Labels,
-    /// The encoded label fields for 1.0. Empty for 2.0, where each request has its own symbol
-    /// table.
+    /// The series' labels as encoded protobuf fields, for remote write 1.0. Empty for 2.0, where
+    /// each request has its own symbol table.
     label_fields: Box<[u8]>,
 }
 
@@ -73,12 +73,12 @@ impl PreparedSeries {
     pub fn new(labels: Labels, version: Version) -> Self {
         let mut writer = WireWriter::default();
         if version == Version::V1 {
-            put_labels(&mut writer, &labels);
+            write_labels(&mut writer, &labels);
         }
         Self { labels, label_fields: writer.out.into() }
     }
 
-    /// Returns the labels of the series.
+    /// Returns the label set that the series was prepared from.
     pub fn labels(&self) -> &Labels {
         &self.labels
     }
@@ -97,17 +97,17 @@ pub struct RequestBuilder {
 }
 
 impl RequestBuilder {
-    /// Creates a builder for an empty request.
+    /// Creates a builder for an empty remote write request of `version`.
     pub fn new(version: Version) -> Self {
         let mut builder = Self { version, ..Self::default() };
         if version == Version::V2 {
-            // The first symbol must be the empty string.
+            // Remote write 2.0 requires the first symbol to be the empty string.
             builder.symbol_table.write_bytes(4, b"");
         }
         builder
     }
 
-    /// Returns whether nothing has been added.
+    /// Returns whether the request has no samples, histograms, exemplars or metadata yet.
     pub fn is_empty(&self) -> bool {
         self.series.out.is_empty()
     }
@@ -152,7 +152,7 @@ impl RequestBuilder {
         });
     }
 
-    /// Adds an exemplar.
+    /// Adds `exemplar` to the request, as a `TimeSeries` with the labels of `prepared`.
     pub fn add_exemplar(
         &mut self,
         prepared: &PreparedSeries,
@@ -170,7 +170,7 @@ impl RequestBuilder {
                 if is_v2 {
                     out.write_packed_varints(1, refs);
                 } else {
-                    put_labels(out, &exemplar.labels);
+                    write_labels(out, &exemplar.labels);
                 }
                 out.write_double(2, exemplar.value);
                 out.write_uint(3, exemplar.timestamp as u64);
@@ -191,9 +191,9 @@ impl RequestBuilder {
 
     /// Returns the uncompressed request and resets the builder.
     pub fn take_request(&mut self) -> Vec<u8> {
-        let done = std::mem::replace(self, Self::new(self.version));
-        let mut out = done.symbol_table.out;
-        out.extend_from_slice(&done.series.out);
+        let finished = std::mem::replace(self, Self::new(self.version));
+        let mut out = finished.symbol_table.out;
+        out.extend_from_slice(&finished.series.out);
         out
     }
 
@@ -254,7 +254,7 @@ impl RequestBuilder {
     }
 }
 
-fn put_labels(writer: &mut WireWriter, labels: &Labels) {
+fn write_labels(writer: &mut WireWriter, labels: &Labels) {
     for (name, value) in labels {
         writer.write_message(1, |out| {
             out.write_bytes(1, name.as_bytes());
@@ -284,15 +284,15 @@ mod tests {
     use crate::RequestLimits;
     use crate::remote_write::{decode_v1, decode_v2};
 
-    fn labels_at(batch: &WriteBatch, index: usize) -> Labels {
+    fn series_labels_at(batch: &WriteBatch, index: usize) -> Labels {
         batch.series_labels(&batch.series[index], &mut LabelsBuilder::new()).unwrap()
     }
 
     /// Checks that a request of `version` decodes to the data that was added to it.
     #[track_caller]
     fn assert_round_trip(version: Version) {
-        let up = Labels::from_pairs([("__name__", "rpc_sum"), ("job", "a"), ("z", "ä")]).unwrap();
-        let series = PreparedSeries::new(up.clone(), version);
+        let labels = Labels::from_pairs([("__name__", "rpc_sum"), ("job", "a"), ("z", "ä")]).unwrap();
+        let series = PreparedSeries::new(labels.clone(), version);
         let metadata = MetricMetadata {
             family: "rpc".into(),
             kind: MetricKind::Histogram,
@@ -337,7 +337,7 @@ mod tests {
         };
 
         assert_eq!(batch.series.len(), 4);
-        assert!((0..4).all(|at| labels_at(&batch, at) == up));
+        assert!((0..4).all(|at| series_labels_at(&batch, at) == labels));
         assert_eq!(batch.samples[1].value.to_bits(), model::STALE_NAN_BITS);
         assert!(batch.histograms[0].0 == 8 && batch.histograms[0].1.is_bitwise_equal(&native), "{version:?}");
         assert_eq!(batch.exemplars, [exemplar]);

@@ -7,7 +7,8 @@ use model::histogram::{ResetHint, Span};
 use crate::wire::{Kind, WireReader, decode_zigzag};
 use crate::{DecodeError, check_limit};
 
-/// The maximum number of buckets or spans. No reasonable histogram has more.
+/// The maximum number of buckets or spans on each side of a histogram. No reasonable histogram has
+/// more.
 const MAX_BUCKETS: usize = 65_536;
 
 /// Decodes a histogram, and returns it with its timestamp and start timestamp (0 if unknown).
@@ -19,7 +20,7 @@ pub(crate) fn decode(mut wire: WireReader<'_>) -> Result<(Histogram, i64, i64), 
     let mut negative = Buckets::default();
     let mut custom = Vec::new();
 
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         let (field, kind) = wire.read_tag()?;
         match field {
             1 | 6 => {
@@ -43,15 +44,16 @@ pub(crate) fn decode(mut wire: WireReader<'_>) -> Result<(Histogram, i64, i64), 
             }
             4 => {
                 wire.expect_wire_type(kind, Kind::Varint)?;
-                // A clamped schema is still invalid, so only this histogram is rejected later.
+                // Clamp the schema to `i8`. A clamped schema is still invalid, so validation later
+                // rejects only this histogram, not the request.
                 let schema = decode_zigzag(wire.read_varint()?);
                 out.schema = schema.clamp(i64::from(i8::MIN), i64::from(i8::MAX)) as i8;
             }
             8 => negative.read_span(&mut wire, kind)?,
-            9 => negative.read_deltas(&mut wire, kind)?,
+            9 => negative.read_bucket_deltas(&mut wire, kind)?,
             10 => negative.read_float_counts(&mut wire, kind)?,
             11 => positive.read_span(&mut wire, kind)?,
-            12 => positive.read_deltas(&mut wire, kind)?,
+            12 => positive.read_bucket_deltas(&mut wire, kind)?,
             13 => positive.read_float_counts(&mut wire, kind)?,
             14 | 15 | 17 => {
                 wire.expect_wire_type(kind, Kind::Varint)?;
@@ -89,8 +91,8 @@ fn decode_reset_hint(number: u64) -> ResetHint {
 /// The name of the bucket limit in error messages.
 const BUCKET_LIMIT_NAME: &str = "buckets of a histogram";
 
-/// The buckets of one side of a histogram. On the wire, integer counts are deltas and float counts
-/// are absolute.
+/// The positive or the negative buckets of a histogram. On the wire, integer counts are deltas and
+/// float counts are absolute.
 #[derive(Default)]
 struct Buckets {
     spans: Vec<Span>,
@@ -105,13 +107,14 @@ impl Buckets {
         let mut message = wire.read_message("histogram span")?;
         let mut span = Span { offset: 0, length: 0 };
 
-        while !message.is_done() {
+        while !message.is_at_end() {
             let (field, kind) = message.read_tag()?;
             match field {
                 1 | 2 => {
                     message.expect_wire_type(kind, Kind::Varint)?;
                     let value = message.read_varint()?;
-                    // A clamped span is still invalid, so only this histogram is rejected later.
+                    // Clamp the offset and length to 32 bits. A clamped span is still invalid, so
+                    // validation later rejects only this histogram, not the request.
                     if field == 1 {
                         span.offset =
                             decode_zigzag(value).clamp(i64::from(i32::MIN), i64::from(i32::MAX)) as i32;
@@ -127,7 +130,7 @@ impl Buckets {
         check_limit("spans of a histogram", self.spans.len(), MAX_BUCKETS)
     }
 
-    fn read_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+    fn read_bucket_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
         wire.try_read_varints(kind, |delta| {
             check_limit(BUCKET_LIMIT_NAME, self.integers.len() + 1, MAX_BUCKETS)?;
             self.last_count = self.last_count.saturating_add(decode_zigzag(delta));

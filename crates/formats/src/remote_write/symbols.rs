@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::sync::LazyLock;
 
-use model::labels::push_pair;
+use model::labels::push_label_pair;
 use model::seam::LabelResolver;
 use xxhash_rust::xxh3::xxh3_128_with_secret;
 
@@ -21,11 +21,11 @@ const UNKNOWN_SYMBOL: &str = "label reference beyond the symbols";
 /// The error message for a reference to a symbol that is not valid UTF-8.
 const INVALID_UTF8: &str = "label that is not UTF-8";
 
-static SECRET: LazyLock<Vec<u8>> =
+static HASH_SECRET: LazyLock<Vec<u8>> =
     LazyLock::new(|| (0..24).flat_map(|at| RandomState::new().hash_one(at).to_le_bytes()).collect());
 
 /// The symbol references of a label's name and value.
-pub(super) type Pair = [u32; 2];
+pub(super) type LabelRefs = [u32; 2];
 
 #[derive(Debug)]
 struct Symbol {
@@ -45,10 +45,10 @@ pub(super) struct Symbols {
     /// strings.
     invalid_utf8: Vec<u32>,
     static_symbols: Vec<(&'static str, u32)>,
-    pairs: Vec<Pair>,
-    /// For each series, the end of its labels in `pairs`.
+    pairs: Vec<LabelRefs>,
+    /// For each series, the index in `pairs` just after its last label.
     ends: Vec<u32>,
-    bytes: usize,
+    label_bytes: usize,
 }
 
 impl Symbols {
@@ -58,7 +58,7 @@ impl Symbols {
     }
 
     /// Adds the request's next symbol. Invalid UTF-8 affects only the series that use the symbol.
-    pub(super) fn push(&mut self, bytes: &[u8]) {
+    pub(super) fn add_request_symbol(&mut self, bytes: &[u8]) {
         let text = std::str::from_utf8(bytes);
         let reference = self.add_symbol(text.unwrap_or(""));
         self.invalid_utf8.extend(text.is_err().then_some(reference));
@@ -67,7 +67,7 @@ impl Symbols {
 
     /// Returns the reference of a static string, adding it if necessary. All symbols of the request
     /// must have been added first.
-    pub(super) fn intern_static(&mut self, text: &'static str) -> u32 {
+    pub(super) fn intern_static_symbol(&mut self, text: &'static str) -> u32 {
         if let Some((_, reference)) = self.static_symbols.iter().find(|(existing, _)| *existing == text) {
             return *reference;
         }
@@ -79,7 +79,7 @@ impl Symbols {
     fn add_symbol(&mut self, text: &str) -> u32 {
         let start = self.text.len() as u32;
         self.text.push_str(text);
-        let hash = xxh3_128_with_secret(text.as_bytes(), &SECRET);
+        let hash = xxh3_128_with_secret(text.as_bytes(), &HASH_SECRET);
         self.entries.push(Symbol { range: start..self.text.len() as u32, hash });
         self.entries.len() as u32 - 1
     }
@@ -105,18 +105,18 @@ impl Symbols {
 
     /// Adds a series with the validated label `pairs` and returns its digest, which does not depend
     /// on the order of the labels.
-    pub(super) fn add_series(&mut self, pairs: &[Pair]) -> [u8; DIGEST_BYTES] {
+    pub(super) fn add_series(&mut self, pairs: &[LabelRefs]) -> [u8; DIGEST_BYTES] {
         let encoded_len =
             |symbol: &Symbol| symbol.range.len() + (symbol.range.len() | 1).ilog2() as usize / 7 + 1;
         let mut digest = 0u128;
         for pair in pairs {
             let [name, value] = pair.map(|at| &self.entries[at as usize]);
             if !value.range.is_empty() {
-                // Multiplying ties each value to its name. The name's hash is transformed first, so
-                // that swapping name and value changes the digest.
+                // Multiplying the two hashes ties each label value to its name. The name's hash is
+                // transformed first, so that swapping name and value changes the digest.
                 let factor = (name.hash ^ name.hash >> 64).rotate_left(29) | 1;
                 digest = digest.wrapping_add(factor.wrapping_mul(value.hash));
-                self.bytes += encoded_len(name) + encoded_len(value);
+                self.label_bytes += encoded_len(name) + encoded_len(value);
                 self.pairs.push(*pair);
             }
         }
@@ -138,12 +138,12 @@ impl LabelResolver for Symbols {
 
         let mut bytes =
             Vec::with_capacity(pairs.iter().map(|[name, value]| name.len() + value.len() + 2).sum());
-        pairs.iter().for_each(|[name, value]| push_pair(&mut bytes, name, value));
+        pairs.iter().for_each(|[name, value]| push_label_pair(&mut bytes, name, value));
         bytes
     }
 
     fn total_label_bytes(&self) -> usize {
-        self.bytes
+        self.label_bytes
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
             let mut by_labels = HashMap::new();
             for (texts, series) in requests {
                 let mut symbols = Symbols::default();
-                texts.iter().for_each(|text| symbols.push(text.as_bytes()));
+                texts.iter().for_each(|text| symbols.add_request_symbol(text.as_bytes()));
                 let mut bytes = 0;
                 for (start, pairs) in (0..).step_by(DIGEST_BYTES).zip(series) {
                     let digest = symbols.add_series(&pairs);

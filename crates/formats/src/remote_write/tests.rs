@@ -34,7 +34,7 @@ impl Message {
         self.with_bytes(field, value.0)
     }
 
-    fn with_packed(self, field: u64, values: &[u64]) -> Self {
+    fn with_packed_varints(self, field: u64, values: &[u64]) -> Self {
         let mut inner = Self::default();
         values.iter().for_each(|value| inner.put_varint(*value));
         self.with_message(field, inner)
@@ -49,16 +49,16 @@ impl Message {
     }
 }
 
-fn msg() -> Message {
+fn new_message() -> Message {
     Message::default()
 }
 
 fn label_message(name: &str, value: &str) -> Message {
-    msg().with_bytes(1, name).with_bytes(2, value)
+    new_message().with_bytes(1, name).with_bytes(2, value)
 }
 
 fn sample_message(timestamp: i64, value: f64) -> Message {
-    msg().with_double(1, value).with_varint(2, timestamp as u64)
+    new_message().with_double(1, value).with_varint(2, timestamp as u64)
 }
 
 fn encode_zigzag(value: i64) -> u64 {
@@ -83,19 +83,19 @@ fn format_batch(batch: &WriteBatch) -> Vec<String> {
     let format_series = |series: &model::seam::BatchSeries| {
         let labels = batch.series_labels(series, &mut LabelsBuilder::new());
         let mut out = labels.map_or_else(|error| error.to_string(), |labels| format!("{labels:?}"));
-        for at in series.samples.clone() {
-            let sample = batch.samples[at as usize];
+        for index in series.samples.clone() {
+            let sample = batch.samples[index as usize];
             out += &format!(" {:?}@{}", sample.value, sample.timestamp);
-            if let Some(start) = batch.starts.get(at as usize) {
+            if let Some(start) = batch.starts.get(index as usize) {
                 out += &format!("(from {start})");
             }
         }
-        for at in series.histograms.clone() {
-            let (timestamp, histogram) = &batch.histograms[at as usize];
+        for index in series.histograms.clone() {
+            let (timestamp, histogram) = &batch.histograms[index as usize];
             out += &format!(" h{}@{timestamp}", histogram.count);
         }
-        for at in series.exemplars.clone() {
-            let exemplar = &batch.exemplars[at as usize];
+        for index in series.exemplars.clone() {
+            let exemplar = &batch.exemplars[index as usize];
             out += &format!(" # {:?} {}@{}", exemplar.labels, exemplar.value, exemplar.timestamp);
         }
         out
@@ -105,10 +105,10 @@ fn format_batch(batch: &WriteBatch) -> Vec<String> {
 
 #[test]
 fn v1_decodes_series_samples_and_metadata() {
-    let request = msg()
+    let request = new_message()
         .with_message(
             1,
-            msg()
+            new_message()
                 .with_message(1, label_message("__name__", "up"))
                 .with_message(1, label_message("job", "a"))
                 .with_message(2, sample_message(1_700_000_000_000, 1.5))
@@ -116,7 +116,7 @@ fn v1_decodes_series_samples_and_metadata() {
         )
         .with_message(
             3,
-            msg()
+            new_message()
                 .with_varint(1, 1)
                 .with_bytes(2, "x_total")
                 .with_bytes(4, "Help.")
@@ -124,11 +124,11 @@ fn v1_decodes_series_samples_and_metadata() {
                 .with_bytes(9, "?"),
         )
         .with_varint(7, 1)
-        .with_message(1, msg())
+        .with_message(1, new_message())
         .with_message(
             1,
-            msg()
-                .with_message(2, msg())
+            new_message()
+                .with_message(2, new_message())
                 .with_message(1, label_message("b", "2"))
                 .with_message(1, label_message("a", "1")),
         );
@@ -147,11 +147,11 @@ fn v1_decodes_series_samples_and_metadata() {
 }
 
 #[test]
-fn v1_keeps_every_bit_of_a_value() {
+fn v1_preserves_sample_values_bit_for_bit() {
     for bits in [0x7ff8_0000_dead_beef, stale_nan().to_bits(), (-0.0f64).to_bits(), 1] {
-        let request = msg().with_message(
+        let request = new_message().with_message(
             1,
-            msg()
+            new_message()
                 .with_message(2, sample_message(1, f64::from_bits(bits)))
                 .with_message(2, sample_message(2, 0.0)),
         );
@@ -161,17 +161,20 @@ fn v1_keeps_every_bit_of_a_value() {
 }
 
 #[test]
-fn v1_gathers_scattered_labels() {
-    let series = msg()
+fn v1_decodes_non_contiguous_label_fields() {
+    let series = new_message()
         .with_message(1, label_message("a", "1"))
         .with_message(2, sample_message(1, 1.0))
         .with_message(1, label_message("b", "2"))
         .with_message(1, label_message("c", "3"))
         .with_message(2, sample_message(2, 2.0));
-    let plain = msg().with_message(1, label_message("z", "9")).with_message(2, sample_message(3, 3.0));
-    let batch =
-        decode_v1_batch(msg().with_message(1, series.clone()).with_message(1, plain).with_message(1, series))
-            .unwrap();
+    let plain =
+        new_message().with_message(1, label_message("z", "9")).with_message(2, sample_message(3, 3.0));
+
+    let batch = decode_v1_batch(
+        new_message().with_message(1, series.clone()).with_message(1, plain).with_message(1, series),
+    )
+    .unwrap();
     let scattered = r#"{"a": "1", "b": "2", "c": "3"} 1.0@1 2.0@2"#;
     assert_eq!(format_batch(&batch), [scattered, r#"{"z": "9"} 3.0@3"#, scattered]);
     let region = |at: usize| batch.series[at].labels.start as usize..batch.series[at].labels.end as usize;
@@ -180,28 +183,28 @@ fn v1_gathers_scattered_labels() {
 
 #[test]
 fn invalid_labels_affect_only_their_series() {
-    let request = msg()
+    let request = new_message()
         .with_message(
             1,
-            msg()
+            new_message()
                 .with_message(1, label_message("a", "1"))
                 .with_message(1, label_message("a", "2"))
                 .with_message(2, sample_message(1, 1.0)),
         )
         .with_message(
             1,
-            msg()
-                .with_message(1, msg().with_bytes(1, "n").with_bytes(2, [0xff]))
+            new_message()
+                .with_message(1, new_message().with_bytes(1, "n").with_bytes(2, [0xff]))
                 .with_message(2, sample_message(1, 1.0)),
         )
         .with_message(
             1,
-            msg().with_message(1, label_message("", "x")).with_message(2, sample_message(1, 1.0)),
+            new_message().with_message(1, label_message("", "x")).with_message(2, sample_message(1, 1.0)),
         )
-        .with_message(1, msg().with_bytes(1, [0x0a, 9]).with_message(2, sample_message(1, 1.0)))
+        .with_message(1, new_message().with_bytes(1, [0x0a, 9]).with_message(2, sample_message(1, 1.0)))
         .with_message(
             1,
-            msg().with_message(1, label_message("ok", "1")).with_message(2, sample_message(1, 1.0)),
+            new_message().with_message(1, label_message("ok", "1")).with_message(2, sample_message(1, 1.0)),
         );
     assert_eq!(
         format_batch(&decode_v1_batch(request).unwrap()),
@@ -217,34 +220,36 @@ fn invalid_labels_affect_only_their_series() {
 
 #[test]
 fn all_histogram_fields_are_decoded() {
-    let integer = msg()
+    let integer = new_message()
         .with_varint(1, 10)
         .with_double(3, 12.5)
         .with_varint(4, encode_zigzag(-3))
         .with_double(5, 0.001)
         .with_varint(6, 2)
-        .with_message(11, msg().with_varint(1, encode_zigzag(-4)).with_varint(2, 2))
-        .with_message(11, msg().with_varint(1, 3).with_varint(2, 1))
-        .with_packed(12, &[encode_zigzag(3), encode_zigzag(-1), encode_zigzag(1)])
-        .with_message(8, msg().with_varint(2, 1))
+        .with_message(11, new_message().with_varint(1, encode_zigzag(-4)).with_varint(2, 2))
+        .with_message(11, new_message().with_varint(1, 3).with_varint(2, 1))
+        .with_packed_varints(12, &[encode_zigzag(3), encode_zigzag(-1), encode_zigzag(1)])
+        .with_message(8, new_message().with_varint(2, 1))
         .with_varint(9, encode_zigzag(1))
         .with_varint(14, 3)
         .with_varint(15, 77);
 
     let mut doubles = 1.5f64.to_le_bytes().to_vec();
     doubles.extend(2.5f64.to_le_bytes());
-    let float = msg()
+    let float = new_message()
         .with_double(2, 4.0)
         .with_varint(4, encode_zigzag(-53))
         .with_double(7, 0.5)
-        .with_message(11, msg().with_varint(2, 2))
+        .with_message(11, new_message().with_varint(2, 2))
         .with_bytes(13, &doubles)
         .with_double(16, 0.25)
         .with_double(16, 1.0)
         .with_varint(15, 78);
 
-    let batch = decode_v1_batch(msg().with_message(1, msg().with_message(4, integer).with_message(4, float)))
-        .unwrap();
+    let batch = decode_v1_batch(
+        new_message().with_message(1, new_message().with_message(4, integer).with_message(4, float)),
+    )
+    .unwrap();
     assert_eq!(format_batch(&batch), ["{} h10@77 h4@78"]);
     let expected = r#"Histogram { integer: true, reset_hint: Gauge, schema: -3, zero_threshold: 0.001, zero_count: 2.0, count: 10.0, sum: 12.5, positive_spans: [Span { offset: -4, length: 2 }, Span { offset: -2, length: 1 }], positive_buckets: [3.0, 2.0, 3.0], negative_spans: [Span { offset: 0, length: 1 }], negative_buckets: [1.0], custom_values: None }"#;
     assert_eq!(format!("{:?}", batch.histograms[0].1), expected);
@@ -255,20 +260,24 @@ fn all_histogram_fields_are_decoded() {
 #[test]
 fn v1_decodes_exemplars_and_skips_invalid_ones() {
     let exemplar =
-        msg().with_message(1, label_message("trace_id", "x")).with_double(2, 0.5).with_varint(3, 9);
-    let batch = decode_v1_batch(
-        msg().with_message(1, msg().with_message(1, label_message("a", "b")).with_message(3, exemplar)),
-    )
-    .unwrap();
+        new_message().with_message(1, label_message("trace_id", "x")).with_double(2, 0.5).with_varint(3, 9);
+    let batch =
+        decode_v1_batch(new_message().with_message(
+            1,
+            new_message().with_message(1, label_message("a", "b")).with_message(3, exemplar),
+        ))
+        .unwrap();
     assert_eq!(format_batch(&batch), [r#"{"a": "b"} # {"trace_id": "x"} 0.5@9"#]);
 
     let duplicate_name =
-        msg().with_message(1, label_message("a", "x")).with_message(1, label_message("a", "y"));
-    let long = msg().with_message(1, label_message("a", &"x".repeat(5_000)));
-    let series =
-        msg().with_message(2, sample_message(1, 1.0)).with_message(3, duplicate_name).with_message(3, long);
-    let body = msg().with_message(1, series).0;
-    let decoded = decode_v1_limited(body, TenantId::anonymous(), &RequestLimits::default()).unwrap();
+        new_message().with_message(1, label_message("a", "x")).with_message(1, label_message("a", "y"));
+    let long = new_message().with_message(1, label_message("a", &"x".repeat(5_000)));
+    let series = new_message()
+        .with_message(2, sample_message(1, 1.0))
+        .with_message(3, duplicate_name)
+        .with_message(3, long);
+    let body = new_message().with_message(1, series).0;
+    let decoded = decode_v1_with_limits(body, TenantId::anonymous(), &RequestLimits::default()).unwrap();
     assert_eq!(format_batch(&decoded.batch), ["{} 1.0@1"], "invalid exemplars must not affect their series");
     assert_eq!((decoded.skipped.samples, decoded.skipped.exemplars), (0, 2));
     assert_eq!(
@@ -282,32 +291,37 @@ fn decode_errors_report_field_and_offset() {
     let check = |request: Message, expected: &str| {
         assert_eq!(decode_v1_batch(request).unwrap_err().to_string(), expected)
     };
-    check(msg().with_varint(1, 1), "protobuf: wrong wire type for the field in write request at offset 1");
+    check(
+        new_message().with_varint(1, 1),
+        "protobuf: wrong wire type for the field in write request at offset 1",
+    );
     check(request_with_symbols(&["", "a"]), "protobuf: field of a 2.0 request in write request at offset 1");
-    let error = decode_v2_batch(msg().with_message(1, msg())).unwrap_err();
+    let error = decode_v2_batch(new_message().with_message(1, new_message())).unwrap_err();
     assert_eq!(error.to_string(), "protobuf: field of a 1.0 request in request at offset 1");
     check(Message(vec![0x0a, 9]), "protobuf: length beyond the end in write request at offset 2");
     check(
-        msg().with_message(1, msg().with_message(2, msg().with_varint(1, 5))),
+        new_message().with_message(1, new_message().with_message(2, new_message().with_varint(1, 5))),
         "protobuf: wrong wire type for the field in timeseries.samples at offset 5",
     );
     check(
-        msg().with_message(1, msg().with_message(4, msg().with_double(4, 1.0))),
+        new_message().with_message(1, new_message().with_message(4, new_message().with_double(4, 1.0))),
         "protobuf: wrong wire type for the field in timeseries.histograms at offset 5",
     );
 }
 
 #[test]
 fn invalid_utf8_affects_only_the_items_that_use_it() {
-    let bad = msg().with_message(
+    let bad = new_message().with_message(
         1,
-        msg().with_message(1, label_message("a", "1")).with_message(2, sample_message(1, 1.0)),
+        new_message().with_message(1, label_message("a", "1")).with_message(2, sample_message(1, 1.0)),
     );
     let batch =
-        decode_v1_batch(bad.with_message(3, msg().with_bytes(2, "x").with_bytes(4, [b'h', 0xff]))).unwrap();
+        decode_v1_batch(bad.with_message(3, new_message().with_bytes(2, "x").with_bytes(4, [b'h', 0xff])))
+            .unwrap();
     assert_eq!((format_batch(&batch).len(), &*batch.metadata[0].help), (1, "h\u{fffd}"));
 
-    let series = |refs: &[u64]| msg().with_packed(1, refs).with_message(2, sample_message(1, 1.0));
+    let series =
+        |refs: &[u64]| new_message().with_packed_varints(1, refs).with_message(2, sample_message(1, 1.0));
     let table = request_with_symbols(&["", "__name__", "good"]).with_bytes(4, [0xff]);
     let request = table
         .with_message(5, series(&[1, 3]))
@@ -320,23 +334,26 @@ fn invalid_utf8_affects_only_the_items_that_use_it() {
 }
 
 #[test]
-fn requests_are_limited_by_bytes_alone() {
+fn requests_are_limited_by_size_not_by_item_count() {
     let repeated = |message: Message, times: usize| message.0.repeat(times);
     let tenant = TenantId::anonymous;
     let limits = RequestLimits::default();
-    let exemplar = || msg().with_varint(3, 1);
-    let entry = msg()
-        .with_message(1, msg().with_message(2, sample_message(1, 1.0)).with_message(3, exemplar()))
-        .with_message(3, msg().with_bytes(2, "m"));
-    let batch = decode_v1_limited(repeated(entry, 150_000), tenant(), &limits).unwrap().batch;
+    let exemplar = || new_message().with_varint(3, 1);
+    let entry = new_message()
+        .with_message(1, new_message().with_message(2, sample_message(1, 1.0)).with_message(3, exemplar()))
+        .with_message(3, new_message().with_bytes(2, "m"));
+    let batch = decode_v1_with_limits(repeated(entry, 150_000), tenant(), &limits).unwrap().batch;
     assert_eq!(
         [batch.series.len(), batch.samples.len(), batch.exemplars.len(), batch.metadata.len()],
         [150_000; 4]
     );
 
-    let entry = msg().with_message(
+    let entry = new_message().with_message(
         5,
-        msg().with_packed(1, &[1, 2]).with_message(2, sample_message(1, 1.0)).with_message(4, exemplar()),
+        new_message()
+            .with_packed_varints(1, &[1, 2])
+            .with_message(2, sample_message(1, 1.0))
+            .with_message(4, exemplar()),
     );
     let body = [
         request_with_symbols(&["", "__name__"]).0,
@@ -347,28 +364,35 @@ fn requests_are_limited_by_bytes_alone() {
     let batch = decode_v2(&body, tenant(), &limits, false).unwrap().batch;
     assert_eq!([batch.series.len(), batch.samples.len(), batch.exemplars.len()], [150_000; 3]);
 
-    // Small bodies that expand to a large decoded size.
+    // Small bodies that expand beyond the limit on the decoded size are rejected.
     let small = RequestLimits { max_bytes: 2_500 };
     let too_large = DecodeError::Expansion { limit: 20_000 };
-    let series_with_many =
-        |field| msg().with_message(1, Message(repeated(msg().with_message(field, msg()), 1_000)));
-    let series = Message(repeated(msg().with_message(1, msg().with_message(1, msg())), 500));
-    let metadata = Message(repeated(msg().with_message(3, msg()), 1_000));
+    let series_with_many = |field| {
+        new_message()
+            .with_message(1, Message(repeated(new_message().with_message(field, new_message()), 1_000)))
+    };
+    let series =
+        Message(repeated(new_message().with_message(1, new_message().with_message(1, new_message())), 500));
+    let metadata = Message(repeated(new_message().with_message(3, new_message()), 1_000));
     for body in [series_with_many(2), series_with_many(3), series_with_many(4), series, metadata] {
-        assert_eq!(decode_v1_limited(body.0, tenant(), &small).unwrap_err(), too_large);
+        assert_eq!(decode_v1_with_limits(body.0, tenant(), &small).unwrap_err(), too_large);
     }
 
     let long = request_with_symbols(&["", "name", &"v".repeat(1_000)]).0;
-    let fan_out = [long, repeated(msg().with_message(5, msg().with_packed(1, &[1, 2])), 20)].concat();
-    for body in
-        [fan_out, repeated(request_with_symbols(&[""]), 1_000), repeated(msg().with_message(5, msg()), 1_000)]
-    {
+    let fan_out =
+        [long, repeated(new_message().with_message(5, new_message().with_packed_varints(1, &[1, 2])), 20)]
+            .concat();
+    for body in [
+        fan_out,
+        repeated(request_with_symbols(&[""]), 1_000),
+        repeated(new_message().with_message(5, new_message()), 1_000),
+    ] {
         assert_eq!(decode_v2(&body, tenant(), &small, false).unwrap_err(), too_large);
     }
 }
 
-fn request_with_symbols(list: &[&str]) -> Message {
-    list.iter().fold(msg(), |request, symbol| request.with_bytes(4, symbol))
+fn request_with_symbols(symbols: &[&str]) -> Message {
+    symbols.iter().fold(new_message(), |request, symbol| request.with_bytes(4, symbol))
 }
 
 #[test]
@@ -377,21 +401,24 @@ fn v2_resolves_symbols() {
         request_with_symbols(&["", "__name__", "h_bucket", "job", "a", "Help.", "seconds", "le", "1"])
             .with_message(
                 5,
-                msg()
-                    .with_packed(1, &[3, 4, 1, 2])
+                new_message()
+                    .with_packed_varints(1, &[3, 4, 1, 2])
                     .with_message(2, sample_message(1_700_000_000_000, 2.0).with_varint(3, 1_600_000_000_000))
                     .with_message(2, sample_message(-1, 3.0))
-                    .with_message(5, msg().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
+                    .with_message(5, new_message().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
             )
             .with_message(
                 5,
-                msg()
+                new_message()
                     .with_varint(1, 1)
                     .with_varint(1, 2)
-                    .with_packed(1, &[7, 8])
-                    .with_message(3, msg().with_varint(1, 4).with_varint(15, 5).with_varint(17, 1))
-                    .with_message(4, msg().with_packed(1, &[3, 4]).with_double(2, 0.5).with_varint(3, 6))
-                    .with_message(5, msg().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
+                    .with_packed_varints(1, &[7, 8])
+                    .with_message(3, new_message().with_varint(1, 4).with_varint(15, 5).with_varint(17, 1))
+                    .with_message(
+                        4,
+                        new_message().with_packed_varints(1, &[3, 4]).with_double(2, 0.5).with_varint(3, 6),
+                    )
+                    .with_message(5, new_message().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
             );
 
     let batch = decode_v2_batch(request).unwrap();
@@ -409,12 +436,15 @@ fn v2_resolves_symbols() {
 #[test]
 fn v2_adds_type_and_unit_labels() {
     let series = |metadata: Message| {
-        msg().with_packed(1, &[1, 2, 3, 4]).with_message(2, sample_message(1, 1.0)).with_message(5, metadata)
+        new_message()
+            .with_packed_varints(1, &[1, 2, 3, 4])
+            .with_message(2, sample_message(1, 1.0))
+            .with_message(5, metadata)
     };
     let request = request_with_symbols(&["", "__name__", "h_bucket", "__type__", "own", "seconds"])
-        .with_message(5, series(msg().with_varint(1, 3).with_varint(4, 5)))
-        .with_message(5, series(msg().with_varint(4, 5)))
-        .with_message(5, series(msg()));
+        .with_message(5, series(new_message().with_varint(1, 3).with_varint(4, 5)))
+        .with_message(5, series(new_message().with_varint(4, 5)))
+        .with_message(5, series(new_message()));
     let decoded = decode_v2(&request.0, TenantId::anonymous(), &RequestLimits::default(), true).unwrap();
     assert_eq!(
         format_batch(&decoded.batch),
@@ -429,7 +459,10 @@ fn v2_adds_type_and_unit_labels() {
 
 #[test]
 fn v2_accepts_trailing_symbols_and_missing_start_timestamps() {
-    let series = msg().with_message(5, msg().with_packed(1, &[1, 2]).with_message(2, sample_message(1, 1.0)));
+    let series = new_message().with_message(
+        5,
+        new_message().with_packed_varints(1, &[1, 2]).with_message(2, sample_message(1, 1.0)),
+    );
     let request = Message([series.0, request_with_symbols(&["", "a", "b"]).0].concat());
     let batch = decode_v2_batch(request).unwrap();
     assert_eq!(format_batch(&batch), [r#"{"a": "b"} 1.0@1"#]);
@@ -439,7 +472,7 @@ fn v2_accepts_trailing_symbols_and_missing_start_timestamps() {
 #[test]
 fn v2_skips_items_with_invalid_references() {
     let base = || request_with_symbols(&["", "a", "b"]);
-    let good = || msg().with_packed(1, &[1, 2]).with_message(2, sample_message(1, 1.0));
+    let good = || new_message().with_packed_varints(1, &[1, 2]).with_message(2, sample_message(1, 1.0));
     let check = |series: Message, samples: u64, exemplars: u64, problem: &str| {
         let request = base().with_message(5, good()).with_message(5, series).with_message(5, good());
         let DecodedRequest { batch, skipped, .. } = decode_v2_with_defaults(&request.0).unwrap();
@@ -451,14 +484,19 @@ fn v2_skips_items_with_invalid_references() {
     };
 
     let with_two_samples = || {
-        msg()
+        new_message()
             .with_message(2, sample_message(1, 1.0).with_varint(3, 5))
-            .with_message(3, msg().with_varint(1, 4))
+            .with_message(3, new_message().with_varint(1, 4))
     };
-    check(with_two_samples().with_packed(1, &[1]), 2, 0, "odd number of label references");
-    check(msg().with_packed(1, &[1, 3]), 1, 0, "label reference beyond the symbols");
-    check(with_two_samples().with_packed(1, &[1, 1 << 40]), 2, 0, "label reference beyond the symbols");
-    let metadata = msg().with_varint(1, 1).with_varint(4, 9);
+    check(with_two_samples().with_packed_varints(1, &[1]), 2, 0, "odd number of label references");
+    check(new_message().with_packed_varints(1, &[1, 3]), 1, 0, "label reference beyond the symbols");
+    check(
+        with_two_samples().with_packed_varints(1, &[1, 1 << 40]),
+        2,
+        0,
+        "label reference beyond the symbols",
+    );
+    let metadata = new_message().with_varint(1, 1).with_varint(4, 9);
     check(good().with_message(5, metadata), 1, 0, "metadata reference beyond the symbols");
 
     for (refs, problem) in [
@@ -466,20 +504,22 @@ fn v2_skips_items_with_invalid_references() {
         (&[1], "odd number of label references"),
         (&[1, 2, 1, 2], "exemplar labels that are not a valid label set"),
     ] {
-        check(good().with_message(4, msg().with_packed(1, refs)), 0, 1, problem);
+        check(good().with_message(4, new_message().with_packed_varints(1, refs)), 0, 1, problem);
     }
 
     let error = decode_v2_batch(request_with_symbols(&["a"])).unwrap_err();
     assert_eq!(error.to_string(), "protobuf: first symbol that is not empty in request at offset 3");
-    let repeated =
-        base().with_message(5, msg().with_packed(1, &[1, 2, 1, 2]).with_message(2, sample_message(1, 1.0)));
+    let repeated = base().with_message(
+        5,
+        new_message().with_packed_varints(1, &[1, 2, 1, 2]).with_message(2, sample_message(1, 1.0)),
+    );
     assert_eq!(format_batch(&decode_v2_batch(repeated).unwrap()), ["label name \"a\" appears twice 1.0@1"]);
 }
 
 #[test]
 fn v2_uses_series_created_timestamp_as_default_start() {
-    let series = msg()
-        .with_packed(1, &[1, 2])
+    let series = new_message()
+        .with_packed_varints(1, &[1, 2])
         .with_message(2, sample_message(9, 1.0))
         .with_message(2, sample_message(10, 1.0).with_varint(3, 7));
     let request = request_with_symbols(&["", "a", "b"]).with_message(5, series.with_varint(6, 5));
@@ -490,30 +530,31 @@ fn v2_uses_series_created_timestamp_as_default_start() {
 }
 
 #[test]
-fn buckets_are_limited_while_they_are_read() {
+fn histogram_bucket_limit_is_enforced_while_decoding() {
     let check = |histogram: Message, expected: &str| {
-        let body = msg().with_message(1, msg().with_message(4, histogram)).0;
+        let body = new_message().with_message(1, new_message().with_message(4, histogram)).0;
         assert_eq!(decode_v1(body, TenantId::anonymous()).unwrap_err().to_string(), expected);
     };
 
-    let deltas = msg().with_packed(12, &vec![2; 70_000]);
+    let deltas = new_message().with_packed_varints(12, &vec![2; 70_000]);
     check(deltas, "buckets of a histogram: 65537 is over the limit of 65536");
-    let counts = msg().with_bytes(13, vec![0; 70_000 * 8]);
+    let counts = new_message().with_bytes(13, vec![0; 70_000 * 8]);
     check(counts, "buckets of a histogram: 70000 is over the limit of 65536");
-    let bounds = msg().with_bytes(16, vec![0; 70_000 * 8]);
+    let bounds = new_message().with_bytes(16, vec![0; 70_000 * 8]);
     check(bounds, "custom bucket boundaries of a histogram: 70000 is over the limit of 65536");
 
-    let large_histogram = msg().with_packed(12, &vec![2; 60_000]);
-    let many = (0..40).fold(msg(), |series, _| series.with_message(4, large_histogram.clone()));
-    let body = msg().with_message(1, many).0;
+    let large_histogram = new_message().with_packed_varints(12, &vec![2; 60_000]);
+    let many = (0..40).fold(new_message(), |series, _| series.with_message(4, large_histogram.clone()));
+    let body = new_message().with_message(1, many).0;
     assert_eq!(decode_v1(body.clone(), TenantId::anonymous()).unwrap().histograms.len(), 40);
-    let error = decode_v1_limited(body, TenantId::anonymous(), &RequestLimits { max_bytes: 1 << 20 }).err();
+    let error =
+        decode_v1_with_limits(body, TenantId::anonymous(), &RequestLimits { max_bytes: 1 << 20 }).err();
     assert_eq!(error, Some(DecodeError::Expansion { limit: 8 << 20 }));
 }
 
 proptest! {
     #[test]
-    fn garbage_never_panics(body in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_random_write_requests_never_panics(body in proptest::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(batch) = decode_v1(body.clone(), TenantId::anonymous()) {
             format_batch(&batch);
         }
@@ -528,16 +569,16 @@ proptest! {
         changes in proptest::collection::vec((any::<proptest::sample::Index>(), any::<u8>()), 1..6),
         is_v2 in any::<bool>(),
     ) {
-        let series = msg()
+        let series = new_message()
             .with_message(1, label_message("__name__", "up"))
-            .with_packed(1, &[1, 2])
+            .with_packed_varints(1, &[1, 2])
             .with_message(2, sample_message(1_700_000_000_000, 1.5))
-            .with_message(4, msg().with_varint(1, 3).with_message(11, msg().with_varint(2, 2)).with_packed(12, &[2, 2]).with_double(16, 1.0));
-        let table = if is_v2 { request_with_symbols(&["", "a", "b"]) } else { msg() };
+            .with_message(4, new_message().with_varint(1, 3).with_message(11, new_message().with_varint(2, 2)).with_packed_varints(12, &[2, 2]).with_double(16, 1.0));
+        let table = if is_v2 { request_with_symbols(&["", "a", "b"]) } else { new_message() };
         let mut body = table.with_message(if is_v2 { 5 } else { 1 }, series).0;
         for (index, byte) in changes {
-            let at = index.index(body.len());
-            body[at] = byte;
+            let offset = index.index(body.len());
+            body[offset] = byte;
         }
 
         let batch = if is_v2 {
@@ -551,7 +592,7 @@ proptest! {
     }
 
     #[test]
-    fn v2_series_do_not_depend_on_their_neighbours(
+    fn v2_series_decode_the_same_alone_and_with_other_series(
         // Few symbols, so that neighbouring series share some. Reference 0 is the empty string, and
         // 5 is out of range.
         series in proptest::collection::vec(proptest::collection::vec((1u64..4, 0u64..6), 0..4), 0..40),
@@ -559,16 +600,16 @@ proptest! {
         let labels = |series: &[Vec<(u64, u64)>]| {
             let request = series.iter().fold(request_with_symbols(&["", "a", "bb", "ccc", "dddd"]), |request, pairs| {
                 let refs: Vec<u64> = pairs.iter().flat_map(|(name, value)| [*name, *value]).collect();
-                request.with_message(5, msg().with_packed(1, &refs).with_message(2, sample_message(1, 1.0)))
+                request.with_message(5, new_message().with_packed_varints(1, &refs).with_message(2, sample_message(1, 1.0)))
             });
             let batch = decode_v2_with_defaults(&request.0).unwrap().batch;
-            batch.series.iter().map(|one| [batch.label_region(one), &batch.label_bytes(one)].concat()).collect::<Vec<_>>()
+            batch.series.iter().map(|decoded| [batch.raw_label_bytes(decoded), &batch.label_bytes(decoded)].concat()).collect::<Vec<_>>()
         };
         prop_assert_eq!(labels(&series), series.chunks(1).flat_map(labels).collect::<Vec<_>>());
     }
 
     #[test]
-    fn both_versions_agree(
+    fn v1_and_v2_requests_decode_to_the_same_batch(
         series in proptest::collection::vec(
             (proptest::collection::btree_map("[a-z]{1,3}", "[a-z]{1,3}", 0..4),
              proptest::collection::vec((any::<i64>(), any::<u64>()), 0..4)),
@@ -576,11 +617,12 @@ proptest! {
         ),
     ) {
         let mut table = vec![String::new()];
-        let mut v1_request = msg();
-        let mut v2_request = msg();
-        // An entry without any field is skipped in 1.0, and reported in 2.0.
+        let mut v1_request = new_message();
+        let mut v2_request = new_message();
+        // Leave out series with neither labels nor samples: the 1.0 decoder skips them, whereas the
+        // 2.0 decoder returns them.
         for (labels, samples) in series.iter().filter(|(labels, samples)| labels.len() + samples.len() > 0) {
-            let mut v1_series = msg();
+            let mut v1_series = new_message();
             let mut refs = Vec::new();
             for (name, value) in labels {
                 v1_series = v1_series.with_message(1, label_message(name, value));
@@ -589,7 +631,7 @@ proptest! {
                     refs.push(table.len() as u64 - 1);
                 }
             }
-            let mut v2_series = msg().with_packed(1, &refs);
+            let mut v2_series = new_message().with_packed_varints(1, &refs);
             for (timestamp, bits) in samples {
                 v1_series = v1_series.with_message(2, sample_message(*timestamp, f64::from_bits(*bits)));
                 v2_series = v2_series.with_message(2, sample_message(*timestamp, f64::from_bits(*bits)));

@@ -1,4 +1,4 @@
-//! Remote write 1.0: `prometheus.WriteRequest`.
+//! Decodes remote write 1.0 requests (`prometheus.WriteRequest`).
 //!
 //! The label fields of a series are usually contiguous, and its label region is then that slice of
 //! the body. Otherwise they are copied to the end of the body, so that a region is always a single
@@ -28,7 +28,8 @@ pub(super) fn decode(
     tenant: TenantId,
     limits: &RequestLimits,
 ) -> Result<DecodedRequest, DecodeError> {
-    // Regions are u32, and scattered labels may double the buffer.
+    // Limit the body to 2 GiB: label regions have 32-bit offsets, and copying non-contiguous labels
+    // may double the buffer.
     check_limit("body in bytes", body.len(), i32::MAX as usize)?;
 
     let mut decoder = Decoder {
@@ -56,7 +57,7 @@ pub fn decode_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), Labe
     into.clear();
     let mut wire = WireReader::new(region, "labels");
     let truncated = |wire: &WireReader<'_>| LabelError::Truncated(wire.position);
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         let (field, kind) = wire.read_tag().map_err(|_| truncated(&wire))?;
         if (field, kind) != (1, Kind::Bytes) {
             return Err(truncated(&wire));
@@ -65,7 +66,7 @@ pub fn decode_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), Labe
         let mut label = wire.read_message("labels").map_err(|_| truncated(&wire))?;
         let mut name = "";
         let mut value = "";
-        while !label.is_done() {
+        while !label.is_at_end() {
             let (field, kind) = label.read_tag().map_err(|_| truncated(&label))?;
             match (field, kind) {
                 (1 | 2, Kind::Bytes) => {
@@ -104,11 +105,11 @@ impl Decoder {
         self.batch.samples.reserve(estimated_series);
 
         let mut wire = WireReader::new(body, "write request");
-        while !wire.is_done() {
+        while !wire.is_at_end() {
             match wire.read_tag()? {
                 (1, Kind::Bytes) => {
                     let series = wire.read_message("timeseries")?;
-                    if !series.is_done() {
+                    if !series.is_at_end() {
                         self.read_series(series)?;
                     }
                 }
@@ -117,10 +118,10 @@ impl Decoder {
                     self.size.add_metadata(&entry)?;
                     self.batch.metadata.push(entry);
                 }
-                (1 | 3, _) => return Err(wire.error("wrong wire type for the field")),
+                (1 | 3, _) => return Err(wire.error_at_position("wrong wire type for the field")),
                 // These fields exist only in 2.0. Reject them, so that a 2.0 request is not
                 // mistaken for an empty 1.0 request.
-                (4 | 5, Kind::Bytes) => return Err(wire.error("field of a 2.0 request")),
+                (4 | 5, Kind::Bytes) => return Err(wire.error_at_position("field of a 2.0 request")),
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
@@ -133,9 +134,9 @@ impl Decoder {
         let first_histogram = batch.histograms.len();
         let first_exemplar = batch.exemplars.len();
         let mut labels = wire.position..wire.position;
-        let mut scattered = false;
+        let mut is_scattered = false;
 
-        while !wire.is_done() {
+        while !wire.is_at_end() {
             if let Some((sample, next)) = decode_sample_fast(wire.buf, wire.position, wire.end) {
                 self.size.add_bytes(DecodedSize::SAMPLE_BYTES)?;
                 batch.samples.push(sample);
@@ -148,18 +149,18 @@ impl Decoder {
             match (field, kind) {
                 (1, Kind::Bytes) => {
                     wire.read_byte_range()?;
-                    wire.position = skip_short_labels(wire.buf, wire.position, wire.end);
+                    wire.position = skip_short_label_fields(wire.buf, wire.position, wire.end);
                     let fields = start..wire.position;
                     if labels.is_empty() {
                         labels = fields;
-                    } else if !scattered && labels.end == fields.start {
+                    } else if !is_scattered && labels.end == fields.start {
                         labels.end = fields.end;
                     } else {
-                        if !scattered {
+                        if !is_scattered {
                             let spill_start = self.spill.len();
                             self.spill.extend_from_slice(&wire.buf[labels]);
                             labels = spill_start..spill_start;
-                            scattered = true;
+                            is_scattered = true;
                         }
                         self.spill.extend_from_slice(&wire.buf[fields]);
                         labels.end = self.spill.len();
@@ -185,13 +186,13 @@ impl Decoder {
                     self.size.add_histogram(&histogram)?;
                     batch.histograms.push((timestamp, Arc::new(histogram)));
                 }
-                (1..=4, _) => return Err(wire.error("wrong wire type for the field")),
+                (1..=4, _) => return Err(wire.error_at_position("wrong wire type for the field")),
                 _ => wire.skip_value(kind)?,
             }
         }
 
         self.size.add_bytes(DecodedSize::SERIES_BYTES)?;
-        let base = if scattered { self.spill_offset } else { 0 };
+        let base = if is_scattered { self.spill_offset } else { 0 };
         let range = |first: usize, end: usize| first as u32..end as u32;
         self.series.push(BatchSeries {
             labels: range(base + labels.start, base + labels.end),
@@ -207,7 +208,7 @@ impl Decoder {
 /// Skips consecutive label fields from `offset` as long as they have a one-byte length, as nearly
 /// all do. Returns the offset after them.
 #[inline]
-fn skip_short_labels(buf: &[u8], mut offset: usize, end: usize) -> usize {
+fn skip_short_label_fields(buf: &[u8], mut offset: usize, end: usize) -> usize {
     while let Some(&[0x0a, length]) = buf.get(offset..offset + 2)
         && length < 0x80
         && offset + 2 + usize::from(length) <= end
@@ -237,24 +238,25 @@ pub(super) fn decode_sample_fast(buf: &[u8], offset: usize, end: usize) -> Optio
 
 fn decode_sample(mut wire: WireReader<'_>) -> Result<Sample, DecodeError> {
     let mut sample = Sample { timestamp: 0, value: 0.0 };
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Fixed64) => sample.value = wire.read_double()?,
             (2, Kind::Varint) => sample.timestamp = wire.read_varint()? as i64,
-            (1 | 2, _) => return Err(wire.error("wrong wire type for the field")),
+            (1 | 2, _) => return Err(wire.error_at_position("wrong wire type for the field")),
             (_, kind) => wire.skip_value(kind)?,
         }
     }
     Ok(sample)
 }
 
-/// Decodes an exemplar. The inner error describes invalid labels.
+/// Decodes a remote write 1.0 exemplar. The inner error means that its labels are invalid or too
+/// long, so that only the exemplar is skipped.
 fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Result<Exemplar, &'static str>, DecodeError> {
     let mut label_fields = Vec::new();
     let mut too_long = false;
     let mut value = 0.0;
     let mut timestamp = 0;
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         let start = wire.position;
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
@@ -266,7 +268,7 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Result<Exemplar, &'static
             }
             (2, Kind::Fixed64) => value = wire.read_double()?,
             (3, Kind::Varint) => timestamp = wire.read_varint()? as i64,
-            (1..=3, _) => return Err(wire.error("wrong wire type for the field")),
+            (1..=3, _) => return Err(wire.error_at_position("wrong wire type for the field")),
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -283,17 +285,17 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Result<Exemplar, &'static
 /// Decodes metric metadata. Invalid UTF-8 is replaced, so that it does not fail the request's
 /// samples.
 fn decode_metadata(mut wire: WireReader<'_>) -> Result<MetricMetadata, DecodeError> {
-    let lossy = |wire: &mut WireReader<'_>| {
+    let read_lossy_string = |wire: &mut WireReader<'_>| {
         Ok(String::from_utf8_lossy(&wire.buf[wire.read_byte_range()?]).into_owned())
     };
     let mut out = MetricMetadata::default();
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Varint) => out.kind = MetricKind::from_number(wire.read_varint()?),
-            (2, Kind::Bytes) => out.family = lossy(&mut wire)?,
-            (4, Kind::Bytes) => out.help = lossy(&mut wire)?,
-            (5, Kind::Bytes) => out.unit = lossy(&mut wire)?,
-            (1 | 2 | 4 | 5, _) => return Err(wire.error("wrong wire type for the field")),
+            (2, Kind::Bytes) => out.family = read_lossy_string(&mut wire)?,
+            (4, Kind::Bytes) => out.help = read_lossy_string(&mut wire)?,
+            (5, Kind::Bytes) => out.unit = read_lossy_string(&mut wire)?,
+            (1 | 2 | 4 | 5, _) => return Err(wire.error_at_position("wrong wire type for the field")),
             (_, kind) => wire.skip_value(kind)?,
         }
     }

@@ -9,7 +9,7 @@ use model::{
     Exemplar, Labels, METRIC_NAME, MetricKind, MetricMetadata, Sample, TYPE_LABEL, TenantId, UNIT_LABEL,
 };
 
-use super::symbols::{DIGEST_BYTES, Pair, Symbols};
+use super::symbols::{DIGEST_BYTES, LabelRefs, Symbols};
 use super::v1::{EXEMPLAR_TOO_LONG, INVALID_EXEMPLAR_LABELS, MAX_EXEMPLAR_LABEL_BYTES, decode_sample_fast};
 use super::{DecodedRequest, SkippedItems, histogram};
 use crate::limits::DecodedSize;
@@ -41,29 +41,29 @@ pub(super) fn decode(
     // Collect all symbols first, since they may follow the series that use them.
     let mut series = Vec::new();
     let mut wire = WireReader::new(body, "request");
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (4, Kind::Bytes) => {
                 let symbol = &body[wire.read_byte_range()?];
                 if decoder.symbols.request_symbol_count() == 0 && !symbol.is_empty() {
-                    return Err(wire.error("first symbol that is not empty"));
+                    return Err(wire.error_at_position("first symbol that is not empty"));
                 }
                 decoder.size.add_bytes(SYMBOL_BYTES + symbol.len())?;
-                decoder.symbols.push(symbol);
+                decoder.symbols.add_request_symbol(symbol);
             }
             (5, Kind::Bytes) => {
                 decoder.size.add_bytes(DecodedSize::SERIES_BYTES)?;
                 series.push(wire.read_byte_range()?);
             }
-            (4 | 5, _) => return Err(wire.error("wrong wire type for the field")),
+            (4 | 5, _) => return Err(wire.error_at_position("wrong wire type for the field")),
             // These fields are reserved in 2.0, so that a 1.0 request is not mistaken for an empty
             // 2.0 request.
-            (1..=3, _) => return Err(wire.error("field of a 1.0 request")),
+            (1..=3, _) => return Err(wire.error_at_position("field of a 1.0 request")),
             (_, kind) => wire.skip_value(kind)?,
         }
     }
 
-    let capacity = series.len().min(MAX_RESERVED);
+    let capacity = series.len().min(MAX_PREALLOCATED_SERIES);
     decoder.series.reserve(capacity);
     decoder.buffer.reserve(capacity * DIGEST_BYTES);
     decoder.batch.samples.reserve(capacity);
@@ -72,7 +72,7 @@ pub(super) fn decode(
     for (index, range) in series.into_iter().enumerate() {
         decoder.read_series(index, WireReader::with_range(body, range, "timeseries"))?;
     }
-    Ok(decoder.finish())
+    Ok(decoder.into_decoded_request())
 }
 
 /// The maximum number of label references per series, far more than a valid series has. Each takes
@@ -80,14 +80,14 @@ pub(super) fn decode(
 const MAX_REFERENCES: usize = 1 << 18;
 
 /// The maximum number of series to preallocate for.
-const MAX_RESERVED: usize = 1 << 16;
+const MAX_PREALLOCATED_SERIES: usize = 1 << 16;
 
 /// The memory overhead of a symbol in bytes, excluding its text.
 const SYMBOL_BYTES: usize = 32;
 
 /// The key for deduplicating metadata: the metric name's reference, the type, and the references of
 /// help and unit.
-type Family = (u32, MetricKind, u32, u32);
+type MetadataKey = (u32, MetricKind, u32, u32);
 
 struct Decoder {
     size: DecodedSize,
@@ -95,17 +95,17 @@ struct Decoder {
     type_and_unit_labels: bool,
     symbols: Symbols,
     batch: WriteBatch,
-    /// The buffer and the series are built outside the batch, where they may be shared and every
-    /// change would have to check for that.
+    /// The batch's label buffer. It and `series` are built here and moved into the batch at the
+    /// end, because the batch may share them and would have to check for that on every change.
     buffer: Vec<u8>,
     series: Vec<BatchSeries>,
-    /// Whether any sample had a start timestamp.
+    /// Whether any float sample of the request has a start timestamp.
     has_starts: bool,
-    /// Whether any histogram had a start timestamp.
+    /// Whether any histogram sample of the request has a start timestamp.
     has_histogram_starts: bool,
-    /// The metadata already added to the batch.
-    families: HashSet<Family>,
-    last_family: Option<Family>,
+    /// The keys of the metadata entries already added to the batch, used to skip duplicates.
+    families: HashSet<MetadataKey>,
+    last_family: Option<MetadataKey>,
     refs: Vec<u32>,
     skipped: SkippedItems,
 }
@@ -115,9 +115,9 @@ impl Decoder {
         let first = (self.batch.samples.len(), self.batch.histograms.len(), self.batch.exemplars.len());
         self.refs.clear();
         let mut metadata = None;
-        let mut created = 0;
+        let mut created_timestamp = 0;
 
-        while !wire.is_done() {
+        while !wire.is_at_end() {
             if let Some((sample, next)) = decode_sample_fast(wire.buf, wire.position, wire.end) {
                 self.size.add_bytes(DecodedSize::SAMPLE_BYTES)?;
                 self.batch.samples.push(sample);
@@ -127,7 +127,7 @@ impl Decoder {
             }
 
             match wire.read_tag()? {
-                (1, kind) => read_references(&mut wire, kind, &mut self.refs)?,
+                (1, kind) => read_label_references(&mut wire, kind, &mut self.refs)?,
                 (2, Kind::Bytes) => {
                     let (sample, start) = decode_sample(wire.read_message("timeseries.samples")?)?;
                     self.size.add_bytes(DecodedSize::SAMPLE_BYTES)?;
@@ -155,8 +155,8 @@ impl Decoder {
                 },
                 (5, Kind::Bytes) => metadata = Some(wire.read_message("timeseries.metadata")?),
                 // The release candidates of 2.0 had one created timestamp for the whole series.
-                (6, Kind::Varint) => created = read_timestamp(&mut wire)?,
-                (2..=6, _) => return Err(wire.error("wrong wire type for the field")),
+                (6, Kind::Varint) => created_timestamp = read_timestamp(&mut wire)?,
+                (2..=6, _) => return Err(wire.error_at_position("wrong wire type for the field")),
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
@@ -167,8 +167,8 @@ impl Decoder {
             Err(problem) => Err(problem),
         };
         if let Err(problem) = validation {
-            let lost = n_samples - first.0 - first.1;
-            self.skipped.samples += lost.max(1) as u64;
+            let skipped_samples = n_samples - first.0 - first.1;
+            self.skipped.samples += skipped_samples.max(1) as u64;
             self.skipped.record_error(index, problem);
             self.batch.samples.truncate(first.0);
             self.batch.starts.truncate(first.0);
@@ -178,8 +178,8 @@ impl Decoder {
             return Ok(());
         }
 
-        if created != 0 {
-            self.fill_missing_starts(created, first.0, first.1);
+        if created_timestamp != 0 {
+            self.fill_missing_start_timestamps(created_timestamp, first.0, first.1);
         }
         let previous_bytes = self.symbols.total_label_bytes();
         self.buffer.extend(self.symbols.add_series(self.refs.as_chunks().0));
@@ -198,7 +198,7 @@ impl Decoder {
 
     /// Sets `start` as the start timestamp of the samples from `first_sample` and the histograms
     /// from `first_histogram` that have none.
-    fn fill_missing_starts(&mut self, start: i64, first_sample: usize, first_histogram: usize) {
+    fn fill_missing_start_timestamps(&mut self, start: i64, first_sample: usize, first_histogram: usize) {
         for existing in &mut self.batch.starts[first_sample..] {
             self.has_starts = true;
             *existing = if *existing == 0 { start } else { *existing };
@@ -209,7 +209,8 @@ impl Decoder {
         }
     }
 
-    /// Decodes an exemplar. The inner error describes invalid labels.
+    /// Decodes a remote write 2.0 exemplar. The inner error means that its labels are invalid or
+    /// too long, so that only the exemplar is skipped.
     fn read_exemplar(
         &mut self,
         mut wire: WireReader<'_>,
@@ -217,12 +218,12 @@ impl Decoder {
         let series_refs = std::mem::take(&mut self.refs);
         let mut value = 0.0;
         let mut timestamp = 0;
-        while !wire.is_done() {
+        while !wire.is_at_end() {
             match wire.read_tag()? {
-                (1, kind) => read_references(&mut wire, kind, &mut self.refs)?,
+                (1, kind) => read_label_references(&mut wire, kind, &mut self.refs)?,
                 (2, Kind::Fixed64) => value = wire.read_double()?,
                 (3, Kind::Varint) => timestamp = wire.read_varint()? as i64,
-                (2 | 3, _) => return Err(wire.error("wrong wire type for the field")),
+                (2 | 3, _) => return Err(wire.error_at_position("wrong wire type for the field")),
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
@@ -245,12 +246,12 @@ impl Decoder {
         let mut kind = MetricKind::Unknown;
         let mut help = 0;
         let mut unit = 0;
-        while !wire.is_done() {
+        while !wire.is_at_end() {
             match wire.read_tag()? {
                 (1, Kind::Varint) => kind = MetricKind::from_number(wire.read_varint()?),
                 (3, Kind::Varint) => help = wire.read_varint()?,
                 (4, Kind::Varint) => unit = wire.read_varint()?,
-                (1 | 3 | 4, _) => return Err(wire.error("wrong wire type for the field")),
+                (1 | 3 | 4, _) => return Err(wire.error_at_position("wrong wire type for the field")),
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
@@ -262,7 +263,7 @@ impl Decoder {
         let help = help as u32;
         let unit = unit as u32;
 
-        let is_name = |[name, _]: &&Pair| self.symbols.resolve_symbol(*name) == METRIC_NAME;
+        let is_name = |[name, _]: &&LabelRefs| self.symbols.resolve_symbol(*name) == METRIC_NAME;
         let name = self.refs.as_chunks().0.iter().find(is_name).map(|[_, value]| *value);
         if self.type_and_unit_labels {
             self.add_type_and_unit_labels(kind, unit);
@@ -298,17 +299,17 @@ impl Decoder {
         }
 
         let is_kept =
-            |[name, _]: &&Pair| ![TYPE_LABEL, UNIT_LABEL].contains(&self.symbols.resolve_symbol(*name));
+            |[name, _]: &&LabelRefs| ![TYPE_LABEL, UNIT_LABEL].contains(&self.symbols.resolve_symbol(*name));
         self.refs = self.refs.as_chunks().0.iter().filter(is_kept).flatten().copied().collect();
         if kind != MetricKind::Unknown {
-            self.refs.extend([TYPE_LABEL, kind.as_str()].map(|text| self.symbols.intern_static(text)));
+            self.refs.extend([TYPE_LABEL, kind.as_str()].map(|text| self.symbols.intern_static_symbol(text)));
         }
         if has_unit {
-            self.refs.extend([self.symbols.intern_static(UNIT_LABEL), unit]);
+            self.refs.extend([self.symbols.intern_static_symbol(UNIT_LABEL), unit]);
         }
     }
 
-    fn finish(mut self) -> DecodedRequest {
+    fn into_decoded_request(mut self) -> DecodedRequest {
         if !self.has_starts {
             self.batch.starts = Vec::new();
         }
@@ -321,7 +322,11 @@ impl Decoder {
     }
 }
 
-fn read_references(wire: &mut WireReader<'_>, kind: Kind, refs: &mut Vec<u32>) -> Result<(), DecodeError> {
+fn read_label_references(
+    wire: &mut WireReader<'_>,
+    kind: Kind,
+    refs: &mut Vec<u32>,
+) -> Result<(), DecodeError> {
     wire.try_read_varints(kind, |value| {
         check_limit("label references of a series", refs.len() + 1, MAX_REFERENCES)?;
         // `u32::MAX` is never a valid reference, since no request has that many symbols.
@@ -344,12 +349,12 @@ fn family_name(name: &str, kind: MetricKind) -> &str {
 fn decode_sample(mut wire: WireReader<'_>) -> Result<(Sample, i64), DecodeError> {
     let mut sample = Sample { timestamp: 0, value: 0.0 };
     let mut start = 0;
-    while !wire.is_done() {
+    while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Fixed64) => sample.value = wire.read_double()?,
             (2, Kind::Varint) => sample.timestamp = read_timestamp(&mut wire)?,
             (3, Kind::Varint) => start = read_timestamp(&mut wire)?,
-            (1..=3, _) => return Err(wire.error("wrong wire type for the field")),
+            (1..=3, _) => return Err(wire.error_at_position("wrong wire type for the field")),
             (_, kind) => wire.skip_value(kind)?,
         }
     }

@@ -11,7 +11,7 @@ use model::{Histogram, LabelsBuilder, METRIC_NAME, MetricKind};
 use super::{Entry, ExemplarEntry, Parser, SeriesEntry, decode_series_labels};
 use crate::DecodeError;
 use crate::buckets::ClassicBuckets;
-use crate::series_text::push_series;
+use crate::series_text::push_series_text;
 
 /// An item returned by [`CustomBucketsParser`].
 #[derive(Debug)]
@@ -20,9 +20,9 @@ pub enum ConvertedEntry<'a> {
     Entry(Entry<'a>),
     /// A native histogram built from several classic series.
     Histogram {
-        /// The name and labels in the syntax of the text format.
+        /// The histogram's metric name and labels, without `le`, in the syntax of the text format.
         series: String,
-        /// The converted histogram.
+        /// The native histogram with custom buckets that the classic series were converted to.
         histogram: Histogram,
         /// The timestamp of the histogram's last series in milliseconds, if present.
         timestamp: Option<i64>,
@@ -39,15 +39,15 @@ pub struct CustomBucketsParser<'a> {
     /// The family name from the most recent `TYPE` line. `kind` is its type.
     family: String,
     kind: MetricKind,
-    group: Option<Group<'a>>,
+    pending_histogram: Option<PendingHistogram<'a>>,
     /// An entry that was read but must wait until the preceding histogram has been returned.
-    pending: Option<Entry<'a>>,
+    pending_entry: Option<Entry<'a>>,
     builder: LabelsBuilder,
 }
 
 /// The series of one classic histogram that have been read so far.
 #[derive(Debug)]
-struct Group<'a> {
+struct PendingHistogram<'a> {
     series: String,
     classic: ClassicBuckets,
     timestamp: Option<i64>,
@@ -55,22 +55,23 @@ struct Group<'a> {
 }
 
 /// The role of a series in a classic histogram.
-enum Part {
+enum ClassicSeriesRole {
     Bucket(f64),
     Count,
     Sum,
 }
 
 impl<'a> CustomBucketsParser<'a> {
-    /// Wraps `parser`. With `keep_classic`, the classic series are returned as well.
+    /// Creates a converter that reads entries from `parser`. With `keep_classic`, the classic
+    /// histogram series are returned as well as the converted histograms.
     pub fn new(parser: Parser<'a>, keep_classic: bool) -> Self {
         Self {
             parser,
             keep_classic,
             family: String::new(),
             kind: MetricKind::Unknown,
-            group: None,
-            pending: None,
+            pending_histogram: None,
+            pending_entry: None,
             builder: LabelsBuilder::new(),
         }
     }
@@ -80,39 +81,39 @@ impl<'a> CustomBucketsParser<'a> {
     #[allow(clippy::should_implement_trait, reason = "a fallible pull, not an iterator")]
     pub fn next(&mut self) -> Result<Option<ConvertedEntry<'a>>, DecodeError> {
         loop {
-            let entry = match self.pending.take() {
+            let entry = match self.pending_entry.take() {
                 Some(entry) => entry,
                 None => match self.parser.next()? {
                     Some(entry) => entry,
-                    None => return Ok(self.finish_group()),
+                    None => return Ok(self.finish_pending_histogram()),
                 },
             };
 
             let part = match &entry {
-                Entry::Series(series) => self.histogram_part(series),
+                Entry::Series(series) => self.classify_histogram_series(series),
                 _ => None,
             };
             let Some((key, part)) = part else {
-                if let Some(converted) = self.finish_group() {
-                    self.pending = Some(entry);
+                if let Some(converted) = self.finish_pending_histogram() {
+                    self.pending_entry = Some(entry);
                     return Ok(Some(converted));
                 }
                 if let Entry::Type { family, kind } = entry {
-                    self.family = family.unescaped().into_owned();
+                    self.family = family.to_unescaped().into_owned();
                     self.kind = kind;
                 }
                 return Ok(Some(ConvertedEntry::Entry(entry)));
             };
 
-            if self.group.as_ref().is_some_and(|group| group.series != key)
-                && let Some(converted) = self.finish_group()
+            if self.pending_histogram.as_ref().is_some_and(|group| group.series != key)
+                && let Some(converted) = self.finish_pending_histogram()
             {
-                self.pending = Some(entry);
+                self.pending_entry = Some(entry);
                 return Ok(Some(converted));
             }
 
             if let Entry::Series(series) = entry {
-                self.add_to_group(key, &part, &series);
+                self.add_to_pending_histogram(key, &part, &series);
             }
             if self.keep_classic {
                 return Ok(Some(ConvertedEntry::Entry(entry)));
@@ -120,16 +121,22 @@ impl<'a> CustomBucketsParser<'a> {
         }
     }
 
-    /// Ends the current group and returns its histogram, if it is valid.
-    fn finish_group(&mut self) -> Option<ConvertedEntry<'a>> {
-        let Group { series, classic, timestamp, exemplars } = self.group.take()?;
+    /// Converts the classic series collected so far to a native histogram. Returns `None` if there
+    /// are none or they are inconsistent.
+    fn finish_pending_histogram(&mut self) -> Option<ConvertedEntry<'a>> {
+        let PendingHistogram { series, classic, timestamp, exemplars } = self.pending_histogram.take()?;
         let mut histogram = classic.into_histogram()?;
         histogram.reset_hint = ResetHint::Unknown;
         Some(ConvertedEntry::Histogram { series, histogram, timestamp, exemplars })
     }
 
-    fn add_to_group(&mut self, series: String, part: &Part, entry: &SeriesEntry<'a>) {
-        let group = self.group.get_or_insert_with(|| Group {
+    fn add_to_pending_histogram(
+        &mut self,
+        series: String,
+        part: &ClassicSeriesRole,
+        entry: &SeriesEntry<'a>,
+    ) {
+        let group = self.pending_histogram.get_or_insert_with(|| PendingHistogram {
             series,
             classic: ClassicBuckets::default(),
             timestamp: None,
@@ -138,15 +145,15 @@ impl<'a> CustomBucketsParser<'a> {
         group.timestamp = entry.timestamp;
         group.exemplars.extend(entry.exemplar);
         match part {
-            Part::Bucket(boundary) => group.classic.add_bucket(*boundary, entry.value),
-            Part::Count => group.classic.set_count(entry.value),
-            Part::Sum => group.classic.set_sum(entry.value),
+            ClassicSeriesRole::Bucket(boundary) => group.classic.add_bucket(*boundary, entry.value),
+            ClassicSeriesRole::Count => group.classic.set_count(entry.value),
+            ClassicSeriesRole::Sum => group.classic.set_sum(entry.value),
         }
     }
 
     /// Returns the series text of the histogram that `entry` belongs to, and the entry's role in
     /// it. Returns `None` if it belongs to no histogram.
-    fn histogram_part(&mut self, entry: &SeriesEntry<'_>) -> Option<(String, Part)> {
+    fn classify_histogram_series(&mut self, entry: &SeriesEntry<'_>) -> Option<(String, ClassicSeriesRole)> {
         if self.kind != MetricKind::Histogram {
             return None;
         }
@@ -155,11 +162,11 @@ impl<'a> CustomBucketsParser<'a> {
         decode_series_labels(entry.series, entry.kind, &mut self.builder).ok()?;
         let suffix = self.builder.get(METRIC_NAME)?.strip_prefix(self.family.as_str())?;
         let part = match suffix {
-            "_count" => Part::Count,
-            "_sum" => Part::Sum,
+            "_count" => ClassicSeriesRole::Count,
+            "_sum" => ClassicSeriesRole::Sum,
             "_bucket" => {
                 let boundary = crate::parse_float(self.builder.get("le")?.as_bytes())?;
-                Part::Bucket(if boundary.is_nan() { return None } else { boundary })
+                ClassicSeriesRole::Bucket(if boundary.is_nan() { return None } else { boundary })
             }
             _ => return None,
         };
@@ -168,7 +175,7 @@ impl<'a> CustomBucketsParser<'a> {
         let rest = self.builder.pairs().filter(|(name, _)| ![METRIC_NAME, "le"].contains(name));
         let mut rest: Vec<(&str, &str)> = rest.collect();
         rest.sort_unstable();
-        push_series(&mut key, &self.family, rest.into_iter());
+        push_series_text(&mut key, &self.family, rest.into_iter());
         Some((key, part))
     }
 }
@@ -178,9 +185,9 @@ mod tests {
     use super::*;
     use crate::text::TextFormat;
 
-    fn assert_converts_to(body: &str, keep: bool, want: &[&str]) {
+    fn assert_converts_to(body: &str, keep_classic: bool, want: &[&str]) {
         let mut parser =
-            CustomBucketsParser::new(Parser::new(body.as_bytes(), TextFormat::OpenMetrics), keep);
+            CustomBucketsParser::new(Parser::new(body.as_bytes(), TextFormat::OpenMetrics), keep_classic);
         let mut got = Vec::new();
         while let Some(converted) = parser.next().unwrap() {
             got.push(match converted {

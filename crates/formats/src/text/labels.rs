@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use model::{LabelError, LabelsBuilder, METRIC_NAME, MetricKind};
 
 use super::scan::{Cursor, ListKind, ListPart};
-use crate::float::format_boundary;
+use crate::float::format_bucket_boundary;
 use crate::parse_float;
 
 /// Decodes the series text of a [`super::SeriesEntry`] of type `kind`, or any text with that
@@ -27,7 +27,7 @@ pub fn decode_series_labels(
     cursor.skip_blanks();
     let start = cursor.position;
     let mut result = Ok(());
-    if cursor.eat(b'{') {
+    if cursor.consume_byte(b'{') {
         let mut add_part = |part: ListPart<'_>| add_label(part, kind, into);
         let list = cursor.parse_label_list(ListKind::Parsed, name.is_some(), |part| {
             if result.is_ok() {
@@ -42,20 +42,20 @@ pub fn decode_series_labels(
 /// Decodes the label list of an exemplar, which the parser has already validated.
 pub(super) fn decode_exemplar_labels(text: &str, into: &mut LabelsBuilder) {
     let mut cursor = Cursor::new(text.as_bytes());
-    cursor.eat(b'{');
-    let checked = cursor.parse_label_list(ListKind::Exemplar, true, |part| {
+    cursor.consume_byte(b'{');
+    let parse_result = cursor.parse_label_list(ListKind::Exemplar, true, |part| {
         let added = add_label(part, MetricKind::Unknown, into);
         debug_assert!(added.is_ok(), "the parser accepts only UTF-8");
     });
-    debug_assert!(checked.is_ok(), "the parser has already validated this list");
+    debug_assert!(parse_result.is_ok(), "the parser has already validated this list");
 }
 
 fn add_label(part: ListPart<'_>, kind: MetricKind, into: &mut LabelsBuilder) -> Result<(), LabelError> {
     match part {
-        ListPart::MetricName(name) => into.push(METRIC_NAME, &unescape(decode_utf8(name)?, true)),
+        ListPart::MetricName(name) => into.push(METRIC_NAME, &unescape_text(decode_utf8(name)?, true)),
         ListPart::Pair(name, value) => {
-            let name = unescape(decode_utf8(name)?, true);
-            let value = unescape(decode_utf8(value)?, true);
+            let name = unescape_text(decode_utf8(name)?, true);
+            let value = unescape_text(decode_utf8(value)?, true);
             match (kind, name.as_ref()) {
                 (MetricKind::Histogram, "le") | (MetricKind::Summary, "quantile") => {
                     into.push(&name, &normalize_boundary(&value));
@@ -73,11 +73,13 @@ fn decode_utf8(text: &[u8]) -> Result<&str, LabelError> {
 
 /// Normalises a bucket boundary or quantile. Returns `text` unchanged if it is not a number.
 fn normalize_boundary(text: &str) -> Cow<'_, str> {
-    parse_float(text.as_bytes()).map_or(Cow::Borrowed(text), |value| Cow::Owned(format_boundary(value)))
+    parse_float(text.as_bytes())
+        .map_or(Cow::Borrowed(text), |value| Cow::Owned(format_bucket_boundary(value)))
 }
 
-/// `text` with `\\`, `\n` and, if `escapes_quotes`, `\"` replaced; any other backslash stays.
-pub(super) fn unescape(text: &str, escapes_quotes: bool) -> Cow<'_, str> {
+/// Returns `text` with the escape sequences `\\`, `
+/// ` and, if `escapes_quotes`, `\"` replaced by their characters. Any other backslash is kept.
+pub(super) fn unescape_text(text: &str, escapes_quotes: bool) -> Cow<'_, str> {
     let Some(first) = text.find('\\') else { return Cow::Borrowed(text) };
     let mut out = String::with_capacity(text.len());
     out.push_str(&text[..first]);

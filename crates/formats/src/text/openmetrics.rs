@@ -6,52 +6,52 @@ use super::scan::{Cursor, ListKind, parse_metric_kind};
 use super::{Entry, Escaped, ExemplarEntry, SeriesEntry};
 use crate::DecodeError;
 
-const NO_EOF: &str = "data does not end with # EOF";
+const MISSING_EOF_MESSAGE: &str = "data does not end with # EOF";
 
 pub(super) fn parse_next_entry<'a>(
     cursor: &mut Cursor<'a>,
     kind: &mut MetricKind,
 ) -> Result<Option<Entry<'a>>, DecodeError> {
     match cursor.peek() {
-        None => Err(cursor.error(NO_EOF)),
-        Some(b'#') => parse_metadata(cursor, kind),
-        Some(_) => parse_series(cursor, *kind).map(Some),
+        None => Err(cursor.syntax_error(MISSING_EOF_MESSAGE)),
+        Some(b'#') => parse_metadata_line(cursor, kind),
+        Some(_) => parse_sample_line(cursor, *kind).map(Some),
     }
 }
 
 /// Parses a metadata line. Returns `None` for `# EOF`.
-fn parse_metadata<'a>(
+fn parse_metadata_line<'a>(
     cursor: &mut Cursor<'a>,
     kind: &mut MetricKind,
 ) -> Result<Option<Entry<'a>>, DecodeError> {
     let line_start = cursor.position;
-    if cursor.eat_text(b"# EOF") {
-        cursor.eat(b'\n');
+    if cursor.consume_text(b"# EOF") {
+        cursor.consume_byte(b'\n');
         return match cursor.peek() {
             None => Ok(None),
-            Some(_) => Err(cursor.error("unexpected data after # EOF")),
+            Some(_) => Err(cursor.syntax_error("unexpected data after # EOF")),
         };
     }
 
     let keywords = [("HELP", &b"# HELP "[..]), ("TYPE", b"# TYPE "), ("UNIT", b"# UNIT ")];
-    let Some((keyword, _)) = keywords.into_iter().find(|(_, prefix)| cursor.eat_text(prefix)) else {
-        return Err(cursor.error_at(line_start, "expected a valid start token"));
+    let Some((keyword, _)) = keywords.into_iter().find(|(_, prefix)| cursor.consume_text(prefix)) else {
+        return Err(cursor.syntax_error_at(line_start, "expected a valid start token"));
     };
     let family = cursor.parse_family_name(keyword)?;
-    if !cursor.eat(b' ') {
-        return Err(cursor.error(&format!("expected text in {keyword}")));
+    if !cursor.consume_byte(b' ') {
+        return Err(cursor.syntax_error(&format!("expected text in {keyword}")));
     }
 
     let text_start = cursor.position;
     let text = cursor.take_rest_of_line();
-    if !cursor.eat(b'\n') {
-        return Err(cursor.error(NO_EOF));
+    if !cursor.consume_byte(b'\n') {
+        return Err(cursor.syntax_error(MISSING_EOF_MESSAGE));
     }
 
     match keyword {
         "TYPE" => {
             let found = parse_metric_kind(text, b"unknown", true);
-            *kind = found.ok_or_else(|| cursor.error_at(text_start, "invalid metric type"))?;
+            *kind = found.ok_or_else(|| cursor.syntax_error_at(text_start, "invalid metric type"))?;
             Ok(Some(Entry::Type { family, kind: *kind }))
         }
         "HELP" => {
@@ -60,26 +60,27 @@ fn parse_metadata<'a>(
         }
         _ => {
             let unit = cursor.decode_utf8(text_start, text)?;
-            let name_prefix = family.raw().strip_suffix(unit);
+            let name_prefix = family.as_escaped_str().strip_suffix(unit);
             if !unit.is_empty() && !name_prefix.is_some_and(|name| name.ends_with('_')) {
-                return Err(
-                    cursor.error_at(text_start, &format!("unit not a suffix of metric {:?}", family.raw()))
-                );
+                return Err(cursor.syntax_error_at(
+                    text_start,
+                    &format!("unit not a suffix of metric {:?}", family.as_escaped_str()),
+                ));
             }
             Ok(Some(Entry::Unit { family, unit }))
         }
     }
 }
 
-fn parse_series<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<Entry<'a>, DecodeError> {
+fn parse_sample_line<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<Entry<'a>, DecodeError> {
     let start = cursor.position;
     let has_name = cursor.take_metric_name().is_some();
-    if cursor.eat(b'{') {
+    if cursor.consume_byte(b'{') {
         if !cursor.parse_label_list(ListKind::OpenMetrics, has_name, |_| {})? {
-            return Err(cursor.error_at(start, "metric name not set"));
+            return Err(cursor.syntax_error_at(start, "metric name not set"));
         }
     } else if !has_name {
-        return Err(cursor.error("expected a valid start token"));
+        return Err(cursor.syntax_error("expected a valid start token"));
     }
     let series = cursor.decode_utf8(start, &cursor.buf[start..cursor.position])?;
 
@@ -92,9 +93,9 @@ fn parse_series<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<Entry<'
         entry.exemplar = Some(parse_exemplar(cursor)?);
     }
 
-    if !cursor.eat(b'\n') {
-        let expected = if cursor.peek().is_none() { NO_EOF } else { "expected next entry" };
-        return Err(cursor.error(expected));
+    if !cursor.consume_byte(b'\n') {
+        let expected = if cursor.peek().is_none() { MISSING_EOF_MESSAGE } else { "expected next entry" };
+        return Err(cursor.syntax_error(expected));
     }
     Ok(Entry::Series(entry))
 }
@@ -116,11 +117,11 @@ fn parse_exemplar<'a>(cursor: &mut Cursor<'a>) -> Result<ExemplarEntry<'a>, Deco
 /// Parses a space followed by a float that ends at the next space or newline.
 fn parse_float_after_space(cursor: &mut Cursor<'_>, expected: &str) -> Result<f64, DecodeError> {
     let start = cursor.position;
-    let has_space = cursor.eat(b' ');
+    let has_space = cursor.consume_byte(b' ');
     let text_start = cursor.position;
     let text = cursor.take_until(|b| matches!(b, b' ' | b'\n'));
     if !has_space || text.is_empty() {
-        return Err(cursor.error_at(start, expected));
+        return Err(cursor.syntax_error_at(start, expected));
     }
     cursor.parse_value(text_start, text)
 }
@@ -130,7 +131,7 @@ fn parse_timestamp(cursor: &mut Cursor<'_>) -> Result<i64, DecodeError> {
     let start = cursor.position;
     let seconds = parse_float_after_space(cursor, "expected timestamp")?;
     if !seconds.is_finite() {
-        return Err(cursor.error_at(start, "invalid timestamp"));
+        return Err(cursor.syntax_error_at(start, "invalid timestamp"));
     }
     Ok((seconds * 1000.0) as i64)
 }

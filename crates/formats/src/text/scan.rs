@@ -1,12 +1,13 @@
-//! Code shared by both grammars: the buffer position, character classes, names, quoted strings, label lists,
-//! and errors with their position.
+//! Scanning code shared by the Prometheus and OpenMetrics text parsers: the buffer position,
+//! character classes, names, quoted strings, label lists, and errors with their position.
 
 use model::MetricKind;
 
 use super::Escaped;
 use crate::{DecodeError, parse_float};
 
-/// Bit flags of [`CHAR_CLASSES`].
+/// Bit flags in [`CHAR_CLASSES`]: whether a byte may start or continue a label name or a metric
+/// name.
 const LABEL_START: u8 = 1;
 const LABEL: u8 = 2;
 const NAME_START: u8 = 4;
@@ -38,11 +39,12 @@ pub(super) struct Cursor<'a> {
 /// The context of a label list, which determines the accepted syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ListKind {
-    /// A series of Prometheus's format: blanks anywhere, commas optional, raw newlines in values.
+    /// The labels of a series in Prometheus's text format: blanks are allowed anywhere, commas are
+    /// optional, and values may contain raw newlines.
     Prometheus,
-    /// A series of OpenMetrics.
+    /// The labels of a series in OpenMetrics text: no blanks are allowed, and commas are required.
     OpenMetrics,
-    /// An exemplar of OpenMetrics: no metric name inside.
+    /// The labels of an OpenMetrics exemplar, which cannot include a quoted metric name.
     Exemplar,
     /// The series text returned by a parser: Prometheus's syntax, plus NUL bytes in names, which
     /// protobuf allows.
@@ -66,16 +68,16 @@ impl<'a> Cursor<'a> {
         self.buf.get(self.position).copied()
     }
 
-    /// Consumes `byte` if it is next, and returns whether it was.
+    /// Consumes the next byte if it equals `byte`, and returns whether it did.
     #[inline]
-    pub(super) fn eat(&mut self, byte: u8) -> bool {
+    pub(super) fn consume_byte(&mut self, byte: u8) -> bool {
         let is_next = self.peek() == Some(byte);
         self.position += usize::from(is_next);
         is_next
     }
 
-    /// Consumes `text` if it is next, and returns whether it was.
-    pub(super) fn eat_text(&mut self, text: &[u8]) -> bool {
+    /// Consumes `text` if the remaining input starts with it, and returns whether it did.
+    pub(super) fn consume_text(&mut self, text: &[u8]) -> bool {
         let is_next = self.buf[self.position..].starts_with(text);
         if is_next {
             self.position += text.len();
@@ -133,7 +135,7 @@ impl<'a> Cursor<'a> {
     /// without advancing if there is no such string, it is unterminated, or it contains a newline
     /// or NUL that is not allowed.
     #[inline]
-    pub(super) fn take_quoted(&mut self, allow_newlines: bool, allow_nuls: bool) -> Option<&'a [u8]> {
+    pub(super) fn take_quoted_string(&mut self, allow_newlines: bool, allow_nuls: bool) -> Option<&'a [u8]> {
         if self.peek() != Some(b'"') {
             return None;
         }
@@ -173,52 +175,52 @@ impl<'a> Cursor<'a> {
     ) -> Result<bool, DecodeError> {
         let start = self.position;
         let allows_blanks = matches!(kind, ListKind::Prometheus | ListKind::Parsed);
-        let skip = |cursor: &mut Self| {
+        let skip_allowed_blanks = |cursor: &mut Self| {
             if allows_blanks {
                 cursor.skip_blanks();
             }
         };
 
         loop {
-            skip(self);
-            if self.eat(b'}') {
+            skip_allowed_blanks(self);
+            if self.consume_byte(b'}') {
                 return Ok(has_name);
             }
 
             let in_quotes = self.peek() == Some(b'"');
             let name = if in_quotes {
-                self.take_quoted(kind != ListKind::Exemplar, kind == ListKind::Parsed)
+                self.take_quoted_string(kind != ListKind::Exemplar, kind == ListKind::Parsed)
             } else {
                 self.take_name(LABEL_START, LABEL)
             };
-            let name = name.ok_or_else(|| self.error("expected label name"))?;
-            skip(self);
+            let name = name.ok_or_else(|| self.syntax_error("expected label name"))?;
+            skip_allowed_blanks(self);
 
             if in_quotes && kind != ListKind::Exemplar && matches!(self.peek(), Some(b',' | b'}')) {
                 if has_name {
-                    return Err(self.error_at(start, "metric name already set"));
+                    return Err(self.syntax_error_at(start, "metric name already set"));
                 }
                 has_name = true;
                 on_part(ListPart::MetricName(name));
-                self.eat(b',');
+                self.consume_byte(b',');
                 continue;
             }
 
-            if !self.eat(b'=') {
-                return Err(self.error("expected equal"));
+            if !self.consume_byte(b'=') {
+                return Err(self.syntax_error("expected equal"));
             }
-            skip(self);
+            skip_allowed_blanks(self);
             let value_start = self.position;
-            let value = self.take_quoted(allows_blanks, kind != ListKind::Exemplar);
-            let value = value.ok_or_else(|| self.error("expected label value"))?;
+            let value = self.take_quoted_string(allows_blanks, kind != ListKind::Exemplar);
+            let value = value.ok_or_else(|| self.syntax_error("expected label value"))?;
             if std::str::from_utf8(value).is_err() {
-                return Err(self.error_at(value_start, "invalid UTF-8 label value"));
+                return Err(self.syntax_error_at(value_start, "invalid UTF-8 label value"));
             }
             on_part(ListPart::Pair(name, value));
 
-            skip(self);
-            if !self.eat(b',') && !allows_blanks && self.peek() != Some(b'}') {
-                return Err(self.error("expected comma or brace close"));
+            skip_allowed_blanks(self);
+            if !self.consume_byte(b',') && !allows_blanks && self.peek() != Some(b'}') {
+                return Err(self.syntax_error("expected comma or brace close"));
             }
         }
     }
@@ -226,31 +228,31 @@ impl<'a> Cursor<'a> {
     /// Parses the family name on a metadata line, quoted or unquoted.
     pub(super) fn parse_family_name(&mut self, keyword: &str) -> Result<Escaped<'a>, DecodeError> {
         let start = self.position;
-        let name = self.take_metric_name().or_else(|| self.take_quoted(true, false));
-        let name = name.ok_or_else(|| self.error(&format!("expected metric name after {keyword}")))?;
+        let name = self.take_metric_name().or_else(|| self.take_quoted_string(true, false));
+        let name = name.ok_or_else(|| self.syntax_error(&format!("expected metric name after {keyword}")))?;
         let raw = self.decode_utf8(start, name)?;
         Ok(Escaped { raw, escapes_quotes: true })
     }
 
     pub(super) fn decode_utf8(&self, start: usize, text: &'a [u8]) -> Result<&'a str, DecodeError> {
-        std::str::from_utf8(text).map_err(|_| self.error_at(start, "text is not a valid utf8 string"))
+        std::str::from_utf8(text).map_err(|_| self.syntax_error_at(start, "text is not a valid utf8 string"))
     }
 
     /// Parses `text` as a float. `start` is its offset, for error messages.
     #[inline]
     pub(super) fn parse_value(&self, start: usize, text: &[u8]) -> Result<f64, DecodeError> {
-        parse_float(text).ok_or_else(|| self.error_at(start, "invalid number"))
+        parse_float(text).ok_or_else(|| self.syntax_error_at(start, "invalid number"))
     }
 
-    /// Builds an error at the current position.
+    /// Builds a syntax error that points at the cursor's current position.
     #[cold]
-    pub(super) fn error(&self, problem: &str) -> DecodeError {
-        self.error_at(self.position, problem)
+    pub(super) fn syntax_error(&self, problem: &str) -> DecodeError {
+        self.syntax_error_at(self.position, problem)
     }
 
     /// Builds an error that reports the line number and an excerpt of the input at `start`.
     #[cold]
-    pub(super) fn error_at(&self, start: usize, problem: &str) -> DecodeError {
+    pub(super) fn syntax_error_at(&self, start: usize, problem: &str) -> DecodeError {
         let start = start.min(self.buf.len());
         let line = 1 + memchr::memchr_iter(b'\n', &self.buf[..start]).count();
         let excerpt = &self.buf[start..self.buf.len().min(start + 40)];
@@ -267,17 +269,22 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Parses a metric type name. `unknown` is the format's name for an untyped metric.
-pub(super) fn parse_metric_kind(name: &[u8], unknown: &[u8], openmetrics: bool) -> Option<MetricKind> {
+/// Parses the metric type on a `TYPE` line. `untyped_name` is the format's name for an untyped
+/// metric.
+pub(super) fn parse_metric_kind(
+    name: &[u8],
+    untyped_name: &[u8],
+    is_openmetrics: bool,
+) -> Option<MetricKind> {
     let kind = match name {
         b"counter" => MetricKind::Counter,
         b"gauge" => MetricKind::Gauge,
         b"histogram" => MetricKind::Histogram,
         b"summary" => MetricKind::Summary,
-        b"gaugehistogram" if openmetrics => MetricKind::GaugeHistogram,
-        b"info" if openmetrics => MetricKind::Info,
-        b"stateset" if openmetrics => MetricKind::StateSet,
-        name if name == unknown => MetricKind::Unknown,
+        b"gaugehistogram" if is_openmetrics => MetricKind::GaugeHistogram,
+        b"info" if is_openmetrics => MetricKind::Info,
+        b"stateset" if is_openmetrics => MetricKind::StateSet,
+        name if name == untyped_name => MetricKind::Unknown,
         _ => return None,
     };
     Some(kind)

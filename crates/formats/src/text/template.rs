@@ -8,13 +8,15 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::parse_float;
 
-/// An exposition without its values, in either of the two grammars.
+/// A fingerprint of a Prometheus or OpenMetrics text exposition without its sample values, used to
+/// read the next scrape without parsing it.
 #[derive(Clone, Debug)]
 pub struct Template {
-    /// For each value, the number of bytes between the previous value and this one.
-    before: Box<[u32]>,
-    /// The number of bytes after the last value.
-    rest: u32,
+    /// For each sample value, the number of bytes of the exposition between the previous value and
+    /// this one.
+    gap_lengths: Box<[u32]>,
+    /// The number of bytes of the exposition after its last sample value.
+    trailer_length: u32,
     /// The hash of all text except the values. Its seed is random and secret, so that targets
     /// cannot craft collisions.
     hash: u128,
@@ -29,19 +31,19 @@ impl Template {
         let seed = RandomState::new().hash_one(0);
         let mut hasher = Xxh3::with_seed(seed);
         let mut gap_lengths = Vec::with_capacity(ends.len());
-        let mut from = 0;
+        let mut gap_start = 0;
         for end in ends {
-            let line = body.get(from..*end as usize)?.strip_suffix(b"\n")?;
+            let line = body.get(gap_start..*end as usize)?.strip_suffix(b"\n")?;
             let start = memchr::memrchr2(b' ', b'\t', line)? + 1;
             parse_float(&line[start..])?;
             hasher.update(&line[..start]);
             gap_lengths.push(start as u32);
-            from += line.len();
+            gap_start += line.len();
         }
 
-        hasher.update(&body[from..]);
-        let trailer_length = u32::try_from(body.len() - from).ok()?;
-        Some(Self { before: gap_lengths.into(), rest: trailer_length, hash: hasher.digest128(), seed })
+        hasher.update(&body[gap_start..]);
+        let trailer_length = u32::try_from(body.len() - gap_start).ok()?;
+        Some(Self { gap_lengths: gap_lengths.into(), trailer_length, hash: hasher.digest128(), seed })
     }
 
     /// Passes the values of `body` to `on_value` in order. Returns `false` if `body` differs from
@@ -49,7 +51,7 @@ impl Template {
     pub fn read_values(&self, body: &[u8], mut on_value: impl FnMut(f64)) -> bool {
         let mut hasher = Xxh3::with_seed(self.seed);
         let mut remaining = body;
-        for length in &self.before {
+        for length in &self.gap_lengths {
             let Some((text, tail)) = remaining.split_at_checked(*length as usize) else { return false };
             hasher.update(text);
             let Some(end) = memchr::memchr(b'\n', tail) else { return false };
@@ -58,7 +60,7 @@ impl Template {
             remaining = &tail[end..];
         }
         hasher.update(remaining);
-        remaining.len() == self.rest as usize && hasher.digest128() == self.hash
+        remaining.len() == self.trailer_length as usize && hasher.digest128() == self.hash
     }
 }
 
@@ -71,7 +73,7 @@ mod tests {
 
     /// Parses `body` and returns its entries without values, the values, and the end offsets of the
     /// sample lines.
-    fn parse(body: &[u8], format: TextFormat) -> Option<(String, Vec<u64>, Vec<u32>)> {
+    fn parse_entries_and_values(body: &[u8], format: TextFormat) -> Option<(String, Vec<u64>, Vec<u32>)> {
         let mut parser = Parser::new(body, format);
         let mut texts = String::new();
         let mut values = Vec::new();
@@ -82,7 +84,7 @@ mod tests {
                     return None;
                 }
                 values.push(std::mem::take(&mut series.value).to_bits());
-                ends.push(parser.offset() as u32);
+                ends.push(parser.byte_offset() as u32);
             }
             texts += &format!("{entry:?}\n");
         }
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn only_lines_that_end_with_their_value_make_a_template() {
+    fn template_requires_sample_lines_to_end_with_their_value() {
         let template = |body: &str, ends: &[u32]| Template::new(body.as_bytes(), ends).is_some();
         assert!(template("a 1\n", &[4]) && template("", &[]) && template("# b\na\t1\n#", &[8]));
         assert!(!template("a 1", &[3]) && !template("a 1 \n", &[5]) && !template("a{b=\"c d\"}1\n", &[12]));
@@ -141,7 +143,7 @@ mod tests {
             let format = if is_openmetrics { TextFormat::OpenMetrics } else { TextFormat::Prometheus };
             let body = |lines: &[String]| lines.concat() + if is_openmetrics { "# EOF\n" } else { "" };
             let first = body(&lines);
-            let Some((texts, _, ends)) = parse(first.as_bytes(), format) else { return Ok(()) };
+            let Some((texts, _, ends)) = parse_entries_and_values(first.as_bytes(), format) else { return Ok(()) };
             let Some(template) = Template::new(first.as_bytes(), &ends) else { return Ok(()) };
 
             let mut second = lines.clone();
@@ -160,7 +162,7 @@ mod tests {
             let second = body(&second);
             let mut read = Vec::new();
             if template.read_values(second.as_bytes(), |value| read.push(value.to_bits())) {
-                let (other, values, _) = parse(second.as_bytes(), format).expect("the second body should parse like the first");
+                let (other, values, _) = parse_entries_and_values(second.as_bytes(), format).expect("the second body should parse like the first");
                 prop_assert_eq!(other, texts);
                 prop_assert_eq!(values, read);
             } else if second == first {

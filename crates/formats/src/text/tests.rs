@@ -26,9 +26,9 @@ fn parse_to_lines(format: TextFormat, body: &[u8]) -> String {
 
 fn format_entry(entry: &Entry<'_>) -> String {
     match entry {
-        Entry::Type { family, kind } => format!("type {} {}", family.unescaped(), kind.as_str()),
-        Entry::Help { family, help } => format!("help {} {:?}", family.unescaped(), help.unescaped()),
-        Entry::Unit { family, unit } => format!("unit {} {unit:?}", family.unescaped()),
+        Entry::Type { family, kind } => format!("type {} {}", family.to_unescaped(), kind.as_str()),
+        Entry::Help { family, help } => format!("help {} {:?}", family.to_unescaped(), help.to_unescaped()),
+        Entry::Unit { family, unit } => format!("unit {} {unit:?}", family.to_unescaped()),
         Entry::Series(entry) => {
             let mut builder = LabelsBuilder::new();
             let labels =
@@ -56,50 +56,62 @@ fn assert_parses_to(format: TextFormat, body: impl AsRef<[u8]>, expected: &[&str
 }
 
 #[track_caller]
-fn check_prometheus(body: impl AsRef<[u8]>, expected: &[&str]) {
+fn assert_prometheus_parses_to(body: impl AsRef<[u8]>, expected: &[&str]) {
     assert_parses_to(TextFormat::Prometheus, body, expected);
 }
 
 #[track_caller]
-fn check_openmetrics(body: impl AsRef<[u8]>, expected: &[&str]) {
+fn assert_openmetrics_parses_to(body: impl AsRef<[u8]>, expected: &[&str]) {
     assert_parses_to(TextFormat::OpenMetrics, body, expected);
 }
 
 #[test]
 fn prometheus_accepts_valid_input() {
-    check_prometheus("", &[]);
-    check_prometheus("\n \n\t\n", &[]);
-    check_prometheus("a 1", &[r#"{"__name__": "a"} 1.0"#]);
-    check_prometheus("  a\t1  \n", &[r#"{"__name__": "a"} 1.0"#]);
-    check_prometheus("go_goroutines 33  \t123123", &[r#"{"__name__": "go_goroutines"} 33.0 @123123"#]);
-    check_prometheus("some:rate5m{a_b=\"c\"}1\n", &[r#"{"__name__": "some:rate5m", "a_b": "c"} 1.0"#]);
-    check_prometheus(
+    assert_prometheus_parses_to("", &[]);
+    assert_prometheus_parses_to("\n \n\t\n", &[]);
+    assert_prometheus_parses_to("a 1", &[r#"{"__name__": "a"} 1.0"#]);
+    assert_prometheus_parses_to("  a\t1  \n", &[r#"{"__name__": "a"} 1.0"#]);
+    assert_prometheus_parses_to(
+        "go_goroutines 33  \t123123",
+        &[r#"{"__name__": "go_goroutines"} 33.0 @123123"#],
+    );
+    assert_prometheus_parses_to(
+        "some:rate5m{a_b=\"c\"}1\n",
+        &[r#"{"__name__": "some:rate5m", "a_b": "c"} 1.0"#],
+    );
+    assert_prometheus_parses_to(
         "a { q= \"1\", b = \"x\" , } 2 3 ",
         &[r#"{"__name__": "a", "b": "x", "q": "1"} 2.0 @3"#],
     );
-    check_prometheus(
+    assert_prometheus_parses_to(
         "a{b=\"1\" c=\"2\"d=\"3\"} 1",
         &[r#"{"__name__": "a", "b": "1", "c": "2", "d": "3"} 1.0"#],
     );
-    check_prometheus("a{} +Inf\nb -inf", &[r#"{"__name__": "a"} inf"#, r#"{"__name__": "b"} -inf"#]);
-    check_prometheus(
+    assert_prometheus_parses_to(
+        "a{} +Inf\nb -inf",
+        &[r#"{"__name__": "a"} inf"#, r#"{"__name__": "b"} -inf"#],
+    );
+    assert_prometheus_parses_to(
         r#"a{l="\"bar\" \\ \n \x"} 1"#,
         &["{\"__name__\": \"a\", \"l\": \"\\\"bar\\\" \\\\ \\n \\\\x\"} 1.0"],
     );
-    check_prometheus("a{l=\"two\nlines\"} 1", &["{\"__name__\": \"a\", \"l\": \"two\\nlines\"} 1.0"]);
-    check_prometheus("n{a=\"abc\0\"} 1", &["{\"__name__\": \"n\", \"a\": \"abc\\0\"} 1.0"]);
-    check_prometheus(
+    assert_prometheus_parses_to(
+        "a{l=\"two\nlines\"} 1",
+        &["{\"__name__\": \"a\", \"l\": \"two\\nlines\"} 1.0"],
+    );
+    assert_prometheus_parses_to("n{a=\"abc\0\"} 1", &["{\"__name__\": \"n\", \"a\": \"abc\\0\"} 1.0"]);
+    assert_prometheus_parses_to(
         r#"{"utf.8 \"n\"", "l a"="é"} 1"#,
         &["{\"__name__\": \"utf.8 \\\"n\\\"\", \"l a\": \"é\"} 1.0"],
     );
-    check_prometheus(r#"{b="c", "name",} 1"#, &[r#"{"__name__": "name", "b": "c"} 1.0"#]);
-    check_prometheus(r#"a{"b"="c"} 1"#, &[r#"{"__name__": "a", "b": "c"} 1.0"#]);
-    check_prometheus(r#"a{b="1",b="2"} 1"#, &["label name \"b\" appears twice"]);
+    assert_prometheus_parses_to(r#"{b="c", "name",} 1"#, &[r#"{"__name__": "name", "b": "c"} 1.0"#]);
+    assert_prometheus_parses_to(r#"a{"b"="c"} 1"#, &[r#"{"__name__": "a", "b": "c"} 1.0"#]);
+    assert_prometheus_parses_to(r#"a{b="1",b="2"} 1"#, &["label name \"b\" appears twice"]);
 }
 
 #[test]
-fn prometheus_metadata_and_comments() {
-    check_prometheus(
+fn prometheus_metadata_is_parsed_and_comments_are_skipped() {
+    assert_prometheus_parses_to(
         "# HELP a Some \\\\ text\\n \\\"x\\\"\n# \tTYPE a summary\na{quantile=\"0\"} 4.9351e-05\n# HELP n\n# HELP m \n#\n\
          #HELP x y\n# Hrandom\n# HELPER\n# TYPE\n# EOF\n# TYPE \"q u\" untyped",
         &[
@@ -112,7 +124,7 @@ fn prometheus_metadata_and_comments() {
         ],
     );
 
-    check_prometheus(
+    assert_prometheus_parses_to(
         "# TYPE h histogram\nh_bucket{le=\"1\"} 1\nh_bucket{le=\"+Inf\"} 2\nh_bucket{le=\"1e7\"} 3\nh{quantile=\"1\"} 1\n\
          h_bucket{le=\"x\"} 1",
         &[
@@ -125,75 +137,84 @@ fn prometheus_metadata_and_comments() {
         ],
     );
 
-    check_prometheus(
+    assert_prometheus_parses_to(
         "# TYPE g gauge\ng{le=\"1\"} 1",
         &["type g gauge", r#"{"__name__": "g", "le": "1"} 1.0"#],
     );
-    check_prometheus("# HELP a foo\0bar", &["help a \"foo\\0bar\""]);
+    assert_prometheus_parses_to("# HELP a foo\0bar", &["help a \"foo\\0bar\""]);
 }
 
 #[test]
 fn prometheus_rejects_invalid_input() {
-    check_prometheus("a", &["line 1: expected value after metric, got the end"]);
-    check_prometheus(
+    assert_prometheus_parses_to("a", &["line 1: expected value after metric, got the end"]);
+    assert_prometheus_parses_to(
         "b 1\na\nc 2",
         &[r#"{"__name__": "b"} 1.0"#, "line 2: expected value after metric, got the end of the line"],
     );
 
-    check_prometheus("a{b='c'} 1\n", &["line 1: expected label value, got \"'c'} 1\""]);
-    check_prometheus("a{b=\n", &["line 1: expected label value, got the end of the line"]);
-    check_prometheus(
+    assert_prometheus_parses_to("a{b='c'} 1\n", &["line 1: expected label value, got \"'c'} 1\""]);
+    assert_prometheus_parses_to("a{b=\n", &["line 1: expected label value, got the end of the line"]);
+    assert_prometheus_parses_to(
         b"a{\xff=\"foo\"} 1\n",
         &["line 1: expected label name, got \"\u{fffd}=\\\"foo\\\"} 1\""],
     );
-    check_prometheus(
+    assert_prometheus_parses_to(
         b"a{b=\"\xff\"} 1\n",
         &["line 1: invalid UTF-8 label value, got \"\\\"\u{fffd}\\\"} 1\""],
     );
-    check_prometheus(r#"{"a", "b = "c"}"#, &[r#"line 1: expected equal, got "c\"}""#]);
-    check_prometheus(r#"{"a",b\nc="d"} 1"#, &[r#"line 1: expected equal, got "\\nc=\"d\"} 1""#]);
-    check_prometheus("a true\n", &["line 1: invalid number, got \"true\""]);
-    check_prometheus("w{problem=\"", &["line 1: expected label value, got \"\\\"\""]);
-    check_prometheus("e{=\"\"} 0", &["line 1: expected label name, got \"=\\\"\\\"} 0\""]);
-    check_prometheus("{A}0", &["line 1: expected equal, got \"}0\""]);
+    assert_prometheus_parses_to(r#"{"a", "b = "c"}"#, &[r#"line 1: expected equal, got "c\"}""#]);
+    assert_prometheus_parses_to(r#"{"a",b\nc="d"} 1"#, &[r#"line 1: expected equal, got "\\nc=\"d\"} 1""#]);
+    assert_prometheus_parses_to("a true\n", &["line 1: invalid number, got \"true\""]);
+    assert_prometheus_parses_to("w{problem=\"", &["line 1: expected label value, got \"\\\"\""]);
+    assert_prometheus_parses_to("e{=\"\"} 0", &["line 1: expected label name, got \"=\\\"\\\"} 0\""]);
+    assert_prometheus_parses_to("{A}0", &["line 1: expected equal, got \"}0\""]);
 
-    check_prometheus("foo 1_2\n", &["line 1: invalid number, got \"1_2\""]);
-    check_prometheus("foo 0x1p-3\n", &["line 1: invalid number, got \"0x1p-3\""]);
-    check_prometheus("foo 0 1_2\n", &["line 1: expected next entry after timestamp, got \"_2\""]);
-    check_prometheus("foo 0 -1\n", &["line 1: expected timestamp or new record, got \"-1\""]);
-    check_prometheus(
+    assert_prometheus_parses_to("foo 1_2\n", &["line 1: invalid number, got \"1_2\""]);
+    assert_prometheus_parses_to("foo 0x1p-3\n", &["line 1: invalid number, got \"0x1p-3\""]);
+    assert_prometheus_parses_to("foo 0 1_2\n", &["line 1: expected next entry after timestamp, got \"_2\""]);
+    assert_prometheus_parses_to("foo 0 -1\n", &["line 1: expected timestamp or new record, got \"-1\""]);
+    assert_prometheus_parses_to(
         "foo 0 99999999999999999999\n",
         &["line 1: timestamp out of range, got \"99999999999999999999\""],
     );
 
-    check_prometheus(r#"{a="ok"} 1"#, &[r#"line 1: metric name not set, got "{a=\"ok\"} 1""#]);
-    check_prometheus("{} 1", &["line 1: metric name not set, got \"{} 1\""]);
-    check_prometheus(r#"{"a","b"} 1"#, &[r#"line 1: metric name already set, got "\"a\",\"b\"} 1""#]);
-    check_prometheus(r#"a{"b"} 1"#, &[r#"line 1: metric name already set, got "\"b\"} 1""#]);
+    assert_prometheus_parses_to(r#"{a="ok"} 1"#, &[r#"line 1: metric name not set, got "{a=\"ok\"} 1""#]);
+    assert_prometheus_parses_to("{} 1", &["line 1: metric name not set, got \"{} 1\""]);
+    assert_prometheus_parses_to(
+        r#"{"a","b"} 1"#,
+        &[r#"line 1: metric name already set, got "\"a\",\"b\"} 1""#],
+    );
+    assert_prometheus_parses_to(r#"a{"b"} 1"#, &[r#"line 1: metric name already set, got "\"b\"} 1""#]);
 
-    check_prometheus("# TYPE #\n#EOF\n", &["line 1: expected metric name after TYPE, got \"#\""]);
-    check_prometheus("# HELP #\n#EOF\n", &["line 1: expected metric name after HELP, got \"#\""]);
-    check_prometheus("# TYPE a  counter\n", &["line 1: invalid metric type, got \" counter\""]);
-    check_prometheus("# TYPE a info\n", &["line 1: invalid metric type, got \"info\""]);
-    check_prometheus(b"# HELP a \xff\n", &["line 1: text is not a valid utf8 string, got \" \u{fffd}\""]);
+    assert_prometheus_parses_to("# TYPE #\n#EOF\n", &["line 1: expected metric name after TYPE, got \"#\""]);
+    assert_prometheus_parses_to("# HELP #\n#EOF\n", &["line 1: expected metric name after HELP, got \"#\""]);
+    assert_prometheus_parses_to("# TYPE a  counter\n", &["line 1: invalid metric type, got \" counter\""]);
+    assert_prometheus_parses_to("# TYPE a info\n", &["line 1: invalid metric type, got \"info\""]);
+    assert_prometheus_parses_to(
+        b"# HELP a \xff\n",
+        &["line 1: text is not a valid utf8 string, got \" \u{fffd}\""],
+    );
 
-    check_prometheus("a{b=\0\"s\"} 1\n", &["line 1: expected label value, got \"\\0\\\"s\\\"} 1\""]);
-    check_prometheus("a{b\0=\"s\"} 1\n", &["line 1: expected equal, got \"\\0=\\\"s\\\"} 1\""]);
-    check_prometheus("a\0{b=\"d\"} 1", &["line 1: invalid number, got \"\\0{b=\\\"d\\\"} 1\""]);
-    check_prometheus("a 0 1\0", &["line 1: expected next entry after timestamp, got \"\\0\""]);
+    assert_prometheus_parses_to(
+        "a{b=\0\"s\"} 1\n",
+        &["line 1: expected label value, got \"\\0\\\"s\\\"} 1\""],
+    );
+    assert_prometheus_parses_to("a{b\0=\"s\"} 1\n", &["line 1: expected equal, got \"\\0=\\\"s\\\"} 1\""]);
+    assert_prometheus_parses_to("a\0{b=\"d\"} 1", &["line 1: invalid number, got \"\\0{b=\\\"d\\\"} 1\""]);
+    assert_prometheus_parses_to("a 0 1\0", &["line 1: expected next entry after timestamp, got \"\\0\""]);
 
-    check_prometheus("\0a 1", &["line 1: expected a valid start token, got \"\\0a 1\""]);
-    check_prometheus("9a 1", &["line 1: expected a valid start token, got \"9a 1\""]);
-    check_prometheus("<html>", &["line 1: expected a valid start token, got \"<html>\""]);
-    check_prometheus("a{b=\"c\",,} 1", &["line 1: expected label name, got \",} 1\""]);
-    check_prometheus("a{,} 1", &["line 1: expected label name, got \",} 1\""]);
+    assert_prometheus_parses_to("\0a 1", &["line 1: expected a valid start token, got \"\\0a 1\""]);
+    assert_prometheus_parses_to("9a 1", &["line 1: expected a valid start token, got \"9a 1\""]);
+    assert_prometheus_parses_to("<html>", &["line 1: expected a valid start token, got \"<html>\""]);
+    assert_prometheus_parses_to("a{b=\"c\",,} 1", &["line 1: expected label name, got \",} 1\""]);
+    assert_prometheus_parses_to("a{,} 1", &["line 1: expected label name, got \",} 1\""]);
 }
 
 #[test]
 fn openmetrics_accepts_valid_input() {
-    check_openmetrics("# EOF", &[]);
-    check_openmetrics("# EOF\n", &[]);
-    check_openmetrics(
+    assert_openmetrics_parses_to("# EOF", &[]);
+    assert_openmetrics_parses_to("# EOF\n", &[]);
+    assert_openmetrics_parses_to(
         "# HELP a_seconds Text \\\"q\\\" \\x.\n# TYPE a_seconds summary\n# UNIT a_seconds seconds\n\
          a_seconds{quantile=\"0\"} 4.9351e-05\n# HELP n \n# UNIT nounit \na_seconds_count 99 123.123\n# EOF\n",
         &[
@@ -207,7 +228,7 @@ fn openmetrics_accepts_valid_input() {
         ],
     );
 
-    check_openmetrics(
+    assert_openmetrics_parses_to(
         "# TYPE foo counter\nfoo_total 17.0 1520879607.789 # {id=\"counter-test\"} 5\nfoo_created 1520872607.123\n\
          foo_total{a=\"b\"} 1 # {id=\"x\",q=\"\\\"y\"} 4 -123.5\nb 1 # {} NaN\n# EOF",
         &[
@@ -220,25 +241,25 @@ fn openmetrics_accepts_valid_input() {
     );
 
     for kind in ["gauge", "histogram", "gaugehistogram", "info", "stateset", "unknown"] {
-        check_openmetrics(format!("# TYPE x {kind}\n# EOF"), &[&format!("type x {kind}")]);
+        assert_openmetrics_parses_to(format!("# TYPE x {kind}\n# EOF"), &[&format!("type x {kind}")]);
     }
-    check_openmetrics(
+    assert_openmetrics_parses_to(
         "{\"http.status\",q=\"0.9\",a=\"b\"} 8.3\n# TYPE \"a b\" gauge\n# EOF\n",
         &[r#"{"__name__": "http.status", "a": "b", "q": "0.9"} 8.3"#, "type a b gauge"],
     );
-    check_openmetrics("a{b=\"\0ss\",} nan\n# EOF\n", &[r#"{"__name__": "a", "b": "\0ss"} NaN"#]);
+    assert_openmetrics_parses_to("a{b=\"\0ss\",} nan\n# EOF\n", &[r#"{"__name__": "a", "b": "\0ss"} NaN"#]);
 }
 
 #[test]
 fn openmetrics_rejects_invalid_input() {
-    let assert_rejected = |body: &str, expected: &str| check_openmetrics(body, &[expected]);
+    let assert_rejected = |body: &str, expected: &str| assert_openmetrics_parses_to(body, &[expected]);
 
     assert_rejected("", "line 1: data does not end with # EOF, got the end");
     assert_rejected("\n", "line 1: expected a valid start token, got the end of the line");
     assert_rejected("metric", "line 1: expected value after metric, got the end");
     assert_rejected("metric 1", "line 1: data does not end with # EOF, got the end");
     assert_rejected("m 1 # {aa=\"bb\"} 4", "line 1: data does not end with # EOF, got the end");
-    check_openmetrics(
+    assert_openmetrics_parses_to(
         "metric 1\n",
         &[r#"{"__name__": "metric"} 1.0"#, "line 2: data does not end with # EOF, got the end"],
     );
@@ -313,7 +334,7 @@ fn written_exposition_round_trips() {
     writer.write_sample("up", [("job", "a\"b\\c\nd"), ("l a", "é")], 1e6, Some(-5));
     writer.write_sample("utf.8", [("x", "")], f64::NAN, None);
     writer.write_sample("bare", [], -0.0, None);
-    let text = writer.finish();
+    let text = writer.into_text();
 
     assert_eq!(
         text,
@@ -321,7 +342,7 @@ fn written_exposition_round_trips() {
          {\"utf.8\",x=\"\"} NaN\nbare -0\n"
     );
 
-    check_prometheus(
+    assert_prometheus_parses_to(
         text.replace(" -5", " 5"),
         &[
             r#"help up "one\ntwo \\ \"three\"""#,
@@ -348,7 +369,7 @@ fn openmetrics_converts_to_prometheus_text() {
 
 proptest! {
     #[test]
-    fn garbage_never_panics(
+    fn parsing_random_text_never_panics(
         body in proptest::collection::vec(proptest::sample::select(b"ab:1 .\n\t#{}=,\"\\\0\xffENaHLPTYUIO".to_vec()), 0..60),
         openmetrics in any::<bool>(),
     ) {
@@ -364,7 +385,7 @@ proptest! {
         let value = f64::from_bits(bits);
         let mut writer = TextWriter::new();
         writer.write_sample(&name, [(label.as_str(), text.as_str())], value, Some(timestamp));
-        let body = writer.finish();
+        let body = writer.into_text();
 
         let mut parser = Parser::new(body.as_bytes(), TextFormat::Prometheus);
         let entry = parser.next().unwrap().unwrap();

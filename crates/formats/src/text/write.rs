@@ -1,5 +1,5 @@
-//! Writing expositions: Prometheus's text format, label by label, and OpenMetrics rewritten as Prometheus's
-//! format for clients that accept only that.
+//! Writes expositions in Prometheus's text format, and converts OpenMetrics text to that format for
+//! clients that accept no other.
 
 use std::collections::HashSet;
 
@@ -15,7 +15,7 @@ pub struct TextWriter {
 }
 
 impl TextWriter {
-    /// Creates an empty writer.
+    /// Creates a writer with an empty exposition.
     pub fn new() -> Self {
         Self::default()
     }
@@ -109,8 +109,8 @@ impl TextWriter {
         }
     }
 
-    /// Returns the written text.
-    pub fn finish(self) -> String {
+    /// Returns the exposition text that has been written.
+    pub fn into_text(self) -> String {
         self.out
     }
 
@@ -164,15 +164,15 @@ pub fn openmetrics_to_text(body: &[u8]) -> Result<String, DecodeError> {
     while let Some(entry) = parser.next()? {
         match entry {
             Entry::Help { family, help } => {
-                if let Some((family, help)) =
-                    pending_help.replace((family.unescaped().into_owned(), help.unescaped().into_owned()))
+                if let Some((family, help)) = pending_help
+                    .replace((family.to_unescaped().into_owned(), help.to_unescaped().into_owned()))
                     && !typed_families.contains(&family)
                 {
                     writer.write_family(&family, MetricKind::Unknown, &help);
                 }
             }
             Entry::Type { family, kind } => {
-                let family = family.unescaped().into_owned();
+                let family = family.to_unescaped().into_owned();
                 let help = pending_help
                     .take_if(|(name, _)| *name == family)
                     .map(|(_, help)| help)
@@ -192,7 +192,7 @@ pub fn openmetrics_to_text(body: &[u8]) -> Result<String, DecodeError> {
             }
         }
     }
-    Ok(writer.finish())
+    Ok(writer.into_text())
 }
 
 fn prometheus_type_name(kind: MetricKind) -> &'static str {

@@ -6,11 +6,11 @@ use super::Problem;
 const TRUNCATED: Problem = "a chunk ends too early";
 
 /// The bit widths of a `varbit` number, indexed by the number of ones in its prefix.
-const WIDTHS: [u32; 9] = [0, 3, 6, 9, 12, 18, 25, 56, 64];
+const VARBIT_WIDTHS: [u32; 9] = [0, 3, 6, 9, 12, 18, 25, 56, 64];
 
 pub(super) struct BitReader<'a> {
     bytes: &'a [u8],
-    /// Bits read so far.
+    /// The number of bits of the chunk that have been read.
     position: usize,
 }
 
@@ -41,7 +41,7 @@ impl<'a> BitReader<'a> {
 
     /// Returns the next 64 bits without consuming them, padded with zeros past the end.
     #[inline]
-    fn peek(&self) -> u64 {
+    fn peek_64_bits(&self) -> u64 {
         let rest = &self.bytes[self.position / 8..];
         let word = rest.first_chunk().copied().unwrap_or_else(|| {
             let mut padded = [0; 16];
@@ -63,15 +63,15 @@ impl<'a> BitReader<'a> {
     /// Reads the next `count` bits, at most 64.
     #[inline]
     pub(super) fn read_bits(&mut self, count: u32) -> Result<u64, Problem> {
-        let value = self.peek().unbounded_shr(64 - count);
+        let value = self.peek_64_bits().unbounded_shr(64 - count);
         self.skip_bits(count).map(|()| value)
     }
 
     /// Reads up to `limit` consecutive ones and returns their count. A terminating zero is consumed
     /// too.
     #[inline]
-    pub(super) fn read_unary(&mut self, limit: u32) -> Result<u32, Problem> {
-        let count = self.peek().leading_ones().min(limit);
+    pub(super) fn read_unary_prefix(&mut self, limit: u32) -> Result<u32, Problem> {
+        let count = self.peek_64_bits().leading_ones().min(limit);
         self.skip_bits(count + u32::from(count < limit)).map(|()| count)
     }
 
@@ -99,34 +99,34 @@ impl<'a> BitReader<'a> {
         Ok(if (1..64).contains(&width) && value > 1 << (width - 1) { value - (1 << width) } else { value })
     }
 
-    /// Reads a two's complement number. `width` must not be 0.
+    /// Reads a signed number of `width` bits in two's complement. `width` must not be 0.
     #[inline]
-    pub(super) fn read_signed(&mut self, width: u32) -> Result<i64, Problem> {
+    pub(super) fn read_signed_bits(&mut self, width: u32) -> Result<i64, Problem> {
         Ok((self.read_bits(width)? as i64) << (64 - width) >> (64 - width))
     }
 
     #[inline]
     pub(super) fn read_varbit(&mut self) -> Result<i64, Problem> {
-        let ones = self.read_unary(8)?;
-        self.read_shifted_signed(WIDTHS[ones as usize])
+        let ones = self.read_unary_prefix(8)?;
+        self.read_shifted_signed(VARBIT_WIDTHS[ones as usize])
     }
 
     pub(super) fn read_varbit_unsigned(&mut self) -> Result<u64, Problem> {
-        let ones = self.read_unary(8)?;
-        self.read_bits(WIDTHS[ones as usize])
+        let ones = self.read_unary_prefix(8)?;
+        self.read_bits(VARBIT_WIDTHS[ones as usize])
     }
 
     /// Reads the next XOR-encoded value into `column`. The value is unchanged, reuses the previous
     /// window, or defines a new window.
     #[inline]
-    pub(super) fn read_xor(&mut self, column: &mut XorColumn) -> Result<(), Problem> {
-        match self.read_unary(2)? {
+    pub(super) fn read_xor_float(&mut self, column: &mut XorColumn) -> Result<(), Problem> {
+        match self.read_unary_prefix(2)? {
             0 => Ok(()),
             ones => self.read_nonzero_xor(column, ones == 2),
         }
     }
 
-    /// Reads a non-zero XOR and applies it to `column`.
+    /// Reads a non-zero XOR difference and applies it to the previous float in `column`.
     #[inline]
     pub(super) fn read_nonzero_xor(
         &mut self,
@@ -135,7 +135,7 @@ impl<'a> BitReader<'a> {
     ) -> Result<(), Problem> {
         if has_new_window {
             let window = self.read_bits(11)? as u32;
-            // 64 does not fit in 6 bits and is encoded as 0.
+            // A count of 64 significant bits does not fit in the 6-bit field and is encoded as 0.
             let significant = if window & 63 == 0 { 64 } else { window & 63 };
             column.leading = window >> 6;
             column.trailing =

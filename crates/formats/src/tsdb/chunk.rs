@@ -1,5 +1,5 @@
-//! Decodes chunks of any encoding. This file has the float encodings, and the start timestamps
-//! shared by the three newer encodings.
+//! Decodes Prometheus TSDB chunks of any encoding. This file has the float encodings, and the start
+//! timestamps that XOR2 and the two newer histogram encodings share.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use model::seam::SeriesData;
 use model::{Histogram, STALE_NAN_BITS};
 
 use super::bits::{BitReader, XorColumn};
-use super::{BlockError, Problem, corrupt_at, histograms};
+use super::{BlockError, Problem, corruption_error_at, histograms};
 
 /// A `limit` for [`decode_chunk`] that no chunk written by Prometheus reaches.
 pub const MAX_DECODED_CHUNK: usize = 256 << 20;
@@ -26,15 +26,18 @@ pub fn decode_chunk(
     let mut bits = BitReader::new(bytes);
     let mut out = SampleSink { keep, into };
     match encoding {
-        1 => decode_xor(&mut bits, &mut out),
-        4 => decode_xor2(&mut bits, &mut out),
+        1 => decode_xor_chunk(&mut bits, &mut out),
+        4 => decode_xor2_chunk(&mut bits, &mut out),
         2 | 3 | 5 | 6 => {
-            let kind = histograms::Kind { integer: matches!(encoding, 2 | 5), has_starts: encoding > 4 };
-            histograms::decode(&mut bits, kind, limit, &mut out)
+            let kind = histograms::HistogramEncoding {
+                has_integer_counts: matches!(encoding, 2 | 5),
+                has_starts: encoding > 4,
+            };
+            histograms::decode_histogram_chunk(&mut bits, kind, limit, &mut out)
         }
         number => return Err(BlockError::Unsupported { what: "chunk encoding", number }),
     }
-    .map_err(corrupt_at(0))
+    .map_err(corruption_error_at(0))
 }
 
 /// Filters decoded samples by timestamp and appends them to a series.
@@ -46,23 +49,24 @@ pub(super) struct SampleSink<'a> {
 impl SampleSink<'_> {
     #[inline]
     fn push_float_if_kept(&mut self, timestamp: i64, bits: u64, start: i64) -> Result<(), Problem> {
-        if (self.keep)(timestamp) { self.push(timestamp, bits, start) } else { Ok(()) }
+        if (self.keep)(timestamp) { self.push_sample(timestamp, bits, start) } else { Ok(()) }
     }
 
-    /// Appends a histogram. The caller must already have checked `keep`.
+    /// Appends a histogram sample to the series. The caller must already have checked its timestamp
+    /// with `keep`.
     pub(super) fn push_histogram(
         &mut self,
         timestamp: i64,
         histogram: Histogram,
         start: i64,
     ) -> Result<(), Problem> {
-        self.push(timestamp, 0, start)?;
+        self.push_sample(timestamp, 0, start)?;
         self.into.histograms.push((self.into.timestamps.len() as u32 - 1, Arc::new(histogram)));
         Ok(())
     }
 
     #[inline]
-    fn push(&mut self, timestamp: i64, bits: u64, start: i64) -> Result<(), Problem> {
+    fn push_sample(&mut self, timestamp: i64, bits: u64, start: i64) -> Result<(), Problem> {
         let data = &mut *self.into;
         if data.timestamps.last().is_some_and(|last| *last >= timestamp) {
             return Err("the timestamps of a series do not ascend");
@@ -99,17 +103,17 @@ impl DeltaColumn {
 /// Decodes the start timestamps of a chunk. They are stored per sample only from the first sample
 /// at which they change.
 #[derive(Debug, Default)]
-pub(super) struct StartDecoder {
+pub(super) struct StartTimestampDecoder {
     is_first_known: bool,
     /// The index of the first sample at which the start timestamp changes, or 0 if it never does.
     first_change: u64,
     start: i64,
-    /// The distance from `start` to the previous sample's timestamp.
+    /// The previous sample's timestamp minus the current start timestamp, in milliseconds.
     distance: i64,
     previous_timestamp: i64,
 }
 
-impl StartDecoder {
+impl StartTimestampDecoder {
     pub(super) fn new(header: u64) -> Self {
         Self { is_first_known: header & 0x80 != 0, first_change: header & 0x7f, ..Self::default() }
     }
@@ -117,7 +121,7 @@ impl StartDecoder {
     /// Reads the start timestamp of sample `index`, whose other fields were just read. Returns 0 if
     /// it is unknown.
     #[inline]
-    pub(super) fn read_start(
+    pub(super) fn read_start_timestamp(
         &mut self,
         bits: &mut BitReader<'_>,
         index: u64,
@@ -134,7 +138,7 @@ impl StartDecoder {
     }
 }
 
-fn decode_xor(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), Problem> {
+fn decode_xor_chunk(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), Problem> {
     let mut time = DeltaColumn::default();
     let mut value = XorColumn::default();
     for index in 0..bits.read_bits(16)? {
@@ -144,10 +148,10 @@ fn decode_xor(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), 
             time.apply_delta_of_delta(if index == 1 {
                 bits.read_uvarint()? as i64
             } else {
-                let ones = bits.read_unary(4)?;
+                let ones = bits.read_unary_prefix(4)?;
                 bits.read_shifted_signed([0, 14, 17, 20, 64][ones as usize])?
             });
-            bits.read_xor(&mut value)?;
+            bits.read_xor_float(&mut value)?;
         }
         out.push_float_if_kept(time.value, value.bits, 0)?;
     }
@@ -156,9 +160,9 @@ fn decode_xor(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), 
 
 /// Decodes an XOR2 chunk. Unlike in XOR, staleness markers have dedicated codes, and values are
 /// XORed with the last non-stale value.
-fn decode_xor2(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), Problem> {
+fn decode_xor2_chunk(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), Problem> {
     let count = bits.read_bits(16)?;
-    let mut starts = StartDecoder::new(bits.read_bits(8)?);
+    let mut starts = StartTimestampDecoder::new(bits.read_bits(8)?);
     let mut time = DeltaColumn::default();
     let mut column = XorColumn::default();
 
@@ -179,16 +183,16 @@ fn decode_xor2(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(),
             time.apply_delta_of_delta(delta_of_delta);
             value
         };
-        out.push_float_if_kept(time.value, value, starts.read_start(bits, index, time.value)?)?;
+        out.push_float_if_kept(time.value, value, starts.read_start_timestamp(bits, index, time.value)?)?;
     }
     Ok(())
 }
 
-/// Reads the timestamp's delta of delta and the value, which share one prefix from the third sample
-/// on.
+/// Reads the timestamp's delta of delta and the value of an XOR2 sample. From the third sample on,
+/// one prefix code selects the encoding of both.
 #[inline]
 fn read_xor2_sample(bits: &mut BitReader<'_>, column: &mut XorColumn) -> Result<(i64, u64), Problem> {
-    Ok(match bits.read_unary(5)? {
+    Ok(match bits.read_unary_prefix(5)? {
         0 => (0, column.bits),
         1 => {
             let has_new_window = bits.read_bits(1)? == 1;
@@ -196,12 +200,12 @@ fn read_xor2_sample(bits: &mut BitReader<'_>, column: &mut XorColumn) -> Result<
             (0, column.bits)
         }
         5 => (0, STALE_NAN_BITS),
-        ones => (bits.read_signed([13, 20, 64][ones as usize - 2])?, read_xor2_value(bits, column)?),
+        ones => (bits.read_signed_bits([13, 20, 64][ones as usize - 2])?, read_xor2_value(bits, column)?),
     })
 }
 
 fn read_xor2_value(bits: &mut BitReader<'_>, column: &mut XorColumn) -> Result<u64, Problem> {
-    match bits.read_unary(3)? {
+    match bits.read_unary_prefix(3)? {
         0 => {}
         3 => return Ok(STALE_NAN_BITS),
         ones => bits.read_nonzero_xor(column, ones == 2)?,

@@ -3,18 +3,19 @@
 
 use model::Labels;
 
-use super::file::{Fields, ReadAt, ReadBuffer};
+use super::file::{ReadAt, ReadBuffer, RecordReader};
 use super::symbols::Symbols;
-use super::{BlockError, Problem, corrupt_at};
+use super::{BlockError, Problem, corruption_error_at};
 
 const MAGIC: u32 = 0xbaaa_d700;
 /// The size of the table of contents at the end of the file: six section offsets, excluding their
 /// checksum.
 const TOC_BYTES: u64 = 48;
-/// Series begin at multiples of this, and a series' id is its offset divided by it.
+/// The alignment of series entries in the index, in bytes. The id of a series is its offset divided
+/// by this alignment.
 const ALIGNMENT: u64 = 16;
-/// The maximum size of a label set in bytes. It is needed because each symbol reference can expand
-/// greatly.
+/// The maximum size of a label set in bytes. The limit is needed because a short symbol reference
+/// can expand to a long string.
 const MAX_LABEL_BYTES: usize = 1 << 20;
 const SCAN_AHEAD: u64 = 64 << 10;
 const LOOKUP_AHEAD: u64 = 1 << 10;
@@ -43,7 +44,7 @@ pub struct SeriesEntry {
     symbols: Vec<[u64; 2]>,
 }
 
-/// An open index.
+/// A reader for the `index` file of a Prometheus TSDB block.
 #[derive(Debug)]
 pub struct Index<F> {
     file: F,
@@ -56,7 +57,7 @@ pub struct Index<F> {
 }
 
 impl<F: ReadAt> Index<F> {
-    /// Checks the header, the table of contents and the symbol table.
+    /// Opens an index file and validates its header, table of contents and symbol table.
     pub fn open(file: F) -> Result<Self, BlockError> {
         let size = file.size()?;
         let mut scan = ReadBuffer::new(size, SCAN_AHEAD);
@@ -66,21 +67,21 @@ impl<F: ReadAt> Index<F> {
         }
 
         let toc_offset = size.saturating_sub(TOC_BYTES + 4);
-        let toc = scan.read_checksummed(&file, toc_offset, TOC_BYTES)?;
+        let toc = scan.read_checksummed_record(&file, toc_offset, TOC_BYTES)?;
         let sections: Vec<u64> = toc.as_chunks().0.iter().map(|offset| u64::from_be_bytes(*offset)).collect();
         let start = sections[1];
         if sections.iter().any(|offset| *offset > toc_offset) || start == 0 {
-            return Err(corrupt_at(toc_offset)("a section is outside the file"));
+            return Err(corruption_error_at(toc_offset)("a section is outside the file"));
         }
 
-        // An absent section has the offset 0.
+        // The table of contents lists an absent section with the offset 0.
         let end = sections[2..].iter().copied().filter(|offset| *offset >= start).fold(toc_offset, u64::min);
         let symbols = Symbols::open(&file, &mut scan, sections[0])?;
         Ok(Self { file, scan, lookup: ReadBuffer::new(size, LOOKUP_AHEAD), symbols, start, end })
     }
 
     /// Empties the symbol cache and sets its size limit to `bytes`. The initial limit is 0.
-    pub fn reset_cache(&mut self, bytes: usize) {
+    pub fn reset_symbol_cache(&mut self, bytes: usize) {
         self.symbols.reset_cache(bytes);
     }
 
@@ -91,18 +92,18 @@ impl<F: ReadAt> Index<F> {
         if offset >= self.end {
             return Ok(false);
         }
-        *position = read_entry(&self.file, &mut self.scan, offset, into)?;
+        *position = read_series_entry(&self.file, &mut self.scan, offset, into)?;
         Ok(true)
     }
 
     /// Reads the series with an `id` that [`Index::next_series`] has returned.
     pub fn read_series(&mut self, id: u64, into: &mut SeriesEntry) -> Result<(), BlockError> {
-        read_entry(&self.file, &mut self.lookup, id.saturating_mul(ALIGNMENT), into).map(drop)
+        read_series_entry(&self.file, &mut self.lookup, id.saturating_mul(ALIGNMENT), into).map(drop)
     }
 
     /// Resolves the labels of a series of this index.
     pub fn resolve_labels(&mut self, series: &SeriesEntry) -> Result<Labels, BlockError> {
-        let corrupt = corrupt_at(series.id * ALIGNMENT);
+        let corrupt = corruption_error_at(series.id * ALIGNMENT);
         let mut bytes = Vec::with_capacity(512);
         for pair in &series.symbols {
             let label_start = bytes.len();
@@ -125,7 +126,7 @@ impl<F: ReadAt> Index<F> {
 }
 
 /// Reads the series entry at `offset` and returns the offset after it.
-fn read_entry(
+fn read_series_entry(
     file: &impl ReadAt,
     buffer: &mut ReadBuffer,
     offset: u64,
@@ -133,11 +134,12 @@ fn read_entry(
 ) -> Result<u64, BlockError> {
     let (length, body) = buffer.read_varint(file, offset)?;
     into.id = offset / ALIGNMENT;
-    parse_entry(Fields(buffer.read_checksummed(file, body, length)?), into).map_err(corrupt_at(offset))?;
+    parse_series_entry(RecordReader(buffer.read_checksummed_record(file, body, length)?), into)
+        .map_err(corruption_error_at(offset))?;
     Ok(body + length + 4)
 }
 
-fn parse_entry(mut fields: Fields<'_>, into: &mut SeriesEntry) -> Result<(), Problem> {
+fn parse_series_entry(mut fields: RecordReader<'_>, into: &mut SeriesEntry) -> Result<(), Problem> {
     into.symbols.clear();
     into.chunks.clear();
     for _ in 0..fields.read_uvarint()? {

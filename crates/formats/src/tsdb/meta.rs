@@ -6,10 +6,10 @@ use serde::Deserialize;
 
 use super::BlockError;
 
-/// The metadata of a block.
+/// The metadata of a Prometheus TSDB block, from its `meta.json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// The block's id.
+    /// The ULID that identifies the block.
     pub ulid: String,
     /// The inclusive lower bound of the block's timestamps, in milliseconds.
     pub min_time: i64,
@@ -59,7 +59,7 @@ struct Downsample {
 }
 
 impl Meta {
-    /// Parses the whole file.
+    /// Parses and validates the contents of a block's `meta.json`.
     pub fn parse(json: &[u8]) -> Result<Self, BlockError> {
         let file: File = serde_json::from_slice(json).map_err(|error| BlockError::Meta(error.to_string()))?;
         if file.version != 1 {

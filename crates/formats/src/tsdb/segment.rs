@@ -10,7 +10,7 @@ const MAGIC: u32 = 0x85bd_40dd;
 /// hours of them.
 const READ_AHEAD: u64 = 2 << 10;
 
-/// An open segment.
+/// A reader for one segment file in the `chunks/` directory of a block.
 #[derive(Debug)]
 pub struct Segment<F> {
     file: F,
@@ -36,8 +36,8 @@ impl<F: ReadAt> Segment<F> {
         into: &mut SeriesData,
     ) -> Result<(), BlockError> {
         let (length, body) = self.buffer.read_varint(&self.file, offset.into())?;
-        // The length excludes the encoding byte.
-        let chunk = self.buffer.read_checksummed(&self.file, body, length.saturating_add(1))?;
+        // The stored length of a chunk excludes its encoding byte.
+        let chunk = self.buffer.read_checksummed_record(&self.file, body, length.saturating_add(1))?;
         decode_chunk(chunk[0].into(), &chunk[1..], limit, keep, into).map_err(|error| match error {
             BlockError::Corrupt { problem, .. } => BlockError::Corrupt { offset: offset.into(), problem },
             other => other,

@@ -5,9 +5,9 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use super::file::{ReadAt, ReadBuffer};
-use super::{BlockError, corrupt_at};
+use super::{BlockError, corruption_error_at};
 
-/// The number of symbols in a group.
+/// The number of consecutive symbols that are read and cached together as a group.
 const GROUP_SIZE: u64 = 32;
 /// The memory overhead of a cached group in bytes.
 const GROUP_OVERHEAD: usize = 256;
@@ -32,10 +32,11 @@ struct Group {
 }
 
 impl Symbols {
-    /// Checks the table at `start`, reading it once through `scan`.
+    /// Opens the symbol table at offset `start` and verifies its checksum, reading it once through
+    /// `scan`.
     pub(super) fn open(file: &impl ReadAt, scan: &mut ReadBuffer, start: u64) -> Result<Self, BlockError> {
         let big_endian = |bytes: &[u8]| bytes.iter().fold(0u64, |sum, byte| sum << 8 | u64::from(*byte));
-        let header = scan.get(file, start, 8)?;
+        let header = scan.read_bytes_at(file, start, 8)?;
         let end = start + 4 + big_endian(&header[..4]);
         let count = big_endian(&header[4..]);
         let mut checksum = crc32c::crc32c(&header[4..]);
@@ -49,21 +50,21 @@ impl Symbols {
             let (length, text_offset) = scan.read_varint(file, offset)?;
             let next = text_offset.saturating_add(length);
             if next > end {
-                return Err(corrupt_at(offset)("a symbol ends after the symbol table"));
+                return Err(corruption_error_at(offset)("a symbol ends after the symbol table"));
             }
-            checksum = crc32c::crc32c_append(checksum, scan.get(file, offset, next - offset)?);
+            checksum = crc32c::crc32c_append(checksum, scan.read_bytes_at(file, offset, next - offset)?);
             offset = next;
         }
 
-        if offset != end || scan.get(file, end, 4)? != checksum.to_be_bytes() {
-            return Err(corrupt_at(start)("checksum mismatch in the symbol table"));
+        if offset != end || scan.read_bytes_at(file, end, 4)? != checksum.to_be_bytes() {
+            return Err(corruption_error_at(start)("checksum mismatch in the symbol table"));
         }
         offsets.push(end);
         let buffer = ReadBuffer::new(scan.file_size, 0);
         Ok(Self { count, offsets, buffer, cache: HashMap::new(), cached_bytes: 0, cache_limit: 0 })
     }
 
-    /// Empties the cache and sets its size limit to `bytes`.
+    /// Empties the symbol cache and sets its size limit to `bytes`.
     pub(super) fn reset_cache(&mut self, bytes: usize) {
         (self.cache, self.cached_bytes, self.cache_limit) = (HashMap::new(), 0, bytes);
     }
@@ -86,7 +87,7 @@ impl Symbols {
             Entry::Vacant(vacant) => {
                 let start = self.offsets[group_index];
                 let end = self.offsets[group_index + 1];
-                let group = Group::from_bytes(self.buffer.get(file, start, end - start)?);
+                let group = Group::from_bytes(self.buffer.read_bytes_at(file, start, end - start)?);
                 self.cached_bytes += group.bytes.len() + GROUP_OVERHEAD;
                 vacant.insert(group)
             }

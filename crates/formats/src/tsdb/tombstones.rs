@@ -2,8 +2,8 @@
 
 use model::TimeRange;
 
-use super::file::{Fields, ReadBuffer};
-use super::{BlockError, Problem, corrupt_at};
+use super::file::{ReadBuffer, RecordReader};
+use super::{BlockError, Problem, corruption_error_at};
 
 const MAGIC: u32 = 0x0130_ba30;
 const HEADER_BYTES: usize = 5;
@@ -13,7 +13,7 @@ const HEADER_BYTES: usize = 5;
 pub struct Tombstones(Vec<(u64, i64, i64)>);
 
 impl Tombstones {
-    /// Checks and parses the whole file.
+    /// Parses the contents of a `tombstones` file and verifies its header and checksum.
     pub fn parse(file: &[u8]) -> Result<Self, BlockError> {
         match ReadBuffer::new(file.len() as u64, 0).read_version(&file, MAGIC)? {
             1 => {}
@@ -21,7 +21,7 @@ impl Tombstones {
                 return Err(BlockError::Unsupported { what: "tombstones version", number: other.into() });
             }
         }
-        Self::parse_body(&file[HEADER_BYTES..]).map_err(corrupt_at(HEADER_BYTES as u64))
+        Self::parse_body(&file[HEADER_BYTES..]).map_err(corruption_error_at(HEADER_BYTES as u64))
     }
 
     fn parse_body(rest: &[u8]) -> Result<Self, Problem> {
@@ -29,7 +29,7 @@ impl Tombstones {
         if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
             return Err("checksum mismatch");
         }
-        let mut fields = Fields(body);
+        let mut fields = RecordReader(body);
         let mut tombstones = Vec::new();
         while !fields.0.is_empty() {
             tombstones.push((fields.read_uvarint()?, fields.read_varint()?, fields.read_varint()?));

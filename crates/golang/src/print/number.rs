@@ -4,10 +4,10 @@ use model::number::{format_fixed, format_float_g};
 use model::regex::is_printable;
 
 use super::Verb;
-use crate::quote::quote_with;
+use crate::quote::quote_with_delimiter;
 
-/// All digits of a float beyond this count are zero. The limit is needed because Rust's formatting
-/// does not accept every precision that Go's does.
+/// The maximum number of digits computed for a float; all further digits are zero. The limit is
+/// needed because Rust's formatting does not accept every precision that Go's does.
 const MAX_DIGITS: usize = 1100;
 
 fn sign_prefix(negative: bool, verb: Verb) -> &'static str {
@@ -29,15 +29,16 @@ pub(super) fn push_integer(out: &mut String, number: i64, verb: Verb) {
     let character = || as_char.unwrap_or(char::REPLACEMENT_CHARACTER).to_string();
 
     let (digits, prefix) = match verb.letter {
-        'c' => return verb.pad(out, &character()),
-        'q' => return verb.pad(out, &quote_with(&character(), '\'', verb.plus)),
+        'c' => return verb.push_padded(out, &character()),
+        'q' => return verb.push_padded(out, &quote_with_delimiter(&character(), '\'', verb.plus)),
         'U' => {
             let digits = format!("{number:04X}");
             let shown = as_char.filter(|c| verb.sharp && is_printable(*c)).map(|c| format!(" '{c}'"));
             let zeros = zero_padding(verb.precision.unwrap_or(0), digits.len());
-            return verb.pad_with_spaces(out, &format!("U+{zeros}{digits}{}", shown.unwrap_or_default()));
+            return verb
+                .push_padded_with_spaces(out, &format!("U+{zeros}{digits}{}", shown.unwrap_or_default()));
         }
-        _ if number == 0 && verb.precision == Some(0) => return verb.pad_with_spaces(out, ""),
+        _ if number == 0 && verb.precision == Some(0) => return verb.push_padded_with_spaces(out, ""),
         'b' => (format!("{magnitude:b}"), "0b"),
         'o' | 'O' => (format!("{magnitude:o}"), "0"),
         'x' => (format!("{magnitude:x}"), "0x"),
@@ -50,7 +51,7 @@ pub(super) fn push_integer(out: &mut String, number: i64, verb: Verb) {
     let digits = zero_padding(verb.precision.unwrap_or(filled), digits.len()) + &digits;
     let prefix = if verb.sharp && !(prefix == "0" && digits.starts_with('0')) { prefix } else { "" };
     let octal = if verb.letter == 'O' { "0o" } else { "" };
-    verb.pad_with_spaces(out, &format!("{sign}{octal}{prefix}{digits}"));
+    verb.push_padded_with_spaces(out, &format!("{sign}{octal}{prefix}{digits}"));
 }
 
 pub(super) fn is_float_verb(verb: Verb) -> bool {
@@ -59,11 +60,11 @@ pub(super) fn is_float_verb(verb: Verb) -> bool {
 
 pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
     if number.is_nan() {
-        return verb.pad_with_spaces(out, &format!("{}NaN", sign_prefix(false, verb)));
+        return verb.push_padded_with_spaces(out, &format!("{}NaN", sign_prefix(false, verb)));
     }
     if number.is_infinite() {
         let sign = sign_prefix(number < 0.0, Verb { plus: verb.plus || !verb.space, ..verb });
-        return verb.pad_with_spaces(out, &format!("{sign}Inf"));
+        return verb.push_padded_with_spaces(out, &format!("{sign}Inf"));
     }
 
     let magnitude = number.abs();
@@ -72,11 +73,11 @@ pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
     let mut text = match (verb.letter, verb.precision) {
         ('f' | 'F', _) => format_fixed(magnitude, decimals.min(MAX_DIGITS)) + &padding(),
         ('e' | 'E', _) => {
-            let (digits, power) = scientific_parts(magnitude, decimals);
+            let (digits, power) = scientific_digits_and_exponent(magnitude, decimals);
             format!("{digits}{}e{power:+03}", padding())
         }
         ('b', _) => {
-            let (mantissa, power) = binary_parts(magnitude);
+            let (mantissa, power) = binary_mantissa_and_exponent(magnitude);
             format!("{mantissa}p{:+}", power - 52)
         }
         ('x' | 'X', precision) => format_hex_float(magnitude, precision),
@@ -93,10 +94,11 @@ pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
 
     let sign = sign_prefix(number.is_sign_negative(), verb);
     let zeros = zero_padding(if verb.zero && !verb.minus { verb.width } else { 0 }, sign.len() + text.len());
-    verb.pad(out, &format!("{sign}{zeros}{text}"));
+    verb.push_padded(out, &format!("{sign}{zeros}{text}"));
 }
 
-/// Applies the `#` flag: always a point, and for `%g` and `%x` trailing zeros up to the precision.
+/// Applies the `#` flag to a formatted float: always adds a decimal point, and for `%g` and `%x`
+/// adds trailing zeros up to the precision.
 fn apply_sharp_flag(text: &str, verb: Verb) -> String {
     let exponent = if matches!(verb.letter, 'x' | 'X') { 'p' } else { 'e' };
     let (digits, exponent) = text.split_at(text.find(exponent).unwrap_or(text.len()));
@@ -107,7 +109,7 @@ fn apply_sharp_flag(text: &str, verb: Verb) -> String {
 }
 
 /// Returns the digits and the decimal exponent of a non-negative number in scientific notation.
-fn scientific_parts(magnitude: f64, decimals: usize) -> (String, i64) {
+fn scientific_digits_and_exponent(magnitude: f64, decimals: usize) -> (String, i64) {
     let text = format!("{magnitude:.*e}", decimals.min(MAX_DIGITS));
     let (digits, power) = text.split_once('e').unwrap_or((&text, "0"));
     (digits.to_owned(), power.parse().unwrap_or(0))
@@ -120,7 +122,7 @@ pub(crate) fn format_significant_digits(magnitude: f64, precision: usize) -> Str
         true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
         false => text.to_owned(),
     };
-    let (digits, power) = scientific_parts(magnitude, precision - 1);
+    let (digits, power) = scientific_digits_and_exponent(magnitude, precision - 1);
     if power < -4 || power >= precision as i64 {
         return format!("{}e{power:+03}", trim(&digits));
     }
@@ -128,7 +130,7 @@ pub(crate) fn format_significant_digits(magnitude: f64, precision: usize) -> Str
 }
 
 /// Returns the 53-bit mantissa of a float, and the power of two of its highest bit.
-fn binary_parts(magnitude: f64) -> (u64, i64) {
+fn binary_mantissa_and_exponent(magnitude: f64) -> (u64, i64) {
     let exponent = (magnitude.to_bits() >> 52) as i64;
     let fraction = magnitude.to_bits() & ((1 << 52) - 1);
     if exponent == 0 { (fraction, -1022) } else { (fraction | 1 << 52, exponent - 1023) }
@@ -136,7 +138,7 @@ fn binary_parts(magnitude: f64) -> (u64, i64) {
 
 /// Formats a non-negative float in hexadecimal, such as `0x1.8p+01`.
 fn format_hex_float(magnitude: f64, precision: Option<usize>) -> String {
-    let (mut mantissa, mut power) = binary_parts(magnitude);
+    let (mut mantissa, mut power) = binary_mantissa_and_exponent(magnitude);
     if mantissa == 0 {
         power = 0;
     } else {
@@ -145,7 +147,7 @@ fn format_hex_float(magnitude: f64, precision: Option<usize>) -> String {
     }
 
     if let Some(digits @ 0..13) = precision {
-        // Round half to even.
+        // Round the mantissa to the requested number of hexadecimal digits, with ties to even.
         let dropped = 52 - 4 * digits;
         mantissa = (mantissa + (1 << (dropped - 1)) - 1 + (mantissa >> dropped & 1)) >> dropped << dropped;
         if mantissa >> 53 == 1 {

@@ -1,25 +1,27 @@
-//! Formats a value by one verb.
+//! Formats a template value according to one `fmt` verb, such as `%v` or `%s`.
 
 use super::{MAX_OUTPUT_BYTES, Verb, number};
-use crate::quote::quote_with;
+use crate::quote::quote_with_delimiter;
 use crate::strings::lossy_utf8;
 use crate::value::{BYTE, Value};
 
-/// Appends an operand of `Sprintf`.
+/// Formats one argument of `Sprintf` according to `verb`, and appends it to `out`.
 pub(super) fn push_operand(out: &mut String, value: &Value, verb: Verb) {
     match (value, verb.letter) {
         _ if out.len() > MAX_OUTPUT_BYTES => {}
-        (Value::Nil, 'v' | 'T') => verb.pad(out, "<nil>"),
+        (Value::Nil, 'v' | 'T') => verb.push_padded(out, "<nil>"),
         (Value::Nil, letter) => out.push_str(&format!("%!{letter}(<nil>)")),
         (_, 'T') => push_text(out, value.type_name(), Verb { letter: 's', ..verb }),
-        // Values have no addresses.
-        (_, 'p' | 'w') => push_bad_verb(out, value, verb),
+        // Template values have no memory address that `%p` could print.
+        (_, 'p' | 'w') => push_bad_verb_error(out, value, verb),
         (Value::List(_), _) if verb.go_syntax && value.as_bytes().is_some() => {
             let start = out.len();
             push_value(out, value, verb);
             out.replace_range(start..start + value.type_name().len(), "[]byte");
         }
-        (Value::Struct(record), _) if record.kind.name.starts_with('*') && record.kind.show.is_none() => {
+        (Value::Struct(record), _)
+            if record.kind.name.starts_with('*') && record.kind.string_method.is_none() =>
+        {
             out.push('&');
             push_value(out, value, verb);
         }
@@ -36,27 +38,32 @@ pub(super) fn push_value(out: &mut String, value: &Value, verb: Verb) {
     {
         return push_text(out, &text, verb);
     }
-    push_raw(out, value, verb, push_value);
+    push_underlying_value(out, value, verb, push_value);
 }
 
-fn push_without_methods(out: &mut String, value: &Value, verb: Verb) {
-    push_raw(out, value, verb, push_without_methods);
+fn push_without_string_methods(out: &mut String, value: &Value, verb: Verb) {
+    push_underlying_value(out, value, verb, push_without_string_methods);
 }
 
-fn push_bad_verb(out: &mut String, value: &Value, verb: Verb) {
+fn push_bad_verb_error(out: &mut String, value: &Value, verb: Verb) {
     out.push_str(&format!("%!{}({}=", verb.letter, value.type_name()));
-    push_without_methods(out, value, Verb { letter: 'v', ..verb });
+    push_without_string_methods(out, value, Verb { letter: 'v', ..verb });
     out.push(')');
 }
 
-/// Appends a value without calling its own `String` method. `push_element` appends each of its
-/// elements.
-fn push_raw(out: &mut String, value: &Value, verb: Verb, push_element: fn(&mut String, &Value, Verb)) {
+/// Formats a value without calling its Go `String` method, and appends it to `out`. The elements of
+/// a list, map or struct are formatted by `push_element`.
+fn push_underlying_value(
+    out: &mut String,
+    value: &Value,
+    verb: Verb,
+    push_element: fn(&mut String, &Value, Verb),
+) {
     let is_string_verb = matches!(verb.letter, 's' | 'q' | 'x' | 'X');
     match value {
         _ if out.len() > MAX_OUTPUT_BYTES => {}
         Value::Nil => out.push_str(if verb.go_syntax { "interface {}(nil)" } else { "<nil>" }),
-        Value::Bool(flag) if matches!(verb.letter, 'v' | 't') => verb.pad(out, &flag.to_string()),
+        Value::Bool(flag) if matches!(verb.letter, 'v' | 't') => verb.push_padded(out, &flag.to_string()),
         Value::Text(text) | Value::Markup(_, text) if is_string_verb || verb.letter == 'v' => {
             push_text(out, text, verb);
         }
@@ -75,7 +82,8 @@ fn push_raw(out: &mut String, value: &Value, verb: Verb, push_element: fn(&mut S
             number::push_float(out, *imaginary, Verb { plus: true, ..verb });
             out.push_str("i)");
         }
-        // For times and locations, Go would print their private fields here.
+        // Go would print the private fields of a time or a location here; this prints a readable
+        // form instead.
         Value::Time(time) if verb.letter == 'v' => {
             let text = if verb.go_syntax { time.to_go_syntax() } else { time.to_go_string() };
             push_text(out, &text, Verb { letter: 's', ..verb });
@@ -105,7 +113,7 @@ fn push_raw(out: &mut String, value: &Value, verb: Verb, push_element: fn(&mut S
                 push_element(out, &field.value, verb);
             })
         }
-        _ => push_bad_verb(out, value, verb),
+        _ => push_bad_verb_error(out, value, verb),
     }
 }
 
@@ -139,11 +147,11 @@ fn push_text(out: &mut String, text: &str, verb: Verb) {
     let text = end.map_or(text, |(end, _)| &text[..end]);
     let needs_escapes = |c: char| c.is_ascii_control() && c != '\t' || matches!(c, '`' | '\u{feff}');
     if verb.letter != 'q' && !(verb.letter == 'v' && verb.go_syntax) {
-        verb.pad(out, text);
+        verb.push_padded(out, text);
     } else if verb.sharp && !text.contains(needs_escapes) {
-        verb.pad(out, &format!("`{text}`"));
+        verb.push_padded(out, &format!("`{text}`"));
     } else {
-        verb.pad(out, &quote_with(text, '"', verb.plus));
+        verb.push_padded(out, &quote_with_delimiter(text, '"', verb.plus));
     }
 }
 
@@ -157,5 +165,5 @@ fn push_hex(out: &mut String, bytes: &[u8], verb: Verb) {
     if verb.letter == 'X' {
         text.make_ascii_uppercase();
     }
-    verb.pad(out, &text);
+    verb.push_padded(out, &text);
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::eval::missing_key_value;
 use super::node::Word;
 use super::{Param, Signature};
-use crate::print::{format, format_value, sprint, sprintln};
+use crate::print::{format_value, sprint, sprintf, sprintln};
 use crate::strings::lossy_utf8;
 use crate::value::{BYTE, Value};
 
@@ -16,17 +16,18 @@ const TWO_ANY: &[Param] = &[Param::Any, Param::Any];
 /// Returns the signature of the built-in function `name`, if there is one.
 pub(super) fn builtin_signature(name: &str) -> Option<Signature> {
     Some(match name {
-        "and" | "or" | "call" | "eq" | "index" | "slice" => Signature::variadic(TWO_ANY),
-        "ne" | "lt" | "le" | "gt" | "ge" => Signature::fixed(TWO_ANY),
-        "len" | "not" => Signature::fixed(ANY),
-        "html" | "js" | "urlquery" | "print" | "println" => Signature::variadic(ANY),
-        "printf" => Signature::variadic(&[Param::Text, Param::Any]),
+        "and" | "or" | "call" | "eq" | "index" | "slice" => Signature::with_variadic_params(TWO_ANY),
+        "ne" | "lt" | "le" | "gt" | "ge" => Signature::with_fixed_params(TWO_ANY),
+        "len" | "not" => Signature::with_fixed_params(ANY),
+        "html" | "js" | "urlquery" | "print" | "println" => Signature::with_variadic_params(ANY),
+        "printf" => Signature::with_variadic_params(&[Param::Text, Param::Any]),
         _ => return None,
     })
 }
 
-/// Returns the error of `call`, which always fails because no value is a function. `word` is the
-/// argument, unless it was piped.
+/// Returns the error message of the built-in function `call`, which always fails because no
+/// template value is a function. `word` is the callee as written in the template, or `None` if it
+/// was piped in.
 pub(super) fn call_error(word: Option<&Word>, callee: &Value) -> String {
     let name = match (word, callee.as_text()) {
         _ if matches!(callee, Value::Nil) => return "call of nil".into(),
@@ -47,23 +48,23 @@ pub(super) fn call_builtin(name: &str, arguments: &[Value]) -> Result<Value, Str
         }
         ("lt", [first, second]) => bool(compare_values(first, second).map(|o| o == Some(Ordering::Less))),
         ("ge", [first, second]) => bool(compare_values(first, second).map(|o| o != Some(Ordering::Less))),
-        ("le", [first, second]) => bool(compare_values(first, second).map(is_le)),
-        ("gt", [first, second]) => bool(compare_values(first, second).map(|o| !is_le(o))),
+        ("le", [first, second]) => bool(compare_values(first, second).map(is_less_or_equal)),
+        ("gt", [first, second]) => bool(compare_values(first, second).map(|o| !is_less_or_equal(o))),
         ("index", [item, indexes @ ..]) => builtin_index(item, indexes),
         ("slice", [item, indexes @ ..]) => builtin_slice(item, indexes),
         ("len", [item]) => builtin_len(item),
-        ("not", [value]) => Ok(Value::Bool(!value.is_true())),
+        ("not", [value]) => Ok(Value::Bool(!value.is_truthy())),
         ("html", values) => Ok(escape_html(&join_arguments(values)).into()),
         ("js", values) => Ok(escape_js(&join_arguments(values)).into()),
         ("urlquery", values) => Ok(crate::query_escape(&join_arguments(values)).into()),
         ("print", values) => Ok(sprint(values).into()),
         ("println", values) => Ok(sprintln(values).into()),
-        ("printf", [layout, values @ ..]) => Ok(format(layout.as_text().unwrap_or_default(), values).into()),
+        ("printf", [layout, values @ ..]) => Ok(sprintf(layout.as_text().unwrap_or_default(), values).into()),
         _ => Err(format!("{name} does not accept these arguments")),
     }
 }
 
-fn is_le(order: Option<Ordering>) -> bool {
+fn is_less_or_equal(order: Option<Ordering>) -> bool {
     matches!(order, Some(Ordering::Less | Ordering::Equal))
 }
 
@@ -137,7 +138,7 @@ fn values_equal(first: &Value, second: &Value) -> Result<bool, String> {
 }
 
 fn format_as_string(value: &Value) -> String {
-    format("%s", std::slice::from_ref(value))
+    sprintf("%s", std::slice::from_ref(value))
 }
 
 /// Orders two values of the same basic kind. Returns `None` if either is NaN.
@@ -226,7 +227,7 @@ fn builtin_slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     }
 
     match item {
-        Value::List(list) => Ok(Value::list(list.kind, list.items[start..end].to_vec())),
+        Value::List(list) => Ok(Value::new_list(list.kind, list.items[start..end].to_vec())),
         other => {
             let text = lossy_utf8(&other.as_text().unwrap_or_default().as_bytes()[start..end]);
             Ok(if let Value::Markup(kind, _) = other {
@@ -249,7 +250,7 @@ fn builtin_len(item: &Value) -> Result<Value, String> {
     Ok(Value::Int(len as i64))
 }
 
-/// `template.HTMLEscapeString`.
+/// Escapes `text` for HTML like Go's `template.HTMLEscapeString`.
 pub(super) fn escape_html(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -266,7 +267,7 @@ pub(super) fn escape_html(text: &str) -> String {
     out
 }
 
-/// `template.JSEscapeString`.
+/// Escapes `text` for JavaScript like Go's `template.JSEscapeString`.
 fn escape_js(text: &str) -> String {
     use std::fmt::Write as _;
 

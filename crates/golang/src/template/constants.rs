@@ -10,47 +10,53 @@ use super::Budget;
 use crate::print::format_value;
 use crate::value::Value;
 
-/// The mark that stands for a `<` from one of the template's string constants.
+/// The Unicode noncharacter that marks a `<` as coming from one of the template's string constants.
 pub(crate) const CONSTANT_BRACKET: char = '\u{fdd0}';
 const MARK: &str = "\u{fdd0}";
 
 pub(super) type Function<'a> = dyn Fn(&[Value]) -> Result<Value, String> + 'a;
 
-/// Returns the value of a string constant, with each `<` replaced by the mark.
-pub(super) fn mark_brackets(constant: &Arc<str>) -> Value {
+/// Returns the value of a string constant, with each `<` replaced by [`CONSTANT_BRACKET`].
+pub(super) fn mark_angle_brackets(constant: &Arc<str>) -> Value {
     if constant.contains('<') { constant.replace('<', MARK).into() } else { Value::Text(constant.clone()) }
 }
 
-/// Turns the marks in `text` back into `<`, and escapes everything between them.
-pub(super) fn escape_between_marks(text: &str, escape: fn(&str) -> String) -> String {
+/// Applies `escape` to `text`, except for each [`CONSTANT_BRACKET`], which becomes an unescaped
+/// `<`.
+pub(super) fn escape_except_marked_brackets(text: &str, escape: fn(&str) -> String) -> String {
     text.split(CONSTANT_BRACKET).map(escape).collect::<Vec<_>>().join("<")
 }
 
-/// Replaces the marks in a value that does not come from the template with U+FFFD, so that it
-/// cannot forge one.
-pub(super) fn without_marks(value: &Value, budget: &Budget) -> Result<Value, String> {
-    replace_marks(value, "\u{fffd}", budget)
+/// Replaces each [`CONSTANT_BRACKET`] in a value that does not come from the template with U+FFFD,
+/// so that the value cannot forge an unescaped `<`.
+pub(super) fn sanitize_bracket_marks(value: &Value, budget: &Budget) -> Result<Value, String> {
+    replace_bracket_marks(value, "\u{fffd}", budget)
 }
 
-/// Calls `function` with the real strings. The result keeps its marks only if a second call with
-/// the marked arguments differs in nothing else.
-pub(super) fn call_preserving_marks(
+/// Calls a template function with each [`CONSTANT_BRACKET`] in its arguments turned back into `<`.
+/// The result keeps these marks only if a second call, with the marked arguments, gives the same
+/// result apart from the marks.
+pub(super) fn call_preserving_bracket_marks(
     function: &Function<'_>,
     marked: &[Value],
     budget: &Budget,
 ) -> Result<Value, String> {
     if !marked.iter().any(Value::has_constant_bracket) {
-        return without_marks(&function(marked)?, budget);
+        return sanitize_bracket_marks(&function(marked)?, budget);
     }
 
-    let real = marked.iter().map(|value| replace_marks(value, "<", budget)).collect::<Result<Vec<_>, _>>()?;
-    let result = function(&real)?;
+    let unmarked = marked
+        .iter()
+        .map(|value| replace_bracket_marks(value, "<", budget))
+        .collect::<Result<Vec<_>, _>>()?;
+    let result = function(&unmarked)?;
     let expected = format_value(&result);
-    budget.charge(expected.len() as u64 / 4)?;
+    budget.charge_steps(expected.len() as u64 / 4)?;
 
     if expected.contains('<') && !result.has_constant_bracket() {
-        // The first argument may be a pattern, which matches only without marks.
-        for arguments in [marked, &[&real[..1], &marked[1..]].concat()] {
+        // Also try with only the first argument unmarked: it may be a pattern, in which a marked
+        // `<` would not match.
+        for arguments in [marked, &[&unmarked[..1], &marked[1..]].concat()] {
             if let Ok(candidate) = function(arguments)
                 && format_value(&candidate).replace(CONSTANT_BRACKET, "<") == expected
             {
@@ -58,28 +64,28 @@ pub(super) fn call_preserving_marks(
             }
         }
     }
-    without_marks(&result, budget)
+    sanitize_bracket_marks(&result, budget)
 }
 
-fn replace_marks(value: &Value, replacement: &str, budget: &Budget) -> Result<Value, String> {
+fn replace_bracket_marks(value: &Value, replacement: &str, budget: &Budget) -> Result<Value, String> {
     if !value.has_constant_bracket() {
         return Ok(value.clone());
     }
 
-    budget.charge(1 + value.approximate_size() / 8)?;
-    let replace_in = |value: &Value| replace_marks(value, replacement, budget);
+    budget.charge_steps(1 + value.approximate_size() / 8)?;
+    let replace_in = |value: &Value| replace_bracket_marks(value, replacement, budget);
     Ok(match value {
         Value::Text(text) => text.replace(CONSTANT_BRACKET, replacement).into(),
         Value::Markup(kind, text) => Value::Markup(*kind, text.replace(CONSTANT_BRACKET, replacement).into()),
         Value::List(list) => {
-            Value::list(list.kind, list.items.iter().map(replace_in).collect::<Result<_, _>>()?)
+            Value::new_list(list.kind, list.items.iter().map(replace_in).collect::<Result<_, _>>()?)
         }
         Value::Map(map) => {
             let entries = map
                 .entries
                 .iter()
                 .map(|(key, item)| Ok((key.replace(CONSTANT_BRACKET, replacement), replace_in(item)?)));
-            Value::map(map.kind, entries.collect::<Result<BTreeMap<_, _>, String>>()?)
+            Value::new_map(map.kind, entries.collect::<Result<BTreeMap<_, _>, String>>()?)
         }
         Value::Struct(record) => {
             let fields =

@@ -6,7 +6,8 @@ use super::{Mode, Param, Signature, builtins, constants, methods};
 use crate::quote::quote;
 use crate::value::{MAX_NESTING, Value};
 
-/// The arguments of a call: those in the command, and the result of the previous command.
+/// The arguments of a template function call: the operands in the command, and the result of the
+/// previous command in the pipeline.
 type Arguments<'a> = (&'a [Word], Option<Value>);
 
 impl<'a> Exec<'a> {
@@ -17,7 +18,7 @@ impl<'a> Exec<'a> {
         pipe: &'a Pipe,
     ) -> ExecResult<Value> {
         frame.current_node = ErrorNode::Pipe(pipe);
-        self.enter_nested(frame)?;
+        self.enter_nesting_level(frame)?;
 
         let mut value = None;
         for command in &pipe.commands {
@@ -26,7 +27,7 @@ impl<'a> Exec<'a> {
 
         let value = value.unwrap_or_default();
         for name in &pipe.declared {
-            if pipe.assigns {
+            if pipe.is_assignment {
                 frame.assign_variable(name, value.clone())?;
             } else {
                 frame.variables.push((name, value.clone()));
@@ -46,9 +47,10 @@ impl<'a> Exec<'a> {
         command: &'a Command,
         piped: Option<Value>,
     ) -> ExecResult<Value> {
-        self.charge_steps(frame, 1)?;
+        self.charge_step_budget(frame, 1)?;
         let word = &command.0[0];
         let arguments = &command.0[1..];
+
         match &word.kind {
             WordKind::Function(name) => {
                 frame.current_node = ErrorNode::Word(word);
@@ -65,7 +67,7 @@ impl<'a> Exec<'a> {
             }
             WordKind::Chain(inner, names) => {
                 frame.current_node = ErrorNode::Word(word);
-                let receiver = self.eval_word(frame, dot, inner)?;
+                let receiver = self.eval_operand(frame, dot, inner)?;
                 return self.eval_field_chain(frame, dot, receiver, names, word, (arguments, piped));
             }
             WordKind::Variable(names) => {
@@ -79,35 +81,35 @@ impl<'a> Exec<'a> {
             frame.current_node = ErrorNode::Word(word);
         }
         if !arguments.is_empty() || piped.is_some() {
-            return frame.error(format!("can't give argument to non-function {word}"));
+            return frame.error_at_current_node(format!("can't give argument to non-function {word}"));
         }
         if matches!(word.kind, WordKind::Nil) {
-            return frame.error("nil is not a command");
+            return frame.error_at_current_node("nil is not a command");
         }
-        self.eval_word(frame, dot, word)
+        self.eval_operand(frame, dot, word)
     }
 
     fn lookup_variable(&self, frame: &Frame<'a>, name: &str) -> ExecResult<Value> {
         match frame.variables.iter().rev().find(|(declared, _)| *declared == name) {
             Some((_, value)) => Ok(value.clone()),
-            None => frame.error(format!("undefined variable: {name}")),
+            None => frame.error_at_current_node(format!("undefined variable: {name}")),
         }
     }
 
-    /// Evaluates a word without arguments.
-    fn eval_word(&mut self, frame: &mut Frame<'a>, dot: &Value, word: &'a Word) -> ExecResult<Value> {
+    /// Evaluates a single operand of a command. A function or method is called without arguments.
+    fn eval_operand(&mut self, frame: &mut Frame<'a>, dot: &Value, word: &'a Word) -> ExecResult<Value> {
         frame.current_node = ErrorNode::Word(word);
         match &word.kind {
             WordKind::Dot => Ok(dot.clone()),
             WordKind::Nil => Ok(Value::Nil),
             WordKind::Bool(flag) => Ok(Value::Bool(*flag)),
             WordKind::Text { value, .. } if matches!(self.mode, Mode::Escaped(_)) => {
-                Ok(constants::mark_brackets(value))
+                Ok(constants::mark_angle_brackets(value))
             }
             WordKind::Text { value, .. } => Ok(Value::Text(value.clone())),
             WordKind::Number(number) => match &number.value {
                 Some(value) => Ok(value.clone()),
-                None => frame.error(format!("{} overflows int", number.text)),
+                None => frame.error_at_current_node(format!("{} overflows int", number.text)),
             },
             WordKind::Function(name) => {
                 self.eval_function(frame, dot, name, ErrorNode::Word(word), &[], None)
@@ -123,7 +125,7 @@ impl<'a> Exec<'a> {
                 self.eval_field_chain(frame, dot, value, &names[1..], word, (&[], None))
             }
             WordKind::Chain(inner, names) => {
-                let receiver = self.eval_word(frame, dot, inner)?;
+                let receiver = self.eval_operand(frame, dot, inner)?;
                 self.eval_field_chain(frame, dot, receiver, names, word, (&[], None))
             }
             WordKind::Pipe(pipe) => self.eval_pipeline(frame, dot, pipe),
@@ -145,21 +147,22 @@ impl<'a> Exec<'a> {
         let mut is_boxed = false;
         for (index, name) in names.iter().enumerate() {
             if is_boxed && matches!(receiver, Value::Nil) {
-                return frame.error(format!("nil pointer evaluating interface {{}}.{name}"));
+                return frame.error_at_current_node(format!("nil pointer evaluating interface {{}}.{name}"));
             }
             let field_arguments =
                 if index + 1 == names.len() { std::mem::take(&mut arguments) } else { (&[][..], None) };
             let Some(field) = self.eval_field(frame, dot, &receiver, name, word, field_arguments)? else {
                 let kind = if is_boxed { "interface {}" } else { receiver.type_name() };
-                return frame.error(format!("can't evaluate field {name} in type {kind}"));
+                return frame.error_at_current_node(format!("can't evaluate field {name} in type {kind}"));
             };
-            is_boxed = matches!(&receiver, Value::Map(map) if !map.kind.has_texts);
+            is_boxed = matches!(&receiver, Value::Map(map) if !map.kind.has_string_elements);
             receiver = field;
         }
         Ok(receiver)
     }
 
-    /// Evaluates a field, map key or method. Returns `None` if the type has none with this name.
+    /// Evaluates the field, map key or method `name` of `receiver`. Returns `None` if its type has
+    /// no such field or method.
     fn eval_field(
         &mut self,
         frame: &mut Frame<'a>,
@@ -170,8 +173,14 @@ impl<'a> Exec<'a> {
         (arguments, piped): Arguments<'a>,
     ) -> ExecResult<Option<Value>> {
         if let Some((params, method)) = methods::find_method(receiver, name) {
-            let mut values =
-                self.eval_arguments(frame, dot, name, Signature::fixed(params), arguments, piped)?;
+            let mut values = self.eval_arguments(
+                frame,
+                dot,
+                name,
+                Signature::with_fixed_params(params),
+                arguments,
+                piped,
+            )?;
             values.insert(0, receiver.clone());
             return self
                 .call_with_limits(frame, name, ErrorNode::Word(word), &values, &|args| {
@@ -180,23 +189,22 @@ impl<'a> Exec<'a> {
                 .map(Some);
         }
         if let Some(message) = methods::not_callable_error(receiver, name) {
-            self.eval_arguments(frame, dot, name, Signature::fixed(&[]), arguments, piped)?;
-            return frame.error(message);
+            self.eval_arguments(frame, dot, name, Signature::with_fixed_params(&[]), arguments, piped)?;
+            return frame.error_at_current_node(message);
         }
 
         let has_arguments = !arguments.is_empty() || piped.is_some();
         match receiver {
             Value::Nil => Ok(Some(Value::Nil)),
             Value::Map(_) if has_arguments => {
-                frame.error(format!("{name} is not a method but has arguments"))
+                frame.error_at_current_node(format!("{name} is not a method but has arguments"))
             }
             Value::Map(map) => {
                 Ok(Some(map.entries.get(name).cloned().unwrap_or_else(|| missing_key_value(map.kind))))
             }
             _ => match receiver.field(name) {
-                Some(_) if has_arguments => {
-                    frame.error(format!("{name} has arguments but cannot be invoked as function"))
-                }
+                Some(_) if has_arguments => frame
+                    .error_at_current_node(format!("{name} has arguments but cannot be invoked as function")),
                 field => Ok(field.cloned()),
             },
         }
@@ -211,20 +219,20 @@ impl<'a> Exec<'a> {
         arguments: &'a [Word],
         piped: Option<Value>,
     ) -> ExecResult<Value> {
-        let custom_signature = self.functions.signature(name);
+        let custom_signature = self.functions.function_signature(name);
         let Some(signature) = custom_signature.or_else(|| builtins::builtin_signature(name)) else {
-            return frame.error(format!("{} is not a defined function", quote(name)));
+            return frame.error_at_current_node(format!("{} is not a defined function", quote(name)));
         };
         if custom_signature.is_none() && matches!(name, "and" | "or") {
             return self.eval_and_or(frame, dot, name == "or", arguments, piped);
         }
 
         let values = self.eval_arguments(frame, dot, name, signature, arguments, piped)?;
-        self.charge_steps(frame, 1 + values.iter().map(Value::approximate_size).sum::<u64>() / 16)?;
+        self.charge_step_budget(frame, 1 + values.iter().map(Value::approximate_size).sum::<u64>() / 16)?;
         let functions = self.functions;
         let budget = self.budget;
         self.call_with_limits(frame, name, node, &values, &|values| match custom_signature {
-            Some(_) => functions.call(name, values, budget),
+            Some(_) => functions.call_function(name, values, budget),
             None if name == "call" => Err(builtins::call_error(arguments.first(), &values[0])),
             None => builtins::call_builtin(name, values),
         })
@@ -241,20 +249,22 @@ impl<'a> Exec<'a> {
     ) -> ExecResult<Value> {
         if arguments.is_empty() && piped.is_none() {
             let name = if is_or { "or" } else { "and" };
-            return frame.error(format!("wrong number of args for {name}: want at least 1 got 0"));
+            return frame
+                .error_at_current_node(format!("wrong number of args for {name}: want at least 1 got 0"));
         }
 
         let mut value = Value::Nil;
         for word in arguments {
             value = self.eval_argument(frame, dot, Param::Any, word)?;
-            if value.is_true() == is_or {
+            if value.is_truthy() == is_or {
                 return Ok(value);
             }
         }
         Ok(piped.unwrap_or(value))
     }
 
-    /// Calls a function or method, and checks its result against the limits.
+    /// Calls a template function or method, and checks its result against the limits on text
+    /// length, nesting depth and steps.
     fn call_with_limits(
         &self,
         frame: &mut Frame<'a>,
@@ -264,7 +274,7 @@ impl<'a> Exec<'a> {
         function: &constants::Function<'_>,
     ) -> ExecResult<Value> {
         let result = match self.mode {
-            Mode::Escaped(_) => constants::call_preserving_marks(function, arguments, self.budget),
+            Mode::Escaped(_) => constants::call_preserving_bracket_marks(function, arguments, self.budget),
             Mode::Text | Mode::Html => function(arguments),
         };
 
@@ -281,12 +291,12 @@ impl<'a> Exec<'a> {
 
         match result {
             Ok(value) => {
-                self.charge_steps(frame, value.approximate_size() / 16)?;
+                self.charge_step_budget(frame, value.approximate_size() / 16)?;
                 Ok(value)
             }
             Err(message) => {
                 frame.current_node = node;
-                frame.error(format!("error calling {name}: {message}"))
+                frame.error_at_current_node(format!("error calling {name}: {message}"))
             }
         }
     }
@@ -305,12 +315,15 @@ impl<'a> Exec<'a> {
         if variadic && count + 1 < params.len() {
             let min_count = params.len() - 1;
             let got = words.len();
-            return frame
-                .error(format!("wrong number of args for {name}: want at least {min_count} got {got}"));
+            return frame.error_at_current_node(format!(
+                "wrong number of args for {name}: want at least {min_count} got {got}"
+            ));
         }
         if !variadic && count != params.len() {
-            return frame
-                .error(format!("wrong number of args for {name}: want {} got {count}", params.len()));
+            return frame.error_at_current_node(format!(
+                "wrong number of args for {name}: want {} got {count}",
+                params.len()
+            ));
         }
 
         let param = |index: usize| params.get(index).or(params.last()).copied().unwrap_or(Param::Any);
@@ -333,24 +346,31 @@ impl<'a> Exec<'a> {
     ) -> ExecResult<Value> {
         frame.current_node = ErrorNode::Word(word);
         match (&word.kind, param) {
-            (_, Param::Any) => self.eval_word(frame, dot, word),
+            (_, Param::Any) => self.eval_operand(frame, dot, word),
             (WordKind::Nil, Param::Of(_) | Param::Location) => Ok(Value::Nil),
-            (WordKind::Nil, _) => frame.error(format!("cannot assign nil to {}", param.type_name())),
+            (WordKind::Nil, _) => {
+                frame.error_at_current_node(format!("cannot assign nil to {}", param.type_name()))
+            }
             (WordKind::Bool(_) | WordKind::Number(_) | WordKind::Text { .. }, _) => match (&word.kind, param)
             {
-                (WordKind::Text { .. }, Param::Text) => self.eval_word(frame, dot, word),
+                (WordKind::Text { .. }, Param::Text) => self.eval_operand(frame, dot, word),
                 (WordKind::Number(number), Param::Int) if number.int.is_some() => {
                     Ok(Value::Int(number.int.unwrap_or_default()))
                 }
                 (WordKind::Number(number), Param::Duration) if number.int.is_some() => {
                     Ok(Value::Duration(number.int.unwrap_or_default()))
                 }
-                (_, Param::Text) => frame.error(format!("expected string; found {word}")),
-                (_, Param::Int | Param::Duration) => frame.error(format!("expected integer; found {word}")),
-                _ => frame.error(format!("can't handle {word} for arg of type {}", param.type_name())),
+                (_, Param::Text) => frame.error_at_current_node(format!("expected string; found {word}")),
+                (_, Param::Int | Param::Duration) => {
+                    frame.error_at_current_node(format!("expected integer; found {word}"))
+                }
+                _ => frame.error_at_current_node(format!(
+                    "can't handle {word} for arg of type {}",
+                    param.type_name()
+                )),
             },
             _ => {
-                let value = self.eval_word(frame, dot, word)?;
+                let value = self.eval_operand(frame, dot, word)?;
                 check_argument_type(frame, value, param)
             }
         }
@@ -364,8 +384,10 @@ fn check_argument_type(frame: &Frame<'_>, value: Value, param: Param) -> ExecRes
     }
     match (&value, param) {
         (Value::Nil, Param::Of(_) | Param::Location) => Ok(value),
-        (Value::Nil, _) => frame.error(format!("invalid value; expected {}", param.type_name())),
-        _ => frame.error(format!(
+        (Value::Nil, _) => {
+            frame.error_at_current_node(format!("invalid value; expected {}", param.type_name()))
+        }
+        _ => frame.error_at_current_node(format!(
             "wrong type for value; expected {}; got {}",
             param.type_name(),
             value.type_name()
@@ -375,5 +397,5 @@ fn check_argument_type(frame: &Frame<'_>, value: Value, param: Param) -> ExecRes
 
 /// Returns the value of a missing map key, as with Go's option `missingkey=zero`.
 pub(super) fn missing_key_value(kind: &crate::Kind) -> Value {
-    if kind.has_texts { Value::text("") } else { Value::Nil }
+    if kind.has_string_elements { Value::text("") } else { Value::Nil }
 }

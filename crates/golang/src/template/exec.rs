@@ -7,7 +7,7 @@ use crate::print::format_value;
 use crate::quote::quote;
 use crate::value::Value;
 
-/// The node that an error is reported at.
+/// The syntax tree node that an execution error is reported at.
 #[derive(Clone, Copy)]
 pub(super) enum ErrorNode<'a> {
     Unknown,
@@ -18,7 +18,7 @@ pub(super) enum ErrorNode<'a> {
     Word(&'a Word),
 }
 
-/// A template that is being executed.
+/// The execution state of one template call: its syntax tree, variables and current node.
 pub(super) struct Frame<'a> {
     tree: &'a Tree,
     pub(super) variables: Vec<(&'a str, Value)>,
@@ -26,7 +26,7 @@ pub(super) struct Frame<'a> {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Flow {
+enum ControlFlow {
     Next,
     Break,
     Continue,
@@ -41,11 +41,11 @@ pub(super) struct Exec<'a> {
     pub(super) depth: usize,
 }
 
-/// The error is boxed to keep stack frames small.
+/// The result of executing part of a template. The error is boxed to keep stack frames small.
 pub(super) type ExecResult<T> = Result<T, Box<TemplateError>>;
 
 impl Frame<'_> {
-    pub(super) fn error<T>(&self, message: impl std::fmt::Display) -> ExecResult<T> {
+    pub(super) fn error_at_current_node<T>(&self, message: impl std::fmt::Display) -> ExecResult<T> {
         let (offset, node) = match self.current_node {
             ErrorNode::Unknown => {
                 return Err(Box::new(TemplateError(format!("template: {}: {message}", self.tree.name))));
@@ -66,7 +66,7 @@ impl Frame<'_> {
 
     pub(super) fn assign_variable(&mut self, name: &str, value: Value) -> ExecResult<()> {
         let Some(variable) = self.variables.iter_mut().rev().find(|(declared, _)| *declared == name) else {
-            return self.error(format!("undefined variable: {name}"));
+            return self.error_at_current_node(format!("undefined variable: {name}"));
         };
         variable.1 = value;
         Ok(())
@@ -77,28 +77,33 @@ impl<'a> Exec<'a> {
     pub(super) fn execute_tree(&mut self, tree: &'a Tree, data: &Value) -> ExecResult<()> {
         let mut frame =
             Frame { tree, variables: vec![("$", data.clone())], current_node: ErrorNode::Unknown };
-        self.execute_list(&mut frame, data, &tree.root).map(drop)
+        self.execute_nodes(&mut frame, data, &tree.root).map(drop)
     }
 
-    pub(super) fn charge_steps(&self, frame: &Frame<'a>, steps: u64) -> ExecResult<()> {
-        self.budget.charge(steps).or_else(|message| frame.error(message))
+    pub(super) fn charge_step_budget(&self, frame: &Frame<'a>, steps: u64) -> ExecResult<()> {
+        self.budget.charge_steps(steps).or_else(|message| frame.error_at_current_node(message))
     }
 
-    pub(super) fn enter_nested(&mut self, frame: &Frame<'a>) -> ExecResult<()> {
+    pub(super) fn enter_nesting_level(&mut self, frame: &Frame<'a>) -> ExecResult<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return frame.error(format!("exceeded maximum template depth ({MAX_DEPTH})"));
+            return frame.error_at_current_node(format!("exceeded maximum template depth ({MAX_DEPTH})"));
         }
-        self.charge_steps(frame, 1)
+        self.charge_step_budget(frame, 1)
     }
 
-    fn execute_list(&mut self, frame: &mut Frame<'a>, dot: &Value, nodes: &'a [Node]) -> ExecResult<Flow> {
-        self.enter_nested(frame)?;
+    fn execute_nodes(
+        &mut self,
+        frame: &mut Frame<'a>,
+        dot: &Value,
+        nodes: &'a [Node],
+    ) -> ExecResult<ControlFlow> {
+        self.enter_nesting_level(frame)?;
 
-        let mut flow = Flow::Next;
+        let mut flow = ControlFlow::Next;
         for node in nodes {
             flow = self.execute_node(frame, dot, node)?;
-            if flow != Flow::Next {
+            if flow != ControlFlow::Next {
                 break;
             }
         }
@@ -107,14 +112,19 @@ impl<'a> Exec<'a> {
         Ok(flow)
     }
 
-    fn execute_node(&mut self, frame: &mut Frame<'a>, dot: &Value, node: &'a Node) -> ExecResult<Flow> {
-        self.charge_steps(frame, 1)?;
+    fn execute_node(
+        &mut self,
+        frame: &mut Frame<'a>,
+        dot: &Value,
+        node: &'a Node,
+    ) -> ExecResult<ControlFlow> {
+        self.charge_step_budget(frame, 1)?;
         match node {
             Node::Text(text) => self.write_output(frame, text)?,
             Node::Action(pipe) => self.execute_action(frame, dot, pipe, &[])?,
             Node::Escaped(pipe, escapers) => self.execute_action(frame, dot, pipe, escapers)?,
-            Node::Break(_) => return Ok(Flow::Break),
-            Node::Continue(_) => return Ok(Flow::Continue),
+            Node::Break(_) => return Ok(ControlFlow::Break),
+            Node::Continue(_) => return Ok(ControlFlow::Continue),
             Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
                 let scope = frame.variables.len();
                 let flow = match node {
@@ -126,23 +136,23 @@ impl<'a> Exec<'a> {
             }
             Node::Template { offset, name, pipe } => {
                 frame.current_node = ErrorNode::Template { offset: *offset, name, pipe: pipe.as_ref() };
-                let Some(tree) = self.library.get(name) else {
-                    return frame.error(format!("template {} not defined", quote(name)));
+                let Some(tree) = self.library.find_template(name) else {
+                    return frame.error_at_current_node(format!("template {} not defined", quote(name)));
                 };
-                self.enter_nested(frame)?;
+                self.enter_nesting_level(frame)?;
                 let data =
                     pipe.as_ref().map_or(Ok(Value::Nil), |pipe| self.eval_pipeline(frame, dot, pipe))?;
                 self.execute_tree(tree, &data)?;
                 self.depth -= 1;
             }
         }
-        Ok(Flow::Next)
+        Ok(ControlFlow::Next)
     }
 
     fn write_output(&mut self, frame: &Frame<'a>, text: &str) -> ExecResult<()> {
         let limit = self.budget.limits.output;
         if self.out.len() + text.len() > limit {
-            return frame.error(format!("the output is longer than {limit} bytes"));
+            return frame.error_at_current_node(format!("the output is longer than {limit} bytes"));
         }
         self.out.push_str(text);
         Ok(())
@@ -161,10 +171,11 @@ impl<'a> Exec<'a> {
         }
 
         frame.current_node = ErrorNode::Action(pipe);
-        // An escaper may drop a long value, which still takes time to read.
-        self.charge_steps(frame, value.approximate_size() / 16)?;
+        // Charge the budget for the size of the value now: an escaper may drop a long value from
+        // the output, but still takes time to read it.
+        self.charge_step_budget(frame, value.approximate_size() / 16)?;
         for escaper in escapers {
-            value = escaper.apply(&value).into();
+            value = escaper.escape_value(&value).into();
         }
 
         let formatted;
@@ -173,74 +184,82 @@ impl<'a> Exec<'a> {
             (_, Some(text)) => text,
             (_, None) => {
                 formatted = format_value(&value);
-                self.charge_steps(frame, formatted.len() as u64 / 16)?;
+                self.charge_step_budget(frame, formatted.len() as u64 / 16)?;
                 &formatted
             }
         };
 
         match self.mode {
-            Mode::Escaped(escape) => self.write_output(frame, &constants::escape_between_marks(text, escape)),
+            Mode::Escaped(escape) => {
+                self.write_output(frame, &constants::escape_except_marked_brackets(text, escape))
+            }
             Mode::Text | Mode::Html => self.write_output(frame, text),
         }
     }
 
-    /// Executes an `if` or a `with`.
+    /// Executes an `{{if}}` or a `{{with}}` action.
     fn execute_conditional(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         branch: &'a Branch,
         sets_dot: bool,
-    ) -> ExecResult<Flow> {
+    ) -> ExecResult<ControlFlow> {
         for (pipe, list) in &branch.arms {
             let value = self.eval_pipeline(frame, dot, pipe)?;
-            if value.is_true() {
-                return self.execute_list(frame, if sets_dot { &value } else { dot }, list);
+            if value.is_truthy() {
+                return self.execute_nodes(frame, if sets_dot { &value } else { dot }, list);
             }
         }
-        self.execute_list(frame, dot, &branch.otherwise)
+        self.execute_nodes(frame, dot, &branch.otherwise)
     }
 
-    fn execute_range(&mut self, frame: &mut Frame<'a>, dot: &Value, branch: &'a Branch) -> ExecResult<Flow> {
+    fn execute_range(
+        &mut self,
+        frame: &mut Frame<'a>,
+        dot: &Value,
+        branch: &'a Branch,
+    ) -> ExecResult<ControlFlow> {
         let (pipe, list) = &branch.arms[0];
         let value = self.eval_pipeline(frame, dot, pipe)?;
         let scope = frame.variables.len();
 
         let mut is_empty = true;
-        for (key, element) in
-            range_elements(&value, pipe.declared.len()).or_else(|message| frame.error(message))?
+        for (key, element) in range_elements(&value, pipe.declared.len())
+            .or_else(|message| frame.error_at_current_node(message))?
         {
             is_empty = false;
-            // A single variable gets the element.
+            // The last variable of the `range` gets the element; the variable before it, if any,
+            // gets the key.
             for (from_end, (name, value)) in
                 pipe.declared.iter().rev().zip([element.clone(), key]).enumerate()
             {
-                match pipe.assigns {
+                match pipe.is_assignment {
                     true => frame.assign_variable(name, value)?,
                     false => frame.variables[scope - 1 - from_end].1 = value,
                 }
             }
 
-            self.charge_steps(frame, 1)?;
-            let flow = self.execute_list(frame, &element, list)?;
+            self.charge_step_budget(frame, 1)?;
+            let flow = self.execute_nodes(frame, &element, list)?;
             frame.variables.truncate(scope);
-            if flow == Flow::Break {
+            if flow == ControlFlow::Break {
                 break;
             }
         }
 
         // In Go, a `break` in the `else` of a range ends only that range.
-        if is_empty && self.execute_list(frame, dot, &branch.otherwise)? == Flow::Continue {
-            return Ok(Flow::Continue);
+        if is_empty && self.execute_nodes(frame, dot, &branch.otherwise)? == ControlFlow::Continue {
+            return Ok(ControlFlow::Continue);
         }
-        Ok(Flow::Next)
+        Ok(ControlFlow::Next)
     }
 }
 
 /// Returns the keys and elements that `range` visits.
 fn range_elements(
     value: &Value,
-    variables: usize,
+    variable_count: usize,
 ) -> Result<Box<dyn Iterator<Item = (Value, Value)> + '_>, String> {
     Ok(match (value, value.as_integer()) {
         (Value::Nil, _) => Box::new(std::iter::empty()),
@@ -249,7 +268,7 @@ fn range_elements(
             Box::new(map.entries.iter().map(|(key, item)| (Value::text(key), item.clone())))
         }
         (_, None) => return Err(format!("range can't iterate over {}", format_value(value))),
-        _ if variables > 1 => {
+        _ if variable_count > 1 => {
             return Err(format!("can't use {} to iterate over more than one variable", format_value(value)));
         }
         (_, Some(count)) => Box::new((0..count).map(move |number| match value {

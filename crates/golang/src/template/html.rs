@@ -21,8 +21,8 @@ use super::node::{Branch, Node, Pipe, Tree, WordKind};
 use super::{Budget, Library, MAX_DEPTH, TemplateError, Trees};
 use crate::quote::quote;
 
-/// Returns copies of `root` and of the templates that it calls, with escapers added to their
-/// actions.
+/// Returns copies of the template `root` and of the templates that it calls, with HTML escapers
+/// added to their actions.
 pub(super) fn escape_templates(
     library: Library<'_>,
     root: &Tree,
@@ -34,7 +34,7 @@ pub(super) fn escape_templates(
         tree: root,
         visited: HashMap::new(),
         trees: Vec::new(),
-        exits: Vec::new(),
+        loop_exits: Vec::new(),
         depth: 0,
     };
 
@@ -48,9 +48,9 @@ pub(super) fn escape_templates(
 }
 
 struct EscapeError {
-    /// The position as `NAME:LINE:COLUMN`.
+    /// The position of the error in the template source, as `NAME:LINE:COLUMN`.
     position: Option<String>,
-    /// The line of the enclosing range, for an error without a position.
+    /// The line of the enclosing `{{range}}`, which is reported if the error has no position.
     line: Option<usize>,
     message: String,
 }
@@ -73,7 +73,7 @@ impl EscapeError {
 
 type RewriteResult<T> = Result<T, Box<EscapeError>>;
 
-/// A `break` or `continue`: its context, position and keyword.
+/// A `{{break}}` or `{{continue}}` action: its HTML context, byte offset and keyword.
 type LoopExit = (Context, usize, &'static str);
 
 struct Rewriter<'a> {
@@ -85,8 +85,8 @@ struct Rewriter<'a> {
     /// been called again.
     visited: HashMap<String, (Context, bool)>,
     trees: Vec<Tree>,
-    /// The `break` and `continue` actions of the enclosing ranges.
-    exits: Vec<LoopExit>,
+    /// The `{{break}}` and `{{continue}}` actions found so far in the enclosing `{{range}}` loops.
+    loop_exits: Vec<LoopExit>,
     depth: usize,
 }
 
@@ -99,14 +99,15 @@ impl<'a> Rewriter<'a> {
         })
     }
 
-    /// Discards the templates that were rewritten after the first `count`.
-    fn roll_back(&mut self, count: usize) {
+    /// Discards all rewritten templates except the first `count`.
+    fn truncate_rewritten_templates(&mut self, count: usize) {
         for tree in self.trees.drain(count..) {
             self.visited.remove(&tree.name);
         }
     }
 
-    /// Rewrites `tree` under the name `name`, and returns the context after it.
+    /// Adds escapers to a copy of `tree`, stores the copy as `name`, and returns the HTML context
+    /// at its end.
     fn rewrite_template(&mut self, tree: &'a Tree, name: &str, start: &Context) -> RewriteResult<Context> {
         let caller = std::mem::replace(&mut self.tree, tree);
         let count = self.trees.len();
@@ -116,20 +117,26 @@ impl<'a> Rewriter<'a> {
         // with the resulting context.
         for _ in 0..2 {
             self.visited.insert(name.to_owned(), (assumed.clone(), false));
-            let (root, end) = self.rewrite_list(assumed.clone(), &tree.root)?;
+            let (root, end) = self.rewrite_nodes(assumed.clone(), &tree.root)?;
             if end == assumed || self.visited.get(name).is_some_and(|(_, is_recursive)| !is_recursive) {
                 self.trees.push(Tree { name: name.to_owned(), source: Arc::clone(&tree.source), root });
                 self.tree = caller;
                 return Ok(end);
             }
-            self.roll_back(count);
+            self.truncate_rewritten_templates(count);
             assumed = end;
         }
         Err(EscapeError::new(format!("cannot compute output context for template {name}")))
     }
 
-    /// Rewrites the template that is called at `offset`, and returns its name for this context.
-    fn rewrite_call(&mut self, context: &mut Context, name: &str, offset: usize) -> RewriteResult<String> {
+    /// Rewrites the template that is called at `offset` for the current HTML context, and returns
+    /// the name of the rewritten copy.
+    fn rewrite_template_call(
+        &mut self,
+        context: &mut Context,
+        name: &str,
+        offset: usize,
+    ) -> RewriteResult<String> {
         let mangled = context.mangle_template_name(name);
         if let Some((start, called_again)) = self.visited.get_mut(&mangled) {
             // Like Go, assume that an already visited template ends in the context in which it
@@ -138,7 +145,7 @@ impl<'a> Rewriter<'a> {
         } else {
             let tree = self
                 .library
-                .get(name)
+                .find_template(name)
                 .ok_or_else(|| self.error_at(offset, format!("no such template {}", quote(name))))?;
             self.depth += 1;
             *context = self.rewrite_template(tree, &mangled, context)?;
@@ -147,7 +154,7 @@ impl<'a> Rewriter<'a> {
         Ok(mangled)
     }
 
-    fn rewrite_list(
+    fn rewrite_nodes(
         &mut self,
         mut context: Context,
         nodes: &'a [Node],
@@ -170,9 +177,10 @@ impl<'a> Rewriter<'a> {
     }
 
     fn rewrite_node(&mut self, context: &mut Context, node: &'a Node) -> RewriteResult<Node> {
-        // Nested ranges are visited twice on each level.
+        // Charge the budget for every node: a `range` body is visited twice, so the work doubles
+        // with each level of nesting.
         let size = if let Node::Text(text) = node { text.len() / 4 } else { 0 };
-        self.budget.charge((10 + size + context.braces.len()) as u64).map_err(EscapeError::new)?;
+        self.budget.charge_steps((10 + size + context.braces.len()) as u64).map_err(EscapeError::new)?;
 
         match node {
             Node::Text(text) => {
@@ -183,12 +191,12 @@ impl<'a> Rewriter<'a> {
             Node::With(branch) => self.rewrite_conditional(context, branch, "with").map(Node::With),
             Node::Range(branch) => self.rewrite_range(context, branch).map(Node::Range),
             Node::Template { offset, name, pipe } => self
-                .rewrite_call(context, name, *offset)
+                .rewrite_template_call(context, name, *offset)
                 .map(|name| Node::Template { offset: *offset, name, pipe: pipe.clone() }),
             Node::Break(offset) | Node::Continue(offset) => {
                 let is_break = matches!(node, Node::Break(_));
                 let before = std::mem::replace(context, Context::from_state(State::Dead));
-                self.exits.push((before, *offset, if is_break { "break" } else { "continue" }));
+                self.loop_exits.push((before, *offset, if is_break { "break" } else { "continue" }));
                 Ok(if is_break { Node::Break(*offset) } else { Node::Continue(*offset) })
             }
         }
@@ -201,7 +209,7 @@ impl<'a> Rewriter<'a> {
         offset: usize,
         keyword: &str,
     ) -> RewriteResult<Context> {
-        first.join(second).ok_or_else(|| {
+        first.join_with_branch(second).ok_or_else(|| {
             self.error_at(
                 offset,
                 format!("{{{{{keyword}}}}} branches end in different contexts: {first}, {second}"),
@@ -218,13 +226,13 @@ impl<'a> Rewriter<'a> {
         let mut arms = Vec::new();
         let mut ends = Vec::new();
         for (pipe, list) in &branch.arms {
-            let (list, end) = self.rewrite_list(context.clone(), list)?;
+            let (list, end) = self.rewrite_nodes(context.clone(), list)?;
             arms.push((pipe.clone(), list));
             ends.push((end, pipe.offset));
         }
 
         let otherwise;
-        (otherwise, *context) = self.rewrite_list(context.clone(), &branch.otherwise)?;
+        (otherwise, *context) = self.rewrite_nodes(context.clone(), &branch.otherwise)?;
         for (end, offset) in ends.iter().rev() {
             *context = self.join_branch_contexts(end, context, *offset, keyword)?;
         }
@@ -233,31 +241,38 @@ impl<'a> Rewriter<'a> {
 
     fn rewrite_range(&mut self, context: &mut Context, branch: &'a Branch) -> RewriteResult<Branch> {
         let (pipe, body) = &branch.arms[0];
-        let outer_exits = self.exits.len();
-        let (list, end) = self.rewrite_list(context.clone(), body)?;
-        let end = self.join_exits(end, outer_exits)?;
+        let outer_exits = self.loop_exits.len();
+        let (list, end) = self.rewrite_nodes(context.clone(), body)?;
+        let end = self.join_loop_exit_contexts(end, outer_exits)?;
 
-        // The body must also be valid where its previous iteration ends.
+        // Check that the loop body can also be escaped when it starts in the context in which the
+        // previous iteration ends.
         let count = self.trees.len();
-        let again = self
-            .rewrite_list(end.clone(), body)
+        let reentry_end = self
+            .rewrite_nodes(end.clone(), body)
             .and_then(|(_, again)| self.join_branch_contexts(&end, &again, pipe.offset, "range"));
-        let end = again.map_err(|mut error| {
+        let end = reentry_end.map_err(|mut error| {
             error.line = Some(self.tree.source.text[..pipe.offset].matches('\n').count() + 1);
             error.message.insert_str(0, "on range loop re-entry: ");
             error
         })?;
 
-        self.roll_back(count);
-        let end = self.join_exits(end, outer_exits)?;
-        let (otherwise, skipped) = self.rewrite_list(context.clone(), &branch.otherwise)?;
+        self.truncate_rewritten_templates(count);
+        let end = self.join_loop_exit_contexts(end, outer_exits)?;
+        let (otherwise, skipped) = self.rewrite_nodes(context.clone(), &branch.otherwise)?;
         *context = self.join_branch_contexts(&end, &skipped, pipe.offset, "range")?;
         Ok(Branch { arms: vec![(pipe.clone(), list)], otherwise })
     }
 
-    /// Joins the end of a range's body with its exits, which follow the first `outer` ones.
-    fn join_exits(&mut self, mut end: Context, outer: usize) -> RewriteResult<Context> {
-        let mut exits = self.exits.split_off(outer);
+    /// Merges the context at the end of a `range` body with the contexts of its `break` and
+    /// `continue` actions. The first `outer_exit_count` entries of `loop_exits` belong to enclosing
+    /// loops.
+    fn join_loop_exit_contexts(
+        &mut self,
+        mut end: Context,
+        outer_exit_count: usize,
+    ) -> RewriteResult<Context> {
+        let mut exits = self.loop_exits.split_off(outer_exit_count);
         exits.sort_by_key(|(_, _, keyword)| *keyword);
         for (context, offset, keyword) in exits {
             end = self.join_branch_contexts(&end, &context, offset, "range").map_err(|mut error| {
@@ -274,17 +289,17 @@ impl<'a> Rewriter<'a> {
             return Ok(Node::Action(pipe));
         }
 
-        *context = context.nudged_for_action();
-        let mut explicit = None;
+        *context = context.context_for_action_output();
+        let mut explicit_escaper = None;
         for (index, command) in pipe.commands.iter().enumerate() {
             let WordKind::Function(name) = &command.0[0].kind else { continue };
-            explicit = match name.as_str() {
+            explicit_escaper = match name.as_str() {
                 "html" => Some(Escaper::BuiltinHtml),
                 "urlquery" => Some(Escaper::BuiltinUrlQuery),
                 _ => continue,
             };
-            let in_bare_attribute = context.state == State::Attr && context.delim == Delim::SpaceOrTagEnd;
-            if index + 1 < pipe.commands.len() || in_bare_attribute && name == "html" {
+            let in_unquoted_attribute = context.state == State::Attr && context.delim == Delim::SpaceOrTagEnd;
+            if index + 1 < pipe.commands.len() || in_unquoted_attribute && name == "html" {
                 return Err(self.error_at(
                     pipe.offset,
                     format!("predefined escaper {} disallowed in template", quote(name)),
@@ -300,7 +315,7 @@ impl<'a> Rewriter<'a> {
         };
 
         // A final `html` or `urlquery` takes the place of the equivalent escaper, so that nothing is escaped twice.
-        if let Some(explicit) = explicit.filter(|_| !escapers.is_empty()) {
+        if let Some(explicit) = explicit_escaper.filter(|_| !escapers.is_empty()) {
             let equivalent =
                 escapers.iter().position(|escaper| escaper.equivalent_builtin() == Some(explicit));
             match pipe.commands.as_mut_slice() {

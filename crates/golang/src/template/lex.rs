@@ -16,7 +16,7 @@ pub(super) enum Kind {
     Pipe,
     LeftParen,
     RightParen,
-    /// Any other printable ASCII character.
+    /// A printable ASCII character that is no other kind of token, such as `,`.
     Char,
     CharConstant,
     Number,
@@ -30,7 +30,7 @@ pub(super) enum Kind {
     Keyword,
 }
 
-/// A token. `offset` is the position of its first byte.
+/// A lexical token of a template. `offset` is the position of its first byte in the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Token {
     pub(super) kind: Kind,
@@ -73,9 +73,9 @@ fn is_word_char(c: char) -> bool {
 }
 
 /// Returns the tokens of `text`, the last of which is `Eof` or `Error`.
-pub(super) fn lex(text: &str) -> Vec<Token> {
+pub(super) fn tokenize_template(text: &str) -> Vec<Token> {
     let mut lexer = Lexer { text, offset: 0, line: 1, tokens: Vec::new() };
-    if let Err((message, offset)) = lexer.lex_all() {
+    if let Err((message, offset)) = lexer.lex_template() {
         let line = lexer.line;
         lexer.tokens.push(Token { kind: Kind::Error, offset, text: message, line });
     }
@@ -85,7 +85,7 @@ pub(super) fn lex(text: &str) -> Vec<Token> {
 type LexResult = Result<(), (String, usize)>;
 
 impl<'a> Lexer<'a> {
-    fn rest(&self) -> &'a str {
+    fn remaining_text(&self) -> &'a str {
         &self.text[self.offset..]
     }
 
@@ -100,32 +100,32 @@ impl<'a> Lexer<'a> {
         self.offset += len;
     }
 
-    fn lex_all(&mut self) -> LexResult {
+    fn lex_template(&mut self) -> LexResult {
         loop {
-            let Some(len) = self.rest().find("{{") else {
-                if !self.rest().is_empty() {
-                    self.emit_token(Kind::Text, self.rest().len());
+            let Some(len) = self.remaining_text().find("{{") else {
+                if !self.remaining_text().is_empty() {
+                    self.emit_token(Kind::Text, self.remaining_text().len());
                 }
                 self.emit_token(Kind::Eof, 0);
                 return Ok(());
             };
 
-            let after = &self.rest()[len + 2..];
+            let after = &self.remaining_text()[len + 2..];
             let trims = after.starts_with('-') && after[1..].starts_with(is_space);
-            let text = &self.rest()[..len];
+            let text = &self.remaining_text()[..len];
             let kept = if trims { text.trim_end_matches(is_space).len() } else { len };
             if kept > 0 {
                 self.emit_token(Kind::Text, kept);
             }
             self.skip_bytes(len - kept);
 
-            let marker = if trims { 2 } else { 0 };
-            if self.rest()[2 + marker..].starts_with("/*") {
-                self.skip_comment(2 + marker)?;
+            let trim_marker_len = if trims { 2 } else { 0 };
+            if self.remaining_text()[2 + trim_marker_len..].starts_with("/*") {
+                self.skip_comment(2 + trim_marker_len)?;
                 continue;
             }
             self.emit_token(Kind::LeftDelim, 2);
-            self.skip_bytes(marker);
+            self.skip_bytes(trim_marker_len);
             self.lex_action()?;
         }
     }
@@ -133,7 +133,7 @@ impl<'a> Lexer<'a> {
     fn skip_comment(&mut self, start: usize) -> LexResult {
         let offset = self.offset;
         let error = |message: &str| Err((message.to_owned(), offset));
-        let Some(end) = self.rest()[start..].find("*/") else { return error("unclosed comment") };
+        let Some(end) = self.remaining_text()[start..].find("*/") else { return error("unclosed comment") };
         self.skip_bytes(start + end + 2);
         match self.right_delim_len() {
             Some(len) => {
@@ -147,7 +147,7 @@ impl<'a> Lexer<'a> {
     /// Returns the length of the closing delimiter at the current position, including its trim
     /// marker.
     fn right_delim_len(&self) -> Option<usize> {
-        let rest = self.rest();
+        let rest = self.remaining_text();
         if rest.starts_with("}}") {
             return Some(2);
         }
@@ -158,7 +158,7 @@ impl<'a> Lexer<'a> {
     fn skip_right_delim(&mut self, len: usize) {
         self.skip_bytes(len);
         if len == 4 {
-            let rest = self.rest();
+            let rest = self.remaining_text();
             self.skip_bytes(rest.len() - rest.trim_start_matches(is_space).len());
         }
     }
@@ -183,12 +183,12 @@ impl<'a> Lexer<'a> {
                 return Ok(());
             }
 
-            let rest = self.rest();
+            let rest = self.remaining_text();
             let Some(c) = rest.chars().next() else { return error("unclosed action".into()) };
             match c {
                 _ if is_space(c) => {
                     let mut len = rest.len() - rest.trim_start_matches(is_space).len();
-                    // The last space may belong to " -}}".
+                    // Leave the last space unconsumed if it starts the trimming delimiter ` -}}`.
                     if rest[len..].starts_with("-}}") {
                         len -= 1;
                     }
@@ -198,7 +198,7 @@ impl<'a> Lexer<'a> {
                 ':' if rest.starts_with(":=") => self.emit_token(Kind::Declare, 2),
                 ':' => return error("expected :=".into()),
                 '|' => self.emit_token(Kind::Pipe, 1),
-                '"' | '\'' => self.lex_quoted(c)?,
+                '"' | '\'' => self.lex_quoted_literal(c)?,
                 '`' => match rest[1..].find('`') {
                     Some(len) => self.emit_token(Kind::Quoted, len + 2),
                     None => return error("unterminated raw quoted string".into()),
@@ -222,10 +222,10 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    fn lex_quoted(&mut self, quote: char) -> LexResult {
+    fn lex_quoted_literal(&mut self, quote: char) -> LexResult {
         let description = if quote == '"' { "quoted string" } else { "character constant" };
         let mut escaped = false;
-        for (offset, c) in self.rest().char_indices().skip(1) {
+        for (offset, c) in self.remaining_text().char_indices().skip(1) {
             match c {
                 '\n' => break,
                 _ if escaped => escaped = false,
@@ -240,9 +240,9 @@ impl<'a> Lexer<'a> {
         Err((format!("unterminated {description}"), self.offset))
     }
 
-    /// Lexes a word, including its leading `.` or `$`.
+    /// Lexes an identifier, keyword, field or variable, including its leading `.` or `$`.
     fn lex_word(&mut self, kind: Kind) -> LexResult {
-        let rest = self.rest();
+        let rest = self.remaining_text();
         let first = usize::from(kind != Kind::Identifier);
         let len = rest[first..].find(|c| !is_word_char(c)).map_or(rest.len(), |len| len + first);
 
@@ -268,11 +268,11 @@ impl<'a> Lexer<'a> {
 
     /// Lexes a number, or a complex constant such as `1+2i`.
     fn lex_number(&mut self) -> LexResult {
-        let rest = self.rest();
-        let mut len = number_len(rest);
+        let rest = self.remaining_text();
+        let mut len = number_literal_len(rest);
         let mut is_valid = true;
         if rest[len..].starts_with(['+', '-']) {
-            len += number_len(&rest[len..]);
+            len += number_literal_len(&rest[len..]);
             is_valid = rest[..len].ends_with('i');
         }
 
@@ -286,9 +286,9 @@ impl<'a> Lexer<'a> {
     }
 }
 
-fn number_len(text: &str) -> usize {
+fn number_literal_len(text: &str) -> usize {
     const DECIMAL: &str = "0123456789_";
-    fn skip<'a>(text: &'a str, digits: &str) -> &'a str {
+    fn skip_digits<'a>(text: &'a str, digits: &str) -> &'a str {
         text.trim_start_matches(|c| digits.contains(c))
     }
 
@@ -300,12 +300,12 @@ fn number_len(text: &str) -> usize {
         _ => (0, DECIMAL, "eE"),
     };
 
-    let mut rest = skip(&unsigned[prefix..], digits);
+    let mut rest = skip_digits(&unsigned[prefix..], digits);
     if let Some(fraction) = rest.strip_prefix('.') {
-        rest = skip(fraction, digits);
+        rest = skip_digits(fraction, digits);
     }
     if let Some(power) = rest.strip_prefix(|c| exponent.contains(c)) {
-        rest = skip(power.strip_prefix(['+', '-']).unwrap_or(power), DECIMAL);
+        rest = skip_digits(power.strip_prefix(['+', '-']).unwrap_or(power), DECIMAL);
     }
     text.len() - rest.strip_prefix('i').unwrap_or(rest).len()
 }

@@ -1,4 +1,5 @@
-//! The methods of named types, including those of package `time`.
+//! The Go methods that templates can call on values, including those of the types in package
+//! `time`.
 
 use super::Param;
 use crate::time::{Location, Time};
@@ -44,13 +45,13 @@ fn as_int(value: &Value) -> i64 {
     value.as_integer().unwrap_or(0)
 }
 
-fn int64(number: i64) -> Value {
+fn int64_value(number: i64) -> Value {
     Value::Named("int64", number)
 }
 
 /// Returns the `[]byte` value `bytes` with `suffix` appended.
 fn append_bytes(bytes: &Value, suffix: impl AsRef<[u8]>) -> Value {
-    Value::bytes(bytes.as_bytes().into_iter().flatten().chain(suffix.as_ref().iter().copied()))
+    Value::from_bytes(bytes.as_bytes().into_iter().flatten().chain(suffix.as_ref().iter().copied()))
 }
 
 fn marshal_rfc3339(value: &Value, method: &str) -> Result<String, String> {
@@ -73,11 +74,11 @@ static TIME_METHODS: MethodTable = &[
     }),
     ("Location", &[], |t, _| Ok(Value::Location(as_time(t).location.clone()))),
     ("IsDST", &[], |t, _| Ok(Value::Bool(as_time(t).location.is_dst(as_time(t).seconds)))),
-    ("Unix", &[], |t, _| Ok(int64(as_time(t).seconds))),
+    ("Unix", &[], |t, _| Ok(int64_value(as_time(t).seconds))),
     // `UnixMilli`, `UnixMicro` and `UnixNano` wrap on overflow, as in Go.
-    ("UnixMilli", &[], |t, _| Ok(int64(as_time(t).unix_nanos().div_euclid(1_000_000) as i64))),
-    ("UnixMicro", &[], |t, _| Ok(int64(as_time(t).unix_nanos().div_euclid(1_000) as i64))),
-    ("UnixNano", &[], |t, _| Ok(int64(as_time(t).unix_nanos() as i64))),
+    ("UnixMilli", &[], |t, _| Ok(int64_value(as_time(t).unix_nanos().div_euclid(1_000_000) as i64))),
+    ("UnixMicro", &[], |t, _| Ok(int64_value(as_time(t).unix_nanos().div_euclid(1_000) as i64))),
+    ("UnixNano", &[], |t, _| Ok(int64_value(as_time(t).unix_nanos() as i64))),
     ("Year", &[], |t, _| Ok(Value::Int(as_time(t).to_civil().year))),
     ("Month", &[], |t, _| Ok(Value::Named(MONTH, i64::from(as_time(t).to_civil().month)))),
     ("Day", &[], |t, _| Ok(Value::Int(i64::from(as_time(t).to_civil().day)))),
@@ -105,12 +106,12 @@ static TIME_METHODS: MethodTable = &[
         let rest = as_time(t).nanos_past_multiple(unit);
         Ok(Value::Time(as_time(t).add_nanos(if rest < unit - rest { -rest } else { unit - rest })))
     }),
-    ("MarshalText", &[], |t, _| Ok(Value::bytes(marshal_rfc3339(t, "MarshalText")?.bytes()))),
+    ("MarshalText", &[], |t, _| Ok(Value::from_bytes(marshal_rfc3339(t, "MarshalText")?.bytes()))),
     ("MarshalJSON", &[], |t, _| {
-        Ok(Value::bytes(format!("\"{}\"", marshal_rfc3339(t, "MarshalJSON")?).bytes()))
+        Ok(Value::from_bytes(format!("\"{}\"", marshal_rfc3339(t, "MarshalJSON")?).bytes()))
     }),
-    ("MarshalBinary", &[], |t, _| Ok(Value::bytes(as_time(t).to_binary()))),
-    ("GobEncode", &[], |t, _| Ok(Value::bytes(as_time(t).to_binary()))),
+    ("MarshalBinary", &[], |t, _| Ok(Value::from_bytes(as_time(t).to_binary()))),
+    ("GobEncode", &[], |t, _| Ok(Value::from_bytes(as_time(t).to_binary()))),
     ("AppendText", &[Param::Of(&BYTES)], |t, args| {
         Ok(append_bytes(&args[0], marshal_rfc3339(t, "AppendText")?))
     }),
@@ -120,7 +121,8 @@ static TIME_METHODS: MethodTable = &[
     }),
 ];
 
-/// Rounds `value` to a multiple of `unit`, half away from zero (`Duration.Round`).
+/// Rounds the duration `value` to a multiple of `unit`, half away from zero, like Go's
+/// `Duration.Round`.
 fn round_duration(value: i64, unit: i64) -> i64 {
     if unit <= 0 {
         return value;
@@ -144,9 +146,9 @@ const DURATION_METHODS: MethodTable = &[
     ("Hours", &[], |d, _| Ok(duration_in_units(as_int(d), 3_600_000_000_000))),
     ("Minutes", &[], |d, _| Ok(duration_in_units(as_int(d), 60_000_000_000))),
     ("Seconds", &[], |d, _| Ok(duration_in_units(as_int(d), 1_000_000_000))),
-    ("Milliseconds", &[], |d, _| Ok(int64(as_int(d) / 1_000_000))),
-    ("Microseconds", &[], |d, _| Ok(int64(as_int(d) / 1_000))),
-    ("Nanoseconds", &[], |d, _| Ok(int64(as_int(d)))),
+    ("Milliseconds", &[], |d, _| Ok(int64_value(as_int(d) / 1_000_000))),
+    ("Microseconds", &[], |d, _| Ok(int64_value(as_int(d) / 1_000))),
+    ("Nanoseconds", &[], |d, _| Ok(int64_value(as_int(d)))),
     ("Abs", &[], |d, _| Ok(Value::Duration(as_int(d).saturating_abs()))),
     ("Round", &[Param::Duration], |d, args| Ok(Value::Duration(round_duration(as_int(d), as_int(&args[0]))))),
     ("Truncate", &[Param::Duration], |d, args| {

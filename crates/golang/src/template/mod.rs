@@ -34,8 +34,8 @@ pub struct TemplateError(pub String);
 /// The resource limits of one template execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The maximum number of steps. Nodes and words cost steps, and so do the strings that
-    /// functions read and return, in proportion to their length.
+    /// The maximum number of execution steps. Evaluating a template node or an argument costs
+    /// steps, and so do the strings that functions read and return, in proportion to their length.
     pub steps: u64,
     /// The maximum size in bytes of the output and of each intermediate string.
     pub output: usize,
@@ -48,7 +48,7 @@ impl Default for Limits {
     }
 }
 
-/// Tracks the steps that an execution has left.
+/// Tracks how many steps a template execution may still take.
 #[derive(Debug)]
 pub struct Budget {
     remaining_steps: Cell<u64>,
@@ -56,13 +56,14 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Creates a budget with all the steps of `limits`.
+    /// Creates the budget for a template execution, starting with the full number of steps in
+    /// `limits`.
     pub fn new(limits: Limits) -> Self {
         Self { remaining_steps: Cell::new(limits.steps), limits }
     }
 
-    /// Consumes `steps`, or fails if not enough remain.
-    pub fn charge(&self, steps: u64) -> Result<(), String> {
+    /// Subtracts `steps` from the template execution's budget. Fails if not enough steps remain.
+    pub fn charge_steps(&self, steps: u64) -> Result<(), String> {
         match self.remaining_steps.get().checked_sub(steps) {
             Some(left) => {
                 self.remaining_steps.set(left);
@@ -76,34 +77,35 @@ impl Budget {
     }
 }
 
-/// How the output of actions is escaped.
+/// How the output of template actions (`{{ … }}`) is escaped.
 #[derive(Clone, Copy, Debug)]
 pub enum Mode {
     /// No escaping, as in `text/template`.
     Text,
     /// Contextual escaping, as in `html/template`.
     Html,
-    /// `text/template`, but the output of each action goes through the function. A `<` from one of the template's string
-    /// constants bypasses it.
+    /// Like `text/template`, but the output of each action is passed through the given escaping
+    /// function. A `<` from one of the template's string constants is not escaped.
     Escaped(fn(&str) -> String),
 }
 
-/// The type of a parameter.
+/// The Go type of a parameter of a template function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Param {
-    /// `interface {}`.
+    /// A parameter of the Go type `interface {}`, which accepts any value.
     Any,
-    /// `string`.
+    /// A parameter of the Go type `string`.
     Text,
-    /// `int`.
+    /// A parameter of the Go type `int`.
     Int,
-    /// `time.Time`.
+    /// A parameter of the Go type `time.Time`.
     Time,
-    /// `time.Duration`.
+    /// A parameter of the Go type `time.Duration`.
     Duration,
-    /// `*time.Location`.
+    /// A parameter of the Go type `*time.Location`.
     Location,
-    /// A list, map or struct of this type, or whose underlying type is this one.
+    /// A parameter that accepts a list, map or struct whose Go type, or underlying type, is the
+    /// given one.
     Of(&'static Kind),
 }
 
@@ -136,20 +138,20 @@ impl Param {
 /// The parameter types of a template function.
 #[derive(Clone, Copy, Debug)]
 pub struct Signature {
-    /// The type of each parameter.
+    /// The Go type of each parameter of the template function.
     pub params: &'static [Param],
     /// Whether the last parameter may be repeated any number of times.
     pub variadic: bool,
 }
 
 impl Signature {
-    /// Creates a signature with exactly these parameters.
-    pub const fn fixed(params: &'static [Param]) -> Self {
+    /// Creates the signature of a template function that takes exactly the parameters `params`.
+    pub const fn with_fixed_params(params: &'static [Param]) -> Self {
         Self { params, variadic: false }
     }
 
     /// Creates a signature whose last parameter may occur any number of times, including zero.
-    pub const fn variadic(params: &'static [Param]) -> Self {
+    pub const fn with_variadic_params(params: &'static [Param]) -> Self {
         Self { params, variadic: true }
     }
 }
@@ -157,11 +159,11 @@ impl Signature {
 /// The functions that a template may call in addition to Go's built-in ones.
 pub trait Functions {
     /// Returns the signature of the function `name`, or `None` if there is no such function.
-    fn signature(&self, name: &str) -> Option<Signature>;
+    fn function_signature(&self, name: &str) -> Option<Signature>;
 
     /// Calls the function `name` with arguments that match its signature. The function must charge
     /// any work beyond copying its arguments to `budget`.
-    fn call(&self, name: &str, arguments: &[Value], budget: &Budget) -> Result<Value, String>;
+    fn call_function(&self, name: &str, arguments: &[Value], budget: &Budget) -> Result<Value, String>;
 }
 
 /// A set of parsed templates, by name.
@@ -175,13 +177,14 @@ type Trees = BTreeMap<String, Arc<node::Tree>>;
 /// The templates that an execution can call.
 #[derive(Clone, Copy)]
 struct Library<'a> {
-    /// The templates defined by the executed text. They take precedence unless they are empty.
+    /// The templates defined in the text being executed. They take precedence over the `shared`
+    /// templates unless they are empty.
     local: &'a Trees,
     shared: &'a Trees,
 }
 
 impl<'a> Library<'a> {
-    fn get(self, name: &str) -> Option<&'a node::Tree> {
+    fn find_template(self, name: &str) -> Option<&'a node::Tree> {
         let local = self.local.get(name);
         local.filter(|tree| !tree.is_empty()).or_else(|| self.shared.get(name)).or(local).map(|tree| &**tree)
     }
@@ -207,7 +210,7 @@ impl<'a> Library<'a> {
                 (Library { local: &escaped, shared: &escaped }, &escaped[name], data)
             }
             Mode::Escaped(_) => {
-                cleaned = constants::without_marks(data, budget).map_err(TemplateError)?;
+                cleaned = constants::sanitize_bracket_marks(data, budget).map_err(TemplateError)?;
                 (self, root, &cleaned)
             }
         };
@@ -220,14 +223,19 @@ impl<'a> Library<'a> {
 
 /// Checks that `text` parses as a `text/template` template.
 pub fn check_template(name: &str, text: &str, functions: &dyn Functions) -> Result<(), TemplateError> {
-    parse::parse(name, text, functions).map(|_| ())
+    parse::parse_templates(name, text, functions).map(|_| ())
 }
 
 impl Templates {
     /// Adds the templates that `text` defines, and the text around the definitions as the template
     /// `name`. An existing template is replaced unless the new one is empty.
-    pub fn add(&mut self, name: &str, text: &str, functions: &dyn Functions) -> Result<(), TemplateError> {
-        for (name, tree) in parse::parse(name, text, functions)? {
+    pub fn add_templates(
+        &mut self,
+        name: &str,
+        text: &str,
+        functions: &dyn Functions,
+    ) -> Result<(), TemplateError> {
+        for (name, tree) in parse::parse_templates(name, text, functions)? {
             if !self.trees.contains_key(&name) || !tree.is_empty() {
                 self.trees.insert(name, tree);
             }
@@ -236,12 +244,12 @@ impl Templates {
     }
 
     /// Returns the names of the defined templates.
-    pub fn names(&self) -> impl Iterator<Item = &str> {
+    pub fn template_names(&self) -> impl Iterator<Item = &str> {
         self.trees.keys().map(String::as_str)
     }
 
-    /// Executes the template `name`.
-    pub fn run(
+    /// Executes the template `name` of this set with `data`, and returns its output.
+    pub fn execute_by_name(
         &self,
         name: &str,
         data: &Value,
@@ -255,8 +263,9 @@ impl Templates {
         Ok(out)
     }
 
-    /// Executes `text`, which may call these templates and define others. Also returns the output up to an error.
-    pub fn execute(
+    /// Parses and executes the template `text`, which may call the templates of this set and define
+    /// others. Returns the output, which is partial after an error, and the result.
+    pub fn parse_and_execute(
         &self,
         name: &str,
         text: &str,
@@ -266,7 +275,7 @@ impl Templates {
         budget: &Budget,
     ) -> (String, Result<(), TemplateError>) {
         let mut out = String::new();
-        let result = parse::parse(name, text, functions).and_then(|local| {
+        let result = parse::parse_templates(name, text, functions).and_then(|local| {
             Library { local: &local, shared: &self.trees }
                 .execute_template(name, data, functions, mode, budget, &mut out)
         });

@@ -13,7 +13,7 @@ use crate::value::Value;
 /// The source text of a template, kept to compute positions for error messages.
 #[derive(Debug)]
 pub(super) struct Source {
-    /// The name of the source in error messages.
+    /// The template name that error messages show for this source text.
     pub(super) name: String,
     pub(super) text: String,
 }
@@ -55,8 +55,8 @@ pub(super) enum Node {
 
 #[derive(Debug)]
 pub(super) struct Branch {
-    /// The first condition, and one for each `else if` or `else with`. They are not nested, so that a long chain needs no
-    /// recursion.
+    /// The condition and body of the first branch, and of each `else if` or `else with`. The
+    /// branches are a flat list, so that a long chain needs no recursion.
     pub(super) arms: Vec<(Pipe, Vec<Node>)>,
     pub(super) otherwise: Vec<Node>,
 }
@@ -64,13 +64,14 @@ pub(super) struct Branch {
 #[derive(Clone, Debug)]
 pub(super) struct Pipe {
     pub(super) offset: usize,
-    /// The names of the declared or assigned variables, with their `$`.
+    /// The names of the variables that the pipeline declares or assigns, including their `$`.
     pub(super) declared: Vec<String>,
-    pub(super) assigns: bool,
+    pub(super) is_assignment: bool,
     pub(super) commands: Vec<Command>,
 }
 
-/// A command: the first word and its arguments; never empty.
+/// One stage of a pipeline: a function, method or value, followed by its arguments. It is never
+/// empty.
 #[derive(Clone, Debug)]
 pub(super) struct Command(pub(super) Vec<Word>);
 
@@ -91,22 +92,24 @@ pub(super) enum WordKind {
         value: Arc<str>,
     },
     Function(String),
-    /// `.a.b`; never empty.
+    /// A chain of field names, such as `.a.b`. The list is never empty.
     Field(Vec<String>),
-    /// `$x.a.b`: the variable, then fields.
+    /// A variable, optionally followed by field names, such as `$x.a.b`.
     Variable(Vec<String>),
-    /// `(…).a.b` and `function.a`.
+    /// Field accesses on the result of a parenthesized pipeline or a function, such as `(…).a.b` or
+    /// `function.a`.
     Chain(Box<Word>, Vec<String>),
     Pipe(Pipe),
 }
 
-/// A numeric constant.
+/// A numeric constant in a template.
 #[derive(Clone, Debug)]
 pub(super) struct Number {
     pub(super) text: String,
-    /// The value of the constant where an integer is expected.
+    /// The value of the numeric constant when it is passed to an integer parameter.
     pub(super) int: Option<i64>,
-    /// The value of the constant anywhere else, or `None` if it overflows `int`.
+    /// The value of the numeric constant where no integer type is required, or `None` if it
+    /// overflows `int`.
     pub(super) value: Option<Value>,
 }
 
@@ -206,7 +209,7 @@ impl fmt::Display for Command {
 impl fmt::Display for Pipe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.declared.is_empty() {
-            write!(f, "{} {} ", self.declared.join(", "), if self.assigns { "=" } else { ":=" })?;
+            write!(f, "{} {} ", self.declared.join(", "), if self.is_assignment { "=" } else { ":=" })?;
         }
         for (index, command) in self.commands.iter().enumerate() {
             write!(f, "{}{command}", if index > 0 { " | " } else { "" })?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::lex::{Kind, Token, lex};
+use super::lex::{Kind, Token, tokenize_template};
 use super::node::{Branch, Command, Node, Number, Pipe, Source, Tree, Word, WordKind};
 use super::{Functions, TemplateError, builtins};
 use crate::quote::{quote, unquote};
@@ -13,14 +13,14 @@ const MAX_DEPTH: usize = 100;
 
 /// Parses all templates that `text` defines. The text around the definitions becomes the template
 /// `name`.
-pub(super) fn parse(
+pub(super) fn parse_templates(
     name: &str,
     text: &str,
     functions: &dyn Functions,
 ) -> Result<BTreeMap<String, Arc<Tree>>, TemplateError> {
     let source = Arc::new(Source { name: name.into(), text: text.into() });
     let mut parser = Parser {
-        tokens: lex(text),
+        tokens: tokenize_template(text),
         next: 0,
         furthest_peeked: 0,
         source: Arc::clone(&source),
@@ -33,16 +33,16 @@ pub(super) fn parse(
     };
 
     let root = parser.parse_top_level()?;
-    parser.add_tree(Tree { name: name.into(), source, root })?;
+    parser.register_template(Tree { name: name.into(), source, root })?;
     Ok(parser.trees)
 }
 
 type ParseResult<T> = Result<T, TemplateError>;
 
-/// The action that ends a list of nodes.
+/// The `{{end}}` or `{{else}}` action that closes the body of a block.
 enum ListEnd {
     End,
-    /// `{{else}}`, with the `if` or `with` that follows it, if any.
+    /// An `{{else}}` action. Holds the second keyword of `{{else if}}` or `{{else with}}`.
     Else(Option<&'static str>),
 }
 
@@ -94,49 +94,49 @@ impl Parser<'_> {
         self.peek()
     }
 
-    fn next_non_space(&mut self) -> Token {
+    fn next_non_space_token(&mut self) -> Token {
         self.skip_space();
         self.next_token()
     }
 
-    fn error<T>(&self, message: impl std::fmt::Display) -> ParseResult<T> {
+    fn syntax_error<T>(&self, message: impl std::fmt::Display) -> ParseResult<T> {
         let line = self.tokens[self.furthest_peeked].line;
         Err(TemplateError(format!("template: {}:{line}: {message}", self.source.name)))
     }
 
     fn unexpected_token_error<T>(&self, token: &Token, context: &str) -> ParseResult<T> {
         if token.kind != Kind::Error {
-            return self.error(format!("unexpected {} in {context}", token.format_for_error()));
+            return self.syntax_error(format!("unexpected {} in {context}", token.format_for_error()));
         }
         let mut extra = String::new();
         if self.action_line != 0 && self.action_line != token.line {
             let skipped = if token.text.ends_with(" action") { "" } else { " in action" };
             extra = format!("{skipped} started at {}:{}", self.source.name, self.action_line);
         }
-        self.error(format!("{}{extra}", token.text))
+        self.syntax_error(format!("{}{extra}", token.text))
     }
 
-    fn expect(&mut self, kind: Kind, context: &str) -> ParseResult<Token> {
-        let token = self.next_non_space();
+    fn expect_token(&mut self, kind: Kind, context: &str) -> ParseResult<Token> {
+        let token = self.next_non_space_token();
         if token.kind == kind { Ok(token) } else { self.unexpected_token_error(&token, context) }
     }
 
-    /// Enters a nested construct.
-    fn enter_nested(&mut self) -> ParseResult<()> {
+    /// Increments the nesting depth of blocks and parentheses. Fails if it exceeds [`MAX_DEPTH`].
+    fn enter_nesting_level(&mut self) -> ParseResult<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return self.error(format!("blocks and parentheses nest deeper than {MAX_DEPTH}"));
+            return self.syntax_error(format!("blocks and parentheses nest deeper than {MAX_DEPTH}"));
         }
         Ok(())
     }
 
-    fn add_tree(&mut self, tree: Tree) -> ParseResult<()> {
+    fn register_template(&mut self, tree: Tree) -> ParseResult<()> {
         match self.trees.get(&tree.name) {
             Some(existing) if !existing.is_empty() => {
                 if tree.is_empty() {
                     return Ok(());
                 }
-                self.error(format!("template: multiple definition of template {}", quote(&tree.name)))
+                self.syntax_error(format!("template: multiple definition of template {}", quote(&tree.name)))
             }
             _ => {
                 self.trees.insert(tree.name.clone(), Arc::new(tree));
@@ -150,7 +150,7 @@ impl Parser<'_> {
         while self.peek().kind != Kind::Eof {
             let start = self.next;
             if self.next_token().kind == Kind::LeftDelim {
-                let word = self.next_non_space();
+                let word = self.next_non_space_token();
                 if word.kind == Kind::Keyword && word.text == "define" {
                     self.parse_definition()?;
                     continue;
@@ -158,9 +158,9 @@ impl Parser<'_> {
             }
 
             self.next = start;
-            match self.parse_item()? {
+            match self.parse_text_or_action()? {
                 Item::Node(node) => nodes.push(node),
-                Item::End(end) => return self.error(format!("unexpected {}", end.format_for_error())),
+                Item::End(end) => return self.syntax_error(format!("unexpected {}", end.format_for_error())),
             }
         }
         Ok(nodes)
@@ -169,7 +169,7 @@ impl Parser<'_> {
     fn parse_definition(&mut self) -> ParseResult<()> {
         const CONTEXT: &str = "define clause";
         let name = self.parse_template_name(CONTEXT)?;
-        self.expect(Kind::RightDelim, CONTEXT)?;
+        self.expect_token(Kind::RightDelim, CONTEXT)?;
         self.parse_template_body(name, CONTEXT)
     }
 
@@ -178,27 +178,27 @@ impl Parser<'_> {
     fn parse_template_body(&mut self, name: String, context: &str) -> ParseResult<()> {
         let variables = std::mem::replace(&mut self.variables, vec!["$".into()]);
         let range_depth = std::mem::take(&mut self.range_depth);
-        let (root, end) = self.parse_list()?;
+        let (root, end) = self.parse_node_list()?;
         if !matches!(end, ListEnd::End) {
-            return self.error(format!("unexpected {} in {context}", end.format_for_error()));
+            return self.syntax_error(format!("unexpected {} in {context}", end.format_for_error()));
         }
         (self.variables, self.range_depth) = (variables, range_depth);
-        self.add_tree(Tree { name, source: Arc::clone(&self.source), root })
+        self.register_template(Tree { name, source: Arc::clone(&self.source), root })
     }
 
     fn parse_template_name(&mut self, context: &str) -> ParseResult<String> {
-        let token = self.expect(Kind::Quoted, context)?;
+        let token = self.expect_token(Kind::Quoted, context)?;
         match unquote(&token.text) {
             Some(name) => Ok(name),
-            None => self.error("invalid syntax"),
+            None => self.syntax_error("invalid syntax"),
         }
     }
 
-    fn parse_list(&mut self) -> ParseResult<(Vec<Node>, ListEnd)> {
-        self.enter_nested()?;
+    fn parse_node_list(&mut self) -> ParseResult<(Vec<Node>, ListEnd)> {
+        self.enter_nesting_level()?;
         let mut nodes = Vec::new();
         while self.skip_space().kind != Kind::Eof {
-            match self.parse_item()? {
+            match self.parse_text_or_action()? {
                 Item::Node(node) => nodes.push(node),
                 Item::End(end) => {
                     self.depth -= 1;
@@ -206,11 +206,11 @@ impl Parser<'_> {
                 }
             }
         }
-        self.error("unexpected EOF")
+        self.syntax_error("unexpected EOF")
     }
 
-    fn parse_item(&mut self) -> ParseResult<Item> {
-        let token = self.next_non_space();
+    fn parse_text_or_action(&mut self) -> ParseResult<Item> {
+        let token = self.next_non_space_token();
         match token.kind {
             Kind::Text => Ok(Item::Node(Node::Text(token.text))),
             Kind::LeftDelim => {
@@ -235,26 +235,26 @@ impl Parser<'_> {
             "with" => Node::With(self.parse_branch("with")?),
             "range" => Node::Range(self.parse_branch("range")?),
             "end" => {
-                self.expect(Kind::RightDelim, "end")?;
+                self.expect_token(Kind::RightDelim, "end")?;
                 return Ok(Item::End(ListEnd::End));
             }
             "else" => {
                 let next = self.skip_space();
-                let follows =
+                let chained_keyword =
                     ["if", "with"].into_iter().find(|w| next.kind == Kind::Keyword && next.text == *w);
-                if follows.is_none() {
-                    self.expect(Kind::RightDelim, "else")?;
+                if chained_keyword.is_none() {
+                    self.expect_token(Kind::RightDelim, "else")?;
                 }
-                return Ok(Item::End(ListEnd::Else(follows)));
+                return Ok(Item::End(ListEnd::Else(chained_keyword)));
             }
             word @ ("break" | "continue") => {
                 let offset = token.offset;
-                let token = self.next_non_space();
+                let token = self.next_non_space_token();
                 if token.kind != Kind::RightDelim {
                     return self.unexpected_token_error(&token, &format!("{{{{{word}}}}}"));
                 }
                 if self.range_depth == 0 {
-                    return self.error(format!("{{{{{word}}}}} outside {{{{range}}}}"));
+                    return self.syntax_error(format!("{{{{{word}}}}} outside {{{{range}}}}"));
                 }
                 if word == "break" { Node::Break(offset) } else { Node::Continue(offset) }
             }
@@ -290,20 +290,22 @@ impl Parser<'_> {
         let otherwise = loop {
             let pipe = self.parse_pipeline(keyword, Kind::RightDelim)?;
             self.range_depth += is_range;
-            let (list, end) = self.parse_list()?;
+            let (list, end) = self.parse_node_list()?;
             self.range_depth -= is_range;
             arms.push((pipe, list));
             match end {
                 ListEnd::End => break Vec::new(),
-                ListEnd::Else(Some(follows)) => {
-                    let token = self.next_non_space();
-                    if follows != keyword {
+                ListEnd::Else(Some(chained_keyword)) => {
+                    let token = self.next_non_space_token();
+                    if chained_keyword != keyword {
                         return self.unexpected_token_error(&token, "input");
                     }
                 }
-                ListEnd::Else(None) => match self.parse_list()? {
+                ListEnd::Else(None) => match self.parse_node_list()? {
                     (list, ListEnd::End) => break list,
-                    (_, end) => return self.error(format!("expected end; found {}", end.format_for_error())),
+                    (_, end) => {
+                        return self.syntax_error(format!("expected end; found {}", end.format_for_error()));
+                    }
                 },
             }
         };
@@ -314,7 +316,7 @@ impl Parser<'_> {
 
     fn parse_pipeline(&mut self, context: &str, end: Kind) -> ParseResult<Pipe> {
         let offset = self.skip_space().offset;
-        let mut pipe = Pipe { offset, declared: Vec::new(), assigns: false, commands: Vec::new() };
+        let mut pipe = Pipe { offset, declared: Vec::new(), is_assignment: false, commands: Vec::new() };
 
         while self.skip_space().kind == Kind::Variable {
             let start = self.next;
@@ -323,7 +325,7 @@ impl Parser<'_> {
             match token.kind {
                 Kind::Assign | Kind::Declare => {
                     self.next += 1;
-                    pipe.assigns = token.kind == Kind::Assign;
+                    pipe.is_assignment = token.kind == Kind::Assign;
                     self.variables.push(name.clone());
                     pipe.declared.push(name);
                     break;
@@ -333,11 +335,11 @@ impl Parser<'_> {
                     self.variables.push(name.clone());
                     pipe.declared.push(name);
                     if context != "range" || pipe.declared.len() > 1 {
-                        return self.error(format!("too many declarations in {context}"));
+                        return self.syntax_error(format!("too many declarations in {context}"));
                     }
                     if !matches!(self.skip_space().kind, Kind::Variable | Kind::RightDelim | Kind::RightParen)
                     {
-                        return self.error("range can only initialize variables");
+                        return self.syntax_error("range can only initialize variables");
                     }
                 }
                 _ => {
@@ -375,12 +377,12 @@ impl Parser<'_> {
         }
 
         if pipe.commands.is_empty() {
-            return self.error(format!("missing value for {context}"));
+            return self.syntax_error(format!("missing value for {context}"));
         }
         for (stage, command) in pipe.commands.iter().enumerate().skip(1) {
             use WordKind::{Bool, Dot, Nil, Number, Text};
             if matches!(command.0[0].kind, Bool(_) | Dot | Nil | Number(_) | Text { .. }) {
-                return self.error(format!("non executable command in pipeline stage {}", stage + 1));
+                return self.syntax_error(format!("non executable command in pipeline stage {}", stage + 1));
             }
         }
         Ok(pipe)
@@ -409,7 +411,7 @@ impl Parser<'_> {
         }
 
         if words.is_empty() {
-            return self.error("empty command");
+            return self.syntax_error("empty command");
         }
         Ok(Command(words))
     }
@@ -439,7 +441,7 @@ impl Parser<'_> {
             WordKind::Function(_) | WordKind::Pipe(_) | WordKind::Chain(..) => {
                 WordKind::Chain(Box::new(word), names)
             }
-            _ => return self.error(format!("unexpected . after term {term_text}")),
+            _ => return self.syntax_error(format!("unexpected . after term {term_text}")),
         };
         Ok(Some(Word { offset, kind }))
     }
@@ -449,8 +451,10 @@ impl Parser<'_> {
         let kind = match token.kind {
             Kind::Identifier => {
                 let name = token.text;
-                if self.functions.signature(&name).is_none() && builtins::builtin_signature(&name).is_none() {
-                    return self.error(format!("function {} not defined", quote(&name)));
+                if self.functions.function_signature(&name).is_none()
+                    && builtins::builtin_signature(&name).is_none()
+                {
+                    return self.syntax_error(format!("function {} not defined", quote(&name)));
                 }
                 WordKind::Function(name)
             }
@@ -458,7 +462,7 @@ impl Parser<'_> {
             Kind::Nil => WordKind::Nil,
             Kind::Variable => {
                 if !self.variables.contains(&token.text) {
-                    return self.error(format!("undefined variable {}", quote(&token.text)));
+                    return self.syntax_error(format!("undefined variable {}", quote(&token.text)));
                 }
                 WordKind::Variable(vec![token.text])
             }
@@ -466,15 +470,15 @@ impl Parser<'_> {
             Kind::Bool => WordKind::Bool(token.text == "true"),
             Kind::Number | Kind::CharConstant => match Number::parse(&token.text) {
                 Ok(number) => WordKind::Number(number),
-                Err(message) => return self.error(message),
+                Err(message) => return self.syntax_error(message),
             },
             Kind::Quoted => match unquote(&token.text) {
                 Some(value) => WordKind::Text { literal: token.text, value: value.into() },
-                None => return self.error("invalid syntax"),
+                None => return self.syntax_error("invalid syntax"),
             },
             Kind::LeftParen => {
                 self.next += 1;
-                self.enter_nested()?;
+                self.enter_nesting_level()?;
                 let pipe = self.parse_pipeline("parenthesized pipeline", Kind::RightParen)?;
                 self.depth -= 1;
                 return Ok(Some(Word { offset: pipe.offset, kind: WordKind::Pipe(pipe) }));

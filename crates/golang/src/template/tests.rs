@@ -1,4 +1,5 @@
-//! Templates compared with Go's results, and the limits on those that would not terminate.
+//! Tests that template results match Go's, and that the limits stop templates that would not
+//! terminate.
 
 mod differential;
 mod generate;
@@ -12,17 +13,17 @@ use crate::{STRING_MAP, Time};
 struct TestFunctions;
 
 impl Functions for TestFunctions {
-    fn signature(&self, name: &str) -> Option<Signature> {
+    fn function_signature(&self, name: &str) -> Option<Signature> {
         match name {
-            "up" | "fail" | "safe" | "safeUrl" => Some(Signature::fixed(&[Param::Text])),
-            "list" => Some(Signature::variadic(&[Param::Any])),
-            "tz" => Some(Signature::fixed(&[Param::Text, Param::Time])),
-            "toDate" => Some(Signature::fixed(&[Param::Text, Param::Text])),
+            "up" | "fail" | "safe" | "safeUrl" => Some(Signature::with_fixed_params(&[Param::Text])),
+            "list" => Some(Signature::with_variadic_params(&[Param::Any])),
+            "tz" => Some(Signature::with_fixed_params(&[Param::Text, Param::Time])),
+            "toDate" => Some(Signature::with_fixed_params(&[Param::Text, Param::Text])),
             _ => None,
         }
     }
 
-    fn call(&self, name: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
+    fn call_function(&self, name: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
         let text = arguments.first().and_then(Value::as_text).unwrap_or_default();
         match name {
             "up" => Ok(crate::to_upper(text).into()),
@@ -44,21 +45,21 @@ static KV: Kind = Kind {
         ("Without", &[Param::Text], |kv, args| {
             let mut entries = kv.entries().cloned().unwrap_or_default();
             entries.remove(args[0].as_text().unwrap_or_default());
-            Ok(Value::map(&KV, entries))
+            Ok(Value::new_map(&KV, entries))
         }),
     ],
-    show: None,
-    has_texts: true,
+    string_method: None,
+    has_string_elements: true,
 };
 static ITEMS: Kind = Kind {
     name: "main.Items",
     underlying: "[]main.Item",
     methods: &[("Last", &[], |items, _| {
         let last = items.items().and_then(<[Value]>::last).cloned();
-        Ok(Value::list(&SOME_ITEMS, last.into_iter().collect()))
+        Ok(Value::new_list(&SOME_ITEMS, last.into_iter().collect()))
     })],
-    show: None,
-    has_texts: false,
+    string_method: None,
+    has_string_elements: false,
 };
 static SOME_ITEMS: Kind = Kind::without_methods("[]main.Item", false);
 static ITEM: Kind = Kind::without_methods("main.Item", false);
@@ -74,7 +75,7 @@ fn template_data() -> Value {
         ("Name", "web".into()),
         ("Labels", Value::string_map(&KV, [("job", "api"), ("a", "<b>")])),
         ("Plain", Value::string_map(&STRING_MAP, [("x", "1")])),
-        ("Items", Value::list(&ITEMS, vec![item("one", 1.0), item("two", 2.5)])),
+        ("Items", Value::new_list(&ITEMS, vec![item("one", 1.0), item("two", 2.5)])),
         ("N", Value::Int(3)),
         ("F", Value::Float(1_234_567.0)),
         ("At", Value::Time(Time::from_ms(1_766_080_513_120))),
@@ -87,10 +88,10 @@ fn template_data() -> Value {
 
 fn execute_with_test_data(text: &str, mode: Mode) -> (String, Result<(), TemplateError>) {
     let budget = Budget::new(Limits { steps: 1_000_000, output: 100_000 });
-    Templates::default().execute("t", text, &template_data(), &TestFunctions, mode, &budget)
+    Templates::default().parse_and_execute("t", text, &template_data(), &TestFunctions, mode, &budget)
 }
 
-fn render(text: &str, mode: Mode) -> Result<String, String> {
+fn render_template(text: &str, mode: Mode) -> Result<String, String> {
     let (out, result) = execute_with_test_data(text, mode);
     result.map(|()| out).map_err(|error| error.0)
 }
@@ -108,7 +109,7 @@ fn recorded_cases_match_go() {
         let expected = expected.strip_suffix('\n').unwrap();
         let expected = if outcome == "ok" { Ok(expected.to_owned()) } else { Err(expected.to_owned()) };
 
-        let got = render(text, if mode == "html" { Mode::Html } else { Mode::Text });
+        let got = render_template(text, if mode == "html" { Mode::Html } else { Mode::Text });
         count += 1;
         if got != expected {
             mismatches.push(format!("{text}\n  got      {got:?}\n  expected {expected:?}"));
@@ -127,42 +128,45 @@ fn run_on_small_stack(test: impl FnOnce() + Send + 'static) {
 #[test]
 fn runaway_templates_are_stopped() {
     run_on_small_stack(|| {
-        let check = |text: &str, expected: &str| {
-            let error = render(text, Mode::Text).unwrap_err();
+        let assert_render_fails = |text: &str, expected: &str| {
+            let error = render_template(text, Mode::Text).unwrap_err();
             assert!(error.contains(expected), "{}: {error}", &text[..text.len().min(80)]);
         };
 
-        check(
+        assert_render_fails(
             r#"{{define "a"}}{{template "a" .}}{{end}}{{template "a" .}}"#,
             "exceeded maximum template depth (300)",
         );
-        check(
+        assert_render_fails(
             r#"{{define "a"}}{{if .}}{{with .}}{{template "a" (print (print .))}}{{end}}{{end}}{{end}}{{template "a" 1}}"#,
             "exceeded maximum",
         );
 
-        check("{{range 1000000000}}{{end}}", "the template takes more than 1000000 steps");
-        check(
+        assert_render_fails("{{range 1000000000}}{{end}}", "the template takes more than 1000000 steps");
+        assert_render_fails(
             "{{range 1000000000}}aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa{{end}}",
             "the output is longer than 100000 bytes",
         );
-        check(
+        assert_render_fails(
             r#"{{$x := "aaaa"}}{{range 100}}{{$x = print $x $x}}{{end}}"#,
             "the text is longer than 100000 bytes",
         );
-        check(
+        assert_render_fails(
             "{{$x := 1}}{{range 1000}}{{$x = list $x $x}}{{end}}",
             &format!("nest deeper than {MAX_NESTING}"),
         );
-        check("{{$x := 1}}{{range 60}}{{$x = list $x $x}}{{end}}{{$x}}", "longer than 100000 bytes");
+        assert_render_fails(
+            "{{$x := 1}}{{range 60}}{{$x = list $x $x}}{{end}}{{$x}}",
+            "longer than 100000 bytes",
+        );
 
-        check(&"{{if .}}".repeat(10_000), "nest deeper");
-        check(&format!("{{{{{}1{}}}}}", "(".repeat(10_000), ")".repeat(10_000)), "nest deeper");
-        check(r#"{{printf "%1000000d" 1}}"#, "longer than 100000 bytes");
-        check(r#"{{printf "%.200000e %.200000[1]f" 1.5}}"#, "longer than 100000 bytes");
+        assert_render_fails(&"{{if .}}".repeat(10_000), "nest deeper");
+        assert_render_fails(&format!("{{{{{}1{}}}}}", "(".repeat(10_000), ")".repeat(10_000)), "nest deeper");
+        assert_render_fails(r#"{{printf "%1000000d" 1}}"#, "longer than 100000 bytes");
+        assert_render_fails(r#"{{printf "%.200000e %.200000[1]f" 1.5}}"#, "longer than 100000 bytes");
 
         let ranges = format!("{}{}", "{{range .}}".repeat(90), "{{end}}".repeat(90));
-        assert!(render(&ranges, Mode::Html).unwrap_err().contains("more than 1000000 steps"));
+        assert!(render_template(&ranges, Mode::Html).unwrap_err().contains("more than 1000000 steps"));
         let calls: String = (0..1000)
             .map(|n| {
                 format!(
@@ -172,14 +176,16 @@ fn runaway_templates_are_stopped() {
             })
             .collect();
         assert!(
-            render(&(calls + r#"{{template "0"}}"#), Mode::Html)
+            render_template(&(calls + r#"{{template "0"}}"#), Mode::Html)
                 .unwrap_err()
                 .contains("maximum template depth")
         );
 
         let shared = r#"{{$x := "<"}}{{range 60}}{{$x = list $x $x}}{{end}}"#;
         assert!(
-            render(shared, Mode::Escaped(str::to_owned)).unwrap_err().contains("more than 1000000 steps")
+            render_template(shared, Mode::Escaped(str::to_owned))
+                .unwrap_err()
+                .contains("more than 1000000 steps")
         );
     });
 }
@@ -190,32 +196,39 @@ fn deeply_nested_templates_fit_a_small_stack() {
         let deep = format!("{}x{}", "{{if .}}".repeat(100), "{{end}}".repeat(100));
         let chain = format!("{{{{if 0}}}}{}{{{{else}}}}x{{{{end}}}}", "{{else if 0}}".repeat(5_000));
         for mode in [Mode::Text, Mode::Html] {
-            assert_eq!([render(&deep, mode).unwrap(), render(&chain, mode).unwrap()], ["x", "x"]);
+            assert_eq!(
+                [render_template(&deep, mode).unwrap(), render_template(&chain, mode).unwrap()],
+                ["x", "x"]
+            );
         }
         let parentheses = format!("{{{{{}1{}}}}}", "(".repeat(100), ")".repeat(100));
-        assert_eq!(render(&parentheses, Mode::Text).unwrap(), "1");
+        assert_eq!(render_template(&parentheses, Mode::Text).unwrap(), "1");
     });
 }
 
 #[test]
-fn a_later_text_replaces_definitions() {
+fn later_nonempty_template_definition_replaces_earlier_one() {
     let mut templates = Templates::default();
-    templates.add("a.tmpl", r#"{{define "x"}}1{{end}}"#, &TestFunctions).unwrap();
+    templates.add_templates("a.tmpl", r#"{{define "x"}}1{{end}}"#, &TestFunctions).unwrap();
     templates
-        .add("b.tmpl", r#"{{define "x"}}2{{end}}{{define "y"}}{{template "x"}}{{end}}"#, &TestFunctions)
+        .add_templates(
+            "b.tmpl",
+            r#"{{define "x"}}2{{end}}{{define "y"}}{{template "x"}}{{end}}"#,
+            &TestFunctions,
+        )
         .unwrap();
-    templates.add("c.tmpl", r#"{{define "x"}}{{end}}"#, &TestFunctions).unwrap();
+    templates.add_templates("c.tmpl", r#"{{define "x"}}{{end}}"#, &TestFunctions).unwrap();
 
     let budget = Budget::new(Limits::default());
     let text = r#"{{define "y"}} {{end}}{{template "y"}}"#;
     assert_eq!(
-        templates.execute("", text, &Value::Nil, &TestFunctions, Mode::Text, &budget),
+        templates.parse_and_execute("", text, &Value::Nil, &TestFunctions, Mode::Text, &budget),
         ("2".into(), Ok(()))
     );
 }
 
 #[test]
-fn only_brackets_from_constants_bypass_the_escape_function() {
+fn only_angle_brackets_from_template_constants_stay_unescaped() {
     let mode = Mode::Escaped(|text| text.replace('<', "&lt;"));
     for (text, expected) in [
         (r#"<{{.Labels.a}}{{"<"}}{{$x := "<c>"}}{{$x}}"#, "<&lt;b><<c>"),
@@ -226,17 +239,17 @@ fn only_brackets_from_constants_bypass_the_escape_function() {
             r#"{{eq .Labels.a "<b>"}} {{len "<"}} {{urlquery "<"}} {{html "<"}} {{lt "<" "="}}"#,
             "true 1 %3C &lt; true",
         ),
-        // Where the origin of a bracket is uncertain, it is escaped.
+        // A `<` is escaped if it cannot be traced to a string constant of the template.
         (r#"{{slice (print "<" .Labels.a) 1}}"#, "&lt;b>"),
         (r#"{{printf "%c" 0xfdd0}}"#, "\u{fffd}"),
     ] {
-        assert_eq!(render(text, mode).as_deref(), Ok(expected), "{text}");
+        assert_eq!(render_template(text, mode).as_deref(), Ok(expected), "{text}");
     }
 
     let forged = Value::string_list(&crate::STRINGS, [format!("{CONSTANT_BRACKET}!here>")]);
     let budget = Budget::new(Limits::default());
     assert_eq!(
-        Templates::default().execute("", "{{.}}", &forged, &TestFunctions, mode, &budget).0,
+        Templates::default().parse_and_execute("", "{{.}}", &forged, &TestFunctions, mode, &budget).0,
         "[\u{fffd}!here>]"
     );
 }

@@ -1,4 +1,4 @@
-//! The text form of `time.Duration`.
+//! Formats and parses durations in the syntax of Go's `time.Duration`.
 
 /// Formats nanoseconds like Go's `time.Duration`: `1h2m3.5s`, `1.5ms`, `0s`.
 pub fn format_go_duration(ns: i64) -> String {

@@ -1,4 +1,4 @@
-//! Time zones, including the local one.
+//! Loads time zones, including the system's local zone, and looks up their UTC offsets.
 
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -11,14 +11,14 @@ const LOCALTIME: &str = "/etc/localtime";
 /// As in Go, the local zone is determined once per process.
 static LOCAL: LazyLock<Location> = LazyLock::new(|| {
     let tz = std::env::var_os("TZ").map(|tz| tz.to_string_lossy().into_owned());
-    let zone = local_zone(tz.as_deref(), Path::new(LOCALTIME)).unwrap_or_else(|error| {
+    let zone = load_local_zone(tz.as_deref(), Path::new(LOCALTIME)).unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to load the local time zone; using UTC");
         Zone::new("UTC", TimeZone::UTC)
     });
     Location(Some(Arc::new(Zone { is_local: true, ..zone })))
 });
 
-/// A time zone: `*time.Location`.
+/// A time zone, like Go's `*time.Location`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location(Option<Arc<Zone>>);
 
@@ -50,7 +50,7 @@ impl Zone {
 
 /// Loads the zone selected by `tz`, the value of `TZ`: a name or a file. Like Go, this does not
 /// accept POSIX rules such as `KST-9`.
-fn local_zone(tz: Option<&str>, localtime: &Path) -> Result<Zone, String> {
+fn load_local_zone(tz: Option<&str>, localtime: &Path) -> Result<Zone, String> {
     match tz.map(|tz| tz.strip_prefix(':').unwrap_or(tz)) {
         None if !localtime.is_file() => Ok(Zone::new("UTC", TimeZone::UTC)),
         None | Some(LOCALTIME) => Zone::from_file("Local", localtime),
@@ -66,10 +66,11 @@ fn clamped_timestamp(seconds: i64) -> Timestamp {
 }
 
 impl Location {
-    /// `time.UTC`.
+    /// The UTC time zone, like Go's `time.UTC`.
     pub const UTC: Self = Self(None);
 
-    /// `time.Local`: the zone in `TZ`, or else in `/etc/localtime`.
+    /// Returns the local time zone, like Go's `time.Local`: the zone named by `TZ`, or else the one
+    /// in `/etc/localtime`.
     pub fn local() -> Self {
         LOCAL.clone()
     }
@@ -83,7 +84,8 @@ impl Location {
         }
     }
 
-    /// `time.FixedZone`, for an offset of less than 26 hours.
+    /// Creates a time zone with a constant UTC offset in seconds, like Go's `time.FixedZone`. The
+    /// offset must be less than 26 hours.
     pub(super) fn fixed_zone(name: &str, offset: i32) -> Self {
         let rules = TimeZone::fixed(Offset::from_seconds(offset).unwrap_or(Offset::UTC));
         Self(Some(Arc::new(Zone { is_fixed: true, ..Zone::new(name, rules) })))
@@ -101,13 +103,13 @@ impl Location {
         }
     }
 
-    /// Returns the offset at an instant, in seconds east of UTC.
+    /// Returns the zone's offset, in seconds east of UTC, at the Unix time `seconds`.
     pub(super) fn utc_offset_at(&self, seconds: i64) -> i32 {
         self.0.as_ref().map_or(0, |zone| zone.rules.to_offset(clamped_timestamp(seconds)).seconds())
     }
 
     /// Returns the zone's abbreviation at an instant, such as `CEST`. It may be empty.
-    pub(super) fn abbreviation(&self, seconds: i64) -> String {
+    pub(super) fn abbreviation_at(&self, seconds: i64) -> String {
         match &self.0 {
             Some(zone) if !zone.is_fixed => {
                 zone.rules.to_offset_info(clamped_timestamp(seconds)).abbreviation().into()
@@ -132,14 +134,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("zone");
         let missing = directory.path().join("missing");
-        // A version 1 zone file with one offset, +09:00.
+        // Build a version 1 TZif time zone file with the single offset +09:00.
         let mut tzif = [b"TZif".as_slice(), &[0; 16]].concat();
         tzif.extend([0u32, 0, 0, 0, 1, 4, 9 * 3600].into_iter().flat_map(u32::to_be_bytes));
         tzif.extend(b"\0\0KST\0");
         std::fs::write(&file, tzif).unwrap();
 
         let offset = |tz, localtime: &Path| {
-            local_zone(tz, localtime)
+            load_local_zone(tz, localtime)
                 .map(|zone| zone.rules.to_offset(clamped_timestamp(1_767_576_600)).seconds() / 3600)
         };
 

@@ -1,22 +1,23 @@
-//! Parses a time by a layout.
+//! Parses times with Go layouts such as `2006-01-02 15:04:05`.
 
 use std::ops::RangeInclusive;
 
-use super::layout::{NumericField, Pad, Piece, next_layout_element};
+use super::layout::{LayoutElement, NumericField, Pad, next_layout_element};
 use super::{DAYS, Location, MONTHS, Time, days_since_epoch};
 use crate::quote::quote;
 
 enum ParseError {
-    /// The text does not have the form of the layout's element.
+    /// The input does not match the expected element of the time layout.
     Syntax,
-    /// The named field has an impossible value.
+    /// A date or time field is out of range. Holds the field's name, such as `month`.
     Range(&'static str),
 }
 
 type ParseResult<T = ()> = Result<T, ParseError>;
 
 impl Time {
-    /// Parses `text` by a layout, in UTC unless it has an offset (`time.ParseInLocation`).
+    /// Parses `text` with a Go time layout, like `time.ParseInLocation`. The time is in UTC unless
+    /// the text has an offset.
     pub fn parse(layout: &str, text: &str) -> Result<Self, String> {
         let invalid = |reason: &str| format!("parsing time {}: {reason}", quote(text));
         let mismatch = |found: &str, expected: &str| {
@@ -32,17 +33,17 @@ impl Time {
             parser.expect_literal(literal).map_err(|_| mismatch(parser.rest, literal))?;
             let Some((_, piece, after)) = next else { break };
             let found = parser.rest;
-            parser.parse_element(piece).map_err(|failure| match failure {
+            parser.parse_layout_element(piece).map_err(|failure| match failure {
                 ParseError::Syntax => {
                     mismatch(found, &remaining[literal.len()..remaining.len() - after.len()])
                 }
                 ParseError::Range(field) => invalid(&format!("{field} out of range")),
             })?;
-            // A fraction may follow the seconds although the layout has none.
-            if matches!(piece, Piece::Number(NumericField::Second, _))
-                && !matches!(next_layout_element(after), Some((_, Piece::Fraction { .. }, _)))
+            // Accept fractional seconds in the input even if the layout has no element for them.
+            if matches!(piece, LayoutElement::Number(NumericField::Second, _))
+                && !matches!(next_layout_element(after), Some((_, LayoutElement::Fraction { .. }, _)))
             {
-                parser.parse_fraction(usize::MAX);
+                parser.parse_fractional_seconds(usize::MAX);
             }
             remaining = after;
         }
@@ -62,7 +63,7 @@ struct Parser<'a> {
     day: Option<i32>,
     day_of_year: Option<i32>,
     hour: i32,
-    afternoon: Option<bool>,
+    is_pm: Option<bool>,
     minute: i32,
     second: i32,
     nanos: u32,
@@ -78,7 +79,7 @@ impl<'a> Parser<'a> {
         taken
     }
 
-    fn eat(&mut self, prefix: &str) -> bool {
+    fn consume_prefix(&mut self, prefix: &str) -> bool {
         self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
     }
 
@@ -112,10 +113,11 @@ impl<'a> Parser<'a> {
             .ok_or(ParseError::Range(name))
     }
 
-    /// Consumes one of `names`, ignoring case, and returns its 1-based position.
-    fn parse_name(&mut self, names: &[&str], short: bool) -> ParseResult<i32> {
+    /// Consumes one of the month or weekday `names`, ignoring case, and returns its 1-based
+    /// position in `names`.
+    fn parse_month_or_weekday_name(&mut self, names: &[&str], is_abbreviated: bool) -> ParseResult<i32> {
         for (name, number) in names.iter().zip(1..) {
-            let name = if short { &name[..3] } else { name };
+            let name = if is_abbreviated { &name[..3] } else { name };
             if self.rest.get(..name.len()).is_some_and(|found| found.eq_ignore_ascii_case(name)) {
                 self.take_bytes(name.len());
                 return Ok(number);
@@ -124,31 +126,35 @@ impl<'a> Parser<'a> {
         Err(ParseError::Syntax)
     }
 
-    fn parse_element(&mut self, piece: Piece) -> ParseResult {
+    fn parse_layout_element(&mut self, piece: LayoutElement) -> ParseResult {
         match piece {
-            Piece::LongYear => self.year = self.parse_digits(4, 4)?,
-            Piece::Year => self.year = (self.parse_digits(2, 2)? + 31) % 100 + 1969,
-            Piece::LongMonth | Piece::Month => {
-                self.month = Some(self.parse_name(&MONTHS, piece == Piece::Month)?)
+            LayoutElement::LongYear => self.year = self.parse_digits(4, 4)?,
+            LayoutElement::Year => self.year = (self.parse_digits(2, 2)? + 31) % 100 + 1969,
+            LayoutElement::LongMonth | LayoutElement::Month => {
+                self.month = Some(self.parse_month_or_weekday_name(&MONTHS, piece == LayoutElement::Month)?)
             }
-            Piece::LongWeekday | Piece::Weekday => drop(self.parse_name(&DAYS, piece == Piece::Weekday)?),
-            Piece::Number(what, pad) => self.parse_numeric_field(what, pad)?,
-            Piece::Half(upper) => {
+            LayoutElement::LongWeekday | LayoutElement::Weekday => {
+                drop(self.parse_month_or_weekday_name(&DAYS, piece == LayoutElement::Weekday)?)
+            }
+            LayoutElement::Number(field, pad) => self.parse_numeric_field(field, pad)?,
+            LayoutElement::AmPm(upper) => {
                 let (am, pm) = if upper { ("AM", "PM") } else { ("am", "pm") };
-                self.afternoon = Some(self.eat(pm));
-                if self.afternoon == Some(false) && !self.eat(am) {
+                self.is_pm = Some(self.consume_prefix(pm));
+                if self.is_pm == Some(false) && !self.consume_prefix(am) {
                     return Err(ParseError::Syntax);
                 }
             }
-            Piece::ZoneName if self.eat("UTC") => self.is_utc = true,
-            Piece::ZoneName => {
+            LayoutElement::ZoneName if self.consume_prefix("UTC") => self.is_utc = true,
+            LayoutElement::ZoneName => {
                 self.zone = self.take_bytes(zone_abbreviation_len(self.rest).ok_or(ParseError::Syntax)?)
             }
-            Piece::Offset { z: true, .. } if self.eat("Z") => self.is_utc = true,
-            Piece::Offset { colon, parts, .. } => self.offset = Some(self.parse_utc_offset(colon, parts)?),
-            Piece::Fraction { trim: true, .. } => drop(self.parse_fraction(usize::MAX)),
-            Piece::Fraction { digits, .. } if self.parse_fraction(digits) == digits => {}
-            Piece::Fraction { .. } => return Err(ParseError::Syntax),
+            LayoutElement::Offset { z: true, .. } if self.consume_prefix("Z") => self.is_utc = true,
+            LayoutElement::Offset { colon, parts, .. } => {
+                self.offset = Some(self.parse_utc_offset(colon, parts)?)
+            }
+            LayoutElement::Fraction { trim: true, .. } => drop(self.parse_fractional_seconds(usize::MAX)),
+            LayoutElement::Fraction { digits, .. } if self.parse_fractional_seconds(digits) == digits => {}
+            LayoutElement::Fraction { .. } => return Err(ParseError::Syntax),
         }
         Ok(())
     }
@@ -157,7 +163,7 @@ impl<'a> Parser<'a> {
         let width = if field == NumericField::DayOfYear { 3 } else { 2 };
         let min_digits = if pad == Pad::Zero { width } else { 1 };
         for _ in (1..width).filter(|_| pad == Pad::Space) {
-            self.eat(" ");
+            self.consume_prefix(" ");
         }
 
         match field {
@@ -175,8 +181,8 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_utc_offset(&mut self, colon: bool, parts: u8) -> ParseResult<i32> {
-        let negative = self.eat("-");
-        if !negative && !self.eat("+") {
+        let negative = self.consume_prefix("-");
+        if !negative && !self.consume_prefix("+") {
             return Err(ParseError::Syntax);
         }
 
@@ -189,9 +195,9 @@ impl<'a> Parser<'a> {
         Ok(if negative { -total } else { total })
     }
 
-    /// Consumes a separator and up to `max_digits` digits, if they are next. Returns the number of
-    /// digits.
-    fn parse_fraction(&mut self, max_digits: usize) -> usize {
+    /// Parses fractional seconds, if present: a `.` or `,` and up to `max_digits` digits. Returns
+    /// the number of digits.
+    fn parse_fractional_seconds(&mut self, max_digits: usize) -> usize {
         let digits = self.rest.strip_prefix(['.', ',']).unwrap_or_default();
         let count = digits.bytes().take(max_digits).take_while(u8::is_ascii_digit).count();
         if count > 0 {
@@ -212,7 +218,7 @@ impl<'a> Parser<'a> {
         };
 
         let date = days(1, day_of_year);
-        let civil = Time::from_parts(date as i64 * 86_400, 0).to_civil();
+        let civil = Time::from_unix(date as i64 * 86_400, 0).to_civil();
         if civil.year != i64::from(self.year) {
             Err("day-of-year out of range")
         } else if self.month.is_some_and(|month| month != i32::from(civil.month)) {
@@ -225,7 +231,7 @@ impl<'a> Parser<'a> {
     }
 
     fn to_time(&self) -> Result<Time, &'static str> {
-        let hour = match self.afternoon {
+        let hour = match self.is_pm {
             Some(true) if self.hour < 12 => self.hour + 12,
             Some(false) if self.hour == 12 => 0,
             _ => self.hour,
@@ -237,7 +243,8 @@ impl<'a> Parser<'a> {
             _ if self.is_utc => (wall, Location::UTC),
             (None | Some(0), "") => (wall, Location::UTC),
             (Some(offset), name) => (wall - i64::from(offset), Location::fixed_zone(name, offset)),
-            // A name does not shift the instant. Only `GMT+2` and the like imply an offset.
+            // A time zone abbreviation without a numeric offset does not shift the instant. Only
+            // names such as `GMT+2` give the zone an offset.
             (None, name) => {
                 let hours = name.strip_prefix("GMT").and_then(|hours| hours.parse::<i32>().ok());
                 (wall, Location::fixed_zone(name, hours.unwrap_or(0) * 3600))

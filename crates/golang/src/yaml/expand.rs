@@ -6,14 +6,15 @@ use super::cursor::Mark;
 use super::syntax::{Document, Id, Syntax, Tag};
 use super::{Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, max_depth_error, resolve};
 
-/// The number of values that aliases may always expand to. A tree of that size takes less than 100
-/// MB.
+/// The number of values that YAML aliases may expand to regardless of their share of the document.
+/// A tree of that size takes less than 100 MB.
 const FREE_ALIASED_NODES: usize = 400_000;
 /// The maximum total size of the scalars that aliases expand to.
 const MAX_ALIASED_BYTES: usize = 64 << 20;
 
-/// go-yaml v2 decodes a merged key and the key that overrides it into the same field. The Go types of these keys do not reset
-/// themselves first, so that they end up with the entries of both mappings.
+/// Configuration keys whose mapping values are combined, rather than replaced, when they override a
+/// key from a `<<` merge. go-yaml v2 decodes both values into the same field, and the Go types of
+/// these keys do not reset themselves first.
 const ACCUMULATING_KEYS: [&str; 23] = [
     "attach_metadata",
     "attributes",
@@ -41,15 +42,15 @@ const ACCUMULATING_KEYS: [&str; 23] = [
 ];
 
 pub(super) fn expand_document(document: &Document, version: Version) -> Result<Node, YamlError> {
-    Expander { nodes: &document.nodes, version, count: 0, aliased: 0, aliased_bytes: 0 }
+    Expander { nodes: &document.nodes, version, node_count: 0, aliased_node_count: 0, aliased_bytes: 0 }
         .expand_node(0, 0, None)
 }
 
 struct Expander<'a> {
     nodes: &'a [(Syntax, Mark)],
     version: Version,
-    count: usize,
-    aliased: usize,
+    node_count: usize,
+    aliased_node_count: usize,
     aliased_bytes: usize,
 }
 
@@ -61,15 +62,15 @@ impl Expander<'_> {
         if depth > MAX_DEPTH {
             return Err(max_depth_error(alias.unwrap_or(*mark)));
         }
-        self.count += 1;
+        self.node_count += 1;
         if let Some(alias) = alias {
-            self.charge_aliased_node(syntax).map_err(|message| alias.error(message))?;
+            self.charge_aliased_node(syntax).map_err(|message| alias.error_at_position(message))?;
         }
 
         let kind = match syntax {
             Syntax::Alias(target) => self.expand_node(*target, depth, alias.or(Some(*mark)))?.kind,
             Syntax::Scalar { text, plain, tag } => resolve::resolve_scalar(text, *plain, *tag, self.version)
-                .map_err(|message| mark.error(message))?,
+                .map_err(|message| mark.error_at_position(message))?,
             Syntax::Sequence(items) => {
                 let mut list = Vec::with_capacity(items.len());
                 for item in items {
@@ -84,14 +85,16 @@ impl Expander<'_> {
     }
 
     fn charge_aliased_node(&mut self, syntax: &Syntax) -> Result<(), &'static str> {
-        self.aliased += 1;
+        self.aliased_node_count += 1;
         if let Syntax::Scalar { text, .. } = syntax {
             self.aliased_bytes += text.len();
         }
-        // go-yaml allows a share of aliased values that falls from 99% of 400,000 values to 10% of 4 million.
-        let share = 0.99 - 0.89 * ((self.count as f64 - 4e5) / 3.6e6).clamp(0.0, 1.0);
-        let too_many = self.aliased > FREE_ALIASED_NODES && self.aliased as f64 > share * self.count as f64;
-        if too_many || self.count > MAX_NODES || self.aliased_bytes > MAX_ALIASED_BYTES {
+        // go-yaml limits the share of values that come from aliases: from 99% in a document of
+        // 400,000 values down to 10% in one of 4 million.
+        let share = 0.99 - 0.89 * ((self.node_count as f64 - 4e5) / 3.6e6).clamp(0.0, 1.0);
+        let too_many = self.aliased_node_count > FREE_ALIASED_NODES
+            && self.aliased_node_count as f64 > share * self.node_count as f64;
+        if too_many || self.node_count > MAX_NODES || self.aliased_bytes > MAX_ALIASED_BYTES {
             return Err("document contains excessive aliasing");
         }
         Ok(())
@@ -113,8 +116,8 @@ impl Expander<'_> {
         alias: Option<Mark>,
     ) -> Result<Vec<(Node, Node)>, YamlError> {
         let mut explicit = Vec::with_capacity(pairs.len());
-        // Each merged mapping, with the number of explicit keys before it. Later ones take
-        // precedence.
+        // The mappings merged in with `<<`, each with the number of explicit keys before it. Later
+        // mappings take precedence.
         let mut merged = Vec::new();
 
         for &(key, value) in pairs {
@@ -128,17 +131,21 @@ impl Expander<'_> {
                 match source.kind {
                     Kind::Map(entries) => merged.push((explicit.len(), entries)),
                     Kind::Null => {}
-                    _ => return Err(source.error("map merge requires map or sequence of maps as the value")),
+                    _ => {
+                        return Err(
+                            source.error_at_node("map merge requires map or sequence of maps as the value")
+                        );
+                    }
                 }
             }
         }
 
-        check_keys(&explicit)?;
+        check_keys_are_unique_scalars(&explicit)?;
         if merged.is_empty() {
             return Ok(explicit);
         }
 
-        let mut result = Overlay::new(self.version);
+        let mut result = MappingMerger::new(self.version);
         let mut explicit = explicit.into_iter();
         let mut applied = 0;
         for (before, entries) in merged {
@@ -151,18 +158,20 @@ impl Expander<'_> {
             result.extend(entries);
         }
         result.extend(explicit);
-        Ok(result.finish())
+        Ok(result.into_entries())
     }
 }
 
-fn check_keys(pairs: &[(Node, Node)]) -> Result<(), YamlError> {
+fn check_keys_are_unique_scalars(pairs: &[(Node, Node)]) -> Result<(), YamlError> {
     let mut seen = HashSet::with_capacity(pairs.len());
     for (key, _) in pairs {
-        let name = key.text().ok_or_else(|| key.error("invalid map key: expected a scalar"))?;
+        let name =
+            key.scalar_text().ok_or_else(|| key.error_at_node("invalid map key: expected a scalar"))?;
         if key.kind != Kind::Null && !seen.insert(name) {
-            return Err(
-                key.error(format!("duplicate mapping key: {}", model::text::truncate_for_message(name)))
-            );
+            return Err(key.error_at_node(format!(
+                "duplicate mapping key: {}",
+                model::text::truncate_for_message(name)
+            )));
         }
     }
     Ok(())
@@ -170,23 +179,23 @@ fn check_keys(pairs: &[(Node, Node)]) -> Result<(), YamlError> {
 
 type Entries = Vec<(Node, Node)>;
 
-/// A mapping in which later keys override earlier ones.
-struct Overlay {
+/// Builds a YAML mapping in which later keys override earlier ones.
+struct MappingMerger {
     version: Version,
-    /// Each key with its last value, and the entries of its earlier values that this value
-    /// accumulates.
+    /// Each key, its latest value, and the entries of its earlier values that are still to be
+    /// combined with that value (see [`ACCUMULATING_KEYS`]).
     pairs: Vec<(Node, Node, Entries)>,
     positions: HashMap<String, usize>,
 }
 
-impl Overlay {
+impl MappingMerger {
     fn new(version: Version) -> Self {
         Self { version, pairs: Vec::new(), positions: HashMap::new() }
     }
 
     fn extend(&mut self, pairs: impl IntoIterator<Item = (Node, Node)>) {
         for (key, value) in pairs {
-            let name = key.text().unwrap_or_default();
+            let name = key.scalar_text().unwrap_or_default();
             let Some(&index) = self.positions.get(name) else {
                 self.positions.insert(name.to_owned(), self.pairs.len());
                 self.pairs.push((key, value, Vec::new()));
@@ -203,13 +212,13 @@ impl Overlay {
         }
     }
 
-    fn finish(self) -> Vec<(Node, Node)> {
+    fn into_entries(self) -> Vec<(Node, Node)> {
         let pair = |(key, mut value, earlier): (Node, Node, Vec<_>)| {
             if let (Kind::Map(entries), false) = (&mut value.kind, earlier.is_empty()) {
                 let mut combined = Self::new(self.version);
                 combined.extend(earlier);
                 combined.extend(std::mem::take(entries));
-                *entries = combined.finish();
+                *entries = combined.into_entries();
             }
             (key, value)
         };

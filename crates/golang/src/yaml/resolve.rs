@@ -1,4 +1,4 @@
-//! Determines the type and value of a scalar.
+//! Determines the type and value of a YAML scalar.
 
 use base64::Engine as _;
 use model::number::{parse_float, parse_int_with_base_prefix};
@@ -35,8 +35,8 @@ pub(super) fn resolve_scalar(
     }
 }
 
-/// Resolves an untagged plain scalar. go-yaml v3 also accepts these booleans wherever a boolean is
-/// expected.
+/// Resolves the type of an untagged plain YAML scalar. go-yaml v3 also accepts the YAML 1.1
+/// booleans, such as `yes` and `off`, wherever a boolean is expected.
 fn resolve_plain_scalar(text: &str) -> Kind {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Kind::Null,
@@ -72,7 +72,8 @@ pub(super) fn parse_float_literal(text: &str) -> Option<f64> {
         _ if text.starts_with('.') => parse_float(text).ok(),
         _ if starts_like_a_number(text) => {
             parse_integer_literal(text).map(|number| number as f64).or_else(|| {
-                // A commit hash such as 12e4567 is out of range, and therefore a string.
+                // A commit hash such as 12e4567 overflows a float, and is therefore treated as a
+                // string.
                 text.replace('_', "").parse().ok().filter(|number: &f64| number.is_finite())
             })
         }

@@ -6,7 +6,8 @@ use std::collections::VecDeque;
 use super::cursor::{Cursor, Mark, is_blank, starts_with_separator};
 use super::{MAX_DEPTH, YamlError, max_depth_error, scalar};
 
-/// The longest key without `?`, in characters. This bounds the token queue.
+/// The maximum length in characters of a YAML mapping key that is not introduced by `?`. This
+/// bounds the token queue.
 const MAX_KEY_COLUMNS: usize = 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +33,7 @@ pub(super) enum Token<'a> {
     Value,
     Alias(&'a str),
     Anchor(&'a str),
-    /// The handle is empty in `!<verbatim>`.
+    /// A YAML tag such as `!!str`. `handle` is empty for the verbatim form `!<tag>`.
     Tag {
         handle: &'a str,
         suffix: &'a str,
@@ -43,10 +44,11 @@ pub(super) enum Token<'a> {
     },
 }
 
-/// A token that starts a key if a colon follows on its line.
+/// A token that turns out to start a mapping key if a colon follows on its line (libyaml's "simple
+/// key").
 #[derive(Clone, Copy)]
-struct Candidate {
-    /// The token's index in the stream.
+struct KeyCandidate {
+    /// The index of the possible key's first token among all tokens of the YAML text.
     token_index: usize,
     mark: Mark,
     /// Whether the token is at the indentation of a block mapping, where only a key may be.
@@ -56,12 +58,13 @@ struct Candidate {
 pub(super) struct Scanner<'a> {
     pub(super) cursor: Cursor<'a>,
     queue: VecDeque<(Token<'a>, Mark)>,
-    /// The number of tokens that have left the queue.
-    taken: usize,
-    /// Columns of the open block collections.
+    /// The number of tokens that the parser has consumed from the queue.
+    consumed_tokens: usize,
+    /// The indentation column of each open block mapping or sequence.
     indents: Vec<usize>,
-    /// The key candidate outside flow collections, then one for each open flow collection.
-    candidates: Vec<Option<Candidate>>,
+    /// The possible start of a mapping key at each flow level: first outside flow collections, then
+    /// in each open `[` or `{`.
+    candidates: Vec<Option<KeyCandidate>>,
     key_allowed: bool,
 }
 
@@ -80,7 +83,7 @@ impl<'a> Scanner<'a> {
         Self {
             cursor: Cursor::new(text),
             queue: VecDeque::new(),
-            taken: 0,
+            consumed_tokens: 0,
             indents: Vec::new(),
             candidates: vec![None],
             key_allowed: true,
@@ -90,7 +93,7 @@ impl<'a> Scanner<'a> {
     /// Returns the next token without consuming it. Scans no further than necessary, so that errors
     /// in later documents do not matter.
     pub(super) fn peek(&mut self) -> ScanResult<(&Token<'a>, Mark)> {
-        while self.queue.is_empty() || self.may_start_key()? {
+        while self.queue.is_empty() || self.next_token_may_start_key()? {
             self.scan_next_token()?;
         }
         let (token, mark) = &self.queue[0];
@@ -104,38 +107,39 @@ impl<'a> Scanner<'a> {
 
     pub(super) fn next_token(&mut self) -> ScanResult<Token<'a>> {
         self.peek()?;
-        self.taken += 1;
+        self.consumed_tokens += 1;
         Ok(self.queue.pop_front().map_or(Token::StreamEnd, |(token, _)| token))
     }
 
-    /// Whether a `Key` may yet be inserted before the next token.
-    fn may_start_key(&mut self) -> ScanResult<bool> {
-        match self
-            .candidates
-            .iter()
-            .position(|candidate| candidate.is_some_and(|candidate| candidate.token_index == self.taken))
-        {
-            Some(level) => Ok(self.current_candidate(level)?.is_some()),
+    /// Whether the next token may still turn out to start a mapping key, in which case a `Key`
+    /// token is inserted before it.
+    fn next_token_may_start_key(&mut self) -> ScanResult<bool> {
+        match self.candidates.iter().position(|candidate| {
+            candidate.is_some_and(|candidate| candidate.token_index == self.consumed_tokens)
+        }) {
+            Some(level) => Ok(self.current_key_candidate(level)?.is_some()),
             None => Ok(false),
         }
     }
 
-    /// Returns the key candidate of a flow level, or discards it if the cursor has moved too far
-    /// from it.
-    fn current_candidate(&mut self, level: usize) -> ScanResult<Option<Candidate>> {
+    /// Returns the token that may start a mapping key at flow nesting depth `level`. Discards it
+    /// instead if the cursor is on a later line or more than [`MAX_KEY_COLUMNS`] past it.
+    fn current_key_candidate(&mut self, level: usize) -> ScanResult<Option<KeyCandidate>> {
         let now = self.cursor.mark;
-        let is_stale = |candidate: Candidate| {
+        let is_stale = |candidate: KeyCandidate| {
             candidate.mark.line < now.line || candidate.mark.column + MAX_KEY_COLUMNS < now.column
         };
         if self.candidates[level].is_some_and(is_stale) {
-            self.discard_candidate(level)?;
+            self.discard_key_candidate(level)?;
         }
         Ok(self.candidates[level])
     }
 
-    fn discard_candidate(&mut self, level: usize) -> ScanResult {
+    fn discard_key_candidate(&mut self, level: usize) -> ScanResult {
         match self.candidates[level].take() {
-            Some(candidate) if candidate.required => Err(candidate.mark.error("could not find expected ':'")),
+            Some(candidate) if candidate.required => {
+                Err(candidate.mark.error_at_position("could not find expected ':'"))
+            }
             _ => Ok(()),
         }
     }
@@ -144,28 +148,30 @@ impl<'a> Scanner<'a> {
         self.candidates.len() - 1
     }
 
-    /// Discards the current key candidate. Called before a token that cannot be part of a key.
-    fn end_candidate(&mut self, key_allowed: bool) -> ScanResult {
+    /// Forgets the token that could have started a mapping key. Called before a token that cannot
+    /// be part of a key.
+    fn end_key_candidate(&mut self, key_allowed: bool) -> ScanResult {
         self.key_allowed = key_allowed;
-        self.discard_candidate(self.flow_level())
+        self.discard_key_candidate(self.flow_level())
     }
 
-    /// Records a key candidate, if a key is allowed here. Called before a token that may start a
-    /// key.
-    fn start_candidate(&mut self) -> ScanResult {
+    /// Records the next token as the possible start of a mapping key, if a key is allowed at this
+    /// position.
+    fn save_key_candidate(&mut self) -> ScanResult {
         if self.key_allowed {
-            self.end_candidate(false)?;
+            self.end_key_candidate(false)?;
             let mark = self.cursor.mark;
             let level = self.flow_level();
             let required = level == 0 && self.indents.last() == Some(&mark.column);
             self.candidates[level] =
-                Some(Candidate { token_index: self.taken + self.queue.len(), mark, required });
+                Some(KeyCandidate { token_index: self.consumed_tokens + self.queue.len(), mark, required });
         }
         Ok(())
     }
 
-    /// Starts a block collection at `mark` if that is indented further than the current one.
-    fn open_block(&mut self, token: Token<'a>, mark: Mark, position: usize) {
+    /// Starts a block mapping or sequence at `mark`, if `mark` is indented further than the
+    /// enclosing block collection.
+    fn open_block_collection(&mut self, token: Token<'a>, mark: Mark, position: usize) {
         if self.flow_level() == 0 && self.indents.last().is_none_or(|indent| *indent < mark.column) {
             self.indents.push(mark.column);
             self.queue.insert(position, (token, mark));
@@ -174,7 +180,7 @@ impl<'a> Scanner<'a> {
 
     /// Ends the block collections that are indented further than `column`, or all of them if it is
     /// `None`.
-    fn close_blocks(&mut self, column: Option<usize>) {
+    fn close_block_collections(&mut self, column: Option<usize>) {
         while self.flow_level() == 0 && self.indents.last().copied() > column {
             self.indents.pop();
             self.queue.push_back((Token::BlockEnd, self.cursor.mark));
@@ -184,9 +190,12 @@ impl<'a> Scanner<'a> {
     /// Handles `-`, `?` or a `:` without a key before it, each of which may start a block collection.
     fn handle_block_indicator(&mut self, collection: Token<'a>, description: &str) -> ScanResult {
         if self.flow_level() == 0 && !self.key_allowed {
-            return Err(self.cursor.mark.error(format!("{description} are not allowed in this context")));
+            return Err(self
+                .cursor
+                .mark
+                .error_at_position(format!("{description} are not allowed in this context")));
         }
-        self.open_block(collection, self.cursor.mark, self.queue.len());
+        self.open_block_collection(collection, self.cursor.mark, self.queue.len());
         Ok(())
     }
 
@@ -194,10 +203,10 @@ impl<'a> Scanner<'a> {
         loop {
             self.cursor.take_while(|c| c == ' ');
             // A tab cannot indent a block collection.
-            if self.flow_level() > 0 || !self.key_allowed || self.cursor.is_line_finished() {
-                self.cursor.finish_line();
+            if self.flow_level() > 0 || !self.key_allowed || self.cursor.is_rest_of_line_blank_or_comment() {
+                self.cursor.skip_blanks_and_comment();
             }
-            if self.cursor.take_break().is_none() {
+            if self.cursor.take_line_break().is_none() {
                 return;
             }
             self.key_allowed |= self.flow_level() == 0;
@@ -208,23 +217,24 @@ impl<'a> Scanner<'a> {
     fn scan_next_token(&mut self) -> ScanResult {
         self.skip_to_token();
         let mark = self.cursor.mark;
-        self.close_blocks(Some(mark.column));
+        self.close_block_collections(Some(mark.column));
 
         let token = match self.cursor.peek() {
             Some(c) if !(self.cursor.at_document_marker() || c == '%' && mark.column == 0) => {
                 self.scan_content_token(c)?
             }
             boundary => {
-                self.close_blocks(None);
-                self.end_candidate(false)?;
+                self.close_block_collections(None);
+                self.end_key_candidate(false)?;
                 match boundary {
                     None => {
-                        // No colon can follow.
-                        (0..self.flow_level()).try_for_each(|level| self.discard_candidate(level))?;
+                        // No colon can follow at the end of the text, so discard the possible keys
+                        // of all flow levels.
+                        (0..self.flow_level()).try_for_each(|level| self.discard_key_candidate(level))?;
                         Token::StreamEnd
                     }
                     Some('%') => self.scan_directive()?,
-                    Some(_) if self.cursor.take(3) == "---" => Token::DocumentStart,
+                    Some(_) if self.cursor.take_bytes(3) == "---" => Token::DocumentStart,
                     Some(_) => Token::DocumentEnd,
                 }
             }
@@ -236,10 +246,10 @@ impl<'a> Scanner<'a> {
     /// Scans the token that starts with `c` inside a document.
     fn scan_content_token(&mut self, c: char) -> ScanResult<Token<'a>> {
         let in_flow = self.flow_level() > 0;
-        let is_standalone = starts_with_separator(&self.cursor.rest()[c.len_utf8()..]);
+        let is_standalone = starts_with_separator(&self.cursor.remaining_text()[c.len_utf8()..]);
         let indicator = match c {
             '[' | '{' => {
-                self.start_candidate()?;
+                self.save_key_candidate()?;
                 self.candidates.push(None);
                 self.key_allowed = true;
                 if self.flow_level() > MAX_DEPTH {
@@ -248,22 +258,22 @@ impl<'a> Scanner<'a> {
                 if c == '[' { Token::FlowSequence } else { Token::FlowMapping }
             }
             ']' | '}' => {
-                self.end_candidate(false)?;
+                self.end_key_candidate(false)?;
                 self.candidates.truncate(self.flow_level().max(1));
                 if c == ']' { Token::FlowSequenceEnd } else { Token::FlowMappingEnd }
             }
             ',' => {
-                self.end_candidate(true)?;
+                self.end_key_candidate(true)?;
                 Token::FlowEntry
             }
             '-' if is_standalone => {
                 self.handle_block_indicator(Token::BlockSequence, "block sequence entries")?;
-                self.end_candidate(true)?;
+                self.end_key_candidate(true)?;
                 Token::BlockEntry
             }
             '?' if is_standalone || in_flow => {
                 self.handle_block_indicator(Token::BlockMapping, "mapping keys")?;
-                self.end_candidate(!in_flow)?;
+                self.end_key_candidate(!in_flow)?;
                 Token::Key
             }
             ':' if is_standalone || in_flow => {
@@ -271,35 +281,38 @@ impl<'a> Scanner<'a> {
                 Token::Value
             }
             '|' | '>' if !in_flow => {
-                self.end_candidate(true)?;
+                self.end_key_candidate(true)?;
                 let text = scalar::read_block_scalar(&mut self.cursor, self.indents.last().copied())?;
                 return Ok(Token::Scalar { text, plain: false });
             }
             '\t' => {
                 self.cursor.take_while(is_blank);
-                return Err(self.cursor.mark.error("tabs disallowed in indentation"));
+                return Err(self.cursor.mark.error_at_position("tabs disallowed in indentation"));
             }
             '|' | '>' | '%' | '@' | '`' => {
-                return Err(self.cursor.mark.error("found character that cannot start any token"));
+                return Err(self
+                    .cursor
+                    .mark
+                    .error_at_position("found character that cannot start any token"));
             }
             _ => return self.scan_scalar_or_property(c),
         };
 
-        self.cursor.take(1);
+        self.cursor.take_bytes(1);
         Ok(indicator)
     }
 
     fn handle_value_indicator(&mut self) -> ScanResult {
         let level = self.flow_level();
-        let Some(key) = self.current_candidate(level)? else {
+        let Some(key) = self.current_key_candidate(level)? else {
             self.handle_block_indicator(Token::BlockMapping, "mapping values")?;
             self.key_allowed = level == 0;
             return Ok(());
         };
 
-        let position = key.token_index - self.taken;
+        let position = key.token_index - self.consumed_tokens;
         self.queue.insert(position, (Token::Key, key.mark));
-        self.open_block(Token::BlockMapping, key.mark, position);
+        self.open_block_collection(Token::BlockMapping, key.mark, position);
         self.candidates[level] = None;
         self.key_allowed = false;
         Ok(())
@@ -307,7 +320,7 @@ impl<'a> Scanner<'a> {
 
     /// Scans an alias, an anchor, a tag, or a plain or quoted scalar.
     fn scan_scalar_or_property(&mut self, c: char) -> ScanResult<Token<'a>> {
-        self.start_candidate()?;
+        self.save_key_candidate()?;
         Ok(match c {
             '*' => Token::Alias(self.scan_anchor_name()?),
             '&' => Token::Anchor(self.scan_anchor_name()?),
@@ -326,37 +339,40 @@ impl<'a> Scanner<'a> {
     }
 
     fn scan_anchor_name(&mut self) -> ScanResult<&'a str> {
-        self.cursor.take(1);
+        self.cursor.take_bytes(1);
         let name = self.cursor.take_while(is_name_char);
-        let rest = self.cursor.rest();
+        let rest = self.cursor.remaining_text();
         if name.is_empty()
             || !(starts_with_separator(rest) || rest.starts_with(['?', ':', ',', ']', '}', '%', '@', '`']))
         {
-            return Err(self.cursor.mark.error("did not find expected alphabetic or numeric character"));
+            return Err(self
+                .cursor
+                .mark
+                .error_at_position("did not find expected alphabetic or numeric character"));
         }
         Ok(name)
     }
 
     fn scan_tag(&mut self) -> ScanResult<Token<'a>> {
-        let rest = self.cursor.rest();
+        let rest = self.cursor.remaining_text();
         let (handle, suffix) = if rest.starts_with("!<") {
-            self.cursor.take(2);
+            self.cursor.take_bytes(2);
             let suffix = self.cursor.take_while(is_uri_char);
-            if !self.cursor.eat('>') {
-                return Err(self.cursor.mark.error("did not find the expected '>'"));
+            if !self.cursor.consume_char('>') {
+                return Err(self.cursor.mark.error_at_position("did not find the expected '>'"));
             }
             ("", suffix)
         } else {
             let after_name = rest[1..].trim_start_matches(is_name_char);
             let len = if after_name.starts_with('!') { rest.len() - after_name.len() + 1 } else { 1 };
-            (self.cursor.take(len), self.cursor.take_while(is_uri_char))
+            (self.cursor.take_bytes(len), self.cursor.take_while(is_uri_char))
         };
 
         if suffix.is_empty() && handle != "!" {
-            return Err(self.cursor.mark.error("did not find expected tag URI"));
+            return Err(self.cursor.mark.error_at_position("did not find expected tag URI"));
         }
-        if !starts_with_separator(self.cursor.rest()) {
-            return Err(self.cursor.mark.error("did not find expected whitespace or line break"));
+        if !starts_with_separator(self.cursor.remaining_text()) {
+            return Err(self.cursor.mark.error_at_position("did not find expected whitespace or line break"));
         }
 
         Ok(if suffix.is_empty() {
@@ -375,22 +391,22 @@ impl<'a> Scanner<'a> {
 
         let token = match word(is_uri_char) {
             "%YAML" if word(is_uri_char).trim_start_matches('0').starts_with("1.") => Token::VersionDirective,
-            "%YAML" => return Err(start.error("found incompatible YAML document")),
+            "%YAML" => return Err(start.error_at_position("found incompatible YAML document")),
             "%TAG" => match (word(is_uri_char), word(is_uri_char)) {
                 (handle, prefix)
                     if handle.starts_with('!') && handle.ends_with('!') && !prefix.is_empty() =>
                 {
                     Token::TagDirective { handle, prefix }
                 }
-                _ => return Err(start.error("did not find expected tag URI")),
+                _ => return Err(start.error_at_position("did not find expected tag URI")),
             },
-            _ => return Err(start.error("found unknown directive name")),
+            _ => return Err(start.error_at_position("found unknown directive name")),
         };
 
-        if !self.cursor.finish_line() {
-            return Err(self.cursor.mark.error("did not find expected comment or line break"));
+        if !self.cursor.skip_blanks_and_comment() {
+            return Err(self.cursor.mark.error_at_position("did not find expected comment or line break"));
         }
-        self.cursor.take_break();
+        self.cursor.take_line_break();
         Ok(token)
     }
 }

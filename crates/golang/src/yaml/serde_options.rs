@@ -1,17 +1,17 @@
 //! Limits for the YAML files that are decoded with serde instead of [`super::parse`].
 
-/// The maximum total number of events that aliases may expand to, about the same as in upstream's
-/// library. A tree of that size takes less than 100 MB.
+/// The maximum total number of YAML parser events that aliases may expand to, about the same as in
+/// go-yaml. A tree of that size takes less than 100 MB.
 const MAX_REPLAYED_EVENTS: usize = 400_000;
 
-/// The maximum number of events in a file. It bounds memory, and is far above the size of real
-/// files.
+/// The maximum number of YAML parser events in a file. It bounds memory, and is far above the size
+/// of real files.
 const MAX_EVENTS: usize = 10_000_000;
 
 /// Returns the parser options for users' files. Alias expansion and depth are limited, and the
 /// caller must limit the file size. There are no limits on comments, groups or uses of an anchor
 /// that a large file could reach. Errors show no part of the text, which may be a secret.
-pub fn options() -> serde_saphyr::Options {
+pub fn serde_parser_options() -> serde_saphyr::Options {
     serde_saphyr::options! {
         with_snippet: false,
         emit_comments: false,

@@ -6,16 +6,16 @@ use super::cursor::Mark;
 use super::scan::{Scanner, Token};
 use super::{MAX_DEPTH, MAX_NODES, YamlError, max_depth_error};
 
-/// The prefix that `!!` stands for.
+/// The tag prefix that the YAML shorthand `!!` stands for.
 const CORE_PREFIX: &str = "tag:yaml.org,2002:";
 
 /// An index into [`Document::nodes`].
 pub(super) type Id = usize;
 
-/// The tags that affect a scalar.
+/// The YAML tags that affect how a scalar is decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tag {
-    /// `!`.
+    /// The non-specific YAML tag `!`.
     NonSpecific,
     Null,
     Bool,
@@ -23,7 +23,7 @@ pub(super) enum Tag {
     Float,
     Binary,
     Merge,
-    /// `!!str` and all others.
+    /// The tag `!!str`, or any tag without a variant of its own. The scalar is decoded as a string.
     Text,
 }
 
@@ -36,20 +36,20 @@ pub(super) enum Syntax {
     Sequence(Vec<Id>),
     Mapping(Vec<(Id, Id)>),
     Alias(Id),
-    /// A collection whose end has not been reached.
+    /// A placeholder for a YAML node that is still being parsed.
     Open,
 }
 
 pub(super) struct Document {
-    /// The root comes first.
+    /// All nodes of the YAML document with their positions. The root node is at index 0.
     pub(super) nodes: Vec<(Syntax, Mark)>,
-    /// The offset at which the document ends.
+    /// The byte offset at which the first YAML document ends.
     pub(super) end: usize,
     /// The position of the content after the first document, if there is any.
     pub(super) ignored: Option<Mark>,
 }
 
-pub(super) fn parse(text: &str) -> Result<Document, YamlError> {
+pub(super) fn parse_first_document(text: &str) -> Result<Document, YamlError> {
     let mut parser = Parser {
         scanner: Scanner::new(text),
         nodes: Vec::new(),
@@ -72,12 +72,12 @@ struct Parser<'a> {
 
 type ParseResult<T> = Result<T, YamlError>;
 
-/// The context in which a node is expected.
+/// The syntactic context, flow or block, in which a YAML node is parsed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NodeContext {
     Flow,
     Block,
-    /// In a block mapping, where a sequence need not be indented.
+    /// The node is a key or value of a block mapping, where a sequence need not be indented.
     BlockMapping,
 }
 
@@ -85,12 +85,12 @@ const EMPTY: Syntax = Syntax::Scalar { text: String::new(), plain: true, tag: No
 const BLOCK_MAPPING_TOKENS: [Token<'static>; 3] = [Token::Key, Token::Value, Token::BlockEnd];
 
 impl<'a> Parser<'a> {
-    fn next_mark(&mut self) -> ParseResult<Mark> {
+    fn next_token_position(&mut self) -> ParseResult<Mark> {
         Ok(self.scanner.peek()?.1)
     }
 
     /// Consumes `token` if it is next, and returns its position.
-    fn eat(&mut self, token: &Token<'_>) -> ParseResult<Option<Mark>> {
+    fn consume_token_if_next(&mut self, token: &Token<'_>) -> ParseResult<Option<Mark>> {
         let (next, mark) = self.scanner.peek()?;
         if next != token {
             return Ok(None);
@@ -99,22 +99,24 @@ impl<'a> Parser<'a> {
         Ok(Some(mark))
     }
 
-    fn expect(&mut self, token: &Token<'_>, description: &str) -> ParseResult<Mark> {
-        match self.eat(token)? {
+    fn expect_token(&mut self, token: &Token<'_>, description: &str) -> ParseResult<Mark> {
+        match self.consume_token_if_next(token)? {
             Some(mark) => Ok(mark),
-            None => Err(self.next_mark()?.error(format!("did not find expected {description}"))),
+            None => Err(self
+                .next_token_position()?
+                .error_at_position(format!("did not find expected {description}"))),
         }
     }
 
     fn add_node(&mut self, syntax: Syntax, mark: Mark) -> ParseResult<Id> {
         if self.nodes.len() == MAX_NODES {
-            return Err(mark.error(format!("document has more than {MAX_NODES} values")));
+            return Err(mark.error_at_position(format!("document has more than {MAX_NODES} values")));
         }
         self.nodes.push((syntax, mark));
         Ok(self.nodes.len() - 1)
     }
 
-    /// Parses the first document, and returns its end.
+    /// Parses the first YAML document, and returns the position at which it ends.
     fn parse_document(&mut self) -> ParseResult<Mark> {
         let mut has_directives = false;
         loop {
@@ -128,16 +130,16 @@ impl<'a> Parser<'a> {
         }
 
         if has_directives || *self.scanner.peek()?.0 == Token::DocumentEnd {
-            self.expect(&Token::DocumentStart, "<document start>")?;
+            self.expect_token(&Token::DocumentStart, "<document start>")?;
         } else {
-            self.eat(&Token::DocumentStart)?;
+            self.consume_token_if_next(&Token::DocumentStart)?;
         }
 
         match self.scanner.peek()? {
             (token, mark) if is_document_boundary(token) => self.add_node(EMPTY, mark)?,
             _ => self.parse_node(NodeContext::Block)?,
         };
-        self.next_mark()
+        self.next_token_position()
     }
 
     fn find_trailing_content(&mut self) -> Option<Mark> {
@@ -151,7 +153,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses a node, or adds an empty one at `mark` if one of `ends` is next.
+    /// Parses a YAML node. If the next token is one of `ends`, adds an empty node at `mark`
+    /// instead.
     fn parse_optional_node(
         &mut self,
         context: NodeContext,
@@ -166,13 +169,17 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_node(&mut self, context: NodeContext) -> ParseResult<Id> {
-        let start = self.next_mark()?;
+        let start = self.next_token_position()?;
         if let Token::Alias(name) = *self.scanner.peek()?.0 {
             self.scanner.next_token()?;
-            // The name is not reported: it may be an unquoted password that starts with `*`.
-            let target = *self.anchors.get(name).ok_or_else(|| start.error("unknown anchor referenced"))?;
+            // The error omits the alias name, which may really be an unquoted password that starts
+            // with `*`.
+            let target = *self
+                .anchors
+                .get(name)
+                .ok_or_else(|| start.error_at_position("unknown anchor referenced"))?;
             if matches!(self.nodes[target].0, Syntax::Open) {
-                return Err(start.error("anchor value contains itself"));
+                return Err(start.error_at_position("anchor value contains itself"));
             }
             return self.add_node(Syntax::Alias(target), start);
         }
@@ -189,7 +196,7 @@ impl<'a> Parser<'a> {
                 (&Token::Tag { handle, suffix }, mark) if tag.is_none() => {
                     tag = Some(
                         self.resolve_tag(handle, suffix)
-                            .ok_or_else(|| mark.error("found undefined tag handle"))?,
+                            .ok_or_else(|| mark.error_at_position("found undefined tag handle"))?,
                     );
                 }
                 _ => break,
@@ -208,7 +215,7 @@ impl<'a> Parser<'a> {
             (Token::BlockSequence, _) if context != NodeContext::Flow => {
                 self.scanner.next_token()?;
                 let sequence = self.parse_block_entries(false)?;
-                self.expect(&Token::BlockEnd, "'-' indicator")?;
+                self.expect_token(&Token::BlockEnd, "'-' indicator")?;
                 sequence
             }
             (Token::BlockMapping, _) if context != NodeContext::Flow => self.parse_block_mapping()?,
@@ -223,18 +230,21 @@ impl<'a> Parser<'a> {
                 _ => EMPTY,
             },
             _ if anchored || tag.is_some() => Syntax::Scalar { text: String::new(), plain: true, tag },
-            (_, mark) => return Err(mark.error("did not find expected node content")),
+            (_, mark) => return Err(mark.error_at_position("did not find expected node content")),
         };
 
         self.depth -= 1;
         Ok(id)
     }
 
-    /// Moves an error at the end of the document to the bracket that is still open there.
+    /// Replaces an error at the end of the document with an "unclosed bracket" error at the opening
+    /// bracket. Returns other errors unchanged.
     fn report_unclosed_bracket(&self, error: YamlError, open: Mark, bracket: char) -> YamlError {
         match self.scanner.peek_queued() {
-            Some((token, mark)) if is_document_boundary(token) && mark.error(&error.message) == error => {
-                open.error(format!("unclosed bracket '{bracket}'"))
+            Some((token, mark))
+                if is_document_boundary(token) && mark.error_at_position(&error.message) == error =>
+            {
+                open.error_at_position(format!("unclosed bracket '{bracket}'"))
             }
             _ => error,
         }
@@ -263,7 +273,7 @@ impl<'a> Parser<'a> {
         let ends = [Token::BlockEntry, Token::BlockEnd, Token::Key, Token::Value];
         let ends = if in_mapping { &ends[..] } else { &ends[..2] };
         let mut items = Vec::new();
-        while let Some(mark) = self.eat(&Token::BlockEntry)? {
+        while let Some(mark) = self.consume_token_if_next(&Token::BlockEntry)? {
             items.push(self.parse_optional_node(
                 NodeContext::Block,
                 ends,
@@ -276,8 +286,8 @@ impl<'a> Parser<'a> {
     fn parse_block_mapping(&mut self) -> ParseResult<Syntax> {
         self.scanner.next_token()?;
         let mut pairs = Vec::new();
-        while self.eat(&Token::BlockEnd)?.is_none() {
-            let mark = self.expect(&Token::Key, "key")?;
+        while self.consume_token_if_next(&Token::BlockEnd)?.is_none() {
+            let mark = self.expect_token(&Token::Key, "key")?;
             let key = self.parse_optional_node(NodeContext::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?;
             pairs.push((
                 key,
@@ -294,13 +304,14 @@ impl<'a> Parser<'a> {
         ends: &[Token<'_>],
         key: Mark,
     ) -> ParseResult<Id> {
-        match self.eat(&Token::Value)? {
+        match self.consume_token_if_next(&Token::Value)? {
             Some(mark) => self.parse_optional_node(context, ends, mark),
             None => self.add_node(EMPTY, key),
         }
     }
 
-    /// Consumes the separator or `end`, and returns whether an entry of a flow collection follows.
+    /// Consumes the `,` or the closing token `end` of a flow collection, and returns whether
+    /// another entry follows.
     fn advance_to_flow_entry(
         &mut self,
         is_first: bool,
@@ -308,14 +319,15 @@ impl<'a> Parser<'a> {
         expected: &str,
     ) -> ParseResult<bool> {
         if !is_first && self.scanner.peek()?.0 != end {
-            self.expect(&Token::FlowEntry, expected)?;
+            self.expect_token(&Token::FlowEntry, expected)?;
         }
-        Ok(self.eat(end)?.is_none())
+        Ok(self.consume_token_if_next(end)?.is_none())
     }
 
-    /// Parses a key and its value, if a key is next.
+    /// Parses a key and its value in a YAML flow collection. Returns `None` if the next token does
+    /// not start a key.
     fn parse_flow_pair(&mut self, end: Token<'_>) -> ParseResult<Option<(Id, Id)>> {
-        let Some(mark) = self.eat(&Token::Key)? else { return Ok(None) };
+        let Some(mark) = self.consume_token_if_next(&Token::Key)? else { return Ok(None) };
         let ends = [end, Token::FlowEntry, Token::Value];
         let key = self.parse_optional_node(NodeContext::Flow, &ends, mark)?;
         Ok(Some((key, self.parse_mapping_value(NodeContext::Flow, &ends[..2], mark)?)))
@@ -325,7 +337,7 @@ impl<'a> Parser<'a> {
         self.scanner.next_token()?;
         let mut items = Vec::new();
         while self.advance_to_flow_entry(items.is_empty(), &Token::FlowSequenceEnd, "',' or ']'")? {
-            let mark = self.next_mark()?;
+            let mark = self.next_token_position()?;
             items.push(match self.parse_flow_pair(Token::FlowSequenceEnd)? {
                 Some(pair) => self.add_node(Syntax::Mapping(vec![pair]), mark)?,
                 None => self.parse_node(NodeContext::Flow)?,
@@ -338,7 +350,7 @@ impl<'a> Parser<'a> {
         self.scanner.next_token()?;
         let mut pairs = Vec::new();
         while self.advance_to_flow_entry(pairs.is_empty(), &Token::FlowMappingEnd, "',' or '}'")? {
-            let mark = self.next_mark()?;
+            let mark = self.next_token_position()?;
             pairs.push(match self.parse_flow_pair(Token::FlowMappingEnd)? {
                 Some(pair) => pair,
                 None => (self.parse_node(NodeContext::Flow)?, self.add_node(EMPTY, mark)?),

@@ -9,7 +9,7 @@ fn yaml_to_json(text: &str, version: Version) -> String {
     .unwrap()
 }
 
-fn parse_error(text: &str) -> String {
+fn parse_error_message(text: &str) -> String {
     let YamlError { line, column, message } = parse(text).unwrap_err();
     format!("{line}:{column}: {message}")
 }
@@ -18,10 +18,10 @@ fn parse_error(text: &str) -> String {
 fn scalars_keep_their_spelling_and_position() {
     let node = parse("a: 1.10\nb:\n  - yes\n  - 'x'\n  - ~\nc: {d: 0x10}\n").unwrap();
     let Kind::Map(pairs) = &node.kind else { panic!("{node:?}") };
-    assert_eq!((pairs[0].1.text(), pairs[0].1.line, pairs[0].1.column), (Some("1.10"), 1, 4));
+    assert_eq!((pairs[0].1.scalar_text(), pairs[0].1.line, pairs[0].1.column), (Some("1.10"), 1, 4));
 
     let Kind::List(items) = &pairs[1].1.kind else { panic!("{node:?}") };
-    assert_eq!(items.iter().map(Node::text).collect::<Vec<_>>(), [Some("yes"), Some("x"), Some("")]);
+    assert_eq!(items.iter().map(Node::scalar_text).collect::<Vec<_>>(), [Some("yes"), Some("x"), Some("")]);
     assert_eq!((items[1].line, items[1].column), (4, 5));
 
     assert_eq!(crate::to_json(&node.to_value()).unwrap(), r#"{"a":1.1,"b":[true,"x",null],"c":{"d":16}}"#);
@@ -29,7 +29,7 @@ fn scalars_keep_their_spelling_and_position() {
 }
 
 #[test]
-fn syntax_that_go_yaml_accepts() {
+fn accepts_the_same_syntax_as_go_yaml() {
     for (text, expected) in [
         ("a:\n  b: 'x\n  y\n\nz'\n", r#"{"a":{"b":"x y\nz"}}"#),
         ("a: \"x\n\ty \\\n  z\"#c\nb: 'c'#d", r#"{"a":"x y z","b":"c"}"#),
@@ -65,11 +65,11 @@ fn json_and_tabs_on_empty_lines_are_accepted() {
     assert_eq!(yaml_to_json(r#"["\/\ud83d\ude00"]"#, Version::V2), r#"["/😀"]"#);
     assert_eq!(yaml_to_json("# a\n\t# b\nc: d\n\t\ne: f", Version::V3), r#"{"c":"d","e":"f"}"#);
     let node = parse("{y: \"a\\N b\", n: [~, 1]}").unwrap();
-    assert_eq!(node.to_flow(), r#"{"y": "a\u0085 b", "n": [~, "1"]}"#);
+    assert_eq!(node.to_flow_yaml(), r#"{"y": "a\u0085 b", "n": [~, "1"]}"#);
 }
 
 #[test]
-fn merge_keys_follow_the_version() {
+fn merge_key_precedence_depends_on_go_yaml_version() {
     let merged = |mapping: &str, version| {
         let text = format!("[&a {{k: 1, params: {{x: 1}}, labels: {{x: 1}}}}, &b {{k: 2}}, {mapping}]");
         let Kind::List(items) = parse_with_version(&text, version).unwrap().kind else { panic!("{text}") };
@@ -87,7 +87,7 @@ fn merge_keys_follow_the_version() {
 }
 
 #[test]
-fn errors_have_a_position_and_no_values() {
+fn errors_report_position_without_leaking_values() {
     for (text, expected) in [
         ("a: 1\na: 2", "2:1: duplicate mapping key: a"),
         ("a: [1,\n {b: [2]\n", "2:2: unclosed bracket '{'"),
@@ -105,14 +105,14 @@ fn errors_have_a_position_and_no_values() {
         ("<<: 1", "1:5: map merge requires map or sequence of maps as the value"),
         ("a: {{ b }}", "1:5: invalid map key: expected a scalar"),
     ] {
-        assert_eq!(parse_error(text), expected, "{text:?}");
+        assert_eq!(parse_error_message(text), expected, "{text:?}");
     }
 }
 
 #[test]
-fn depth_and_aliases_are_limited() {
+fn nesting_depth_and_alias_expansion_are_limited() {
     for open in ["[", "{a: ", "- ", "? ", "[a: "] {
-        assert!(parse_error(&open.repeat(100_000)).contains("exceeded max depth"), "{open}");
+        assert!(parse_error_message(&open.repeat(100_000)).contains("exceeded max depth"), "{open}");
     }
     assert!(parse(&format!("{}x", "- ".repeat(MAX_DEPTH))).is_ok());
 
@@ -120,12 +120,12 @@ fn depth_and_aliases_are_limited() {
         let line = |n: usize| format!("- &a{} {}\n", n + 1, item.replace('@', &format!("*a{n}")));
         format!("- &a0 {{}}\n{}", (0..count).map(line).collect::<String>())
     };
-    assert!(parse_error(&chain(200, "[@]")).contains("exceeded max depth"));
-    assert!(parse_error(&chain(200, "{<<: @}")).contains("exceeded max depth"));
-    assert!(parse_error(&chain(40, "[@, @]")).contains("excessive aliasing"));
+    assert!(parse_error_message(&chain(200, "[@]")).contains("exceeded max depth"));
+    assert!(parse_error_message(&chain(200, "{<<: @}")).contains("exceeded max depth"));
+    assert!(parse_error_message(&chain(40, "[@, @]")).contains("excessive aliasing"));
 
     let long = format!("- &a {}\n{}", "x".repeat(100_000), "- *a\n".repeat(1_000));
-    assert!(parse_error(&long).contains("excessive aliasing"));
+    assert!(parse_error_message(&long).contains("excessive aliasing"));
 }
 
 #[test]
@@ -138,13 +138,13 @@ fn large_files_with_many_comments_and_aliases_load() {
     let Some(Kind::List(items)) = node.get("rules").map(|rules| &rules.kind) else { panic!("{node:?}") };
     let labels = items[25_000].get("labels").unwrap();
     assert_eq!(
-        ["commit", "x"].map(|name| labels.get(name).and_then(Node::text)),
+        ["commit", "x"].map(|name| labels.get(name).and_then(Node::scalar_text)),
         [Some("12e4567"), Some(".inf")]
     );
 }
 
 #[test]
-fn content_after_the_first_document_is_located() {
+fn first_document_text_reports_line_of_trailing_content() {
     for (text, first, next) in [
         ("a: 1\n", "a: 1\n", None),
         ("# x\n%YAML 1.1\n---\na: 1\n---\n", "# x\n%YAML 1.1\n---\na: 1\n", None),
@@ -155,6 +155,6 @@ fn content_after_the_first_document_is_located() {
         ("  a: 1\nb: 2\n", "  a: 1\n", Some(2)),
         ("a: 1\n---\n\n@", "a: 1\n", Some(4)),
     ] {
-        assert_eq!(first_document(text), (first, next), "{text:?}");
+        assert_eq!(first_document_text(text), (first, next), "{text:?}");
     }
 }

@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use super::environment::{EnvLookup, Environment};
 use super::token::remaining_lifetime;
-use crate::api::{Api, ApiError, scalar_text};
+use crate::api::{Api, ApiError, json_scalar_to_string};
 use crate::secret::Secret;
 use chain::CredentialChain;
 pub use profiles::parse_ini;
@@ -66,31 +66,31 @@ const UNLISTED_VARIABLES: [&str; 16] = [
     "AWS_USE_DUALSTACK_ENDPOINT",
 ];
 
-/// The configured identity and region. Empty fields are not set.
+/// The configured AWS identity and region. An empty field means that the setting is absent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Account {
     /// The AWS region.
     pub region: String,
-    /// Replaces the service's regional endpoint.
+    /// A custom endpoint that replaces the AWS service's regional endpoint.
     pub endpoint: String,
-    /// An access key with its secret.
+    /// A static AWS access key ID and its secret key.
     pub keys: Option<(Secret, Secret)>,
-    /// A profile in the shared files.
+    /// The name of a profile in the AWS config or credentials file.
     pub profile: String,
-    /// A role to assume with the credentials that were found.
+    /// The ARN of an IAM role to assume with the credentials that the credential chain finds.
     pub role_arn: String,
-    /// The external ID for that role.
+    /// The external ID that is sent to STS when assuming the role `role_arn`.
     pub external_id: String,
-    /// The SDK's environment variables.
+    /// The values of the environment variables that the AWS SDK reads.
     pub environment: Environment,
 }
 
 /// The `sigv4` settings of a client.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sigv4 {
-    /// The identity.
+    /// The AWS identity and region with which requests are signed.
     pub account: Account,
-    /// The service that requests are signed for.
+    /// The name of the AWS service that requests are signed for.
     pub service: String,
     /// Whether to use the FIPS endpoint of STS. `None` uses the setting of the environment or the
     /// profile.
@@ -113,7 +113,7 @@ pub(super) struct Keys {
     pub(super) secret: Secret,
     /// The session token; empty for long-term keys.
     pub(super) token: Secret,
-    /// The expiry time in ms since the epoch.
+    /// The time at which the AWS keys expire, in ms since the epoch.
     expiry: Option<i64>,
 }
 
@@ -125,10 +125,10 @@ impl Keys {
     /// Parses the keys in a credentials response. `token` is the name of the session token field,
     /// which differs between services.
     fn from_response(value: &Value, token: &str) -> Result<Self, ApiError> {
-        let [id, secret, token, expiry] =
-            ["AccessKeyId", "SecretAccessKey", token, "Expiration"].map(|name| scalar_text(&value[name]));
+        let [id, secret, token, expiry] = ["AccessKeyId", "SecretAccessKey", token, "Expiration"]
+            .map(|name| json_scalar_to_string(&value[name]));
         if id.is_empty() || secret.is_empty() {
-            return Err(ApiError::other("the response contains no AccessKeyId and SecretAccessKey"));
+            return Err(ApiError::from_message("the response contains no AccessKeyId and SecretAccessKey"));
         }
         Ok(Self { expiry: parse_rfc3339(&expiry), ..Self::new(&id, &secret, &token) })
     }
@@ -141,21 +141,21 @@ impl Account {
         Self { environment, ..Self::default() }
     }
 
-    fn ca_bundle(&self) -> Option<PathBuf> {
+    fn ca_bundle_path(&self) -> Option<PathBuf> {
         Some(self.environment.get("AWS_CA_BUNDLE")).filter(|path| !path.is_empty()).map(PathBuf::from)
     }
 
-    /// Returns the credentials for service discovery in `service`, cached in `api`. If no region is
-    /// configured, the instance's region is used.
-    pub async fn credentials(&self, api: &Api, service: &str) -> Result<Credentials, ApiError> {
+    /// Returns the credentials for service discovery through the AWS service `service`, and caches
+    /// them in `api`. If no region is configured, the region of the EC2 instance is used.
+    pub async fn discovery_credentials(&self, api: &Api, service: &str) -> Result<Credentials, ApiError> {
         let fetch = Box::pin(async {
             let settings = Settings::load(self).await?;
             let region = match settings.region() {
-                "" => metadata::instance_region(api, &settings).await,
+                "" => metadata::fetch_instance_region(api, &settings).await,
                 region => Ok(region.to_owned()),
             };
             let region =
-                region.map_err(|e| ApiError::other(format!("could not determine AWS region: {e}")))?;
+                region.map_err(|e| ApiError::from_message(format!("could not determine AWS region: {e}")))?;
             resolve_credentials(
                 &CredentialChain { api, settings: &settings, region: &region, fips_sts: None },
                 service,
@@ -169,18 +169,18 @@ impl Account {
 impl Sigv4 {
     /// Returns the file with the certificate authorities for AWS services, if the environment names
     /// one.
-    pub fn ca_bundle(&self) -> Option<PathBuf> {
-        self.account.ca_bundle()
+    pub fn ca_bundle_path(&self) -> Option<PathBuf> {
+        self.account.ca_bundle_path()
     }
 
-    pub(super) async fn credentials(&self, api: &Api) -> Result<Credentials, ApiError> {
+    pub(super) async fn signing_credentials(&self, api: &Api) -> Result<Credentials, ApiError> {
         let fetch = Box::pin(async {
             let settings = Settings::load(&self.account).await?;
-            // Do not fall back to the instance's region: it may differ from the endpoint's, which
-            // would then reject the requests.
+            // Do not fall back to the EC2 instance's region: the endpoint may be in another region,
+            // and would then reject the requests.
             let region = settings.region();
             if region.is_empty() {
-                return Err(ApiError::other(
+                return Err(ApiError::from_message(
                     "region not configured in sigv4 or in default credentials chain",
                 ));
             }
@@ -200,7 +200,7 @@ async fn resolve_credentials(
 ) -> Result<(Credentials, Duration), ApiError> {
     let keys = chain.resolve_keys().await?;
     let endpoint = match chain.settings.account.endpoint.trim_end_matches('/') {
-        "" => chain.settings.endpoint(service, chain.region, None),
+        "" => chain.settings.service_endpoint(service, chain.region, None),
         configured if configured.contains("://") => configured.to_owned(),
         configured => format!("https://{configured}"),
     };

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::environment::{EnvLookup, Environment, first_non_empty, read_credentials_file};
 use super::jwt;
-use super::token::{Token, request_grant};
+use super::token::{Token, request_oauth_token};
 use crate::api::{Api, ApiError, percent_encode};
 use crate::secret::Secret;
 
@@ -49,22 +49,23 @@ const UNLISTED_VARIABLES: [&str; 11] = [
     "DEFAULT_IDENTITY_CLIENT_ID",
 ];
 
-/// Reads the SDK's environment variables.
+/// Reads the environment variables that the Azure SDK uses.
 pub fn read_environment(look_up: EnvLookup<'_>) -> Environment {
     Environment::read(&LISTED_VARIABLES, &UNLISTED_VARIABLES, look_up)
 }
 
-/// One of Azure's separate clouds.
+/// The endpoints of one Azure cloud, such as the public, China or US Government cloud.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cloud {
-    /// The URL of the Resource Manager.
+    /// The URL of the Azure Resource Manager API.
     pub manager: String,
-    /// The URL of the authority that issues tokens.
+    /// The URL of the Microsoft Entra ID authority that issues access tokens.
     pub login: String,
 }
 
 impl Cloud {
-    /// Returns the cloud with the given `environment` name from service discovery, ignoring case.
+    /// Returns the Azure cloud that the `environment` setting of service discovery names, ignoring
+    /// case.
     pub fn from_name(name: &str) -> Option<Self> {
         let (manager, login) = match name.to_ascii_uppercase().as_str() {
             "AZURECLOUD" | "AZUREPUBLICCLOUD" | "AZUREGERMANCLOUD" => {
@@ -80,32 +81,33 @@ impl Cloud {
     }
 }
 
-/// An identity, and the scope of its tokens.
+/// The Azure identity to authenticate as, and the OAuth scope of its access tokens.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AzureAd {
-    /// The URL of the cloud's authority.
+    /// The URL of the Microsoft Entra ID authority that issues access tokens.
     pub login: String,
-    /// The scope, such as `https://monitor.azure.com//.default`.
+    /// The OAuth scope of the access tokens, such as `https://monitor.azure.com//.default`.
     pub scope: String,
-    /// The tenant ID. If empty, the environment's is used.
+    /// The Azure tenant ID. If empty, `AZURE_TENANT_ID` is used.
     pub tenant_id: String,
-    /// The client ID. If empty, the environment's is used, or the system-assigned managed identity.
+    /// The Azure client ID. If empty, `AZURE_CLIENT_ID` or the system-assigned managed identity is
+    /// used.
     pub client_id: String,
-    /// How the client authenticates.
+    /// The method by which the client authenticates with Azure.
     pub credential: Credential,
-    /// The SDK's environment variables, from [`read_environment`].
+    /// The environment variables that the Azure SDK uses, from [`read_environment`].
     pub environment: Environment,
 }
 
-/// How a client authenticates.
+/// The method by which a client proves its identity to Microsoft Entra ID.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Credential {
     /// Authenticates with a client secret.
     Secret(Secret),
     /// Authenticates with an assertion signed by the key of a certificate.
     Certificate(Certificate),
-    /// Authenticates with a Kubernetes service account token, from this file, or else the
-    /// environment's or the default one.
+    /// Authenticates with a Kubernetes service account token. The token is read from the given
+    /// file, or else from `AZURE_FEDERATED_TOKEN_FILE` or the default path.
     WorkloadIdentity(Option<PathBuf>),
     /// Uses the managed identity of the host.
     ManagedIdentity,
@@ -113,14 +115,15 @@ pub enum Credential {
     Sdk,
 }
 
-/// A client certificate.
+/// A client certificate for authentication with Microsoft Entra ID.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Certificate {
     /// PEM files with the certificates and the key.
     pub files: Vec<PathBuf>,
-    /// Whether a password is set, which implies PKCS#12.
+    /// Whether a certificate password is set, which implies the unsupported PKCS#12 format.
     pub has_password: bool,
-    /// Whether to send the certificates too, for subject name and issuer authentication.
+    /// Whether to send the certificate chain with the signed assertion, for Azure's subject name
+    /// and issuer authentication.
     pub send_chain: bool,
 }
 
@@ -136,7 +139,9 @@ impl AzureAd {
                 Credential::WorkloadIdentity(file) => {
                     self.token_from_federated_token(api, file.as_deref()).await
                 }
-                Credential::ManagedIdentity => managed::request_token(self, api, &self.client_id).await,
+                Credential::ManagedIdentity => {
+                    managed::request_managed_identity_token(self, api, &self.client_id).await
+                }
                 Credential::Sdk => self.token_from_default_chain(api).await,
             }
         });
@@ -150,7 +155,9 @@ impl AzureAd {
     fn token_url(&self) -> Result<String, ApiError> {
         let tenant = first_non_empty([&self.tenant_id, self.environment.get("AZURE_TENANT_ID")]);
         if tenant.is_empty() || self.effective_client_id().is_empty() {
-            return Err(ApiError::other("no tenant or client ID: set AZURE_TENANT_ID and AZURE_CLIENT_ID"));
+            return Err(ApiError::from_message(
+                "no tenant or client ID: set AZURE_TENANT_ID and AZURE_CLIENT_ID",
+            ));
         }
         let login = first_non_empty([self.environment.get("AZURE_AUTHORITY_HOST"), &self.login])
             .trim_end_matches('/');
@@ -162,11 +169,11 @@ impl AzureAd {
         let grant_type = if is_user { "password" } else { "client_credentials" };
         let common =
             [("grant_type", grant_type), ("client_id", self.effective_client_id()), ("scope", &self.scope)];
-        request_grant(api, &self.token_url()?, &[&common[..], proof].concat(), None).await
+        request_oauth_token(api, &self.token_url()?, &[&common[..], proof].concat(), None).await
     }
 
-    /// Requests a token with a federated token. The file is read each time, because Kubernetes
-    /// rotates it.
+    /// Requests an access token in exchange for a federated (workload identity) token. The token
+    /// file is read each time, because Kubernetes rotates it.
     async fn token_from_federated_token(&self, api: &Api, file: Option<&Path>) -> Result<Token, ApiError> {
         let default = "/var/run/secrets/azure/tokens/azure-identity-token";
         let default =
@@ -182,7 +189,8 @@ impl AzureAd {
             pem.push('\n');
         }
         let assertion = self.sign_assertion(certificate, &pem, &self.token_url()?, api.now_ms() / 1000);
-        let assertion = assertion.map_err(|e| ApiError::other(format!("{:?}: {e}", certificate.files)))?;
+        let assertion =
+            assertion.map_err(|e| ApiError::from_message(format!("{:?}: {e}", certificate.files)))?;
         self.request_token(api, &[ASSERTION_TYPE, ("client_assertion", &assertion)]).await
     }
 
@@ -199,7 +207,8 @@ impl AzureAd {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
         let mut chain = chain.map_err(|_| "invalid PEM")?;
 
-        // Exported files do not always start with the key's own certificate.
+        // Move the private key's certificate to the front of the chain: exported PEM files do not
+        // always start with it.
         let key = jwt::public_key(pem)?;
         let leaf_index = chain.iter().position(|der| der.windows(key.len()).any(|bytes| bytes == key));
         let leaf_index = leaf_index.ok_or("found no certificate for the private key")?;
@@ -213,7 +222,7 @@ impl AzureAd {
         let id = jwt::random_uuid()?;
         let claims =
             json!({ "aud": url, "iss": client, "sub": client, "jti": id, "nbf": now, "exp": now + 600 });
-        jwt::sign("PS256", header, &claims, pem)
+        jwt::sign_jwt("PS256", header, &claims, pem)
     }
 
     /// Requests a token like the SDK's `DefaultAzureCredential`, without the developer tools.
@@ -248,7 +257,7 @@ impl AzureAd {
         }
 
         let reason = if allows("ManagedIdentityCredential") {
-            match managed::request_token(self, api, self.effective_client_id()).await {
+            match managed::request_managed_identity_token(self, api, self.effective_client_id()).await {
                 Ok(token) => return Ok(token),
                 Err(error) => format!("managed identity failed: {error}"),
             }
@@ -256,6 +265,8 @@ impl AzureAd {
             format!("AZURE_TOKEN_CREDENTIALS is {selected:?}")
         };
         let note = "logins of the Azure CLI and PowerShell are not supported";
-        Err(ApiError::other(format!("found no Azure credentials in the environment ({note}); {reason}")))
+        Err(ApiError::from_message(format!(
+            "found no Azure credentials in the environment ({note}); {reason}"
+        )))
     }
 }

@@ -11,10 +11,11 @@ use prometheus_client::registry::Registry;
 
 use crate::api::ApiError;
 
-/// Credentials are renewed this long before they expire, or after half of a shorter lifetime.
+/// How long before their expiry credentials are renewed. Short-lived credentials are renewed after
+/// half of their lifetime instead.
 const RENEW_BEFORE: Duration = Duration::from_secs(300);
-/// Credentials are not used this close to their expiry, because a request takes time and clocks
-/// differ.
+/// The safety margin before their expiry in which credentials are no longer used, because a request
+/// takes time and clocks differ.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 const MAX_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// The timeout of a renewal and the interval between attempts, while the cached credentials are
@@ -25,8 +26,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(30);
 /// service.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The failure counter. It is global because clients are created in many places that have no
-/// registry.
+/// Counts failed attempts to obtain cloud credentials. The counter is global because many callers
+/// that create clients have no metrics registry.
 static FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// Registers the counter of failed requests for credentials.
@@ -35,11 +36,12 @@ pub fn register_metrics(registry: &mut Registry) {
     registry.register("isobar_cloud_credentials_failures", help, FAILURES.clone());
 }
 
-/// The cached credentials of one client. Times are monotonic.
+/// The cached credentials of one client. Renewal and expiry times are on the monotonic clock.
 #[derive(Default)]
 pub(crate) struct CredentialCache {
     entry: Mutex<Option<Entry>>,
-    /// The last failure and its time. Held during a fetch, so that concurrent requests wait for one result.
+    /// The time and message of the last failed fetch. The lock is held during a fetch, so that
+    /// concurrent requests wait for one result.
     failure: tokio::sync::Mutex<Option<(Duration, String)>>,
 }
 
@@ -50,9 +52,9 @@ struct Entry {
 }
 
 impl CredentialCache {
-    /// Returns valid credentials. `fetch` returns new ones with their lifetime, and is polled only
-    /// when they are needed.
-    pub(crate) async fn get<T: Clone + Send + Sync + 'static>(
+    /// Returns valid credentials from the cache or from the future `fetch`, which yields new
+    /// credentials and their lifetime and is polled only when needed.
+    pub(crate) async fn get_or_fetch<T: Clone + Send + Sync + 'static>(
         &self,
         clock: &dyn Clock,
         fetch: impl Future<Output = Result<(T, Duration), ApiError>>,
@@ -62,9 +64,9 @@ impl CredentialCache {
             if !should_renew {
                 return Ok(value);
             }
-            let timed_out = |_| Err(ApiError::other(format!("no response within {RENEW_TIMEOUT:?}")));
+            let timed_out = |_| Err(ApiError::from_message(format!("no response within {RENEW_TIMEOUT:?}")));
             let renewed = tokio::time::timeout(RENEW_TIMEOUT, fetch).await.unwrap_or_else(timed_out);
-            return Ok(self.store_fetched(now, renewed).unwrap_or_else(|error| {
+            return Ok(self.store_fetch_result(now, renewed).unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to renew credentials; using the cached ones until they expire");
                 value
             }));
@@ -78,22 +80,23 @@ impl CredentialCache {
         if let Some((_, error)) =
             failure.as_ref().filter(|(failed_at, _)| now < *failed_at + FAILURE_LIFETIME)
         {
-            return Err(ApiError::other(error));
+            return Err(ApiError::from_message(error));
         }
 
-        let outcome = self.store_fetched(now, fetch.await);
+        let outcome = self.store_fetch_result(now, fetch.await);
         *failure = outcome.as_ref().err().map(|error| (clock.monotonic_time(), error.to_string()));
         outcome
     }
 
-    /// Makes the next call fetch new credentials.
+    /// Drops the cached credentials and the cached failure, so that the next request fetches new
+    /// credentials.
     pub(crate) async fn clear(&self) {
         *self.failure.lock().await = None;
         *self.entry.lock() = None;
     }
 
-    /// Returns the unexpired value, and whether this caller should renew it. Other callers keep
-    /// using it meanwhile.
+    /// Returns the cached credentials if they have not expired, and whether this caller should
+    /// renew them. Other callers keep using them during the renewal.
     fn get_unexpired<T: Clone + 'static>(&self, now: Duration) -> Option<(T, bool)> {
         let mut entry = self.entry.lock();
         let entry = entry.as_mut().filter(|entry| now < entry.expires_at)?;
@@ -104,7 +107,7 @@ impl CredentialCache {
         Some((entry.value.downcast_ref::<T>()?.clone(), should_renew))
     }
 
-    fn store_fetched<T: Clone + Send + Sync + 'static>(
+    fn store_fetch_result<T: Clone + Send + Sync + 'static>(
         &self,
         now: Duration,
         fetched: Result<(T, Duration), ApiError>,
@@ -134,8 +137,9 @@ mod tests {
         let clock = ManualClock::new(0);
         let get_after = async |seconds, next: Option<u8>| {
             clock.advance(Duration::from_secs(seconds));
-            let next = next.map(|value| (value, Duration::from_secs(3600))).ok_or(ApiError::other("down"));
-            cache.get(&clock, async { next }).await.ok()
+            let next =
+                next.map(|value| (value, Duration::from_secs(3600))).ok_or(ApiError::from_message("down"));
+            cache.get_or_fetch(&clock, async { next }).await.ok()
         };
 
         assert_eq!(get_after(0, Some(1)).await, Some(1));
@@ -148,7 +152,11 @@ mod tests {
         assert_eq!(get_after(1, Some(3)).await, Some(2), "no second attempt at once");
 
         clock.advance(RENEW_INTERVAL);
-        assert_eq!(cache.get::<u8>(&clock, std::future::pending()).await.unwrap(), 2, "the service hangs");
+        assert_eq!(
+            cache.get_or_fetch::<u8>(&clock, std::future::pending()).await.unwrap(),
+            2,
+            "the service hangs"
+        );
         assert_eq!(get_after(240, None).await, None, "too close to the expiry");
         assert_eq!(get_after(0, Some(3)).await, None, "the failure is cached");
         assert_eq!(get_after(1, Some(3)).await, Some(3));

@@ -28,11 +28,12 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 pub struct CloudAuth {
     /// The source of the credentials.
     pub provider: Provider,
-    /// The client for token servers. Metadata services are always reached directly.
+    /// The HTTP client settings for requests to token servers. Metadata services are always reached
+    /// directly.
     pub http: HttpConfig,
 }
 
-/// A cloud with its settings.
+/// The cloud provider that issues credentials, with its authentication settings.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Provider {
     /// AWS Signature Version 4.
@@ -49,7 +50,7 @@ impl Provider {
     pub fn into_auth(self, look_up: EnvLookup<'_>) -> Auth {
         let mut http = HttpConfig { proxy: ProxyConfig::from_environment(look_up), ..HttpConfig::default() };
         if let Self::Aws(sigv4) = &self {
-            http.tls.ca = sigv4.ca_bundle().map(Pem::File);
+            http.tls.ca = sigv4.ca_bundle_path().map(Pem::File);
         }
         Auth::Cloud(Box::new(CloudAuth { provider: self, http }))
     }
@@ -69,18 +70,19 @@ pub(crate) enum Grant<'a> {
 
 impl CloudSession {
     pub(crate) fn new(auth: &CloudAuth, context: &ConnectionContext) -> Self {
-        // A redirect would carry the secrets in a request to another host.
+        // Redirects are disabled, because they would carry the secrets in a token request to
+        // another host.
         let http = HttpConfig { auth: Auth::None, follow_redirects: false, ..auth.http.clone() };
         Self { provider: auth.provider.clone(), api: Box::new(Api::new(&http, context, TIMEOUT)) }
     }
 
-    /// Returns valid credentials. The future is boxed because it is recursive: credentials are
-    /// requested through a session too.
-    pub(crate) fn current_grant(&self) -> BoxFuture<'_, Result<Grant<'_>, ClientError>> {
+    /// Returns valid cloud credentials. The future is boxed because it is recursive: requests for
+    /// credentials go through an HTTP session too.
+    pub(crate) fn current_credentials(&self) -> BoxFuture<'_, Result<Grant<'_>, ClientError>> {
         Box::pin(async move {
             let (key, grant) = match &self.provider {
                 Provider::Aws(sigv4) => {
-                    let credentials = sigv4.credentials(&self.api).await;
+                    let credentials = sigv4.signing_credentials(&self.api).await;
                     let service = &*sigv4.service;
                     ("sigv4", credentials.map(|credentials| Grant::Signature { credentials, service }))
                 }
@@ -101,8 +103,9 @@ impl CloudSession {
 }
 
 impl Grant<'_> {
-    /// Authenticates a request to `url` at `now` (ms). Returns the secret header, which a response may repeat.
-    pub(crate) fn authenticate(
+    /// Adds the signature or bearer token to a request for `url`, at the time `now` in ms. Returns
+    /// the header that holds the secret, so that it can be redacted if a response repeats it.
+    pub(crate) fn authenticate_request(
         &self,
         request: &mut Request<Full<Bytes>>,
         url: &Url,

@@ -18,8 +18,9 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// Reads both sets of variables. `Debug` names only the `listed` ones: nodes of different versions compare that output,
-    /// so new variables belong in `unlisted`.
+    /// Reads the `listed` and `unlisted` environment variables. The `Debug` output names only the
+    /// `listed` ones. Nodes of different versions compare that output, so new variables belong in
+    /// `unlisted`.
     pub(super) fn read(listed: &[&'static str], unlisted: &[&'static str], look_up: EnvLookup<'_>) -> Self {
         let read_variable = |name: &&'static str| {
             let value = look_up(name).filter(|value| !value.is_empty())?;
@@ -49,7 +50,7 @@ pub(super) fn first_non_empty<const N: usize>(values: [&str; N]) -> &str {
 /// Reads a file with credentials as text. The error names the file.
 pub async fn read_credentials_file(path: &Path) -> Result<String, ApiError> {
     let content = tokio::fs::read(path).await;
-    let content = content.map_err(|error| ApiError::other(format!("{}: {error}", path.display())))?;
+    let content = content.map_err(|error| ApiError::from_message(format!("{}: {error}", path.display())))?;
     Ok(String::from_utf8_lossy(&content).into_owned())
 }
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::environment::{EnvLookup, Environment, first_non_empty, read_credentials_file};
 use super::jwt::{self, JWT_BEARER};
-use super::token::{Token, fetch_token, redact_error, remaining_lifetime, request_grant};
+use super::token::{Token, fetch_token, redact_error, remaining_lifetime, request_oauth_token};
 use crate::api::{Api, ApiError, Request, encode_query};
 use crate::secret::Secret;
 
@@ -20,24 +20,24 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default endpoints for tokens and for token exchange.
 const TOKEN_URL: &str = "https://oauth2.googleapis.com/token";
 const EXCHANGE_URL: &str = "https://sts.googleapis.com/v1/token";
-/// The scope that impersonation needs.
+/// The OAuth scope that a token needs to impersonate a Google service account.
 const CLOUD_PLATFORM: &str = "https://www.googleapis.com/auth/cloud-platform";
 const LIFETIME_SECONDS: u32 = 3600;
 
-/// Reads the SDK's environment variables.
+/// Reads the environment variables that the Google Cloud SDK uses.
 pub fn read_environment(look_up: EnvLookup<'_>) -> Environment {
     let listed = ["GOOGLE_APPLICATION_CREDENTIALS", "CLOUDSDK_CONFIG", "HOME", "GCE_METADATA_HOST"];
     Environment::read(&listed, &["GOOGLE_CLOUD_QUOTA_PROJECT"], look_up)
 }
 
-/// An identity, and the scope of its tokens.
+/// The Google identity to authenticate as, and the OAuth scope of its access tokens.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GoogleIam {
     /// A credentials file that replaces the default credentials.
     pub credentials_file: Option<PathBuf>,
-    /// The OAuth scope.
+    /// The OAuth scope of the access tokens.
     pub scope: &'static str,
-    /// The SDK's environment variables, from [`read_environment`].
+    /// The environment variables that the Google Cloud SDK uses, from [`read_environment`].
     pub environment: Environment,
 }
 
@@ -48,14 +48,15 @@ impl GoogleIam {
             let mut file = Value::Null;
             let (token, lifetime) = match self.find_credentials_file().await {
                 Some(path) => {
-                    let error = |reason: String| ApiError::other(format!("{}: {reason}", path.display()));
-                    // Omit the parser's message, which may quote a part of the file, and so of the
-                    // key.
+                    let error =
+                        |reason: String| ApiError::from_message(format!("{}: {reason}", path.display()));
+                    // Omit the JSON parser's error message, because it may quote part of the
+                    // private key in the file.
                     file = serde_json::from_str(&read_credentials_file(&path).await?)
                         .map_err(|_| error("invalid JSON".into()))?;
                     token_from_file(api, &file, self.scope).await.map_err(|e| error(e.to_string()))?
                 }
-                None => self.instance_token(api).await?,
+                None => self.fetch_instance_token(api).await?,
             };
             let project = self.environment.get("GOOGLE_CLOUD_QUOTA_PROJECT");
             Ok((
@@ -80,18 +81,18 @@ impl GoogleIam {
         tokio::fs::try_exists(&path).await.unwrap_or(false).then_some(path)
     }
 
-    async fn instance_token(&self, api: &Api) -> Result<Token, ApiError> {
+    async fn fetch_instance_token(&self, api: &Api) -> Result<Token, ApiError> {
         let server = first_non_empty([self.environment.get("GCE_METADATA_HOST"), METADATA]);
         let path = "computeMetadata/v1/instance/service-accounts/default/token";
         let request =
             Request::get(format!("http://{server}/{path}?{}", encode_query([("scopes", self.scope)])));
         let token = fetch_token(
             &api.metadata_client(METADATA_TIMEOUT),
-            request.header("metadata-flavor", "Google")?,
+            request.with_header("metadata-flavor", "Google")?,
             &[],
         )
         .await;
-        token.map_err(|error| ApiError::other(format!("found no Google credentials: {error}")))
+        token.map_err(|error| ApiError::from_message(format!("found no Google credentials: {error}")))
     }
 }
 
@@ -118,11 +119,11 @@ async fn token_from_file(api: &Api, file: &Value, scope: &str) -> Result<Token, 
 
     let request = Request::post(url, "application/json", body.to_string());
     let response =
-        api.send_for_json(request.header("authorization", &format!("Bearer {}", token.expose()))?).await;
+        api.send_for_json(request.with_header("authorization", &format!("Bearer {}", token.expose()))?).await;
     let response: Value = response.map_err(|error| redact_error(&error, &[token.expose()]))?;
     let expiry = parse_rfc3339(string_field(&response, "/expireTime"));
     match string_field(&response, "/accessToken") {
-        "" => Err(ApiError::other("impersonation returned no token")),
+        "" => Err(ApiError::from_message("impersonation returned no token")),
         token => Ok((Secret::new(token), remaining_lifetime(expiry, api.now_ms())?)),
     }
 }
@@ -138,13 +139,13 @@ async fn token_without_impersonation(api: &Api, file: &Value, scope: &str) -> Re
     let exchange_url = first_non_empty([get("/token_url"), EXCHANGE_URL]);
 
     match get("/type") {
-        "service_account" => service_account_token(api, file, token_url, scope).await,
+        "service_account" => request_service_account_token(api, file, token_url, scope).await,
         "authorized_user" => {
             let fields = [refresh[0], ("client_id", client), ("client_secret", secret), refresh[1]];
-            request_grant(api, token_url, &fields, None).await
+            request_oauth_token(api, token_url, &fields, None).await
         }
         "external_account_authorized_user" => {
-            request_grant(api, exchange_url, &refresh, basic.as_deref()).await
+            request_oauth_token(api, exchange_url, &refresh, basic.as_deref()).await
         }
         "external_account" => {
             let subject = read_subject_token(api, &file["credential_source"]).await?;
@@ -159,18 +160,24 @@ async fn token_without_impersonation(api: &Api, file: &Value, scope: &str) -> Re
                 ("subject_token", &subject),
             ];
             fields.extend((!project.is_empty() && basic.is_none()).then_some(("options", &*options)));
-            request_grant(api, exchange_url, &fields, basic.as_deref()).await
+            request_oauth_token(api, exchange_url, &fields, basic.as_deref()).await
         }
-        other => Err(ApiError::other(format!("credentials of type {other:?} are not supported"))),
+        other => Err(ApiError::from_message(format!("credentials of type {other:?} are not supported"))),
     }
 }
 
-async fn service_account_token(api: &Api, file: &Value, url: &str, scope: &str) -> Result<Token, ApiError> {
+async fn request_service_account_token(
+    api: &Api,
+    file: &Value,
+    url: &str,
+    scope: &str,
+) -> Result<Token, ApiError> {
     let email = string_field(file, "/client_email");
     let now = api.now_ms() / 1000;
     let mut claims =
         json!({ "iss": email, "scope": scope, "iat": now, "exp": now + i64::from(LIFETIME_SECONDS) });
-    // Other universes have no token endpoint: their services accept the assertion itself.
+    // Google Cloud universes other than `googleapis.com` have no token endpoint: their services
+    // accept the self-signed JWT as the token.
     let is_self_signed = !["", "googleapis.com"].contains(&string_field(file, "/universe_domain"));
     let (name, value) = if is_self_signed { ("sub", email) } else { ("aud", url) };
     claims[name] = value.into();
@@ -179,13 +186,13 @@ async fn service_account_token(api: &Api, file: &Value, url: &str, scope: &str) 
         "" => json!({}),
         id => json!({ "kid": id }),
     };
-    let assertion = jwt::sign("RS256", header, &claims, string_field(file, "/private_key"));
-    let assertion = assertion.map_err(|error| ApiError::other(format!("private_key: {error}")))?;
+    let assertion = jwt::sign_jwt("RS256", header, &claims, string_field(file, "/private_key"));
+    let assertion = assertion.map_err(|error| ApiError::from_message(format!("private_key: {error}")))?;
 
     if is_self_signed {
         return Ok((Secret::new(assertion), Duration::from_secs(LIFETIME_SECONDS.into())));
     }
-    request_grant(api, url, &[("grant_type", JWT_BEARER), ("assertion", &assertion)], None).await
+    request_oauth_token(api, url, &[("grant_type", JWT_BEARER), ("assertion", &assertion)], None).await
 }
 
 /// Reads the token of another identity provider, for workload identity federation.
@@ -201,14 +208,16 @@ async fn read_subject_token(api: &Api, source: &Value) -> Result<String, ApiErro
             let mut secrets = Vec::new();
             for (name, value) in source["headers"].as_object().into_iter().flatten() {
                 secrets.push(string_field(value, ""));
-                request = request.header(name, string_field(value, ""))?;
+                request = request.with_header(name, string_field(value, ""))?;
             }
             let local = api.metadata_client(METADATA_TIMEOUT);
             let api = if url.starts_with("https:") { api } else { &local };
             let page = api.send(request).await.map_err(|error| redact_error(&error, &secrets))?;
             String::from_utf8_lossy(&page.body).into_owned()
         }
-        _ => return Err(ApiError::other("only a credential_source with a file or a url is supported")),
+        _ => {
+            return Err(ApiError::from_message("only a credential_source with a file or a url is supported"));
+        }
     };
 
     if string_field(source, "/format/type") != "json" {
@@ -217,7 +226,7 @@ async fn read_subject_token(api: &Api, source: &Value) -> Result<String, ApiErro
     let name = string_field(source, "/format/subject_token_field_name");
     let content: Value = serde_json::from_str(&content).unwrap_or_default();
     let token = content[name].as_str().map(str::to_owned);
-    token.ok_or_else(|| ApiError::other(format!("the credential_source has no JSON field {name:?}")))
+    token.ok_or_else(|| ApiError::from_message(format!("the credential_source has no JSON field {name:?}")))
 }
 
 #[cfg(test)]

@@ -12,7 +12,12 @@ use serde_json::Value;
 pub const JWT_BEARER: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
 
 /// Signs `claims` with the first key in `pem`. `header` holds the fields besides `alg` and `typ`.
-pub(super) fn sign(algorithm: &str, mut header: Value, claims: &Value, pem: &str) -> Result<String, String> {
+pub(super) fn sign_jwt(
+    algorithm: &str,
+    mut header: Value,
+    claims: &Value,
+    pem: &str,
+) -> Result<String, String> {
     let encoding: &'static dyn RsaEncoding = match algorithm {
         "RS256" => &signature::RSA_PKCS1_SHA256,
         "RS384" => &signature::RSA_PKCS1_SHA384,

@@ -43,23 +43,23 @@ impl Mock {
     }
 
     /// Replaces `$URL` with the mock's URL and `$DIR` with its directory.
-    pub(super) fn expand(&self, text: &str) -> String {
+    pub(super) fn expand_placeholders(&self, text: &str) -> String {
         text.replace("$URL", &self.server.url("")).replace("$DIR", self.directory.path().to_str().unwrap())
     }
 
     pub(super) fn write_file(&self, name: &str, content: &str) {
         let path = self.directory.path().join(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(path, self.expand(content)).unwrap();
+        std::fs::write(path, self.expand_placeholders(content)).unwrap();
     }
 
     /// Returns an environment that points at the mock, extended by the `NAME=value` words of
     /// `variables`.
-    pub(super) fn environment(&self, variables: &str) -> impl Fn(&str) -> Option<String> + use<> {
-        let assignments = self.expand(&format!(
+    pub(super) fn environment_lookup(&self, variables: &str) -> impl Fn(&str) -> Option<String> + use<> {
+        let assignments = self.expand_placeholders(&format!(
             "HOME=$DIR AWS_ENDPOINT_URL_STS=$URL/sts AWS_EC2_METADATA_SERVICE_ENDPOINT=$URL AZURE_AUTHORITY_HOST=$URL \
              AZURE_POD_IDENTITY_AUTHORITY_HOST=$URL GCE_METADATA_HOST={} {variables}",
-            self.server.host()
+            self.server.host_and_port()
         ));
         move |name| {
             assignments
@@ -69,7 +69,7 @@ impl Mock {
         }
     }
 
-    pub(super) fn api(&self) -> Api {
+    pub(super) fn api_client(&self) -> Api {
         let common = ConnectionContext { clock: self.clock.clone(), ..test_connection_context() };
         Api::new(&HttpConfig::default(), &common, Duration::from_secs(60))
     }
@@ -126,12 +126,12 @@ pub(super) fn encode_pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der))
 }
 
-pub(super) fn private_key() -> String {
+pub(super) fn test_private_key_pem() -> String {
     let der: Pkcs8V1Der<'_> = KEY.as_der().unwrap();
     encode_pem("PRIVATE KEY", der.as_ref())
 }
 
-pub(super) fn public_key() -> &'static [u8] {
+pub(super) fn test_public_key() -> &'static [u8] {
     KEY.public_key().as_ref()
 }
 
@@ -149,6 +149,6 @@ pub(super) fn verify_jwt(token: &str) -> (Value, Value) {
         other => panic!("{other}"),
     };
     let signed = URL_SAFE_NO_PAD.decode(signed).unwrap();
-    UnparsedPublicKey::new(algorithm, public_key()).verify(text.as_bytes(), &signed).unwrap();
+    UnparsedPublicKey::new(algorithm, test_public_key()).verify(text.as_bytes(), &signed).unwrap();
     (header, claims)
 }

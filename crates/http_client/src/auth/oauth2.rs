@@ -18,7 +18,7 @@ use model::percent::{percent_decode, query_escape};
 
 use super::environment::first_non_empty;
 use super::jwt::{self, JWT_BEARER};
-use crate::common::{ConnectionContext, load_source};
+use crate::common::{ConnectionContext, load_inline_or_file};
 use crate::config::{HttpConfig, JwtGrant, OAuth2};
 use crate::error::ClientError;
 use crate::secret::Secret;
@@ -27,7 +27,7 @@ use crate::url::Url;
 
 /// The maximum size of a token server's response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
-/// A token is not used this close to its expiry.
+/// The safety margin before its expiry in which an OAuth 2 token is no longer used.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 /// The maximum lifetime of a token, which also applies if its response states none.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -65,7 +65,8 @@ struct TokenResponse {
 }
 
 impl TokenSource {
-    /// Creates a source that has no token yet. Reads the TLS files.
+    /// Creates an OAuth 2 token source with an empty cache. Reads the TLS files for the token
+    /// server.
     pub(crate) fn new(config: &OAuth2, context: &ConnectionContext) -> Result<Self, ClientError> {
         let url =
             Url::parse(config.token_url.expose()).map_err(|e| oauth2_error(format!("token_url: {e}")))?;
@@ -78,8 +79,8 @@ impl TokenSource {
     /// Returns the value of the `Authorization` header, requesting a new token if necessary.
     pub(crate) async fn authorization_header(&self) -> Result<String, ClientError> {
         let client_secret = match &self.config.jwt {
-            Some(grant) => load_source(&grant.key, "oauth2 client certificate key").await?,
-            None => load_source(&self.config.client_secret, "oauth2 client secret").await?,
+            Some(grant) => load_inline_or_file(&grant.key, "oauth2 client certificate key").await?,
+            None => load_inline_or_file(&self.config.client_secret, "oauth2 client secret").await?,
         };
 
         let mut token = self.token.lock().await;
@@ -105,7 +106,7 @@ impl TokenSource {
             }
             None => self.request_with_client_credentials(&client_secret).await,
         };
-        let response = response.map_err(TokenError::into_error)?;
+        let response = response.map_err(TokenError::into_client_error)?;
 
         let kind = match response.token_type.to_ascii_lowercase().as_str() {
             "" | "bearer" => "Bearer".to_owned(),
@@ -131,8 +132,8 @@ impl TokenSource {
             .post_form(&[grant], Some(format!("{}:{}", query_escape(id), query_escape(client_secret))))
             .await
         {
-            // The server may expect the credentials in the form instead. The response to that
-            // second attempt is final.
+            // The token server may expect the client credentials in the form body instead of basic
+            // authentication. That second attempt is the last one.
             Err(TokenError::Rejected(_)) => {
                 self.post_form(&[grant, ("client_id", id), ("client_secret", client_secret)], None).await
             }
@@ -162,10 +163,12 @@ impl TokenSource {
         }
 
         let header = if grant.key_id.is_empty() { json!({}) } else { json!({ "kid": grant.key_id }) };
-        jwt::sign(&grant.algorithm, header, &claims, key).map_err(|e| format!("client_certificate_key: {e}"))
+        jwt::sign_jwt(&grant.algorithm, header, &claims, key)
+            .map_err(|e| format!("client_certificate_key: {e}"))
     }
 
-    /// Posts `fields` with the configured ones. `basic` is `user:password` for the `Authorization` header.
+    /// Posts `fields`, the scopes and `endpoint_params` as a form to the token server. `basic` is
+    /// `user:password` for the `Authorization` header.
     async fn post_form(
         &self,
         fields: &[(&str, &str)],
@@ -173,7 +176,8 @@ impl TokenSource {
     ) -> Result<TokenResponse, TokenError> {
         let params = &self.config.endpoint_params;
         let scope = self.config.scopes.join(" ");
-        // `endpoint_params` can replace a field: some servers have a grant type of their own.
+        // An entry in `endpoint_params` overrides the standard field of the same name, because some
+        // token servers use a custom grant type.
         let form = fields.iter().copied().chain([("scope", &*scope)]);
         let form = form.filter(|(name, value)| !value.is_empty() && !params.contains_key(*name));
         let form = form.chain(params.iter().map(|(name, value)| (name.as_str(), value.expose())));
@@ -206,8 +210,8 @@ impl TokenSource {
             serde_json::from_slice(&body).ok().or_else(|| parse_form_response(&body));
         match parsed {
             Some(parsed) if status.is_success() && !parsed.access_token.is_empty() => Ok(parsed),
-            // Show only the error's name, because the rest of the response may repeat the request's
-            // secrets.
+            // Show only the OAuth `error` code, because the rest of the response may repeat the
+            // request's secrets.
             Some(parsed) if !parsed.error.is_empty() => {
                 let name: String = parsed.error.chars().take(100).collect();
                 Err(TokenError::Rejected(format!("token server returned HTTP status {status}: {name:?}")))
@@ -222,14 +226,14 @@ impl TokenSource {
 
 /// The reason why a token request failed.
 enum TokenError {
-    /// The server rejected the request.
+    /// The token server rejected the token request.
     Rejected(String),
     /// The request could not be sent, or the response is invalid.
     Failed(ClientError),
 }
 
 impl TokenError {
-    fn into_error(self) -> ClientError {
+    fn into_client_error(self) -> ClientError {
         match self {
             Self::Rejected(text) => oauth2_error(text),
             Self::Failed(error) => error,

@@ -15,10 +15,11 @@ use crate::url::Url;
 /// The header with the session token of temporary credentials.
 pub(super) const SECURITY_TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
 const CONTENT_SHA256: &str = "x-amz-content-sha256";
-/// As the value of [`CONTENT_SHA256`] in a request to S3, this keeps the body out of the signature.
+/// The value of the [`CONTENT_SHA256`] header that excludes the body of an S3 request from the
+/// signature.
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
-/// The request to sign.
+/// The parts of an HTTP request that its AWS signature covers.
 pub(crate) struct SigningInput<'a> {
     pub(crate) method: &'a Method,
     /// The URL in the form that [`canonical_url`] returns.
@@ -88,7 +89,8 @@ pub(crate) fn signature_headers(
     };
     let mut headers = vec![("host", uri.authority().map(ToString::to_string).unwrap_or_default())];
     for map in [request.headers, &added] {
-        // Other headers are not signed, because proxies may change them.
+        // Only `Host`, `Content-Type`, `x-amz-*` and, for S3, `Content-MD5` are signed, because
+        // proxies may change other headers.
         for name in map.keys().filter(is_signed) {
             let values: Vec<String> = map.get_all(name).iter().map(normalize_header_value).collect();
             headers.push((name.as_str(), values.join(",")));
@@ -98,7 +100,8 @@ pub(crate) fn signature_headers(
 
     let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
     let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
-    // All services but S3 escape the escaped path once more.
+    // For all AWS services except S3, the canonical request percent-encodes the already encoded
+    // path a second time.
     let path = if is_s3 {
         uri.path().to_owned()
     } else {
@@ -154,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn every_spelling_of_a_url_has_the_documented_signature() {
+    fn equivalent_urls_have_the_signature_from_the_aws_documentation() {
         for url in [
             "https://iam.amazonaws.com/?Version=2010-05-08&Action=ListUsers",
             "https://iam.amazonaws.com?Action=ListUsers&Version=2010%2d05-08&",
@@ -169,7 +172,8 @@ mod tests {
         }
     }
 
-    /// The expected signature was computed by the AWS SDK for Go.
+    /// Compares the signature of a URL with special characters to the one that the AWS SDK for Go
+    /// computes.
     #[test]
     fn paths_and_queries_are_escaped_as_by_the_sdk() {
         let signed = example_authorization("https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F", "aps");

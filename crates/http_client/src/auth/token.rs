@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::api::{Api, ApiError, Request, encode_query, scalar_text};
+use crate::api::{Api, ApiError, Request, encode_query, json_scalar_to_string};
 use crate::redact::Redactor;
 use crate::secret::Secret;
 
 pub(super) const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
-/// The lifetime of credentials that state none. After it they are read again, in case they were
-/// rotated.
+/// The lifetime of credentials that come without an expiry time. They are then fetched again, in
+/// case they were rotated.
 pub(super) const DEFAULT_LIFETIME: Duration = Duration::from_secs(600);
 /// Form fields whose values are secret.
 const SECRET_FIELDS: [&str; 6] =
@@ -20,7 +20,7 @@ const SECRET_FIELDS: [&str; 6] =
 pub(super) type Token = (Secret, Duration);
 
 /// Posts an OAuth 2.0 grant, with the client's encoded `basic` credentials if there are any.
-pub(super) async fn request_grant(
+pub(super) async fn request_oauth_token(
     api: &Api,
     url: &str,
     fields: &[(&str, &str)],
@@ -28,7 +28,7 @@ pub(super) async fn request_grant(
 ) -> Result<Token, ApiError> {
     let mut request = Request::post(url, FORM_CONTENT_TYPE, encode_query(fields.iter().copied()));
     if let Some(basic) = basic {
-        request = request.header("authorization", &format!("Basic {basic}"))?;
+        request = request.with_header("authorization", &format!("Basic {basic}"))?;
     }
     let secrets = fields.iter().filter(|(name, _)| SECRET_FIELDS.contains(name)).map(|(_, value)| *value);
     let secrets: Vec<&str> = secrets.chain(basic).collect();
@@ -38,12 +38,13 @@ pub(super) async fn request_grant(
 /// Sends a request that contains `secrets`, and reads the token in the response.
 pub(super) async fn fetch_token(api: &Api, request: Request, secrets: &[&str]) -> Result<Token, ApiError> {
     let response: Value = api.send_for_json(request).await.map_err(|error| redact_error(&error, secrets))?;
-    let token = scalar_text(&response["access_token"]);
+    let token = json_scalar_to_string(&response["access_token"]);
     if token.is_empty() {
-        return Err(ApiError::other("the token server returned no token"));
+        return Err(ApiError::from_message("the token server returned no token"));
     }
-    // Some servers write these numbers as strings.
-    let seconds = |key: &str| scalar_text(&response[key]).parse::<i64>().ok().map(|n| n.saturating_mul(1000));
+    // Some token servers send `expires_in` and `expires_on` as strings instead of numbers.
+    let seconds =
+        |key: &str| json_scalar_to_string(&response[key]).parse::<i64>().ok().map(|n| n.saturating_mul(1000));
     let now = api.now_ms();
     let expiry = seconds("expires_in").map(|ms| now.saturating_add(ms)).or_else(|| seconds("expires_on"));
     Ok((Secret::new(token), remaining_lifetime(expiry, now)?))
@@ -55,7 +56,9 @@ pub(super) fn remaining_lifetime(expiry: Option<i64>, now: i64) -> Result<Durati
     match expiry.map(|expiry| u64::try_from(expiry.saturating_sub(now))) {
         None => Ok(DEFAULT_LIFETIME),
         Some(Ok(ms @ 1..)) => Ok(Duration::from_millis(ms)),
-        Some(_) => Err(ApiError::other("the credentials have expired already; check this node's clock")),
+        Some(_) => {
+            Err(ApiError::from_message("the credentials have expired already; check this node's clock"))
+        }
     }
 }
 
@@ -63,5 +66,5 @@ pub(super) fn remaining_lifetime(expiry: Option<i64>, now: i64) -> Result<Durati
 pub(super) fn redact_error(error: &ApiError, secrets: &[&str]) -> ApiError {
     let mut redactor = Redactor::default();
     secrets.iter().for_each(|secret| redactor.add_secret(secret));
-    ApiError::other(redactor.redact(&error.to_string()))
+    ApiError::from_message(redactor.redact_secrets(&error.to_string()))
 }

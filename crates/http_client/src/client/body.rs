@@ -1,5 +1,5 @@
-//! Reads a response body, with limits on its decoded size, on the memory of all fetches, and on the
-//! time between yields.
+//! Reads a response body, with limits on its decoded size, on the memory of all concurrent fetches,
+//! and on the time between yields to the async runtime.
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -18,12 +18,13 @@ use crate::common::format_error_chain;
 /// The bytes that each body may use without permits from the shared budget. Most bodies need no
 /// permits, so targets with huge bodies cannot delay them.
 const UNBUDGETED_BYTES: usize = 1 << 20;
-/// The number of bytes that one permit covers.
+/// The number of body bytes that one permit of the shared memory budget covers.
 const BYTES_PER_PERMIT: usize = 1 << 20;
-/// How long a paced read pauses after each MiB beyond the first.
+/// How long a rate-limited (`paced`) read of a response body pauses after each MiB beyond the
+/// first.
 const PACING_DELAY: Duration = Duration::from_millis(10);
-/// The compressed bytes that are decoded between yields. At gzip's highest ratio they expand to
-/// about 1 MiB.
+/// The number of compressed bytes that are decoded between yields to the async runtime. At gzip's
+/// highest ratio they expand to about 1 MiB.
 const GZIP_SLICE_BYTES: usize = 1 << 10;
 
 /// The typical gzip compression ratio of a metrics exposition.
@@ -46,7 +47,7 @@ impl BodyBudget {
 /// be held as long as the body. Like Prometheus, fails if it has `limit` decoded bytes or more. A
 /// `paced` read pauses regularly to leave the CPU to other work. `progress` tracks the number of
 /// decoded bytes.
-pub(super) async fn read_limited(
+pub(super) async fn read_limited_body(
     body: Incoming,
     gzip: bool,
     (limit, paced): (u64, bool),
@@ -68,31 +69,33 @@ pub(super) async fn read_limited(
         let frame =
             frame.map_err(|e| FetchError::Transport { url: url(), reason: format_error_chain(&e) })?;
         let Ok(data) = frame.into_data() else { continue };
-        sink.push(&data, &mut reservation).await?;
+        sink.decode_chunk(&data, &mut reservation).await?;
     }
     Ok((sink.finish()?, reservation.held))
 }
 
-/// The permits that one body holds. Dropping them returns them to the budget.
+/// The permits that one response body holds from the shared memory budget. Dropping them returns
+/// them to the budget.
 struct Reservation<'a> {
     budget: &'a BodyBudget,
     held: Vec<OwnedSemaphorePermit>,
-    /// The body length at which to pause next.
+    /// The decoded body length, in bytes, at which a `paced` read pauses next.
     next_pause_at: usize,
     /// The decoded length of the body so far.
     progress: &'a AtomicU64,
 }
 
 impl Reservation<'_> {
-    /// Waits until the permits cover a body of `len` bytes. The fetch's timeout bounds the wait.
-    async fn grow_to(&mut self, len: usize) {
+    /// Waits until enough memory is reserved for a response body of `len` bytes. The fetch's
+    /// timeout bounds the wait.
+    async fn reserve_for_length(&mut self, len: usize) {
         self.progress.store(len as u64, Ordering::Relaxed);
         if len >= self.next_pause_at {
             self.next_pause_at = len + BYTES_PER_PERMIT;
             tokio::time::sleep(PACING_DELAY).await;
         }
         while UNBUDGETED_BYTES + self.held.len() * BYTES_PER_PERMIT < len {
-            // The semaphore is never closed.
+            // Acquiring a permit cannot fail, because the semaphore is never closed.
             if let Ok(permit) = Arc::clone(&self.budget.permits).acquire_owned().await {
                 self.held.push(permit);
             }
@@ -106,16 +109,20 @@ enum Decoder {
 }
 
 impl Decoder {
-    async fn push(&mut self, data: &Bytes, reservation: &mut Reservation<'_>) -> Result<(), FetchError> {
+    async fn decode_chunk(
+        &mut self,
+        data: &Bytes,
+        reservation: &mut Reservation<'_>,
+    ) -> Result<(), FetchError> {
         match self {
             Self::Plain(out) => {
-                reservation.grow_to(out.bytes.len() + data.len()).await;
+                reservation.reserve_for_length(out.bytes.len() + data.len()).await;
                 out.write_all(data).map_err(|_| FetchError::TooLarge)
             }
             Self::Gzip(decoder) => {
                 for slice in data.chunks(GZIP_SLICE_BYTES) {
                     decoder.write_all(slice).map_err(|error| gzip_error(decoder.get_ref(), &error))?;
-                    reservation.grow_to(decoder.get_ref().bytes.len()).await;
+                    reservation.reserve_for_length(decoder.get_ref().bytes.len()).await;
                     tokio::task::consume_budget().await;
                 }
                 Ok(())

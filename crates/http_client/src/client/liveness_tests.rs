@@ -14,7 +14,7 @@ use super::*;
 use crate::config::Auth;
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{Server, listen, stalled_response, text_response};
+use crate::test_server::{Server, spawn_tcp_listener, stalled_response, text_response};
 
 /// An HTTP/2 server whose open connections can be made to stop reading, without being closed.
 struct HangingServer {
@@ -37,7 +37,7 @@ async fn start_hanging_server() -> HangingServer {
     let count = Arc::clone(&connections);
     let hangs = hang.clone();
 
-    let address = listen(move |stream| {
+    let address = spawn_tcp_listener(move |stream| {
         count.fetch_add(1, Ordering::Relaxed);
         let acceptor = acceptor.clone();
         let mut hangs = hangs.subscribe();
@@ -93,24 +93,24 @@ async fn pings_close_an_unresponsive_http2_connection() {
 }
 
 #[tokio::test]
-async fn a_connection_on_which_a_call_timed_out_is_not_reused() {
+async fn connection_of_a_timed_out_request_is_not_reused() {
     let server = start_hanging_server().await;
     let client = RequestClient::new(&http2_config(), "test", Arc::new(ManualClock::new(0)));
     let url = Secret::new(&server.url);
-    assert_eq!(client.call(post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
+    assert_eq!(client.send_request(post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
     server.hang.send_replace(());
-    assert!(client.call(post_request(&url, Duration::from_millis(100))).await.unwrap_err().sent);
-    assert_eq!(client.call(post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
+    assert!(client.send_request(post_request(&url, Duration::from_millis(100))).await.unwrap_err().sent);
+    assert_eq!(client.send_request(post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
     assert_eq!(server.connections.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test]
-async fn a_status_counts_as_delivery_though_the_body_stalls() {
+async fn delivery_succeeds_if_the_response_body_stalls_after_the_status() {
     let server = Server::start(|_| stalled_response()).await;
     let credentials = Source::Inline(Secret::new("t"));
     let config = config_with(|c| c.auth = Auth::Header { kind: "Bearer".into(), credentials });
     let client = RequestClient::new(&config, "test", Arc::new(ManualClock::new(0)));
     let (response, sent) =
-        client.deliver(post_request(&Secret::new(server.url("/")), LONG_TIMEOUT)).await.unwrap();
+        client.deliver_request(post_request(&Secret::new(server.url("/")), LONG_TIMEOUT)).await.unwrap();
     assert_eq!((response.status, sent), (200, vec![Secret::new("Bearer t")]));
 }

@@ -12,7 +12,7 @@ use super::*;
 use crate::config::{Auth, OAuth2, Pem, ProxyConfig, TlsVersion};
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{Server, gzip_response, listen, redirect_response, text_response};
+use crate::test_server::{Server, gzip_response, redirect_response, spawn_tcp_listener, text_response};
 
 fn test_context(clock: &Arc<ManualClock>) -> ClientContext {
     ClientContext {
@@ -53,7 +53,7 @@ fn inline_secret(text: &str) -> Source {
 }
 
 #[tokio::test]
-async fn credentials_and_headers_are_sent_and_files_read_each_time() {
+async fn credentials_and_headers_are_sent_and_their_files_reread_per_request() {
     let server = Server::start(|_| text_response("ok")).await;
     let dir = tempfile::tempdir().unwrap();
     let token = dir.path().join("token");
@@ -153,7 +153,7 @@ const CA: &str = include_str!("testdata/ca.pem");
 const CERT: &str = include_str!("testdata/client.pem");
 const KEY: &str = include_str!("testdata/client.key");
 
-async fn tls_server(requires_client_cert: bool) -> Server {
+async fn start_tls_server(requires_client_cert: bool) -> Server {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -170,13 +170,15 @@ async fn tls_server(requires_client_cert: bool) -> Server {
 
     let cert = CertificateDer::from_pem_slice(include_bytes!("testdata/server.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("testdata/server.key")).unwrap();
-    Server::with_tls(Some(builder.with_single_cert(vec![cert], key).unwrap()), |_| text_response("secure"))
-        .await
+    Server::start_with_tls(Some(builder.with_single_cert(vec![cert], key).unwrap()), |_| {
+        text_response("secure")
+    })
+    .await
 }
 
 #[tokio::test]
 async fn tls_settings_control_verification_versions_and_client_certificates() {
-    let server = tls_server(false).await;
+    let server = start_tls_server(false).await;
     let url = server.url("/").replacen("http:", "https:", 1);
     let ca = || Some(Pem::Inline(CA.into()));
 
@@ -211,7 +213,7 @@ async fn tls_settings_control_verification_versions_and_client_certificates() {
         assert_eq!(fetch_text(&test_client(&bounded), &url).await.unwrap(), "secure");
     }
 
-    let strict = tls_server(true).await;
+    let strict = start_tls_server(true).await;
     let url = strict.url("/").replacen("http:", "https:", 1);
     assert!(fetch_text(&test_client(&named), &url).await.is_err(), "no client certificate");
     let mut with_cert = named.clone();
@@ -240,7 +242,7 @@ async fn tls_files_are_reloaded_and_invalid_settings_fail_the_check() {
     assert!(problem(&|c| c.tls.server_name = "not a name".into()).contains("server_name"));
     assert!(problem(&|c| drop(c.headers.insert("bad name".into(), vec![]))).contains("bad name"));
 
-    let server = tls_server(false).await;
+    let server = start_tls_server(false).await;
     let url = server.url("/").replacen("http:", "https:", 1);
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("ca.pem");
@@ -283,7 +285,7 @@ async fn proxies_receive_absolute_urls_or_connect_requests() {
     let proxy = Server::start(|_| text_response("by proxy")).await;
     let through = |no_proxy: &str| {
         test_client(&config_with(|c| {
-            c.proxy = proxy_config(&format!("http://u:p@{}", proxy.host()), no_proxy);
+            c.proxy = proxy_config(&format!("http://u:p@{}", proxy.host_and_port()), no_proxy);
             c.auth = Auth::Header { kind: "Bearer".into(), credentials: inline_secret("t") };
         }))
     };
@@ -320,9 +322,9 @@ async fn proxies_receive_absolute_urls_or_connect_requests() {
 
 #[tokio::test]
 async fn requests_go_through_https_and_socks_proxies() {
-    let secure = tls_server(false).await;
+    let secure = start_tls_server(false).await;
     let through = test_client(&config_with(|c| {
-        c.proxy = proxy_config(&format!("https://{}", secure.host()), "");
+        c.proxy = proxy_config(&format!("https://{}", secure.host_and_port()), "");
         c.tls.insecure_skip_verify = true;
     }));
     assert_eq!(fetch_text(&through, "http://target.test/m").await.unwrap(), "secure");
@@ -330,7 +332,7 @@ async fn requests_go_through_https_and_socks_proxies() {
 
     let target = Server::start(|_| text_response("by socks")).await;
     let to = target.address;
-    let socks = listen(move |mut stream| async move {
+    let socks = spawn_tcp_listener(move |mut stream| async move {
         let mut greeting = [0; 4];
         stream.read_exact(&mut greeting).await.unwrap();
         assert_eq!(greeting, [5, 2, 0, 2]);
@@ -347,7 +349,7 @@ async fn requests_go_through_https_and_socks_proxies() {
         stream.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.unwrap();
 
         let mut onward = tokio::net::TcpStream::connect(to).await.unwrap();
-        // The copy ends when either side closes.
+        // Forward traffic to the target until either side closes the connection.
         let _ = tokio::io::copy_bidirectional(&mut stream, &mut onward).await;
     })
     .await;
@@ -364,7 +366,7 @@ async fn requests_go_through_https_and_socks_proxies() {
 }
 
 /// Reads the head of a request. Returns `false` if the connection ends first.
-async fn read_head(stream: &mut tokio::net::TcpStream) -> bool {
+async fn read_request_head(stream: &mut tokio::net::TcpStream) -> bool {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         match stream.read_u8().await {
@@ -381,12 +383,12 @@ async fn request_on_a_closed_pooled_connection_is_retried_on_a_new_one() {
     // response at the next one.
     let connections = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let count = Arc::clone(&connections);
-    let server = listen(move |mut stream| {
+    let server = spawn_tcp_listener(move |mut stream| {
         count.fetch_add(1, Ordering::SeqCst);
         async move {
-            if read_head(&mut stream).await {
+            if read_request_head(&mut stream).await {
                 stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
-                read_head(&mut stream).await;
+                read_request_head(&mut stream).await;
             }
         }
     })
@@ -398,8 +400,8 @@ async fn request_on_a_closed_pooled_connection_is_retried_on_a_new_one() {
     }
     assert_eq!(connections.load(Ordering::SeqCst), 4);
 
-    let unresponsive = listen(|mut stream| async move {
-        read_head(&mut stream).await;
+    let unresponsive = spawn_tcp_listener(|mut stream| async move {
+        read_request_head(&mut stream).await;
     })
     .await;
     assert!(
@@ -418,10 +420,10 @@ async fn irregular_response_headers_are_accepted_as_in_go() {
         &format!("{many}Content-Length: 2\r\n"),
     ] {
         let response = format!("HTTP/1.1 200 OK\r\n{headers}\r\nok");
-        let server = listen(move |mut stream| {
+        let server = spawn_tcp_listener(move |mut stream| {
             let response = response.clone();
             async move {
-                read_head(&mut stream).await;
+                read_request_head(&mut stream).await;
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
         })
@@ -434,7 +436,7 @@ async fn irregular_response_headers_are_accepted_as_in_go() {
 #[tokio::test]
 async fn tls_handshake_errors_list_the_supported_settings() {
     for (alert, want) in [(40, "not with CBC or RSA key exchange"), (70, "TLS 1.2 and 1.3 are supported")] {
-        let server = listen(move |mut stream| async move {
+        let server = spawn_tcp_listener(move |mut stream| async move {
             let mut start = [0; 5];
             stream.read_exact(&mut start).await.unwrap();
             let mut hello = vec![0; usize::from(u16::from_be_bytes([start[3], start[4]]))];
@@ -476,7 +478,7 @@ async fn request_client_sends_bodies_and_returns_any_status() {
             response_limit: 7,
             timeout: Duration::from_secs(10),
         };
-        client.call(request).await
+        client.send_request(request).await
     };
 
     for (path, body, kind) in [("/moved", "{}", "application/json"), ("/found", "", "")] {
@@ -524,7 +526,7 @@ async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
 async fn http_proxy_is_not_used_for_https() {
     let proxy = Server::start(|_| text_response("by proxy")).await;
     let client = test_client(&config_with(|c| {
-        c.proxy = proxy_config(&format!("http://{}", proxy.host()), "")
+        c.proxy = proxy_config(&format!("http://{}", proxy.host_and_port()), "")
             .map(|both| ProxyConfig { https: None, ..both });
     }));
     assert_eq!(fetch_text(&client, "http://target.test/").await.unwrap(), "by proxy");
@@ -580,7 +582,7 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
         String::from_utf8_lossy(&requests[0].body),
         "grant_type=client_credentials&scope=read+all&audience=x+y"
     );
-    // base64("me+%26+you:s%2Fcret")
+    // The expected header value is the base64 encoding of `me+%26+you:s%2Fcret`.
     assert_eq!(requests[0].header("authorization"), "Basic bWUrJTI2K3lvdTpzJTJGY3JldA==");
 
     clock.advance(Duration::from_secs(49));
@@ -632,7 +634,7 @@ async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
 }
 
 #[tokio::test]
-async fn the_authorization_header_of_a_notification_does_not_follow_a_redirect_to_another_host() {
+async fn authorization_header_is_dropped_on_redirect_to_another_host() {
     let other = Server::start_on_other_host(|_| text_response("")).await;
     let location = other.url("/");
     let server = Server::start(move |_| redirect_response(&location)).await;
@@ -646,7 +648,7 @@ async fn the_authorization_header_of_a_notification_does_not_follow_a_redirect_t
     };
 
     let client = RequestClient::new(&HttpConfig::default(), "test", Arc::new(ManualClock::new(0)));
-    client.deliver(request).await.unwrap();
+    client.deliver_request(request).await.unwrap();
 
     assert_eq!(server.take_requests()[0].header("authorization"), "Bearer t");
     assert_eq!(other.take_requests()[0].header("authorization"), "");

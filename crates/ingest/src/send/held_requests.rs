@@ -1,14 +1,16 @@
-//! Bounds the number of requests that are held for the standbys of HA pairs. Each occupies a
-//! connection for seconds, and connections must remain for other tenants and health checks.
+//! Bounds the number of write requests from standby replicas of HA pairs that are held open while
+//! they wait for the active replica. Each occupies a connection for seconds, and connections must
+//! remain for other tenants and health checks.
 //!
-//! A request that gets no permit fails with a retryable error. Its sender then does the waiting, and the failover takes no longer.
+//! A request that gets no permit fails with a retryable error. Its sender then waits and retries
+//! instead, which does not slow down a failover.
 
 use std::collections::HashMap;
 
 use model::TenantId;
 use parking_lot::Mutex;
 
-/// Counts the requests of HA standbys that are currently held.
+/// Counts the write requests of HA standby replicas that are currently held open.
 #[derive(Debug, Default)]
 pub(crate) struct HeldRequests(Mutex<Counts>);
 
@@ -19,20 +21,21 @@ struct Counts {
     by_tenant: HashMap<TenantId, usize>,
 }
 
-/// Permits one request to be held, until it is dropped.
+/// A permit to hold one write request of an HA standby open. It is released on drop.
 pub(super) struct HoldPermit<'a> {
     requests: &'a HeldRequests,
     tenant: &'a TenantId,
 }
 
 impl HeldRequests {
-    /// Leaves a quarter of the node's connections to other requests.
+    /// Sets the limit for held requests to three quarters of the node's `connections`, leaving the
+    /// rest to other requests.
     pub(super) fn set_max_connections(&self, connections: usize) {
         self.0.lock().limit = Some(connections - connections.div_ceil(4));
     }
 
-    /// Grants a permit while the tenant holds fewer than are free, so it takes at most half of what
-    /// other tenants leave.
+    /// Grants a permit if `tenant` holds fewer permits than are free. A tenant thus takes at most
+    /// half of the permits that other tenants leave.
     pub(super) fn try_acquire<'a>(&'a self, tenant: &'a TenantId) -> Option<HoldPermit<'a>> {
         let mut counts = self.0.lock();
         let tenant_count = counts.by_tenant.get(tenant).copied().unwrap_or(0);

@@ -1,17 +1,18 @@
-//! Tests that scrapes with a cached plan give the same results as others.
+//! Tests that scrapes that are routed with a cached plan give the same results as scrapes that are
+//! routed by series lookups.
 
 use model::seam::Shared;
 
 use super::*;
 
 /// Returns a batch with the series list of a target that exposes the metrics `names`.
-fn series_list(host: usize, names: &[&str]) -> WriteBatch {
+fn batch_with_target_series(host: usize, names: &[&str]) -> WriteBatch {
     let labels: Vec<Labels> =
         names.iter().map(|name| series_labels(name, &format!("host-{host}:80"))).collect();
-    make_batch(&labels.into_iter().map(|labels| (labels, &[(0, 0.0)][..])).collect::<Vec<_>>())
+    build_write_batch(&labels.into_iter().map(|labels| (labels, &[(0, 0.0)][..])).collect::<Vec<_>>())
 }
 
-/// Returns a scrape with the series of `list`.
+/// Returns a scrape of `target` with one sample at `timestamp` for each series of the batch `list`.
 fn make_scrape(list: &WriteBatch, target: u64, timestamp: i64) -> WriteBatch {
     let value = |index: usize| Sample { timestamp, value: (index as i64 + timestamp) as f64 };
     let samples = (0..list.series.len()).map(value).collect();
@@ -19,18 +20,18 @@ fn make_scrape(list: &WriteBatch, target: u64, timestamp: i64) -> WriteBatch {
 }
 
 /// Copies `scrape` without sharing its series list, so that no cached plan matches it.
-fn deep_copy(scrape: &WriteBatch) -> WriteBatch {
+fn copy_with_unshared_series(scrape: &WriteBatch) -> WriteBatch {
     let buffer: Shared<u8> = scrape.buffer.to_vec().into();
     let series: Shared<BatchSeries> = scrape.series.to_vec().into();
     WriteBatch { buffer, series, ..scrape.clone() }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_third_scrape_looks_up_no_series() {
+async fn repeated_scrape_is_routed_without_the_series_cache() {
     let fixture = Fixture::new(Limits::default());
-    let list = series_list(1, &["a", "b", "c"]);
+    let list = batch_with_target_series(1, &["a", "b", "c"]);
     for (offset, entries) in [(0, 3), (1, 3), (2, 3)] {
-        let report = fixture.write(make_scrape(&list, 7, NOW + offset)).await.unwrap();
+        let report = fixture.write_batch(make_scrape(&list, 7, NOW + offset)).await.unwrap();
         assert_eq!((report.written.samples, fixture.ingest.cache.lock().len()), (3, entries));
     }
     assert_eq!(
@@ -38,11 +39,11 @@ async fn the_third_scrape_looks_up_no_series() {
         6
     );
 
-    // With an empty series cache, refs can only come from the cached plan.
-    fixture.take_writes();
+    // With an empty series cache, series refs can only come from the cached routing plan.
+    fixture.take_received_batches();
     *fixture.ingest.cache.lock() = Cache::new(0);
-    fixture.write(make_scrape(&list, 7, NOW + 3)).await.unwrap();
-    assert_eq!(fixture.take_writes().iter().map(|write| write.1).sum::<usize>(), 0);
+    fixture.write_batch(make_scrape(&list, 7, NOW + 3)).await.unwrap();
+    assert_eq!(fixture.take_received_batches().iter().map(|write| write.1).sum::<usize>(), 0);
     assert_eq!(fixture.stored_samples().len(), 12);
 }
 
@@ -57,29 +58,29 @@ proptest! {
         runtime.block_on(async {
             let names: [&[&str]; 3] = [&["a", "b", "c"], &["a", "c"], &[]];
             let lists: Vec<Vec<WriteBatch>> =
-                (0..2).map(|host| names.iter().map(|names| series_list(host, names)).collect()).collect();
+                (0..2).map(|host| names.iter().map(|names| batch_with_target_series(host, names)).collect()).collect();
             let fixtures = [Fixture::new(Limits::default()), Fixture::new(Limits::default())];
 
             for (offset, (host, names, event)) in (0..).zip(steps) {
                 for fixture in &fixtures {
                     match event {
                         shard @ 1..=4 => {
-                            fixture.shards.shards.lock().entry(ShardId(shard)).or_default().restart();
+                            fixture.shards.shards.lock().entry(ShardId(shard)).or_default().restart_leader();
                         }
                         shard @ 5..=8 => fixture.inject_faults(shard - 4, [Fault::UnknownRefs]),
-                        9 => *fixture.shards.map.lock() = grown_map(2),
+                        9 => *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2),
                         _ => {}
                     }
                 }
 
-                // The first list is chosen most often.
+                // `names` is in 0..4, so the first of the three series lists is chosen most often.
                 let series = &lists[host][names % 3];
                 let scrape = make_scrape(series, host as u64, NOW + offset);
                 let mut results = Vec::new();
-                for (fixture, batch) in fixtures.iter().zip([scrape.clone(), deep_copy(&scrape)]) {
-                    let outcome = fixture.write(batch).await;
+                for (fixture, batch) in fixtures.iter().zip([scrape.clone(), copy_with_unshared_series(&scrape)]) {
+                    let outcome = fixture.write_batch(batch).await;
                     let written = outcome.map(|report| (report.written, report.rejected)).map_err(|e| e.code);
-                    let marks: Vec<_> = fixture.take_writes().into_iter().map(|w| (w.0, w.1 + w.2, w.3, w.4)).collect();
+                    let marks: Vec<_> = fixture.take_received_batches().into_iter().map(|w| (w.0, w.1 + w.2, w.3, w.4)).collect();
                     results.push((written, marks));
                 }
                 assert_eq!(results[0], results[1]);

@@ -9,7 +9,7 @@ fn ldexp(fraction: f64, exponent: i64) -> f64 {
         return 0.0;
     }
     let half = exponent / 2;
-    // Exact: both factors are powers of two within range.
+    // The product is exact, because both scale factors are powers of two within the range of `f64`.
     fraction * f64::powi(2.0, half as i32) * f64::powi(2.0, (exponent - half) as i32)
 }
 
@@ -21,7 +21,7 @@ pub fn exponential_bound(index: impl Into<i64>, schema: i8) -> f64 {
         let exponent = index << (-i32::from(schema)).min(10);
         return if exponent == 1024 { f64::MAX } else { ldexp(1.0, exponent) };
     }
-    // 8 is the finest schema.
+    // Limit the shift to 8, the schema with the highest resolution.
     let shift = u32::from(schema.unsigned_abs()).min(8);
     let index_in_octave = (index & ((1 << shift) - 1)) as usize;
     let fraction = OCTAVE_BOUNDS[index_in_octave << (8 - shift)];
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_match_prometheus() {
+    fn bucket_bounds_match_prometheus() {
         for (index, schema, bound) in [
             (0, 0, 1.0),
             (1, 0, 2.0),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_ascend_and_are_near_the_power() {
+    fn bucket_bounds_ascend_and_approximate_the_exact_powers_of_two() {
         for schema in 0..=8 {
             for index in 0i32..1 << schema {
                 let bound = exponential_bound(index, schema);

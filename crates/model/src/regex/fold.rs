@@ -13,18 +13,18 @@ pub(super) fn case_folded_class(items: &[ClassItem]) -> ClassUnicode {
     let mut folded = ClassUnicode::empty();
     for item in items {
         let (mut class, negated) = match item {
-            ClassItem::Range(low, high) => (range_class(*low, *high), false),
+            ClassItem::Range(low, high) => (class_of_code_point_range(*low, *high), false),
             ClassItem::Ascii { ranges, negated } => {
                 let ranges =
                     ranges.iter().map(|(low, high)| ClassUnicodeRange::new((*low).into(), (*high).into()));
                 (ClassUnicode::new(ranges), *negated)
             }
-            ClassItem::Unicode { name, negated } => (named_class(name), *negated),
+            ClassItem::Unicode { name, negated } => (unicode_class_by_name(name), *negated),
         };
 
         let mut foldable = class.clone();
         foldable.intersect(&FOLDABLE);
-        // Fails only without the tables of case folding, which are compiled in.
+        // Case folding fails only without the Unicode case tables, which are compiled in.
         if foldable.try_case_fold_simple().is_ok() {
             class.union(&foldable);
         }
@@ -36,15 +36,15 @@ pub(super) fn case_folded_class(items: &[ClassItem]) -> ClassUnicode {
     folded
 }
 
-/// Characters that have another case.
+/// The class of all characters that have an upper-, lower- or title-case variant.
 static FOLDABLE: LazyLock<ClassUnicode> = LazyLock::new(|| {
-    let mut class = named_class("Changes_When_Casemapped");
-    class.union(&named_class("Changes_When_Casefolded"));
+    let mut class = unicode_class_by_name("Changes_When_Casemapped");
+    class.union(&unicode_class_by_name("Changes_When_Casefolded"));
     class
 });
 
 /// Returns the class of the code points `low..=high`, excluding surrogates.
-fn range_class(low: u32, high: u32) -> ClassUnicode {
+fn class_of_code_point_range(low: u32, high: u32) -> ClassUnicode {
     let parts = [(low, high.min(0xd7ff)), (low.max(0xe000), high)];
     ClassUnicode::new(
         parts.into_iter().filter(|(from, to)| from <= to).filter_map(|(from, to)| {
@@ -55,7 +55,7 @@ fn range_class(low: u32, high: u32) -> ClassUnicode {
 
 /// Returns the class `\p{name}`. It is empty if `regex_syntax` does not know the name, as with the
 /// surrogate class.
-fn named_class(name: &str) -> ClassUnicode {
+fn unicode_class_by_name(name: &str) -> ClassUnicode {
     let hir = regex_syntax::parse(&format!("\\p{{{name}}}"));
     match hir.as_ref().map(|hir| hir.kind()) {
         Ok(HirKind::Class(Class::Unicode(class))) => class.clone(),

@@ -1,5 +1,6 @@
-//! Fast paths for patterns that need no engine: sets of literals (`a|b|c[de]`) and literals with
-//! gaps (`5..`, `a.*`, `.*b.+c`). Other patterns get a required prefix.
+//! Fast paths for patterns that need no regex engine: sets of literals (`a|b|c[de]`) and literals
+//! with wildcards (`5..`, `a.*`, `.*b.+c`). For other patterns, the literal prefix that every match
+//! requires is extracted.
 
 use super::syntax::{Assertion, Node};
 
@@ -7,24 +8,26 @@ use super::syntax::{Assertion, Node};
 const MAX_PRODUCT: usize = 256;
 /// The maximum number of alternatives of a plain alternation that is turned into a set.
 const MAX_ALTERNATIVES: usize = 1 << 20;
-/// The maximum length of a part that contains single dots, because it is tried at every position.
+/// The maximum length of a pattern part that contains `.` wildcards. It is limited because such a
+/// part is tried at every position of the text.
 const MAX_DOTTED_LEN: usize = 64;
-/// The maximum total size in bytes of the strings expanded from a product.
+/// The maximum total size in bytes of the strings expanded from a pattern such as `[ab][cd]`.
 const MAX_PRODUCT_BYTES: usize = 64 << 10;
 
 /// The strategy for matching a pattern.
 #[derive(Debug)]
 pub(super) enum Plan {
-    /// The text must be one of these sorted strings.
+    /// The pattern is a set of literals: the text must equal one of these sorted strings.
     Set { texts: Vec<String>, prefix: String },
-    /// Literals with gaps between them.
+    /// The pattern consists of fixed-length parts separated by gaps (`.*`).
     Gaps(Gaps),
-    /// The engine decides, but only if the text starts with `prefix`.
+    /// The pattern needs the regex engine, which runs only if the text starts with `prefix`.
     Engine { prefix: String },
 }
 
-/// Parts separated by gaps of any length. A matching text starts with the first part, ends with the
-/// last, and contains the others in order. A single part must match the whole text.
+/// A pattern of fixed-length parts separated by gaps (`.*`). A matching text starts with the first
+/// part, ends with the last, and contains the others in order. A single part must match the whole
+/// text.
 #[derive(Debug)]
 pub(super) struct Gaps {
     first: Part,
@@ -32,11 +35,11 @@ pub(super) struct Gaps {
     last: Option<Part>,
 }
 
-/// A fixed-length sequence of characters.
+/// A part of a pattern that matches a fixed number of characters.
 #[derive(Debug)]
 enum Part {
     Literal(String),
-    /// A sequence with wildcards; `None` matches any character.
+    /// A part with `.` wildcards, each represented by `None`.
     Dotted(Vec<Option<char>>),
 }
 
@@ -48,7 +51,7 @@ pub(super) fn build_plan(node: &Node) -> Plan {
         let prefix = common_prefix(&texts);
         return Plan::Set { texts, prefix };
     }
-    if let Some(gaps) = build_gaps(node) {
+    if let Some(gaps) = split_at_wildcards(node) {
         return Plan::Gaps(gaps);
     }
     let mut prefix = String::new();
@@ -57,7 +60,7 @@ pub(super) fn build_plan(node: &Node) -> Plan {
 }
 
 impl Plan {
-    /// Returns whether `text` matches, or `None` if the engine must decide.
+    /// Returns whether `text` matches, or `None` if only the regex engine can decide.
     pub(super) fn match_without_engine(&self, text: &str) -> Option<bool> {
         match self {
             Self::Set { texts, .. } if texts.len() <= 4 => Some(texts.iter().any(|t| t == text)),
@@ -106,7 +109,7 @@ impl Gaps {
         let Some(last) = &self.last else { return rest.is_empty() };
         let Some(mut rest) = last.strip_from_end(rest) else { return false };
         for part in &self.middle {
-            // The leftmost match leaves the most text for the remaining parts.
+            // Take the leftmost match, which leaves the most text for the remaining parts.
             match part.skip_past_first_match(rest) {
                 Some(after) => rest = after,
                 None => return false,
@@ -125,7 +128,7 @@ impl Part {
         }
     }
 
-    /// Returns the rest of `text` if it starts with this part.
+    /// Returns the rest of `text` if it starts with this pattern part.
     fn strip_from_start<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
             Self::Literal(literal) => text.strip_prefix(literal.as_str()),
@@ -142,7 +145,7 @@ impl Part {
         }
     }
 
-    /// Returns the rest of `text` if it ends with this part.
+    /// Returns the rest of `text` if it ends with this pattern part.
     fn strip_from_end<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
             Self::Literal(literal) => text.strip_suffix(literal.as_str()),
@@ -159,7 +162,7 @@ impl Part {
         }
     }
 
-    /// Returns the rest of `text` after the first occurrence of this part.
+    /// Returns the rest of `text` after the first occurrence of this pattern part.
     fn skip_past_first_match<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
             Self::Literal(literal) => text.find(literal.as_str()).map(|at| &text[at + literal.len()..]),
@@ -170,7 +173,7 @@ impl Part {
 
 fn common_prefix(texts: &[String]) -> String {
     let (Some(first), Some(last)) = (texts.first(), texts.last()) else { return String::new() };
-    // The texts are sorted, so the first and the last differ earliest.
+    // The strings are sorted, so the common prefix of the first and the last is common to all.
     first.chars().zip(last.chars()).take_while(|(a, b)| a == b).map(|(a, _)| a).collect()
 }
 
@@ -249,37 +252,37 @@ fn strip_anchors(mut nodes: &[Node]) -> &[Node] {
     nodes
 }
 
-fn build_gaps(node: &Node) -> Option<Gaps> {
-    // The parts found so far; the last one is still being extended.
+fn split_at_wildcards(node: &Node) -> Option<Gaps> {
+    // The pattern parts found so far; the last one is still being extended.
     let mut parts = vec![Vec::new()];
     match node {
         Node::Concat(nodes) => {
             for node in strip_anchors(nodes) {
-                collect_parts(node, &mut parts)?;
+                collect_pattern_parts(node, &mut parts)?;
             }
         }
-        _ => collect_parts(node, &mut parts)?,
+        _ => collect_pattern_parts(node, &mut parts)?,
     }
 
     let mut parts = parts.into_iter().map(Part::new);
     let first = parts.next()??;
     let mut middle = parts.collect::<Option<Vec<Part>>>()?;
     let last = middle.pop();
-    // Adjacent gaps are equivalent to a single gap.
+    // Drop empty parts, because `.*.*` is equivalent to `.*`.
     middle.retain(|part| !matches!(part, Part::Literal(text) if text.is_empty()));
     Some(Gaps { first, middle, last })
 }
 
-fn collect_parts(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
+fn collect_pattern_parts(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
     let current = parts.last_mut()?;
     match node {
         Node::Empty => {}
         Node::Literal { c, fold: false } => current.push(Some(*c)),
         Node::Any { newline: true } => current.push(None),
-        Node::Capture { inner, .. } => collect_parts(inner, parts)?,
+        Node::Capture { inner, .. } => collect_pattern_parts(inner, parts)?,
         Node::Concat(nodes) => {
             for node in nodes {
-                collect_parts(node, parts)?;
+                collect_pattern_parts(node, parts)?;
             }
         }
         Node::Repeat { inner, min, max: None, .. } if matches!(**inner, Node::Any { newline: true }) => {

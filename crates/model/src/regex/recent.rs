@@ -1,4 +1,5 @@
-//! A cache of recently compiled small expressions. Dashboards repeat them, and compiling takes longer than a small query.
+//! A cache of recently compiled small regular expressions. Dashboards repeat them, and compiling
+//! takes longer than a small query.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -12,7 +13,7 @@ pub(super) const SIZE_LIMIT: usize = 32 << 10;
 /// The maximum size of a cached expression's lazy DFA in bytes, for each thread that uses it
 /// concurrently.
 pub(super) const DFA_SIZE_LIMIT: usize = 128 << 10;
-/// The maximum number of cached expressions.
+/// The maximum number of cached regular expressions.
 const CAPACITY: usize = 64;
 
 /// The cached expressions by pattern, newest first.

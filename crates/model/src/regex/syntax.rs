@@ -12,14 +12,14 @@ const MAX_REPEAT: u32 = 1000;
 /// expands to hundreds of ranges, which the compiler's own limit does not count.
 const MAX_LARGE_CLASSES: usize = 200;
 
-/// The syntax tree of an expression.
+/// The syntax tree of a regular expression.
 #[derive(Debug)]
 pub(super) enum Node {
     /// Matches the empty text.
     Empty,
     /// One character, matched case-insensitively if `fold` is set.
     Literal { c: char, fold: bool },
-    /// One character of a class.
+    /// Matches one character of a character class.
     Class { items: Vec<ClassItem>, negated: bool, fold: bool },
     /// `.`, which also matches a newline if `newline` is set.
     Any { newline: bool },
@@ -31,7 +31,7 @@ pub(super) enum Node {
     Concat(Vec<Node>),
     /// An alternation; the first matching branch wins.
     Alternate(Vec<Node>),
-    /// A repetition of `min` to `max` times.
+    /// A repetition of `inner`, from `min` to `max` times.
     Repeat { inner: Box<Node>, min: u32, max: Option<u32>, greedy: bool },
 }
 
@@ -40,9 +40,9 @@ pub(super) enum Node {
 pub(super) enum ClassItem {
     /// An inclusive range of code points. It may include surrogates, which never occur in text.
     Range(u32, u32),
-    /// ASCII ranges, perhaps negated: `\d`, `[:alpha:]`.
+    /// A possibly negated class of ASCII ranges, such as `\d` or `[:alpha:]`.
     Ascii { ranges: &'static [(u8, u8)], negated: bool },
-    /// `\p{name}`.
+    /// A named Unicode class, `\p{name}`.
     Unicode { name: String, negated: bool },
 }
 
@@ -64,7 +64,7 @@ struct Flags {
     ungreedy: bool,
 }
 
-/// A group that is still open.
+/// A regex group whose closing parenthesis has not been parsed yet.
 struct OpenGroup {
     /// The flags to restore when the group closes.
     flags: Flags,
@@ -94,7 +94,7 @@ impl OpenGroup {
         self.branches.push(concat_nodes(branch));
     }
 
-    fn finish(mut self) -> (Node, u32) {
+    fn into_node_and_weight(mut self) -> (Node, u32) {
         self.end_branch();
         let inner = match self.branches.len() {
             1 => self.branches.pop().unwrap_or(Node::Empty),
@@ -197,7 +197,7 @@ pub(super) fn parse(pattern: &str) -> Result<Node, RegexError> {
                     repeat = Some(start);
                 }
             },
-            '\\' => parser.parse_backslash()?,
+            '\\' => parser.parse_backslash_sequence()?,
             c => {
                 parser.offset += c.len_utf8();
                 parser.push_literal(c);
@@ -209,7 +209,7 @@ pub(super) fn parse(pattern: &str) -> Result<Node, RegexError> {
     if !parser.outer_groups.is_empty() {
         return Err(RegexError::new("missing closing )", pattern));
     }
-    Ok(parser.current.finish().0)
+    Ok(parser.current.into_node_and_weight().0)
 }
 
 impl<'a> Parser<'a> {
@@ -273,7 +273,7 @@ impl<'a> Parser<'a> {
         self.offset += 1;
         let group = std::mem::replace(&mut self.current, outer);
         self.flags = group.flags;
-        let (node, weight) = group.finish();
+        let (node, weight) = group.into_node_and_weight();
         self.current.push(node, weight);
         Ok(())
     }
@@ -364,18 +364,18 @@ impl<'a> Parser<'a> {
     /// Parses `{n}`, `{n,}` or `{n,m}`. Consumes nothing if the input is none of them.
     fn parse_repeat_counts(&mut self) -> Option<(u32, Option<u32>)> {
         let body = &self.remaining_input()[1..];
-        let (min, rest) = parse_count(body)?;
+        let (min, rest) = parse_repeat_count(body)?;
         let (max, rest) = match rest.strip_prefix(',') {
             None => (Some(min), rest),
             Some(rest) if rest.starts_with('}') => (None, rest),
-            Some(rest) => parse_count(rest).map(|(max, rest)| (Some(max), rest))?,
+            Some(rest) => parse_repeat_count(rest).map(|(max, rest)| (Some(max), rest))?,
         };
         let rest = rest.strip_prefix('}')?;
         self.offset = self.pattern.len() - rest.len();
         Some((min, max))
     }
 
-    fn parse_backslash(&mut self) -> Result<(), RegexError> {
+    fn parse_backslash_sequence(&mut self) -> Result<(), RegexError> {
         let assertion = match self.remaining_input().as_bytes().get(1) {
             Some(b'A') => Some(Assertion::BeginText),
             Some(b'z') => Some(Assertion::EndText),
@@ -405,7 +405,7 @@ impl<'a> Parser<'a> {
 
         if let Some(item) = self.parse_class_escape()? {
             if self.flags.fold {
-                self.count_large_class()?;
+                self.enforce_large_class_limit()?;
             }
             let node = Node::Class { items: vec![item], negated: false, fold: self.flags.fold };
             self.current.push(node, 1);
@@ -431,7 +431,7 @@ impl<'a> Parser<'a> {
         Ok(Some(ClassItem::Ascii { ranges, negated }))
     }
 
-    fn count_large_class(&mut self) -> Result<(), RegexError> {
+    fn enforce_large_class_limit(&mut self) -> Result<(), RegexError> {
         self.large_classes += 1;
         if self.large_classes > MAX_LARGE_CLASSES {
             return Err(RegexError::new("expression too large", self.pattern));
@@ -440,7 +440,7 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_unicode_class(&mut self, mut negated: bool) -> Result<ClassItem, RegexError> {
-        self.count_large_class()?;
+        self.enforce_large_class_limit()?;
         let start = self.offset;
         self.offset += 2;
 
@@ -459,7 +459,7 @@ impl<'a> Parser<'a> {
         if let Some(plain) = name.strip_prefix('^') {
             (name, negated) = (plain, !negated);
         }
-        if !unicode::is_known_class(name) {
+        if !unicode::is_known_unicode_class(name) {
             return fail(self.consumed_since(start));
         }
         Ok(ClassItem::Unicode { name: name.to_owned(), negated })
@@ -556,7 +556,7 @@ impl<'a> Parser<'a> {
         self.offset += 1;
         let fold = self.flags.fold;
         if fold {
-            self.count_large_class()?;
+            self.enforce_large_class_limit()?;
         }
         self.current.push(Node::Class { items, negated, fold }, 1);
         Ok(())
@@ -607,7 +607,7 @@ const WORD_RANGES: &[(u8, u8)] = &[(b'0', b'9'), (b'A', b'Z'), (b'_', b'_'), (b'
 
 /// Parses an integer without leading zeros, and returns it with the remaining text. Saturates at
 /// [`u32::MAX`].
-fn parse_count(text: &str) -> Option<(u32, &str)> {
+fn parse_repeat_count(text: &str) -> Option<(u32, &str)> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     if digits == 0 || digits > 1 && text.starts_with('0') {
         return None;

@@ -1,4 +1,5 @@
-//! Accepted and rejected patterns, matching, and agreement of the fast paths with the engine.
+//! Tests of regular expressions: accepted and rejected patterns, matching, and agreement of the
+//! fast paths with the regex engine.
 
 use proptest::prelude::*;
 
@@ -6,8 +7,8 @@ use super::{Regex, is_letter, is_printable};
 
 /// Asserts that `pattern` matches all of `matching` and none of `others`, with both constructors.
 fn assert_matches_only(pattern: &str, matching: &[&str], others: &[&str]) {
-    let fast = Regex::for_matching(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
-    let full = Regex::anchored(pattern).unwrap();
+    let fast = Regex::compile_without_captures(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
+    let full = Regex::compile_anchored(pattern).unwrap();
     for (texts, expected) in [(matching, true), (others, false)] {
         for text in texts {
             assert_eq!(fast.is_match(text), expected, "{pattern} on {text:?}");
@@ -29,7 +30,7 @@ fn patterns_are_anchored_and_dots_match_newlines() {
 }
 
 #[test]
-fn go_syntax_has_go_semantics() {
+fn patterns_are_interpreted_as_in_go() {
     assert_matches_only(r"\Qa.b\E+", &["a.b", "a.bbb"], &["axb", "a.ba.b"]);
     assert_matches_only("{", &["{"], &[""]);
     assert_matches_only("a{2", &["a{2"], &["aa"]);
@@ -79,37 +80,38 @@ fn error_messages_match_go() {
         (r"\p{Alphabetic}", r"invalid character class range: `\p{Alphabetic}`"),
     ] {
         let expected = format!("error parsing regexp: {message}");
-        assert_eq!(Regex::for_matching(pattern).unwrap_err().0, expected, "{pattern}");
+        assert_eq!(Regex::compile_without_captures(pattern).unwrap_err().0, expected, "{pattern}");
     }
 }
 
 #[test]
-fn size_and_depth_are_limited() {
+fn pattern_size_and_nesting_depth_are_limited() {
     for pattern in [
         "(".repeat(100_000),
         r"(?i)\pL".repeat(1000),
         "(?i)[a-z]".repeat(300),
         "((a{100}){10}b?){1000}".to_owned(),
     ] {
-        assert!(Regex::for_matching(&pattern).is_err());
+        assert!(Regex::compile_without_captures(&pattern).is_err());
     }
 
     let nested = format!("{}a{}", "(".repeat(250), ")".repeat(250));
     assert_matches_only(&nested, &["a"], &["b"]);
     assert!(
-        Regex::for_matching(&format!("({nested})"))
+        Regex::compile_without_captures(&format!("({nested})"))
             .unwrap_err()
             .0
             .starts_with("error parsing regexp: expression nests")
     );
 
-    let compiled = Regex::for_matching(&"[a-z]{900}".repeat(100));
+    let compiled = Regex::compile_without_captures(&"[a-z]{900}".repeat(100));
     assert!(compiled.is_ok() || compiled.unwrap_err().0.contains("expression too large"));
 }
 
 #[test]
 fn literal_sets_are_detected() {
-    let set = |pattern: &str| Regex::for_matching(pattern).unwrap().set_matches().map(|s| s.join(" "));
+    let set =
+        |pattern: &str| Regex::compile_without_captures(pattern).unwrap().set_matches().map(|s| s.join(" "));
     for (pattern, expected) in [
         ("a", Some("a")),
         ("b|a|b", Some("a b")),
@@ -128,14 +130,14 @@ fn literal_sets_are_detected() {
     }
 
     let large: Vec<String> = (0..20_000).map(|i| format!("instance-{i}:9100")).collect();
-    let regex = Regex::for_matching(&large.join("|")).unwrap();
+    let regex = Regex::compile_without_captures(&large.join("|")).unwrap();
     assert_eq!(regex.set_matches().unwrap().len(), 20_000);
     assert!(regex.is_match("instance-777:9100") && !regex.is_match("instance-x:9100"));
     assert_eq!(regex.literal_prefix(), "instance-");
 }
 
 #[test]
-fn prefixes_suffixes_and_parts_need_no_engine() {
+fn prefix_suffix_and_substring_patterns_match_correctly() {
     assert_matches_only("foo.*", &["foo", "foobar", "foo\n"], &["fo", "xfoo"]);
     assert_matches_only(".*foo", &["foo", "xfoo"], &["foox"]);
     assert_matches_only(".+foo.+", &["xfoox", "éfooé"], &["foo", "xfoo", "foox"]);
@@ -160,20 +162,20 @@ fn prefixes_suffixes_and_parts_need_no_engine() {
         ("(?i)foo.*", ""),
         (".*foo", ""),
     ] {
-        assert_eq!(Regex::for_matching(pattern).unwrap().literal_prefix(), prefix, "{pattern}");
+        assert_eq!(Regex::compile_without_captures(pattern).unwrap().literal_prefix(), prefix, "{pattern}");
     }
 
-    assert!(Regex::for_matching(".*").unwrap().matches_all());
-    assert!(!Regex::for_matching(".+").unwrap().matches_all());
+    assert!(Regex::compile_without_captures(".*").unwrap().matches_all());
+    assert!(!Regex::compile_without_captures(".+").unwrap().matches_all());
 }
 
 #[test]
-fn captures_are_kept() {
-    let regex = Regex::anchored("(?P<a>x+)(?:y)(z)?").unwrap();
+fn capture_groups_are_returned_by_name_and_number() {
+    let regex = Regex::compile_anchored("(?P<a>x+)(?:y)(z)?").unwrap();
     let captures = regex.captures("xxy").unwrap();
     assert_eq!(captures.name("a").unwrap().as_str(), "xx");
     assert!(captures.get(2).is_none());
-    assert_eq!(Regex::anchored("(a|b)(.*)").unwrap().captures("bcd").unwrap()[2], *"cd");
+    assert_eq!(Regex::compile_anchored("(a|b)(.*)").unwrap().captures("bcd").unwrap()[2], *"cd");
 }
 
 #[test]
@@ -184,7 +186,7 @@ fn characters_are_classified_as_in_go() {
 }
 
 #[test]
-fn unanchored_search_matches_go() {
+fn unanchored_search_behaves_as_in_go() {
     let find = |pattern: &str, text: &str| {
         let regex = Regex::compile_unanchored(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
         regex.find(text).map(|found| found.as_str().to_owned())
@@ -206,7 +208,7 @@ fn unanchored_search_matches_go() {
 }
 
 /// Generates patterns from fragments of regex syntax.
-fn pattern_strategy() -> impl Strategy<Value = String> {
+fn arbitrary_regex_pattern() -> impl Strategy<Value = String> {
     let pieces = &[
         "a", "b", "ab", ".", ".*", ".+", "|", "(", ")", "(?:", "[ab]", "[^a]", "a?", "b*", "^", "$", "\\b",
         "(?i)", "é", "x{2}",
@@ -218,11 +220,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn fast_paths_agree_with_the_engine(pattern in pattern_strategy(), texts in proptest::collection::vec("[abAxé\n]{0,6}", 4)) {
-        let Ok(fast) = Regex::for_matching(&pattern) else { return Ok(()) };
+    fn fast_paths_agree_with_the_regex_crate(pattern in arbitrary_regex_pattern(), texts in proptest::collection::vec("[abAxé\n]{0,6}", 4)) {
+        let Ok(fast) = Regex::compile_without_captures(&pattern) else { return Ok(()) };
         // The generated patterns mean the same to the regex crate, except for word boundaries.
-        let same = pattern.replace("\\b", "(?-u:\\b)");
-        let engine = regex::Regex::new(&format!("^(?s:{same})$")).unwrap();
+        let equivalent = pattern.replace("\\b", "(?-u:\\b)");
+        let engine = regex::Regex::new(&format!("^(?s:{equivalent})$")).unwrap();
         for text in &texts {
             let expected = engine.is_match(text);
             prop_assert_eq!(fast.is_match(text), expected, "{} on {:?}", pattern, text);
@@ -237,7 +239,7 @@ proptest! {
 
     #[test]
     fn arbitrary_patterns_match_consistently_without_panicking(pattern in "[a-c.*+?|()\\[\\]{}^$\\\\dwspL0-2,:<>Pims=é-]{0,16}", text in ".{0,8}") {
-        if let Ok(regex) = Regex::anchored(&pattern) {
+        if let Ok(regex) = Regex::compile_anchored(&pattern) {
             prop_assert_eq!(regex.captures(&text).is_some(), regex.is_match(&text));
         }
     }

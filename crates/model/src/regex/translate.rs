@@ -53,7 +53,8 @@ impl Writer {
             }),
             Node::Capture { inner, name } => {
                 self.out.push('(');
-                // A name that starts with a digit can only be referenced by number anyway.
+                // Omit a capture name that starts with a digit: such a group can only be referenced
+                // by number anyway.
                 let is_usable =
                     |n: &&String| !n.starts_with(|c: char| c.is_ascii_digit()) && !self.names.contains(n);
                 if let Some(name) = name.as_ref().filter(is_usable) {
@@ -79,8 +80,8 @@ impl Writer {
             {
                 self.out.push('*');
                 if *min == 1 {
-                    // The required repetition must be a whole character; otherwise adjacent items
-                    // could share the bytes of one character.
+                    // The one mandatory repetition of `+` must match a whole character; otherwise
+                    // adjacent items could share the bytes of one character.
                     self.write_node(inner);
                 }
             }
@@ -103,9 +104,9 @@ impl Writer {
         }
     }
 
-    /// Writes `node` as a byte class and returns true, if it contains all non-ASCII characters. The
-    /// neighbours of its repetition start and end at character boundaries, so the repetition does
-    /// too.
+    /// If `node` matches every non-ASCII character, writes it as a byte class and returns true.
+    /// Repeating that class is safe: the neighbouring items start and end at character boundaries,
+    /// so the repetition does too.
     fn try_write_byte_class(&mut self, node: &Node) -> bool {
         match node {
             Node::Any { newline: true } => self.out.push_str("(?s-u:.)"),
@@ -168,7 +169,8 @@ impl Writer {
                 ranges.iter().for_each(|(low, high)| self.write_range(u32::from(*low), u32::from(*high)));
                 self.out.push(']');
             }
-            // Surrogates never occur in text, and the regex crate does not support this class.
+            // `Cs` is the class of surrogates. They never occur in text, and the regex crate does
+            // not support the class.
             ClassItem::Unicode { name, negated } if name == "Cs" => {
                 self.out.push_str(if *negated { "\\x{0}-\\x{10FFFF}" } else { "" });
             }

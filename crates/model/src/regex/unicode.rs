@@ -1,7 +1,7 @@
 //! The names that Go accepts after `\\p`: general categories, scripts and `Any`. The `regex` crate
 //! accepts all of them, and others that Go rejects.
 
-/// The class names, sorted for binary search.
+/// The Unicode class names, sorted for binary search.
 static NAMES: [&str; 202] = [
     "Adlam",
     "Ahom",
@@ -207,7 +207,7 @@ static NAMES: [&str; 202] = [
     "Zs",
 ];
 
-/// Whether Go accepts the case-sensitive class `name`.
-pub(super) fn is_known_class(name: &str) -> bool {
+/// Whether Go accepts `name`, which is case-sensitive, as a Unicode class.
+pub(super) fn is_known_unicode_class(name: &str) -> bool {
     NAMES.binary_search(&name).is_ok()
 }

@@ -1,11 +1,12 @@
 //! Replacement templates with Go's `Regexp.Expand` rules: `$1`, `$name`, `${name}`, `$$`.
 //!
 //! Used by relabelling and by PromQL's `label_replace`. The source of the rules is Go's `regexp` package
-//! (`extract` and `expand`).
+//! (`extract` and `expand_captures`).
 
 use regex::Captures;
 
-/// One piece of a template.
+/// One piece of a replacement template: literal text, or a reference to a capture group by number
+/// or name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Piece {
     Text(String),
@@ -21,7 +22,7 @@ pub struct Template {
 }
 
 impl Template {
-    /// Parses `text`.
+    /// Parses a replacement template. Parsing never fails.
     pub fn parse(text: &str) -> Self {
         let mut pieces = Vec::new();
         let mut literal = String::new();
@@ -56,7 +57,7 @@ impl Template {
 
     /// Appends the template to `out`, replacing its variables with the groups of a match. Groups
     /// that do not exist or did not participate expand to nothing.
-    pub fn expand(&self, captures: &Captures<'_>, out: &mut String) {
+    pub fn expand_captures(&self, captures: &Captures<'_>, out: &mut String) {
         for piece in &self.pieces {
             let text = match piece {
                 Piece::Text(text) => text.as_str(),
@@ -110,23 +111,23 @@ fn parse_group_number(name: &str) -> Option<usize> {
 mod tests {
     use super::*;
 
-    fn assert_expansion(pattern: &str, text: &str, template: &str, want: &str) {
+    fn assert_template_expands_to(pattern: &str, text: &str, template: &str, want: &str) {
         let regex = regex::Regex::new(pattern).unwrap();
         let mut out = String::new();
-        Template::parse(template).expand(&regex.captures(text).unwrap(), &mut out);
+        Template::parse(template).expand_captures(&regex.captures(text).unwrap(), &mut out);
         assert_eq!(out, want, "{template:?} on {text:?}");
     }
 
     #[test]
     fn variables_expand_as_in_go() {
-        assert_expansion("(.*)-(.*)", "a-b", "$2/$1", "b/a");
-        assert_expansion("(.*)-(.*)", "a-b", "${1}x", "ax");
-        assert_expansion("(.*)-(.*)", "a-b", "$1x", "");
-        assert_expansion("(?P<left>.*)-(.*)", "a-b", "$left.${left}$right", "a.a");
-        assert_expansion("(.*)-(.*)", "a-b", "$0|$3|$01|$$1", "a-b|||$1");
-        assert_expansion("(.*)-(.*)", "a-b", "$ ${} ${1 $-", "$ ${} ${1 $-");
-        assert_expansion("(a)|(b)", "a", "<$2>", "<>");
-        assert_expansion("(.*)", "x", "100%$", "100%$");
+        assert_template_expands_to("(.*)-(.*)", "a-b", "$2/$1", "b/a");
+        assert_template_expands_to("(.*)-(.*)", "a-b", "${1}x", "ax");
+        assert_template_expands_to("(.*)-(.*)", "a-b", "$1x", "");
+        assert_template_expands_to("(?P<left>.*)-(.*)", "a-b", "$left.${left}$right", "a.a");
+        assert_template_expands_to("(.*)-(.*)", "a-b", "$0|$3|$01|$$1", "a-b|||$1");
+        assert_template_expands_to("(.*)-(.*)", "a-b", "$ ${} ${1 $-", "$ ${} ${1 $-");
+        assert_template_expands_to("(a)|(b)", "a", "<$2>", "<>");
+        assert_template_expands_to("(.*)", "x", "100%$", "100%$");
     }
 
     #[test]

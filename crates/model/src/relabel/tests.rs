@@ -4,7 +4,7 @@
 use super::*;
 use crate::Labels;
 
-fn parse_config(text: &str) -> RelabelConfig {
+fn parse_relabel_config(text: &str) -> RelabelConfig {
     let mut config = RelabelConfig::default();
     for field in text.split(" | ") {
         let (key, value) = field.split_once('=').unwrap();
@@ -28,7 +28,7 @@ fn assert_relabeled(input: &str, rules: &[&str], want: Option<&str>) {
         Labels::from_pairs(pairs).unwrap()
     };
     let rules: Vec<Rule> =
-        rules.iter().map(|r| Rule::new(parse_config(r), NameScheme::Utf8).unwrap()).collect();
+        rules.iter().map(|r| Rule::new(parse_relabel_config(r), NameScheme::Utf8).unwrap()).collect();
     let mut builder = LabelsBuilder::from_labels(&parse(input));
     let got = relabel(&rules, &mut builder).then(|| builder.build().unwrap());
     assert_eq!(got, want.map(parse), "{input} through {rules:?}");
@@ -142,7 +142,7 @@ fn case_actions_map_characters_as_in_go() {
 #[test]
 fn invalid_rules_are_rejected_with_prometheus_messages() {
     let check = |rule: &str, scheme: NameScheme, want: &str| {
-        let got = Rule::new(parse_config(rule), scheme).map(|_| ()).map_err(|e| e.to_string());
+        let got = Rule::new(parse_relabel_config(rule), scheme).map(|_| ()).map_err(|e| e.to_string());
         assert_eq!(got.err().unwrap_or_default(), want, "{rule}");
     };
     let utf8 = NameScheme::Utf8;
@@ -183,7 +183,7 @@ fn invalid_rules_are_rejected_with_prometheus_messages() {
         "labeldrop action requires only 'regex', and no other fields",
     );
 
-    assert!(Rule::new(parse_config("regex=( | target=a"), utf8).is_err());
+    assert!(Rule::new(parse_relabel_config("regex=( | target=a"), utf8).is_err());
     assert_eq!(Action::parse("repläce").unwrap_err().to_string(), "unknown relabel action \"repläce\"");
 }
 

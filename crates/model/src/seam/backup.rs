@@ -6,25 +6,27 @@ use crate::Failure;
 /// The cluster identity and the Raft groups that a backup covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupPlan {
-    /// Distinguishes the cluster from others of the same name.
+    /// The id that distinguishes the cluster from others of the same name.
     pub cluster_id: String,
     /// The Raft groups: 0 is the meta group, n + 1 is shard n.
     pub groups: Vec<u64>,
 }
 
-/// The pieces of a snapshot transfer, as the storage format specifies them.
+/// A stream of the pieces of a snapshot transfer, in the encoding that the storage format
+/// specifies.
 pub trait PieceStream: Send {
-    /// Returns the next piece, or `None` after the last one.
+    /// Returns the next piece of the snapshot, or `None` after the last one.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>>;
 }
 
-/// A cluster that can be backed up. A retry may fix [`crate::Code::Unavailable`].
+/// A cluster that can be backed up. Calls that fail with [`crate::Code::Unavailable`] may succeed
+/// on a retry.
 pub trait BackupSource: Send + Sync {
     /// Returns the cluster's identity and Raft groups.
     fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>>;
 
-    /// Streams the state of a group, including everything acknowledged before the call. Objects
-    /// listed in `known` are only referenced, not transferred.
+    /// Streams the state of a Raft group, including everything acknowledged before the call.
+    /// Objects listed in `known` are only referenced, not transferred.
     fn export_group(
         &self,
         group: u64,

@@ -23,11 +23,11 @@ pub trait MemoryAccount: std::fmt::Debug + Send + Sync {
 /// The resource limits of one query. 0 means no limit.
 #[derive(Clone, Copy, Debug)]
 pub struct QueryLimits {
-    /// The maximum memory in use at any time.
+    /// The maximum memory that the query may use at any time, in bytes.
     pub memory_bytes: u64,
-    /// The flag or key that set `memory_bytes`.
+    /// The name of the flag or configuration key that set `memory_bytes`, for error messages.
     pub memory_setting: &'static str,
-    /// The maximum number of samples read.
+    /// The maximum number of samples that the query may read.
     pub samples: u64,
     /// Whether the query evaluates a rule, and so takes precedence over other queries on every
     /// node.
@@ -53,7 +53,8 @@ pub struct QueryBudget {
     account: Option<Arc<dyn MemoryAccount>>,
     samples: AtomicU64,
     received_bytes: AtomicU64,
-    /// The amount of work that may still be done inline, or [`NOT_INLINE`].
+    /// The number of samples' worth of work that may still run on the shared thread in
+    /// [`QueryBudget::try_inline`], or [`NOT_INLINE`] outside it.
     inline_allowance: AtomicU64,
     yield_hook: fn(usize),
 }
@@ -85,7 +86,7 @@ impl QueryBudget {
         })
     }
 
-    /// Creates a budget without limits.
+    /// Creates a query budget without limits.
     pub fn unlimited() -> Arc<Self> {
         Self::new(0)
     }
@@ -97,7 +98,7 @@ impl QueryBudget {
     }
 
     /// Stops the query at its next check because its deadline passed.
-    pub fn time_out(&self) {
+    pub fn mark_timed_out(&self) {
         self.timed_out.store(true, Ordering::Relaxed);
         self.stopped.store(true, Ordering::Relaxed);
     }
@@ -105,11 +106,12 @@ impl QueryBudget {
     /// Fails if the query should stop. Call it every few thousand samples, without holding a lock
     /// that writers need.
     #[inline]
-    pub fn check(&self) -> Result<(), Failure> {
+    pub fn check_may_continue(&self) -> Result<(), Failure> {
         self.check_after_series(1)
     }
 
-    /// Like [`Self::check`], after processing `series` series at once.
+    /// Fails if the query should stop, like [`Self::check_may_continue`], for a caller that has
+    /// just processed `series` series at once.
     pub fn check_after_series(&self, series: usize) -> Result<(), Failure> {
         if !self.stopped.load(Ordering::Relaxed) {
             self.account.iter().try_for_each(|account| account.check_preempted())?;
@@ -126,7 +128,7 @@ impl QueryBudget {
     /// Fails if the query has read more samples than its limit allows.
     pub fn check_sample_limit(&self) -> Result<(), Failure> {
         let limit = self.limits.samples;
-        if limit != 0 && self.samples() > limit {
+        if limit != 0 && self.samples_read() > limit {
             let message = format!(
                 "query processing would load too many samples into memory in query execution: limit {limit} (max_query_samples)"
             );
@@ -135,11 +137,11 @@ impl QueryBudget {
         Ok(())
     }
 
-    /// Tries to run `work` inline, on a shared thread where it must neither block nor [use
-    /// up](Self::announce_work) `allowance`. Returns `None` if it would; the work must then be
-    /// restarted on another thread.
+    /// Tries to run `work` inline, that is, on a shared thread where it must neither block nor
+    /// [exceed](Self::charge_inline_work) `allowance`. Returns `None` if it would; the work must
+    /// then be restarted on another thread.
     pub fn try_inline<T>(&self, allowance: u64, work: impl FnOnce() -> T) -> Option<T> {
-        let samples = self.samples();
+        let samples = self.samples_read();
         self.inline_allowance.store(allowance, Ordering::Relaxed);
         let result = work();
         if self.inline_allowance.swap(NOT_INLINE, Ordering::Relaxed) == 0 {
@@ -155,10 +157,10 @@ impl QueryBudget {
         self.inline_allowance.load(Ordering::Relaxed) != NOT_INLINE
     }
 
-    /// Announces work equivalent to reading `samples` samples. Fails only if the query runs inline
-    /// and its allowance is used up.
+    /// Deducts upcoming work, equivalent to reading `samples` samples, from the allowance of
+    /// [`Self::try_inline`]. Fails only if the query runs inline and its allowance is used up.
     #[inline]
-    pub fn announce_work(&self, samples: u64) -> Result<(), Failure> {
+    pub fn charge_inline_work(&self, samples: u64) -> Result<(), Failure> {
         if !self.is_inline() {
             return Ok(());
         }
@@ -171,10 +173,10 @@ impl QueryBudget {
         }
     }
 
-    /// Announces a wait for a lock or the disk, or work of unknown size. Fails only if the query
-    /// runs inline.
-    pub fn announce_blocking(&self) -> Result<(), Failure> {
-        self.announce_work(u64::MAX)
+    /// Declares an upcoming wait for a lock or the disk, or work of unknown size. Fails only inside
+    /// [`Self::try_inline`], where neither is allowed.
+    pub fn check_may_block(&self) -> Result<(), Failure> {
+        self.charge_inline_work(u64::MAX)
     }
 
     /// Charges `bytes` of memory to the query. Fails if the budget is exhausted.
@@ -202,7 +204,7 @@ impl QueryBudget {
         }
     }
 
-    /// Returns the memory in use, in bytes.
+    /// Returns the memory that the query currently uses, in bytes.
     pub fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Ordering::Relaxed)
     }
@@ -214,12 +216,12 @@ impl QueryBudget {
     }
 
     /// Returns the number of samples read so far.
-    pub fn samples(&self) -> u64 {
+    pub fn samples_read(&self) -> u64 {
         self.samples.load(Ordering::Relaxed)
     }
 
     /// Counts `bytes` as received from other nodes, for the query's statistics.
-    pub fn count_received(&self, bytes: u64) {
+    pub fn count_received_bytes(&self, bytes: u64) {
         self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -248,12 +250,12 @@ mod tests {
         let budget = QueryBudget::unlimited();
         let read = |samples| {
             budget.count_samples(samples);
-            budget.announce_work(samples).is_ok()
+            budget.charge_inline_work(samples).is_ok()
         };
         assert_eq!(budget.try_inline(10, || read(4) && read(5)), Some(true));
         assert_eq!(budget.try_inline(10, || read(4) && read(6)), None);
-        assert_eq!(budget.try_inline(10, || (budget.announce_blocking().is_ok(), read(0))), None);
-        assert_eq!(budget.samples(), 9);
-        assert!(read(1 << 40) && budget.announce_blocking().is_ok());
+        assert_eq!(budget.try_inline(10, || (budget.check_may_block().is_ok(), read(0))), None);
+        assert_eq!(budget.samples_read(), 9);
+        assert!(read(1 << 40) && budget.check_may_block().is_ok());
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{Matcher, TenantId, TimeRange};
 
-/// Which series to count, and how.
+/// A request to count series: which ones to select, and which breakdowns to report.
 #[derive(Clone, Debug)]
 pub struct CardinalityRequest {
     /// The tenant whose series are counted.
@@ -13,13 +13,14 @@ pub struct CardinalityRequest {
     pub matchers: Vec<Matcher>,
     /// A series is counted if it has a sample in this range.
     pub range: TimeRange,
-    /// The labels for [`CardinalityReport::by_value`].
+    /// The label names for which [`CardinalityReport::by_value`] counts the series of each value.
     pub count_by: Vec<String>,
-    /// Whether to fill [`CardinalityReport::labels`].
+    /// Whether to report the series and value counts of every label name, in
+    /// [`CardinalityReport::labels`].
     pub with_labels: bool,
-    /// Whether to fill [`CardinalityReport::bytes_by_metric`].
+    /// Whether to report the disk usage of each metric, in [`CardinalityReport::bytes_by_metric`].
     pub with_bytes: bool,
-    /// The label for [`CardinalityReport::focus`].
+    /// The label to analyse in detail, in [`CardinalityReport::focus`].
     pub focus: Option<String>,
 }
 

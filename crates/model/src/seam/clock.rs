@@ -1,4 +1,4 @@
-//! The clock abstraction.
+//! The [`Clock`] trait, through which components read the time, and its system implementation.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub trait Clock: Send + Sync {
     fn monotonic_time(&self) -> Duration;
 }
 
-/// The machine's clocks.
+/// A [`Clock`] that reads the machine's wall clock and monotonic clock.
 #[derive(Debug)]
 pub struct SystemClock {
     origin: std::time::Instant,

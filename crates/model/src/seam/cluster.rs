@@ -14,7 +14,7 @@ pub struct ReplicaView {
     pub committed: u64,
     /// Whether the replica is the leader.
     pub is_leader: bool,
-    /// Whether the replica has caught up.
+    /// Whether the replica has caught up with its shard's Raft log.
     pub ready: bool,
     /// Whether the replica is unusable: it failed to start, has stopped, or has diverged from the
     /// others.
@@ -89,7 +89,7 @@ pub struct ShardStatus {
     pub missing: usize,
 }
 
-fn unsupported_failure<T: Send + 'static>(feature: &str) -> BoxFuture<'static, Result<T, Failure>> {
+fn fail_as_unsupported<T: Send + 'static>(feature: &str) -> BoxFuture<'static, Result<T, Failure>> {
     Box::pin(std::future::ready(Err(Failure::invalid(format!("this node has no {feature}")))))
 }
 
@@ -102,12 +102,13 @@ pub struct MoveStatus {
     pub from: String,
     /// The name of the target node; empty if a replica is only removed.
     pub to: String,
-    /// The number of bytes transferred so far.
+    /// The number of bytes of the replica transferred so far.
     pub bytes: u64,
-    /// The estimated total number of bytes; 0 if none remain to be transferred, or the transfer has
-    /// not started.
+    /// The estimated total size of the replica transfer in bytes; 0 if nothing remains to be
+    /// transferred, or the transfer has not started.
     pub total: u64,
-    /// The estimated remaining time in seconds, once it is known.
+    /// The estimated time until the replica move completes, in seconds; `None` until there is an
+    /// estimate.
     pub seconds_left: Option<u64>,
 }
 
@@ -133,7 +134,8 @@ pub struct ClusterStatus {
     pub settings_version: u64,
     /// The cluster-wide settings by key.
     pub settings: BTreeMap<String, String>,
-    /// The human-readable progress of this node's scrub; empty if it does not scrub.
+    /// The human-readable progress of this node's scrub (its check of stored data for corruption);
+    /// empty if it does not scrub.
     pub scrub: String,
 }
 
@@ -154,7 +156,7 @@ pub struct PlannedMove {
 pub trait ClusterView: Send + Sync {
     /// Returns the cluster status as this node sees it, including the responses that other nodes
     /// send within a second.
-    fn status(&self) -> BoxFuture<'_, ClusterStatus>;
+    fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus>;
 
     /// Changes cluster-wide settings atomically. Returns `Ok` once the change is committed. Fails
     /// with [`crate::Code::Invalid`] on invalid keys or values.
@@ -177,13 +179,13 @@ pub trait ClusterView: Send + Sync {
         to: String,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let _ = (shard, from, to);
-        unsupported_failure("shard replicas")
+        fail_as_unsupported("shard replicas")
     }
 
-    /// Drains a node, or with `drained` unset lets it hold replicas again. Returns `Ok` once that
-    /// is recorded; the replicas then move to other nodes. Fails with [`crate::Code::Invalid`] if
-    /// too few nodes would remain for the replicas, or if fewer zones would remain and
-    /// `fewer_zones` is not set.
+    /// Drains a node, or lets it hold replicas again if `drained` is false. Returns `Ok` once the
+    /// change is recorded; the replicas then move to other nodes. Fails with
+    /// [`crate::Code::Invalid`] if too few nodes would remain for the replicas, or if fewer zones
+    /// would remain and `fewer_zones` is not set.
     fn set_drained(
         &self,
         node: String,
@@ -191,14 +193,15 @@ pub trait ClusterView: Send + Sync {
         fewer_zones: bool,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let _ = (node, drained, fewer_zones);
-        unsupported_failure("nodes that can be drained")
+        fail_as_unsupported("nodes that can be drained")
     }
 
-    /// With `dry_run`, returns all moves needed to balance the load, in order. Otherwise returns
-    /// the moves that start now, which is empty if none is left to start.
-    fn rebalance(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+    /// Rebalances shard replicas over the nodes. With `dry_run`, only returns all moves needed to
+    /// balance the load, in order. Otherwise returns the moves that start now, which is empty if
+    /// none is left to start.
+    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
         let _ = dry_run;
-        unsupported_failure("shard replicas")
+        fail_as_unsupported("shard replicas")
     }
 
     /// Returns notices for the operator, one sentence each, such as an expiring certificate, a

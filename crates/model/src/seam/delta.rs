@@ -1,10 +1,12 @@
-//! How a delta is identified on its way to a shard's leader, which must distinguish a retry from another sender's equal delta.
+//! Identifies a sample with delta temporality on its way to a shard's leader, which must
+//! distinguish a retry from another sender's equal delta.
 //!
 //! The identity is sent in the start timestamp field, as a value far before any real time. The
 //! leader stores a receipt in the same field. Messages and files therefore keep their format, and
 //! older nodes see a very early start.
 
-/// Start timestamps up to this one (about 7000 BC) are identities and receipts of deltas, not times.
+/// The upper bound (about 7000 BC) of the start timestamps that are not times, but encode the
+/// identity or the receipt of a delta sample.
 pub const DELTA_RECEIPTS: i64 = -(1 << 48);
 /// The start timestamp with which a shard's leader marks the first sample of a series that a limit had rejected.
 pub const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
@@ -16,45 +18,47 @@ const AGE_BITS: u32 = 20;
 const POINT_SHIFT: u32 = 36;
 
 /// Returns the start timestamp of a stored sample as users see it; 0 = unknown.
-pub fn visible_start(stored: i64) -> i64 {
+pub fn user_visible_start_timestamp(stored: i64) -> i64 {
     if stored <= DELTA_RECEIPTS { 0 } else { stored }
 }
 
-/// The identity of a delta. In each field, 0 stands for unknown.
+/// The identity of a sample with delta temporality, used to recognise retries. In each field, 0
+/// stands for unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeltaOrigin {
-    /// The length of the delta's interval in ms. Unknown beyond 17 minutes.
+    /// The length of the delta sample's interval in ms; 0 (unknown) if it exceeds about 17 minutes.
     pub age_ms: u32,
     /// A hash of the delta's resource, scope and whole data point, [`Self::POINT_BITS`] bits wide.
     pub point: u32,
 }
 
 impl DeltaOrigin {
-    /// The width of `point` in bits.
+    /// The width of the data point hash `point` in bits.
     pub const POINT_BITS: u32 = 24;
 
     /// Creates the origin of a delta from `start` to `timestamp` whose data point has the hash
     /// `point`.
     pub fn new(start: i64, timestamp: i64, point: u64) -> Self {
-        Self { age_ms: age_ms(start, timestamp), point: low_bits(point, Self::POINT_BITS).max(1) }
+        Self { age_ms: delta_interval_ms(start, timestamp), point: low_bits(point, Self::POINT_BITS).max(1) }
     }
 
-    /// Encodes the origin as the value that replaces the delta's start timestamp.
-    pub fn pack(self) -> i64 {
+    /// Encodes the delta sample's identity as the value that replaces its start timestamp.
+    pub fn to_start_timestamp(self) -> i64 {
         MAX_PACKED_ORIGIN - (i64::from(self.point) << POINT_SHIFT | i64::from(self.age_ms))
     }
 
-    /// Reverses [`Self::pack`]. Older nodes send the start timestamp itself.
-    pub fn unpack(start: i64, timestamp: i64) -> Self {
+    /// Decodes the identity that [`Self::to_start_timestamp`] encoded. Older nodes send the real
+    /// start timestamp instead, which yields only the interval.
+    pub fn from_start_timestamp(start: i64, timestamp: i64) -> Self {
         if start > MAX_PACKED_ORIGIN {
-            return Self { age_ms: age_ms(start, timestamp), ..Self::default() };
+            return Self { age_ms: delta_interval_ms(start, timestamp), ..Self::default() };
         }
         let bits = MAX_PACKED_ORIGIN.abs_diff(start);
         Self { age_ms: low_bits(bits, AGE_BITS), point: low_bits(bits >> POINT_SHIFT, Self::POINT_BITS) }
     }
 }
 
-fn age_ms(start: i64, timestamp: i64) -> u32 {
+fn delta_interval_ms(start: i64, timestamp: i64) -> u32 {
     let age = timestamp.saturating_sub(start);
     if start != 0 && (0..1 << AGE_BITS).contains(&age) { age as u32 } else { 0 }
 }
@@ -68,14 +72,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packed_origin_round_trips_and_is_hidden_from_users() {
+    fn delta_identity_round_trips_through_the_start_timestamp_and_is_hidden_from_users() {
         let now = 1_700_000_000_000;
         for (start, hash, age_ms) in [(now - 60_000, u64::MAX, 60_000), (0, 0, 0), (1, 7, 0), (now + 1, 7, 0)]
         {
             let origin = DeltaOrigin::new(start, now, hash);
-            assert_eq!((origin.age_ms, visible_start(origin.pack())), (age_ms, 0));
-            assert_eq!(DeltaOrigin::unpack(origin.pack(), now), origin);
-            assert_eq!(DeltaOrigin::unpack(start, now), DeltaOrigin { age_ms, point: 0 });
+            assert_eq!(
+                (origin.age_ms, user_visible_start_timestamp(origin.to_start_timestamp())),
+                (age_ms, 0)
+            );
+            assert_eq!(DeltaOrigin::from_start_timestamp(origin.to_start_timestamp(), now), origin);
+            assert_eq!(DeltaOrigin::from_start_timestamp(start, now), DeltaOrigin { age_ms, point: 0 });
         }
     }
 }

@@ -4,7 +4,7 @@
 /// rejects the token once another scraper owns the target's bucket; see [`Fence`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FencingToken {
-    /// The bucket that the target is in.
+    /// The bucket (the group of scrape targets that one node owns) that the target is in.
     pub bucket: u16,
     /// The ownership epoch of the bucket, which is greater for each later owner.
     pub epoch: u64,
@@ -17,10 +17,10 @@ pub struct FencingToken {
 /// `epoch` or a newer one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fence {
-    /// The affected buckets, in ascending order.
+    /// The buckets of scrape targets whose owner changes, in ascending order.
     pub buckets: Vec<u16>,
-    /// The epoch of the new owner.
+    /// The ownership epoch of the buckets' new owner.
     pub epoch: u64,
-    /// The time from which the new owner scrapes, in ms.
+    /// The time from which the new owner scrapes the buckets' targets, in ms.
     pub from: i64,
 }

@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use crate::{Labels, ShardId, TenantId};
 
-/// The labels that name a pair in Mimir and in the Prometheus Operator.
+/// The labels that identify an HA pair in Mimir and in the Prometheus Operator.
 const CLUSTER_LABELS: [&str; 2] = ["cluster", "prometheus"];
-/// The labels that name a replica in Mimir and in the Prometheus Operator.
+/// The labels that identify an HA replica in Mimir and in the Prometheus Operator.
 const REPLICA_LABELS: [&str; 2] = ["__replica__", "prometheus_replica"];
 
-/// The `isobar.ha` block.
+/// The `isobar.ha` block of the configuration, which controls the deduplication of HA pairs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HaConfig {
-    /// Whether pairs are deduplicated.
+    /// Whether the samples of HA pairs are deduplicated.
     pub enabled: bool,
-    /// Replaces the default labels that name a pair.
+    /// The label that identifies an HA pair, instead of the default labels.
     pub cluster_label: Option<String>,
-    /// Replaces the default labels that name a replica.
+    /// The label that identifies an HA replica, instead of the default labels.
     pub replica_label: Option<String>,
 }
 
@@ -26,20 +26,20 @@ impl HaConfig {
         configured_or_default_labels(self.cluster_label.as_deref(), &CLUSTER_LABELS)
     }
 
-    /// Returns the labels that identify a replica. The first one that a series has is used.
+    /// Returns the labels that identify an HA replica. The first one that a series has is used.
     pub fn replica_labels(&self) -> impl Iterator<Item = &str> {
         configured_or_default_labels(self.replica_label.as_deref(), &REPLICA_LABELS)
     }
 
     /// Returns the replica that sent a series, if the series has a replica label.
-    pub fn replica_of(&self, labels: &Labels) -> Option<HaReplica> {
+    pub fn ha_replica_of_series(&self, labels: &Labels) -> Option<HaReplica> {
         let name = self.replica_labels().find_map(|name| labels.get(name))?.to_owned();
         let pair = labels.filter_by_name(|name| self.cluster_labels().any(|cluster| cluster == name));
         Some(HaReplica { pair, name })
     }
 
     /// Returns `labels` without the replica labels, as they are stored.
-    pub fn without_replica(&self, labels: &Labels) -> Labels {
+    pub fn without_replica_labels(&self, labels: &Labels) -> Labels {
         labels.filter_by_name(|name| self.replica_labels().all(|replica| replica != name))
     }
 }
@@ -61,9 +61,9 @@ pub struct HaReplica {
 }
 
 impl HaReplica {
-    /// Whether these replicas have different names, which means that a relay combined the series of
-    /// several servers. Their pairs are not compared: those may differ for one server, because a
-    /// target's own cluster label replaces the external one.
+    /// Whether these HA replicas have different names, which means that a relay combined the series
+    /// of several servers. Their cluster labels are not compared: those may differ for one server,
+    /// because a target's own cluster label replaces the external one.
     pub fn are_from_multiple_servers<'a>(replicas: impl IntoIterator<Item = &'a Option<Arc<Self>>>) -> bool {
         let mut replicas = replicas.into_iter().flatten();
         let Some(first) = replicas.next() else { return false };
@@ -75,13 +75,13 @@ impl HaReplica {
 /// deduplication is disabled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaPairStatus {
-    /// The tenant of the pair.
+    /// The tenant of the HA pair.
     pub tenant: TenantId,
-    /// The cluster labels of the pair.
+    /// The cluster labels that identify the HA pair.
     pub pair: Labels,
-    /// The shard that reports the pair; `None` if the pair is not deduplicated.
+    /// The shard that reports the HA pair; `None` if the pair is not deduplicated.
     pub shard: Option<ShardId>,
-    /// The replica whose samples are stored.
+    /// The active HA replica, whose samples are stored.
     pub active: Option<String>,
     /// Each replica's name and the time of its last write in ms.
     pub replicas: Vec<(String, i64)>,
@@ -89,7 +89,7 @@ pub struct HaPairStatus {
     pub last_failover: Option<HaFailover>,
 }
 
-/// A change of a pair's active replica.
+/// A change of an HA pair's active replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaFailover {
     /// The time of the failover in ms.
@@ -97,6 +97,6 @@ pub struct HaFailover {
     /// The previously active replica; `None` if the leader has not seen the replica that was active
     /// before its election.
     pub from: Option<String>,
-    /// The new active replica.
+    /// The HA replica that is active after the failover.
     pub to: String,
 }

@@ -15,7 +15,7 @@ use crate::{
 pub struct SelectRequest {
     /// The tenant whose series are read.
     pub tenant: TenantId,
-    /// The matchers, all of which must match. Never empty.
+    /// The label matchers, all of which must match. Never empty.
     pub matchers: Vec<Matcher>,
     /// The time range of the samples.
     pub range: TimeRange,
@@ -27,27 +27,27 @@ pub struct SelectRequest {
 /// more.
 #[derive(Clone, Debug, Default)]
 pub struct Projection {
-    /// Only the labels with these names are needed. Series that differ in other labels are still
-    /// returned separately.
+    /// If set, the caller needs only the labels with these names. Series that differ in other
+    /// labels are still returned separately.
     pub labels: Option<Arc<[String]>>,
     /// Whether only the newest sample in the range is needed.
     pub newest: bool,
-    /// Only the samples in these windows are needed.
+    /// If set, the caller needs only the samples in these evaluation windows.
     pub windows: Option<Windows>,
 }
 
-/// The strings that a label query requests.
+/// The strings ("terms") that a label query requests: label names, or the values of one label.
 #[derive(Clone, Copy, Debug)]
 pub enum Terms<'n> {
-    /// The names of labels.
+    /// The query requests label names.
     Names,
-    /// The values of this label.
+    /// The query requests the values of the given label.
     ValuesOf(&'n str),
 }
 
 impl Terms<'_> {
-    /// Returns the first `limit` (0 = all) terms that `source` [provides](SeriesSource::add_terms),
-    /// sorted.
+    /// Returns the first `limit` (0 = all) label names or values that `source`
+    /// [provides](SeriesSource::add_label_terms), sorted.
     pub fn collect_sorted(
         self,
         source: &dyn SeriesSource,
@@ -55,10 +55,10 @@ impl Terms<'_> {
         limit: usize,
     ) -> Result<StringList, Failure> {
         if request.budget.is_inline() {
-            source.announce_terms(request, self)?;
+            source.charge_label_lookup(request, self)?;
         }
         let mut terms = StringSet::default();
-        source.add_terms(request, self, limit, &mut terms)?;
+        source.add_label_terms(request, self, limit, &mut terms)?;
         Ok(terms.into_sorted(limit))
     }
 }
@@ -73,7 +73,7 @@ pub type ShardWork<'w> = dyn Fn(&dyn SeriesSource, &dyn Fn()) -> bool + Sync + '
 pub struct SeriesData {
     /// The labels of the series.
     pub labels: Labels,
-    /// Timestamps, ms.
+    /// The timestamps of the samples in ms.
     pub timestamps: Vec<i64>,
     /// The float values, one per timestamp. Staleness markers are included.
     pub values: Vec<f64>,
@@ -81,9 +81,10 @@ pub struct SeriesData {
     pub histograms: Vec<(u32, Arc<Histogram>)>,
     /// The start (created) timestamps, one per timestamp, 0 = unknown; empty if none is known.
     pub starts: Vec<i64>,
-    /// The timestamps of samples, ascending, each with the number of floats that were omitted after
-    /// it. Up to the next sample, the values do not decrease and no window begins or ends. Set only
-    /// for [`Windows::is_increase`], and never together with histograms.
+    /// The runs of float samples that the source left out, as ascending (timestamp of the preceding
+    /// sample, number omitted) pairs. Up to the next returned sample, the values do not decrease
+    /// and no window begins or ends. Set only for [`Windows::is_increase`], and never together with
+    /// histograms.
     pub omitted: Vec<(i64, usize)>,
 }
 
@@ -172,8 +173,8 @@ pub trait SeriesSource: Send + Sync {
         self.select(request)
     }
 
-    /// Whether the source announces its work and its waits to the request's budget, and so may be
-    /// read [inline](QueryBudget::try_inline).
+    /// Whether the source declares its work and its blocking waits to the request's budget in
+    /// advance, and so may be read [inline](QueryBudget::try_inline) on a shared thread.
     fn supports_inline_reads(&self) -> bool {
         false
     }
@@ -199,17 +200,17 @@ pub trait SeriesSource: Send + Sync {
     fn label_values(&self, request: &SelectRequest, name: &str, limit: usize)
     -> Result<Vec<String>, Failure>;
 
-    /// [Announces](QueryBudget::announce_work) the work of [`SeriesSource::add_terms`]. All shards
-    /// announce their work before any of them starts.
-    fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
+    /// [Charges](QueryBudget::charge_inline_work) the work of [`SeriesSource::add_label_terms`] to
+    /// the budget of an inline query in advance. All shards do so before any of them starts.
+    fn charge_label_lookup(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
         let _ = terms;
-        request.budget.announce_blocking()
+        request.budget.check_may_block()
     }
 
     /// Adds the result of [`SeriesSource::label_names`] or [`SeriesSource::label_values`] to
-    /// `found`, in any order and possibly exceeding `limit`. Terms that are already in `found` may
-    /// be skipped.
-    fn add_terms(
+    /// `found`, in any order and possibly exceeding `limit`. Names or values that are already in
+    /// `found` may be skipped.
+    fn add_label_terms(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
@@ -242,16 +243,16 @@ pub trait SeriesSource: Send + Sync {
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadLevel {
-    /// Sees every write acknowledged before the read began.
+    /// The read sees every write that was acknowledged before it began.
     Linearizable,
-    /// May be served by any replica that is at most this far behind.
+    /// The read may be served by any replica that lags by at most this duration.
     MaxStaleness(Duration),
 }
 
 /// Provides snapshots of shards for reading.
 pub trait ShardReader: Send + Sync {
     /// Returns the shards that may hold matching series of `tenant` with samples in `range`.
-    fn shards(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId>;
+    fn shards_for_selector(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId>;
 
     /// Returns a consistent snapshot of one shard. Fails with [`Code::Unavailable`] if the shard
     /// cannot meet `level` in time.
@@ -269,9 +270,9 @@ pub trait ShardReader: Send + Sync {
         true
     }
 
-    /// Returns the version of the shard map that [`ShardReader::shards`] and
-    /// [`ShardReader::group_shards_by_node`] use. A fragment carries it, and the node that runs the
-    /// fragment compares it with its own.
+    /// Returns the version of the shard map that [`ShardReader::shards_for_selector`] and
+    /// [`ShardReader::group_shards_by_node`] use. A query fragment carries this version, and the
+    /// node that runs the fragment compares it with its own.
     fn epoch(&self) -> Epoch {
         Epoch(0)
     }
@@ -345,5 +346,5 @@ pub trait FragmentRunner: Send + Sync {
 
     /// Returns the budget for reading raw series or labels for another node, within the memory of
     /// this node's queries.
-    fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget>;
+    fn budget_for_remote_read(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget>;
 }

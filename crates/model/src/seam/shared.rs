@@ -1,4 +1,5 @@
-//! Lists shared between batches, which a consumer recognises without inspecting them.
+//! Lists shared between write batches, so that a consumer can recognise a repeated list by its
+//! address without comparing contents.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Weak};
@@ -7,12 +8,12 @@ use std::sync::{Arc, Weak};
 #[derive(Debug)]
 pub struct Shared<T>(Arc<Vec<T>>);
 
-/// A weak reference that recognises a list seen earlier, without keeping its contents alive.
+/// A weak reference that identifies a shared list seen earlier, without keeping its contents alive.
 #[derive(Debug)]
 pub(super) struct WeakListRef<T>(Weak<Vec<T>>);
 
 impl<T> Shared<T> {
-    /// Returns a weak reference that recognises this list.
+    /// Returns a weak reference with which this list can be identified later.
     pub(super) fn downgrade(&self) -> WeakListRef<T> {
         WeakListRef(Arc::downgrade(&self.0))
     }
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_is_recognised_until_it_changes() {
+    fn weak_reference_identifies_a_shared_list_until_it_is_mutated() {
         let mut list: Shared<u8> = vec![1, 2].into();
         let weak = list.downgrade();
         let copy = list.clone();

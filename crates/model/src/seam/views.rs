@@ -10,11 +10,11 @@ use crate::{Failure, Labels, Matcher, MetricMetadata, TenantId, TimeRange};
 /// A scrape target as the targets page shows it.
 #[derive(Clone, Debug, Default)]
 pub struct TargetStatus {
-    /// Labels as discovered.
+    /// The target's labels as discovered, before relabelling.
     pub discovered_labels: Labels,
-    /// Labels after relabelling (empty for a dropped target).
+    /// The target's labels after relabelling; empty for a dropped target.
     pub labels: Labels,
-    /// Job name.
+    /// The name of the target's scrape pool (job).
     pub scrape_pool: String,
     /// URL that is scraped, without secrets.
     pub scrape_url: String,
@@ -25,7 +25,7 @@ pub struct TargetStatus {
     /// Explains to the operator which samples of a successful last scrape were not stored, and why;
     /// empty if all were stored.
     pub last_warning: String,
-    /// Start of the last scrape, ms; 0 = none yet.
+    /// The start time of the last scrape in ms; 0 if the target has not been scraped yet.
     pub last_scrape_ms: i64,
     /// The duration of the last scrape in seconds.
     pub last_scrape_duration: f64,
@@ -52,7 +52,8 @@ pub struct ClusterTargets {
     pub notes: Vec<String>,
 }
 
-/// Metadata of families as active targets last exposed them, by the target's labels, in stable order.
+/// The metric metadata that each active target last exposed, keyed by the target's labels, in
+/// stable order.
 pub type TargetMetadata = Vec<(Labels, Vec<Arc<MetricMetadata>>)>;
 
 /// The scraper's interface for the targets API.
@@ -89,23 +90,24 @@ pub type NamedCount = (String, u64);
 /// The statistics of the TSDB status page, over all shards of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct StorageStatus {
-    /// Series in heads.
+    /// The number of series in the heads of all shards.
     pub series: u64,
-    /// Distinct label pairs in heads.
+    /// The number of distinct label pairs in the heads of all shards.
     pub label_pairs: u64,
-    /// Chunks in memory: an open one for each series, and the sealed ones that wait for a flush.
+    /// The number of chunks in memory: an open one for each series, and the sealed ones that wait
+    /// for a flush.
     pub chunks: u64,
-    /// Oldest stored sample, ms (`i64::MAX` when empty).
+    /// The timestamp of the oldest stored sample in ms; `i64::MAX` if there is none.
     pub min_time: i64,
-    /// Newest stored sample, ms (`i64::MIN` when empty).
+    /// The timestamp of the newest stored sample in ms; `i64::MIN` if there is none.
     pub max_time: i64,
-    /// Series by metric name, largest first.
+    /// The number of series of each metric name, largest first.
     pub series_by_metric: Vec<NamedCount>,
-    /// Values by label name, largest first.
+    /// The number of values of each label name, largest first.
     pub values_by_label: Vec<NamedCount>,
-    /// Bytes of label values by label name, largest first.
+    /// The total size in bytes of the values of each label name, largest first.
     pub memory_by_label: Vec<NamedCount>,
-    /// Series by `name=value`, largest first.
+    /// The number of series with each `name=value` pair, largest first.
     pub series_by_pair: Vec<NamedCount>,
     /// Warnings about shards that are missing from these statistics or may be stale, with the
     /// reason.
@@ -119,29 +121,29 @@ pub struct OrderWarning {
     pub tenant: TenantId,
     /// The kind of anomaly: `interleaved` or `late_staleness_marker`.
     pub reason: &'static str,
-    /// The number of affected samples.
+    /// The number of out-of-order samples.
     pub samples: u64,
-    /// The number of affected writes.
+    /// The number of writes that contained out-of-order samples.
     pub writes: u64,
-    /// The time of the first occurrence in ms.
+    /// The time when the anomaly was first detected, in ms.
     pub first_ms: i64,
-    /// The time of the last occurrence in ms.
+    /// The time when the anomaly was last detected, in ms.
     pub last_ms: i64,
-    /// The last affected sample, with its series.
+    /// A description of the last out-of-order sample and its series.
     pub example: String,
 }
 
 /// The storage interface for the status pages and the admin API.
 pub trait StorageView: Send + Sync {
     /// Returns the head statistics of one tenant, with each list truncated to `limit`.
-    fn status<'a>(
+    fn storage_status<'a>(
         &'a self,
         tenant: &'a TenantId,
         limit: usize,
     ) -> BoxFuture<'a, Result<StorageStatus, Failure>>;
 
     /// Returns the out-of-order warnings of the shards that this node leads or has led.
-    fn order_warnings(&self) -> Vec<OrderWarning> {
+    fn out_of_order_warnings(&self) -> Vec<OrderWarning> {
         Vec::new()
     }
 
@@ -157,7 +159,7 @@ pub trait StorageView: Send + Sync {
 
     /// Frees the space of deleted samples on this node. Returns `Ok` once they are gone; a retry
     /// after an error is harmless.
-    fn clean_deleted(&self) -> BoxFuture<'_, Result<(), Failure>>;
+    fn purge_deleted_samples(&self) -> BoxFuture<'_, Result<(), Failure>>;
 
     /// Creates a snapshot of all data of the cluster, which can be started as a single-node
     /// cluster, and returns its name under `snapshots` in the data directory. It includes

@@ -2,7 +2,7 @@
 
 use crate::TimeRange;
 
-/// Windows of one width at regular steps. Each is open on the left.
+/// Evaluation windows of equal width at regular steps. Each is open on the left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Windows {
     first: TimeRange,
@@ -31,14 +31,14 @@ impl Windows {
     }
 
     /// Returns the first window that ends at `time` or later.
-    pub fn first_ending_from(&self, time: i64) -> Option<TimeRange> {
+    pub fn first_window_ending_at_or_after(&self, time: i64) -> Option<TimeRange> {
         let shift = self.offset_to_next_edge(self.first.until, time)?;
         Some(TimeRange { after: self.first.after + shift, until: self.first.until + shift })
     }
 
     /// Whether any window overlaps the inclusive range `first..=last`.
     pub fn overlaps_range(&self, first: i64, last: i64) -> bool {
-        self.first_ending_from(first).is_some_and(|window| window.after < last)
+        self.first_window_ending_at_or_after(first).is_some_and(|window| window.after < last)
     }
 
     /// Whether a window begins or ends between `first` and `last`.
@@ -48,8 +48,8 @@ impl Windows {
         has_edge(self.first.after) || has_edge(self.first.until)
     }
 
-    /// Returns the distance from an `edge` of the first window to the first corresponding edge at
-    /// `time` or later.
+    /// Returns the distance from `edge`, the start or end of the first window, to the same edge of
+    /// the earliest window in which that edge is at `time` or later.
     fn offset_to_next_edge(&self, edge: i64, time: i64) -> Option<i64> {
         let steps = if time <= edge { 0 } else { time.abs_diff(edge).div_ceil(self.step) };
         (steps < self.count).then(|| (steps * self.step).cast_signed())
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_agree_with_a_list_of_ranges() {
+    fn window_queries_match_an_explicit_list_of_time_ranges() {
         for width in [1, 3, 5, 12] {
             let windows = Windows::new((10, 20), 5, width).unwrap();
             let ranges = [10, 15, 20].map(|until| TimeRange { after: until - width, until });

@@ -16,13 +16,14 @@ use crate::{
 /// entries. The size limits of the log and of messages between nodes are derived from it.
 pub const MAX_ENTRY_BYTES: usize = 8 << 20;
 
-/// Decodes a label region of a batch's buffer.
+/// A function that decodes the labels of one series from their byte range (region) in a batch's
+/// buffer.
 pub type DecodeLabels = fn(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError>;
 
 /// Resolves the labels of a batch whose regions hold only label digests. Few series of a batch are
 /// new to the consumer, so few need resolving.
 pub trait LabelResolver: std::fmt::Debug + Send + Sync {
-    /// Returns the label bytes that `region` stands for.
+    /// Returns the encoded labels that the digest in the byte range `region` stands for.
     fn resolve_labels(&self, region: &Range<u32>) -> Vec<u8>;
 
     /// Returns the total size of the labels of all series in bytes.
@@ -50,14 +51,15 @@ pub struct BatchSeries {
 /// The producer of a batch, which determines the limits that apply to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum WriteOrigin {
-    /// A client.
+    /// The batch comes from an external client.
     #[default]
     External,
-    /// A rule, an SLO or an aggregation.
+    /// The batch is the output of a rule, an SLO or an aggregation.
     Rule,
-    /// The scraper: the series of a target, followed by the report of the scrape.
+    /// The batch comes from the scraper: the series of a target, followed by the scrape's report
+    /// series such as `up`.
     Scrape,
-    /// An import of history.
+    /// The batch is an import of historical data.
     Import,
 }
 
@@ -66,21 +68,23 @@ pub enum WriteOrigin {
 pub struct WriteBatch {
     /// The tenant of the samples.
     pub tenant: TenantId,
-    /// The bytes that label regions point into: a decompressed request body, or canonical label
-    /// bytes.
+    /// The buffer that holds the encoded labels of all series: a decompressed request body, or
+    /// canonical label bytes.
     pub buffer: Shared<u8>,
-    /// Decodes a label region. Its address also distinguishes label encodings in caches.
+    /// The function that decodes the labels of a series from `buffer`. The function's address also
+    /// distinguishes label encodings in caches.
     pub decode_labels: DecodeLabels,
-    /// Resolves regions to the input of `decode_labels`. Set only if the regions hold digests.
+    /// Resolves label digests to the input of `decode_labels`. Set only if `buffer` holds digests
+    /// instead of labels.
     pub label_resolver: Option<Arc<dyn LabelResolver>>,
     /// The series of the batch, possibly with duplicates. A scrape that yields the same series as
     /// the previous one shares its list and buffer.
     pub series: Shared<BatchSeries>,
-    /// Floats of all series.
+    /// The float samples of all series.
     pub samples: Vec<Sample>,
     /// Start timestamps, one for each of `samples` (0 = unknown); empty when none is known.
     pub starts: Vec<i64>,
-    /// Histograms of all series: (timestamp, histogram).
+    /// The histogram samples of all series, as (timestamp, histogram) pairs.
     pub histograms: Vec<(i64, Arc<Histogram>)>,
     /// Start timestamps, one for each of `histograms` (0 = unknown); empty when none is known.
     pub histogram_starts: Vec<i64>,
@@ -88,15 +92,17 @@ pub struct WriteBatch {
     pub exemplars: Vec<Exemplar>,
     /// Metadata of metric families.
     pub metadata: Vec<MetricMetadata>,
-    /// Set when this is the outcome of scraping one target.
+    /// Identifies the scrape, if the batch is the result of scraping one target.
     pub scrape: Option<ScrapeMark>,
     /// The fencing token of the write; `None` if no other scraper could own the target.
     pub token: Option<FencingToken>,
-    /// Set for a backfill of recording rules, to which the out-of-order time window does not apply.
+    /// Whether the batch is an import or a backfill of rules, to which the out-of-order time window
+    /// does not apply.
     pub backfill: bool,
-    /// The samples are increments, which the shard leader adds to the running total of their series.
+    /// Whether the samples are deltas, which the shard leader adds to the running total of their
+    /// series.
     pub is_delta: bool,
-    /// Set for remote write, the only samples in which HA pairs are deduplicated.
+    /// Whether the batch came by remote write. HA pairs are deduplicated only in such batches.
     pub is_remote_write: bool,
     /// The producer of the batch. Scrapes and imports need not set it: see
     /// [`Self::effective_origin`].
@@ -109,7 +115,7 @@ impl WriteBatch {
         Self {
             tenant,
             buffer: Shared::default(),
-            decode_labels: decode_canonical,
+            decode_labels: decode_canonical_labels,
             label_resolver: None,
             series: Shared::default(),
             samples: Vec::new(),
@@ -136,10 +142,10 @@ impl WriteBatch {
         }
     }
 
-    /// Returns the label region of `series`, which identifies it. Empty if the region is out of
-    /// bounds.
+    /// Returns the bytes of the buffer that hold the labels (or label digest) of `series`, and so
+    /// identify it. Empty if the range is out of bounds.
     #[inline]
-    pub fn label_region(&self, series: &BatchSeries) -> &[u8] {
+    pub fn raw_label_bytes(&self, series: &BatchSeries) -> &[u8] {
         self.buffer.get(series.labels.start as usize..series.labels.end as usize).unwrap_or_default()
     }
 
@@ -147,7 +153,7 @@ impl WriteBatch {
     pub fn label_bytes(&self, series: &BatchSeries) -> Cow<'_, [u8]> {
         match &self.label_resolver {
             Some(resolver) => Cow::Owned(resolver.resolve_labels(&series.labels)),
-            None => Cow::Borrowed(self.label_region(series)),
+            None => Cow::Borrowed(self.raw_label_bytes(series)),
         }
     }
 
@@ -162,7 +168,8 @@ impl WriteBatch {
         builder.build()
     }
 
-    /// Returns a weak reference that recognises the series list of this batch.
+    /// Returns a weak reference with which later batches can be checked for sharing this batch's
+    /// series list.
     pub fn weak_series_ref(&self) -> WeakSeriesRef {
         WeakSeriesRef { buffer: self.buffer.downgrade(), series: self.series.downgrade() }
     }
@@ -193,7 +200,8 @@ impl WriteBatch {
     }
 }
 
-/// Recognises the series list of a batch in later batches, without keeping the list alive.
+/// A weak reference that detects whether a later batch shares an earlier batch's series list,
+/// without keeping the list alive.
 #[derive(Debug)]
 pub struct WeakSeriesRef {
     buffer: WeakListRef<u8>,
@@ -211,14 +219,15 @@ impl WeakSeriesRef {
 /// staleness markers to the slots that this target wrote before and that are absent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrapeMark {
-    /// The target: a stable hash of job name and the target's labels after relabelling. Same on every node.
+    /// The id of the target: a stable hash of the job name and the target's labels after
+    /// relabelling. It is the same on every node.
     pub target: u64,
     /// The timestamp of the scrape in ms, which the staleness markers also get.
     pub timestamp: i64,
 }
 
 /// Decodes canonical label bytes (see [`Labels`]).
-pub fn decode_canonical(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError> {
+pub fn decode_canonical_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError> {
     into.clear();
     for (name, value) in &Labels::from_canonical(region)? {
         into.set(name, value);
@@ -249,23 +258,24 @@ impl std::ops::AddAssign for Counts {
 /// stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum RejectReason {
-    /// The label set breaks a rule (no name, bad UTF-8, repeated name …).
+    /// The label set is invalid (no metric name, bad UTF-8, a repeated label name …).
     InvalidLabels,
     /// A label limit (count, name length, value length) is exceeded.
     LabelLimit,
     /// The tenant's series limit is reached.
     SeriesLimit,
-    /// Older than the retention floor.
+    /// The sample is older than the retention allows.
     TooOld,
-    /// Too far in the future.
+    /// The sample's timestamp is too far in the future.
     TooFarAhead,
     /// Another value is already stored at that timestamp; the first value stays.
     DuplicateTimestamp,
-    /// Older than the newest sample of its series, and outside the out-of-order time window.
+    /// The sample is older than the newest sample of its series, and outside the out-of-order time
+    /// window.
     OutOfOrder,
     /// The histogram is internally inconsistent.
     InvalidHistogram,
-    /// Written under an older lease or epoch than the shard accepts.
+    /// The sample was written under an older lease or epoch than the shard accepts.
     Fenced,
     /// An exemplar that is older than the newest one of its series.
     OutOfOrderExemplar,
@@ -303,11 +313,11 @@ impl RejectReason {
 /// The sample that was stored for a delta: the sum of all deltas of its series so far.
 #[derive(Clone, Debug)]
 pub struct RunningTotal {
-    /// Index of the series in the batch.
+    /// The index of the running total's series in the batch.
     pub series: u32,
-    /// The timestamp and, unless the total is a histogram, the value.
+    /// The timestamp of the running total and, unless the total is a histogram, its value.
     pub sample: Sample,
-    /// The value, if it is a histogram.
+    /// The running total, if it is a histogram.
     pub histogram: Option<Arc<Histogram>>,
     /// Start timestamp of the first delta in the sum; 0 = unknown.
     pub start: i64,
@@ -329,8 +339,8 @@ pub struct WriteReport {
 }
 
 impl WriteReport {
-    /// Whether everything was stored.
-    pub fn is_complete(&self) -> bool {
+    /// Whether the whole batch was stored, without rejections.
+    pub fn has_no_rejections(&self) -> bool {
         self.rejected.is_empty()
     }
 }
@@ -358,13 +368,14 @@ pub trait SampleSink: Send + Sync {
 /// One series of a [`ShardBatch`]: either already known to the shard, or with its full definition.
 #[derive(Clone, Debug)]
 pub enum ShardSeries {
-    /// Identified by the ref that the shard's leader assigned earlier.
+    /// A series identified by the ref that the shard's leader assigned earlier.
     Known(SeriesRef),
-    /// Not known to the router: the leader looks it up or creates it.
+    /// A series for which the router has no ref. The leader looks it up by its labels or creates
+    /// it.
     New {
-        /// The canonical labels.
+        /// The labels of the new series.
         labels: Labels,
-        /// The placement key (`topology::placement_key`).
+        /// The hash that assigns the series to a shard (`topology::placement_key`).
         key: u64,
     },
 }
@@ -376,12 +387,14 @@ pub struct ShardBatch {
     pub tenant: Option<TenantId>,
     /// Epoch of the shard map that the router used.
     pub epoch: Epoch,
-    /// The incarnation of the shard's refs that the known refs belong to (0 when there are none).
+    /// The leadership incarnation of the shard in which the batch's series refs were assigned; 0 if
+    /// the batch has no refs.
     pub incarnation: u64,
-    /// XOR of [`SeriesRef`]-independent label hashes (`Labels::hash128`) of the known series, for the leader to check.
-    pub known_check: u128,
-    /// The series and the end of each one's samples and histograms: series i has `samples[ends[i-1].0..ends[i].0]`
-    /// and `histograms[ends[i-1].1..ends[i].1]`.
+    /// The XOR of the label hashes (`Labels::hash128`) of the series that are sent as a
+    /// [`SeriesRef`], with which the leader verifies the refs.
+    pub known_series_checksum: u128,
+    /// The series of the batch. Series i has `samples[ends[i-1].0..ends[i].0]` and
+    /// `histograms[ends[i-1].1..ends[i].1]`.
     pub series: Vec<ShardSeries>,
     /// The end offsets of each series in `samples` and `histograms`; see `series`.
     pub ends: Vec<(u32, u32)>,
@@ -395,13 +408,13 @@ pub struct ShardBatch {
     pub is_relayed: bool,
     /// The float samples of all series.
     pub samples: Vec<Sample>,
-    /// Start timestamps of `samples`, or empty.
+    /// The start timestamps, one for each of `samples`; empty if none is known.
     pub starts: Vec<i64>,
     /// The histogram samples of all series.
     pub histograms: Vec<(i64, Arc<Histogram>)>,
-    /// Start timestamps of `histograms`, or empty.
+    /// The start timestamps, one for each of `histograms`; empty if none is known.
     pub histogram_starts: Vec<i64>,
-    /// Exemplars: (index of the series, exemplar).
+    /// The exemplars, each with the index of its series.
     pub exemplars: Vec<(u32, Exemplar)>,
     /// Metadata of metric families (routed to the shard of the family's hash).
     pub metadata: Vec<MetricMetadata>,
@@ -409,13 +422,16 @@ pub struct ShardBatch {
     pub scrape: Option<ScrapeMark>,
     /// The fencing token of the write; `None` if no other scraper could own the target.
     pub token: Option<FencingToken>,
-    /// Samples before this are rejected as too old (the retention floor as the router sees it), ms.
+    /// The oldest accepted timestamp in ms, from the retention as the router sees it. Earlier
+    /// samples are rejected as too old.
     pub min_timestamp: i64,
-    /// Samples after this are rejected as too far ahead, ms.
+    /// The newest accepted timestamp in ms. Later samples are rejected as too far in the future.
     pub max_timestamp: i64,
-    /// The out-of-order time window does not apply. Older nodes cannot decode a batch that has it set.
+    /// Whether the batch is exempt from the out-of-order time window. Older nodes cannot decode a
+    /// batch that has this set.
     pub ignores_window: bool,
-    /// See [`WriteBatch::is_delta`]. Older nodes cannot decode a batch that has it set.
+    /// Whether the samples are deltas; see [`WriteBatch::is_delta`]. Older nodes cannot decode a
+    /// batch that has this set.
     pub is_delta: bool,
     /// The producer of the batch. Older nodes ignore it, and their batches arrive as
     /// [`WriteOrigin::External`].
@@ -425,7 +441,7 @@ pub struct ShardBatch {
 /// The response to a committed [`ShardBatch`].
 #[derive(Clone, Debug, Default)]
 pub struct ShardReport {
-    /// The incarnation that `refs` belong to.
+    /// The leadership incarnation of the shard in which `refs` are valid.
     pub incarnation: u64,
     /// One ref for each series of the batch, in order; `None` where the series was rejected.
     pub refs: Vec<Option<SeriesRef>>,
@@ -435,9 +451,10 @@ pub struct ShardReport {
     /// The rejections as (series index, timestamp, reason). Long lists are truncated; `rejected`
     /// counts all.
     pub rejections: Vec<(u32, i64, RejectReason)>,
-    /// All rejections by reason.
+    /// The total number of rejections for each reason.
     pub rejected: BTreeMap<RejectReason, u64>,
-    /// Explains the first [`RejectReason::SeriesLimit`]. Older nodes cannot decode a report that has it.
+    /// The message for the first [`RejectReason::SeriesLimit`] rejection. Older nodes cannot decode
+    /// a report that has one.
     pub exceeded_limit: Option<String>,
     /// The running totals of a batch of deltas, in time order for each series.
     pub totals: Vec<RunningTotal>,
@@ -449,7 +466,8 @@ pub enum ShardWriteError {
     /// The refs are unknown to the leader, because it restarted or they belong to another
     /// incarnation. Resend the batch with labels.
     UnknownRefs,
-    /// The router's shard map is old (or newer than the shard's): refresh and route again.
+    /// The router's shard map is older or newer than the shard's. Refresh the map and route the
+    /// batch again.
     WrongOwner {
         /// The shard's current epoch.
         epoch: Epoch,
@@ -459,7 +477,8 @@ pub enum ShardWriteError {
         /// The leader's node, if the contacted replica knows it.
         leader: Option<NodeId>,
     },
-    /// A standby of an HA pair has a sample that the active replica has not covered yet: nothing was proposed, send it again.
+    /// The standby of an HA pair sent a sample for a time that the active replica has not covered
+    /// yet. Nothing was proposed; resend the batch.
     NotCovered,
     /// The batch was not committed, or the outcome is unknown. A retry may succeed.
     Failed(Failure),

@@ -1,4 +1,5 @@
-//! Reports rejected objects as Kubernetes events, where their owners look for problems.
+//! Reports rejected Prometheus Operator objects as Kubernetes events, because the owners of the
+//! objects look for problems there.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,12 +16,12 @@ use tokio::sync::watch;
 use super::OperatorConfig;
 use crate::Kind;
 
-/// How often events are created again, because they expire, by default after an hour.
+/// How often the Kubernetes events are recreated. They expire, by default after an hour.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// The maximum number of characters of the reason in an event's message.
 const MAX_REASON_CHARS: usize = 1000;
 
-/// The identity of an object.
+/// The identity of a Prometheus Operator object in Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ObjectRef {
     pub(super) kind: Kind,
@@ -35,7 +36,7 @@ impl fmt::Display for ObjectRef {
     }
 }
 
-/// The reason for each rejected object.
+/// The rejected Prometheus Operator objects, each with the reason.
 pub(super) type Rejections = BTreeMap<ObjectRef, String>;
 
 /// Maintains a Kubernetes event for each rejected object. Never returns.
@@ -54,19 +55,20 @@ pub(super) async fn publish_rejections(
                 }
             }
         }
-        // A change and the timeout both start the next round.
+        // Publish the events again when the rejections change or the repeat interval has passed.
         let _ = tokio::time::timeout(REPEAT_INTERVAL, rejected.changed()).await;
     }
 }
 
-/// Depends on the order of the fields of `object` and of the variants of its kind, but not on their names.
+/// Returns the hash that names the Kubernetes event for a rejected object. It depends on the order
+/// of the fields of `object` and of the variants of its kind, but not on their names.
 fn hash_event(object: &ObjectRef, reason: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((object, reason))
 }
 
 async fn create_event(access: &Access, object: &ObjectRef, reason: &str) -> Result<bool, ApiError> {
     let ObjectRef { kind, namespace, name, uid } = object;
-    // Every node computes the same name, so that only one event is created.
+    // Every node computes the same event name, so that only one Kubernetes event is created.
     let hash = hash_event(object, reason);
     let now = model::time::format_rfc3339(SystemClock::new().now_ms());
 
@@ -79,7 +81,7 @@ async fn create_event(access: &Access, object: &ObjectRef, reason: &str) -> Resu
         "source": {"component": "isobar"}, "count": 1, "firstTimestamp": now, "lastTimestamp": now,
     });
     ApiClient::new(access)?
-        .create(&format!("/api/v1/namespaces/{}/events", percent_encode(namespace)), &event)
+        .create_object(&format!("/api/v1/namespaces/{}/events", percent_encode(namespace)), &event)
         .await
 }
 
@@ -88,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_in_the_name_of_an_event_is_stable() {
+    fn event_name_hash_is_stable() {
         let object =
             ObjectRef { kind: Kind::Probe, namespace: "a".into(), name: "b".into(), uid: "c".into() };
         assert_eq!(hash_event(&object, "d"), 5_270_859_359_141_849_314);

@@ -5,7 +5,7 @@
 //! a sum. But `(…)` or two signs begin a duration expression that extends over the following
 //! arithmetic operators.
 
-use super::expr::precedence;
+use super::expr::operator_precedence;
 use super::{ErrorContext, ParseResult, Parser};
 use crate::ast::{BinaryOp, DurationExpr, DurationKind, DurationOp, Span};
 use crate::token::{Kind, Word};
@@ -24,12 +24,12 @@ impl Parser<'_> {
             return self.fail_on_lex_error(duration);
         };
 
-        let sign = self.advance()?;
+        let sign = self.consume_token()?;
         match self.token.kind {
             Kind::LeftParen => {
-                self.advance()?;
+                self.consume_token()?;
                 let inner = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
-                self.expect(Kind::RightParen, Some(context))?;
+                self.expect_token(Kind::RightParen, Some(context))?;
                 let start = inner.span.start;
                 Ok(self.apply_sign(minus, sign.span, wrap_in_parens(inner, start)))
             }
@@ -45,7 +45,8 @@ impl Parser<'_> {
                     let literal = self.parse_duration_literal()?;
                     return Ok(self.apply_sign(minus, sign.span, literal));
                 }
-                // This is the only case in which Prometheus keeps a unary plus in the tree.
+                // A signed `step()`, `range()`, `min_of(…)` or `max_of(…)` after `offset` is the
+                // only case in which Prometheus keeps a unary plus in a duration expression.
                 let operand = self.parse_duration_primary(context)?;
                 let span = Span { start: sign.span.start, end: operand.span.end };
                 Ok(DurationExpr { kind: DurationKind::Unary(minus, Box::new(operand)), span })
@@ -63,7 +64,7 @@ impl Parser<'_> {
     fn parse_duration_literal(&mut self) -> ParseResult<DurationExpr> {
         let token = self.token;
         let (seconds, is_duration) = self.number_value(token);
-        self.advance()?;
+        self.consume_token()?;
         Ok(DurationExpr { kind: DurationKind::Number(seconds, is_duration), span: token.span })
     }
 
@@ -78,7 +79,7 @@ impl Parser<'_> {
             None => self.parse_duration_primary(context)?,
             Some(minus) => {
                 self.count_operator(self.token.span)?;
-                let sign = self.advance()?;
+                let sign = self.consume_token()?;
                 let operand = self.parse_nested(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
                 self.apply_sign(minus, sign.span, operand)
             }
@@ -103,14 +104,14 @@ impl Parser<'_> {
                 _ => break,
             };
 
-            let level = precedence(op);
+            let level = operator_precedence(op);
             if level < min_precedence {
                 break;
             }
 
             let operator = self.token.span;
             self.count_operator(operator)?;
-            self.advance()?;
+            self.consume_token()?;
             let rhs = if op == BinaryOp::Pow {
                 self.parse_nested(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?
             } else {
@@ -144,31 +145,31 @@ impl Parser<'_> {
         match first.kind {
             Kind::Number | Kind::Duration => {
                 let (seconds, is_duration) = self.number_value(first);
-                self.advance()?;
+                self.consume_token()?;
                 let literal =
                     DurationExpr { kind: DurationKind::Number(seconds, is_duration), span: first.span };
-                Ok(self.check_range(literal, first.span))
+                Ok(self.check_duration_in_range(literal, first.span))
             }
             Kind::LeftParen => {
-                self.advance()?;
+                self.consume_token()?;
                 let inner = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
-                self.expect(Kind::RightParen, Some(context))?;
+                self.expect_token(Kind::RightParen, Some(context))?;
                 Ok(wrap_in_parens(inner, first.span.start))
             }
             Kind::Word(word @ (Word::Step | Word::Range)) => {
-                self.advance()?;
+                self.consume_token()?;
                 self.expect_empty_parens(context)?;
                 let kind = if word == Word::Step { DurationKind::Step } else { DurationKind::Range };
                 Ok(DurationExpr { kind, span: Span { start: first.span.start, end: self.last_end } })
             }
             Kind::Word(word @ (Word::MinOf | Word::MaxOf)) => {
-                self.advance()?;
+                self.consume_token()?;
                 self.count_operator(first.span)?;
-                self.expect(Kind::LeftParen, Some(context))?;
+                self.expect_token(Kind::LeftParen, Some(context))?;
                 let lhs = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
-                self.expect(Kind::Comma, Some(context))?;
+                self.expect_token(Kind::Comma, Some(context))?;
                 let rhs = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
-                self.expect(Kind::RightParen, Some(context))?;
+                self.expect_token(Kind::RightParen, Some(context))?;
                 let op = if word == Word::MinOf { DurationOp::MinOf } else { DurationOp::MaxOf };
                 let span = Span { start: first.span.start, end: self.last_end };
                 Ok(DurationExpr { kind: DurationKind::Binary(op, Box::new(lhs), Box::new(rhs)), span })
@@ -192,7 +193,7 @@ impl Parser<'_> {
         match operand.kind {
             DurationKind::Number(seconds, is_duration) => {
                 let seconds = if minus { -seconds } else { seconds };
-                self.check_range(
+                self.check_duration_in_range(
                     DurationExpr { kind: DurationKind::Number(seconds, is_duration), span },
                     sign,
                 )
@@ -204,7 +205,7 @@ impl Parser<'_> {
 
     /// Returns `literal`. If it exceeds 2^63 ns, records an error at `error_span` and returns 0
     /// instead.
-    fn check_range(&mut self, literal: DurationExpr, error_span: Span) -> DurationExpr {
+    fn check_duration_in_range(&mut self, literal: DurationExpr, error_span: Span) -> DurationExpr {
         match literal.kind {
             DurationKind::Number(seconds, _)
                 if seconds.is_nan() || seconds.abs() > crate::duration::MAX_SECONDS =>
@@ -217,8 +218,8 @@ impl Parser<'_> {
     }
 }
 
-/// Wraps `inner` in parentheses that begin at `start`, unless it already is. The span is the one
-/// that Prometheus reports.
+/// Wraps the duration expression `inner` in parentheses that begin at `start`, unless it is already
+/// parenthesised. The resulting span is the one that Prometheus reports.
 fn wrap_in_parens(inner: DurationExpr, start: u32) -> DurationExpr {
     let span = match inner.kind {
         DurationKind::Paren(_) => return inner,

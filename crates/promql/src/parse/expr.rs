@@ -1,4 +1,4 @@
-//! Operators, literals, parentheses, calls and aggregations.
+//! Parses operators, literals, parentheses, function calls and aggregations.
 
 use super::{ErrorContext, ParseResult, Parser};
 use crate::ast::{
@@ -11,8 +11,8 @@ use crate::token::{Keyword, Kind, Token, Word};
 /// The precedence of `^`, which binds tighter than the unary operators.
 const POWER_PRECEDENCE: u8 = 6;
 
-/// How tightly an operator binds.
-pub(super) fn precedence(op: BinaryOp) -> u8 {
+/// Returns the precedence of a binary operator; a higher value binds tighter.
+pub(super) fn operator_precedence(op: BinaryOp) -> u8 {
     match op {
         BinaryOp::Or => 1,
         BinaryOp::And | BinaryOp::Unless => 2,
@@ -35,13 +35,13 @@ impl Parser<'_> {
     pub(super) fn parse_expr(&mut self, min_precedence: u8) -> ParseResult<Expr> {
         let mut lhs = self.parse_unary()?;
         while let Kind::Operator(op) = self.token.kind {
-            let level = precedence(op);
+            let level = operator_precedence(op);
             if level < min_precedence {
                 break;
             }
 
             self.count_operator(self.token.span)?;
-            self.advance()?;
+            self.consume_token()?;
             let (matching, return_bool) = self.parse_binary_modifiers()?;
             let rhs = if op == BinaryOp::Pow {
                 self.parse_nested(|p| p.parse_expr(POWER_PRECEDENCE))?
@@ -70,7 +70,7 @@ impl Parser<'_> {
             }
         };
 
-        let sign = self.advance()?;
+        let sign = self.consume_token()?;
         let operand = self.parse_nested(|p| p.parse_expr(POWER_PRECEDENCE))?;
         let span = Span { start: sign.span.start, end: operand.span.end };
         let kind = match operand.kind {
@@ -94,13 +94,13 @@ impl Parser<'_> {
             fill_right: None,
         };
 
-        let return_bool = self.accept(Kind::Keyword(Keyword::Bool))?;
+        let return_bool = self.consume_token_if(Kind::Keyword(Keyword::Bool))?;
         if let Kind::Keyword(keyword @ (Keyword::On | Keyword::Ignoring)) = self.token.kind {
-            self.advance()?;
+            self.consume_token()?;
             matching.on = keyword == Keyword::On;
             matching.labels = self.parse_grouping_labels()?;
             if let Kind::Keyword(keyword @ (Keyword::GroupLeft | Keyword::GroupRight)) = self.token.kind {
-                self.advance()?;
+                self.consume_token()?;
                 matching.cardinality = match keyword {
                     Keyword::GroupLeft => Cardinality::ManyToOne,
                     _ => Cardinality::OneToMany,
@@ -109,7 +109,8 @@ impl Parser<'_> {
                     self.token.kind,
                     Kind::Keyword(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight)
                 );
-                // Without a label list, the right operand or a `fill` modifier must follow.
+                // After `group_left` or `group_right`, the label list may be omitted only if the
+                // right operand or a `fill` modifier follows.
                 if self.token.kind == Kind::LeftParen || !at_fill && !self.token.kind.starts_expression() {
                     matching.include = self.parse_grouping_labels()?;
                 }
@@ -139,10 +140,10 @@ impl Parser<'_> {
     }
 
     fn parse_fill_value(&mut self) -> ParseResult<f64> {
-        self.advance()?;
-        self.expect(Kind::LeftParen, None)?;
+        self.consume_token()?;
+        self.expect_token(Kind::LeftParen, None)?;
         let value = self.parse_signed_number(None)?;
-        self.expect(Kind::RightParen, None)?;
+        self.expect_token(Kind::RightParen, None)?;
         Ok(value)
     }
 
@@ -153,7 +154,7 @@ impl Parser<'_> {
             Kind::Operator(BinaryOp::Add) => false,
             _ => return self.parse_unsigned_number(context),
         };
-        self.advance()?;
+        self.consume_token()?;
         let value = self.parse_unsigned_number(context)?;
         Ok(if minus { -value } else { value })
     }
@@ -163,7 +164,7 @@ impl Parser<'_> {
             Kind::Number | Kind::Duration => {
                 let token = self.token;
                 let value = self.number_value(token).0;
-                self.advance()?;
+                self.consume_token()?;
                 Ok(value)
             }
             _ => self.unexpected_token(context),
@@ -175,7 +176,7 @@ impl Parser<'_> {
         match first.kind {
             Kind::Number | Kind::Duration => {
                 let (value, is_duration) = self.number_value(first);
-                self.advance()?;
+                self.consume_token()?;
                 Ok(Expr { kind: ExprKind::Number { value, is_duration }, span: first.span })
             }
             Kind::String => {
@@ -183,19 +184,19 @@ impl Parser<'_> {
                     Ok(text) => ExprKind::String(text),
                     Err(error) => ExprKind::Bytes(error.into_bytes()),
                 };
-                self.advance()?;
+                self.consume_token()?;
                 Ok(Expr { kind, span: first.span })
             }
             Kind::LeftParen => {
-                self.advance()?;
+                self.consume_token()?;
                 let inner = self.parse_nested(|p| p.parse_expr(0))?;
-                let last = self.expect(Kind::RightParen, None)?;
+                let last = self.expect_token(Kind::RightParen, None)?;
                 let span = Span { start: first.span.start, end: last.span.end };
                 Ok(Expr { kind: ExprKind::Paren(Box::new(inner)), span })
             }
             Kind::LeftBrace => self.parse_selector_expr(None),
             kind if kind.is_metric_name() => {
-                self.advance()?;
+                self.consume_token()?;
                 let is_call = self.token.kind == Kind::LeftParen;
                 match (kind, self.token.kind) {
                     (Kind::Identifier | Kind::Word(_), _) if is_call => self.parse_call(first),
@@ -215,9 +216,10 @@ impl Parser<'_> {
         let args = self.parse_arguments()?;
         let span = Span { start: name.span.start, end: self.last_end };
         let text = self.span_text(name.span);
-        let Some(function) = functions::lookup(text) else {
+        let Some(function) = functions::lookup_function(text) else {
             self.diagnostics.push(name.span, format!("unknown function with name {}", quote(text)));
-            // The error discards the tree, so any well-formed placeholder will do.
+            // The recorded error makes the parser discard the tree, so any well-formed placeholder
+            // will do.
             return Ok(Expr { kind: ExprKind::Number { value: 0.0, is_duration: false }, span });
         };
         if function.experimental && !self.options.experimental_functions {
@@ -228,15 +230,15 @@ impl Parser<'_> {
 
     /// Parses an argument list with its parentheses.
     fn parse_arguments(&mut self) -> ParseResult<Vec<Expr>> {
-        self.expect(Kind::LeftParen, None)?;
+        self.expect_token(Kind::LeftParen, None)?;
         let mut args = Vec::new();
-        if self.accept(Kind::RightParen)? {
+        if self.consume_token_if(Kind::RightParen)? {
             return Ok(args);
         }
 
         args.push(self.parse_nested(|p| p.parse_expr(0))?);
         while self.token.kind == Kind::Comma {
-            let comma = self.advance()?;
+            let comma = self.consume_token()?;
             if self.token.kind == Kind::Error {
                 return self.unexpected_token(None);
             }
@@ -247,7 +249,7 @@ impl Parser<'_> {
             args.push(self.parse_nested(|p| p.parse_expr(0))?);
         }
 
-        self.expect(Kind::RightParen, None)?;
+        self.expect_token(Kind::RightParen, None)?;
         Ok(args)
     }
 
@@ -300,19 +302,19 @@ impl Parser<'_> {
         let Kind::Keyword(keyword @ (Keyword::By | Keyword::Without)) = self.token.kind else {
             return Ok(None);
         };
-        self.advance()?;
+        self.consume_token()?;
         Ok(Some((self.parse_grouping_labels()?, keyword == Keyword::Without)))
     }
 
     /// Consumes the `()` after a word such as `step` or `start`.
     pub(super) fn expect_empty_parens(&mut self, context: ErrorContext) -> ParseResult<()> {
-        self.expect(Kind::LeftParen, Some(context))?;
-        self.expect(Kind::RightParen, Some(context))?;
+        self.expect_token(Kind::LeftParen, Some(context))?;
+        self.expect_token(Kind::RightParen, Some(context))?;
         Ok(())
     }
 
     /// Returns the next token if it is a contextual keyword, without consuming it.
-    pub(super) fn peek_word(&self) -> Option<Word> {
+    pub(super) fn peek_contextual_keyword(&self) -> Option<Word> {
         match self.token.kind {
             Kind::Word(word) => Some(word),
             _ => None,

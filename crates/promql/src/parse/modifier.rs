@@ -22,21 +22,21 @@ impl Parser<'_> {
             match self.token.kind {
                 Kind::LeftBracket => expr = self.parse_range_or_subquery(expr)?,
                 Kind::Keyword(Keyword::Offset) => {
-                    self.advance()?;
+                    self.consume_token()?;
                     let offset = self.parse_offset_duration(OFFSET)?;
                     self.set_offset(&mut expr, offset);
                 }
                 Kind::At => {
-                    self.advance()?;
+                    self.consume_token()?;
                     self.parse_at_modifier(&mut expr)?;
                 }
                 Kind::Keyword(Keyword::Anchored) => {
-                    self.advance()?;
-                    self.set_extended(&mut expr, Extended::Anchored, "anchored");
+                    self.consume_token()?;
+                    self.set_anchored_or_smoothed(&mut expr, Extended::Anchored, "anchored");
                 }
                 Kind::Keyword(Keyword::Smoothed) => {
-                    self.advance()?;
-                    self.set_extended(&mut expr, Extended::Smoothed, "smoothed");
+                    self.consume_token()?;
+                    self.set_anchored_or_smoothed(&mut expr, Extended::Smoothed, "smoothed");
                 }
                 _ => return Ok(expr),
             }
@@ -44,14 +44,14 @@ impl Parser<'_> {
     }
 
     fn parse_range_or_subquery(&mut self, base: Expr) -> ParseResult<Expr> {
-        let open = self.advance()?;
+        let open = self.consume_token()?;
         let range = self.parse_duration_expr(0, RANGE)?;
-        self.check_positive(&range)?;
-        if self.accept(Kind::Colon)? {
+        self.check_duration_is_positive(&range)?;
+        if self.consume_token_if(Kind::Colon)? {
             return self.parse_subquery(base, range);
         }
 
-        let close = self.expect(Kind::RightBracket, Some(AFTER_RANGE))?;
+        let close = self.expect_token(Kind::RightBracket, Some(AFTER_RANGE))?;
         let span = Span { start: base.span.start, end: close.span.end };
         let brackets = Span { start: open.span.start, end: close.span.end };
         let ExprKind::Selector(selector) = base.kind else {
@@ -78,11 +78,11 @@ impl Parser<'_> {
             None
         } else {
             let step = self.parse_duration_expr(0, STEP)?;
-            self.check_positive(&step)?;
+            self.check_duration_is_positive(&step)?;
             Some(step)
         };
 
-        let close = self.expect(Kind::RightBracket, Some(AFTER_STEP))?;
+        let close = self.expect_token(Kind::RightBracket, Some(AFTER_STEP))?;
         let span = Span { start: expr.span.start, end: close.span.end };
         let (range_ms, range_expr) = into_ms_or_expr(range);
         let (step_ms, step_expr) = step.map_or((0, None), into_ms_or_expr);
@@ -91,7 +91,7 @@ impl Parser<'_> {
         Ok(Expr { kind: ExprKind::Subquery(Box::new(subquery)), span })
     }
 
-    fn check_positive(&mut self, duration: &DurationExpr) -> ParseResult<()> {
+    fn check_duration_is_positive(&mut self, duration: &DurationExpr) -> ParseResult<()> {
         if self.token.kind == Kind::Error {
             return self.unexpected_token(None);
         }
@@ -122,9 +122,9 @@ impl Parser<'_> {
 
     /// Parses the rest of an `@` modifier after the `@`, and applies it to `expr`.
     fn parse_at_modifier(&mut self, expr: &mut Expr) -> ParseResult<()> {
-        let at = match self.peek_word() {
+        let at = match self.peek_contextual_keyword() {
             Some(word @ (Word::Start | Word::End)) => {
-                self.advance()?;
+                self.consume_token()?;
                 self.expect_empty_parens(AT)?;
                 if word == Word::Start { At::Start } else { At::End }
             }
@@ -157,7 +157,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn set_extended(&mut self, expr: &mut Expr, extended: Extended, name: &str) {
+    fn set_anchored_or_smoothed(&mut self, expr: &mut Expr, extended: Extended, name: &str) {
         let slot = match &mut expr.kind {
             ExprKind::Selector(selector) => &mut selector.extended,
             ExprKind::Matrix(matrix) => &mut matrix.selector.extended,
@@ -187,8 +187,8 @@ fn modifiers_mut(expr: &mut Expr) -> Option<&mut Modifiers> {
     }
 }
 
-/// Converts a literal to milliseconds. Anything else, including a literal below one millisecond,
-/// stays an expression.
+/// Converts a duration literal to milliseconds. Any other duration, including a literal below one
+/// millisecond, stays an expression.
 fn into_ms_or_expr(duration: DurationExpr) -> (i64, Option<DurationExpr>) {
     match duration.kind {
         DurationKind::Number(seconds, _) if seconds_to_ms(seconds) != 0 => (seconds_to_ms(seconds), None),

@@ -1,4 +1,4 @@
-//! Matchers in braces, label sets, and the label lists of `by`, `on` and the like.
+//! Parses matchers in braces, label sets, and the label lists of `by`, `on` and similar clauses.
 
 use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher};
 
@@ -16,7 +16,7 @@ impl Parser<'_> {
     pub(super) fn parse_vector_selector(&mut self) -> ParseResult<(Selector, Span)> {
         let name = match self.token.kind {
             Kind::LeftBrace => None,
-            kind if kind.is_metric_name() => Some(self.advance()?),
+            kind if kind.is_metric_name() => Some(self.consume_token()?),
             _ => return self.unexpected_token(None),
         };
         self.parse_selector_body(name)
@@ -31,7 +31,7 @@ impl Parser<'_> {
     fn parse_selector_body(&mut self, name: Option<Token>) -> ParseResult<(Selector, Span)> {
         let start = name.map_or(self.token.span.start, |n| n.span.start);
         let mut matchers = Vec::new();
-        if self.accept(Kind::LeftBrace)? {
+        if self.consume_token_if(Kind::LeftBrace)? {
             self.parse_matchers(&mut matchers)?;
         }
         let span = Span { start, end: self.last_end };
@@ -44,9 +44,9 @@ impl Parser<'_> {
 
     /// Parses the matchers after an opening brace, up to and including the closing one.
     fn parse_matchers(&mut self, matchers: &mut Vec<Matcher>) -> ParseResult<()> {
-        while !self.accept(Kind::RightBrace)? {
+        while !self.consume_token_if(Kind::RightBrace)? {
             self.parse_matcher(matchers)?;
-            if !self.accept(Kind::Comma)? && self.token.kind != Kind::RightBrace {
+            if !self.consume_token_if(Kind::Comma)? && self.token.kind != Kind::RightBrace {
                 return self.unexpected_token(Some(ErrorContext::new(MATCHING, "\",\" or \"}\"")));
             }
         }
@@ -58,7 +58,7 @@ impl Parser<'_> {
         if !matches!(name.kind, Kind::Identifier | Kind::String) {
             return self.unexpected_token(Some(ErrorContext::new(MATCHING, "identifier or \"}\"")));
         }
-        self.advance()?;
+        self.consume_token()?;
 
         let op = match self.token.kind {
             Kind::Equal => MatchOp::Equal,
@@ -72,13 +72,13 @@ impl Parser<'_> {
             }
             _ => return self.unexpected_token(Some(ErrorContext::new(MATCHING, "label matching operator"))),
         };
-        self.advance()?;
+        self.consume_token()?;
 
         if self.token.kind != Kind::String {
             return self.unexpected_token(Some(ErrorContext::new(MATCHING, "string")));
         }
         let value = self.token;
-        let label = self.label_name_value(name);
+        let label = self.label_name_from_token(name);
         let text = self.string_value(value);
         match Matcher::new(label, op, text) {
             Ok(matcher) => matchers.push(matcher),
@@ -87,12 +87,12 @@ impl Parser<'_> {
                 self.diagnostics.push(span, error.to_string());
             }
         }
-        self.advance()?;
+        self.consume_token()?;
         Ok(())
     }
 
     /// Returns the label name that an identifier or string token denotes.
-    fn label_name_value(&mut self, token: Token) -> String {
+    fn label_name_from_token(&mut self, token: Token) -> String {
         match token.kind {
             Kind::String => self.string_value(token),
             _ => self.span_text(token.span).to_owned(),
@@ -101,17 +101,17 @@ impl Parser<'_> {
 
     /// Parses a list of label names in parentheses.
     pub(super) fn parse_grouping_labels(&mut self) -> ParseResult<Vec<String>> {
-        self.expect(Kind::LeftParen, Some(ErrorContext::new(GROUPING, "\"(\"")))?;
+        self.expect_token(Kind::LeftParen, Some(ErrorContext::new(GROUPING, "\"(\"")))?;
         let mut labels = Vec::new();
-        if self.accept(Kind::RightParen)? {
+        if self.consume_token_if(Kind::RightParen)? {
             return Ok(labels);
         }
         loop {
             labels.push(self.parse_grouping_label()?);
-            if !self.accept(Kind::Comma)? && self.token.kind != Kind::RightParen {
+            if !self.consume_token_if(Kind::Comma)? && self.token.kind != Kind::RightParen {
                 return self.unexpected_token(Some(ErrorContext::new(GROUPING, "\",\" or \")\"")));
             }
-            if self.accept(Kind::RightParen)? {
+            if self.consume_token_if(Kind::RightParen)? {
                 return Ok(labels);
             }
         }
@@ -124,7 +124,8 @@ impl Parser<'_> {
             let valid = !label.is_empty();
             (label, valid)
         } else if token.kind.is_grouping_label() {
-            // Prometheus accepts colons here, unless unquoted UTF-8 names are enabled.
+            // Prometheus accepts colons in grouping labels, unless unquoted UTF-8 names are
+            // enabled.
             let valid = !(self.options.unquoted_utf8_names && token.kind == Kind::MetricIdentifier);
             (self.span_text(token.span).to_owned(), valid)
         } else {
@@ -134,7 +135,7 @@ impl Parser<'_> {
         if !valid {
             self.diagnostics.push(token.span, format!("invalid label name for grouping: {}", quote(&label)));
         }
-        self.advance()?;
+        self.consume_token()?;
         Ok(label)
     }
 
@@ -142,12 +143,12 @@ impl Parser<'_> {
     pub(crate) fn parse_metric_labels(&mut self) -> ParseResult<Labels> {
         let mut builder = LabelsBuilder::new();
         let start = self.token.span.start;
-        let name = if self.token.kind.is_metric_name() { Some(self.advance()?) } else { None };
+        let name = if self.token.kind.is_metric_name() { Some(self.consume_token()?) } else { None };
         if name.is_none() && !matches!(self.token.kind, Kind::LeftBrace | Kind::Eof) {
             return self.unexpected_token(None);
         }
 
-        if self.accept(Kind::LeftBrace)? {
+        if self.consume_token_if(Kind::LeftBrace)? {
             self.parse_label_set(&mut builder)?;
         }
         if let Some(name) = name {
@@ -156,34 +157,35 @@ impl Parser<'_> {
 
         match builder.build() {
             Ok(labels) => Ok(labels),
-            Err(error) => self.abort(Span { start, end: self.last_end }, error.to_string()),
+            Err(error) => self.abort_with_error(Span { start, end: self.last_end }, error.to_string()),
         }
     }
 
     /// Parses the labels after an opening brace, up to and including the closing one.
     fn parse_label_set(&mut self, builder: &mut LabelsBuilder) -> ParseResult<()> {
-        while !self.accept(Kind::RightBrace)? {
+        while !self.consume_token_if(Kind::RightBrace)? {
             let name = self.token;
             if !matches!(name.kind, Kind::Identifier | Kind::String) {
                 return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "identifier or \"}\"")));
             }
-            self.advance()?;
+            self.consume_token()?;
 
-            if self.accept(Kind::Equal)? {
+            if self.consume_token_if(Kind::Equal)? {
                 let value = self.token;
                 if value.kind != Kind::String {
                     return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "string")));
                 }
-                let label = self.label_name_value(name);
+                let label = self.label_name_from_token(name);
                 let text = self.string_value(value);
                 if label.is_empty() {
-                    return self.abort(name.span, "a label name is empty");
+                    return self.abort_with_error(name.span, "a label name is empty");
                 }
                 if builder.get(&label).is_some() {
-                    return self.abort(name.span, format!("label name {} appears twice", quote(&label)));
+                    return self
+                        .abort_with_error(name.span, format!("label name {} appears twice", quote(&label)));
                 }
                 builder.set(&label, &text);
-                self.advance()?;
+                self.consume_token()?;
             } else if name.kind == Kind::String {
                 let value = self.string_value(name);
                 builder.set(METRIC_NAME, &value);
@@ -191,7 +193,7 @@ impl Parser<'_> {
                 return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "\"=\"")));
             }
 
-            if !self.accept(Kind::Comma)? && self.token.kind != Kind::RightBrace {
+            if !self.consume_token_if(Kind::Comma)? && self.token.kind != Kind::RightBrace {
                 return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "\",\" or \"}\"")));
             }
         }

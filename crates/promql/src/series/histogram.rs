@@ -23,7 +23,7 @@ struct LiteralFields {
 /// Parses the histogram literal at the current position. Also returns whether it sets a counter
 /// reset hint.
 pub(super) fn parse_histogram(values: &mut ValueParser<'_>) -> Result<(Histogram, bool), ValueError> {
-    if !(values.accept(b'{') && values.accept(b'{')) {
+    if !(values.consume_byte_if(b'{') && values.consume_byte_if(b'{')) {
         return Err(values.unexpected_char_error("series values", None));
     }
 
@@ -31,12 +31,12 @@ pub(super) fn parse_histogram(values: &mut ValueParser<'_>) -> Result<(Histogram
     let mut seen: Vec<&str> = Vec::new();
     loop {
         values.skip_spaces();
-        if values.peek() == Some(b'}') {
+        if values.peek_byte() == Some(b'}') {
             values.position += 1;
-            if !values.accept(b'}') {
+            if !values.consume_byte_if(b'}') {
                 return Err(values.unexpected_char_error(ERROR_CONTEXT, Some("\"}}\"")));
             }
-            return Ok(fields.finish());
+            return Ok(fields.into_histogram());
         }
 
         let start = values.position;
@@ -48,7 +48,7 @@ pub(super) fn parse_histogram(values: &mut ValueParser<'_>) -> Result<(Histogram
             return Err((start, format!("duplicate key {} in histogram", quote(key))));
         }
         seen.push(key);
-        if !values.accept(b':') {
+        if !values.consume_byte_if(b':') {
             return Err((start, "missing `:` for histogram descriptor".to_owned()));
         }
         fields.parse_field(values, key, start)?;
@@ -97,7 +97,7 @@ impl LiteralFields {
         Ok(())
     }
 
-    fn finish(self) -> (Histogram, bool) {
+    fn into_histogram(self) -> (Histogram, bool) {
         let spans = |offset, buckets: &[f64]| match buckets.len() {
             0 => Vec::new(),
             length => vec![Span { offset, length: length as u32 }],
@@ -111,7 +111,7 @@ impl LiteralFields {
 
 fn parse_integer(values: &mut ValueParser<'_>) -> Result<i32, ValueError> {
     let start = values.position;
-    values.accept(b'-');
+    values.consume_byte_if(b'-');
     values.position += values.text[values.position..].bytes().take_while(u8::is_ascii_digit).count();
     let text = &values.text[start..values.position];
     text.parse().map_err(|_| (start, format!("{} is not a 32-bit integer", quote(text))))
@@ -119,13 +119,13 @@ fn parse_integer(values: &mut ValueParser<'_>) -> Result<i32, ValueError> {
 
 /// Parses a list of numbers such as `[1 2 3]`.
 fn parse_number_list(values: &mut ValueParser<'_>) -> Result<Vec<f64>, ValueError> {
-    if !values.accept(b'[') {
+    if !values.consume_byte_if(b'[') {
         return Err(values.unexpected_char_error(ERROR_CONTEXT, Some("\"[\"")));
     }
     let mut list = Vec::new();
     loop {
         values.skip_spaces();
-        if values.accept(b']') {
+        if values.consume_byte_if(b']') {
             return Ok(list);
         }
         list.push(values.parse_signed_number()?);

@@ -3,24 +3,25 @@
 
 use model::{Labels, time};
 
-use super::{MAX_VALUES, metric_length};
+use super::{MAX_VALUES, leading_metric_length};
 use crate::parse::{ParseOptions, parse_metric};
 use crate::quote::quote;
 
 /// The metric of a start-timestamp line, and an offset in ms (or none) for each value of the line after it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StartTimestamps {
-    /// The labels; they must equal those of the next line.
+    /// The labels of the series; they must equal those of the series on the script's next line.
     pub labels: Labels,
-    /// Offsets from the samples' times, mostly negative.
+    /// For each sample, the offset of its start timestamp from the sample's time in ms, usually
+    /// negative; `None` for `_`.
     pub offsets: Vec<Option<i64>>,
 }
 
 /// Parses a start-timestamp line. Returns `None` if `line` is of another kind.
 pub fn parse_start_timestamps(line: &str, options: &ParseOptions) -> Option<Result<StartTimestamps, String>> {
     let line = line.trim();
-    let metric_end = metric_length(line);
-    // Without braces, `metric_length` counts `@st` as part of the name.
+    let metric_end = leading_metric_length(line);
+    // Without braces, `leading_metric_length` counts `@st` as part of the metric name.
     let (metric, values) = match line[metric_end..].strip_prefix("@st") {
         Some(values) => (&line[..metric_end], values),
         None => (line[..metric_end].strip_suffix("@st")?, &line[metric_end..]),
@@ -39,13 +40,13 @@ fn parse_metric_and_offsets(
     let labels = parse_metric(metric, options).map_err(|e| format!("invalid @st line metric: {e}"))?;
     let mut offsets = Vec::new();
     for item in values.split_ascii_whitespace() {
-        parse_item(item, &mut offsets)
+        parse_offset_item(item, &mut offsets)
             .map_err(|reason| format!("invalid ST item {}: {reason}", quote(item)))?;
     }
     Ok(StartTimestamps { labels, offsets })
 }
 
-fn parse_item(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> {
+fn parse_offset_item(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> {
     let parse_count = |text: &str| {
         text.parse::<u64>().ok().filter(|n| *n < MAX_VALUES).ok_or_else(|| "invalid repeat count".to_owned())
     };
@@ -56,7 +57,7 @@ fn parse_item(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> 
         return Ok(());
     }
 
-    let (first, rest) = split_duration(item)?;
+    let (first, rest) = parse_leading_duration(item)?;
     if rest.is_empty() {
         offsets.push(Some(first));
         return Ok(());
@@ -64,8 +65,8 @@ fn parse_item(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> 
 
     let (change, rest) = match rest.as_bytes()[0] {
         b'x' => (0, rest),
-        b'+' => split_duration(&rest[1..])?,
-        b'-' => split_duration(&rest[1..]).map(|(ms, rest)| (-ms, rest))?,
+        b'+' => parse_leading_duration(&rest[1..])?,
+        b'-' => parse_leading_duration(&rest[1..]).map(|(ms, rest)| (-ms, rest))?,
         _ => return Err("unexpected character after duration".to_owned()),
     };
 
@@ -79,7 +80,7 @@ fn parse_item(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> 
 }
 
 /// Parses a leading duration with at most one sign. Returns it in ms, with the remaining text.
-fn split_duration(text: &str) -> Result<(i64, &str), String> {
+fn parse_leading_duration(text: &str) -> Result<(i64, &str), String> {
     let sign_length = usize::from(text.starts_with(['+', '-']));
     let is_part = |b: &u8| b.is_ascii_digit() || b"ywdhms".contains(b);
     let end = sign_length + text.as_bytes()[sign_length..].iter().take_while(|b| is_part(b)).count();

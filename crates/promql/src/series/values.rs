@@ -1,4 +1,4 @@
-//! The values of a series description.
+//! Parses the values of a series description in a test script, such as `1+2x10 _x3 stale`.
 
 use model::number;
 
@@ -22,7 +22,7 @@ impl<'a> ValueParser<'a> {
     }
 
     /// Parses all values up to the end of the text.
-    pub(super) fn parse_all(&mut self) -> Result<Vec<SeriesItem>, ValueError> {
+    pub(super) fn parse_all_items(&mut self) -> Result<Vec<SeriesItem>, ValueError> {
         let mut items = Vec::new();
         loop {
             let spaced = self.skip_spaces();
@@ -32,19 +32,19 @@ impl<'a> ValueParser<'a> {
             if !spaced {
                 return Err(self.unexpected_char_error("series values", None));
             }
-            items.push(self.parse_item()?);
+            items.push(self.parse_series_item()?);
         }
     }
 
-    fn parse_item(&mut self) -> Result<SeriesItem, ValueError> {
-        let (first, change, implied) = match self.peek() {
+    fn parse_series_item(&mut self) -> Result<SeriesItem, ValueError> {
+        let (first, change, implied) = match self.peek_byte() {
             Some(b'_') => {
                 self.position += 1;
                 (SeriesValue::Omitted, None, 0)
             }
             Some(b'{') => {
                 let (histogram, hint_set) = histogram::parse_histogram(self)?;
-                let change = match self.peek() {
+                let change = match self.peek_byte() {
                     Some(sign @ (b'+' | b'-')) => {
                         self.position += 1;
                         let (by, hint_set) = histogram::parse_histogram(self)?;
@@ -53,15 +53,15 @@ impl<'a> ValueParser<'a> {
                     }
                     _ => None,
                 };
-                // Prometheus applies the `hint_set` of the last parsed histogram to the whole
-                // sequence.
+                // As in Prometheus, the last histogram literal of a repetition decides for the
+                // whole sequence whether the counter reset hint counts as explicitly set.
                 let hint_set = change.as_ref().map_or(hint_set, |(_, set)| *set);
                 let first = SeriesValue::Histogram { histogram: Box::new(histogram), hint_set };
                 (first, change.map(|(change, _)| change), 1)
             }
             _ => {
                 let value = self.parse_value()?;
-                let change = match self.peek() {
+                let change = match self.peek_byte() {
                     Some(b'+' | b'-') => Some(SeriesChange::Float(self.parse_signed_number()?)),
                     _ => None,
                 };
@@ -69,7 +69,7 @@ impl<'a> ValueParser<'a> {
             }
         };
 
-        let count = if self.accept(b'x') {
+        let count = if self.consume_byte_if(b'x') {
             // `1x3` is the value plus three repetitions, but `_x3` is three omitted values in
             // total.
             self.parse_repeat_count()?.saturating_add(implied)
@@ -103,8 +103,8 @@ impl<'a> ValueParser<'a> {
     }
 
     pub(super) fn parse_signed_number(&mut self) -> Result<f64, ValueError> {
-        let minus = self.peek() == Some(b'-');
-        if minus || self.peek() == Some(b'+') {
+        let minus = self.peek_byte() == Some(b'-');
+        if minus || self.peek_byte() == Some(b'+') {
             self.position += 1;
         }
         let value = self.parse_unsigned_number()?;
@@ -178,19 +178,19 @@ impl<'a> ValueParser<'a> {
         &rest[..length]
     }
 
-    pub(super) fn peek(&self) -> Option<u8> {
+    pub(super) fn peek_byte(&self) -> Option<u8> {
         self.text.as_bytes().get(self.position).copied()
     }
 
-    pub(super) fn accept(&mut self, byte: u8) -> bool {
-        let found = self.peek() == Some(byte);
+    pub(super) fn consume_byte_if(&mut self, byte: u8) -> bool {
+        let found = self.peek_byte() == Some(byte);
         self.position += usize::from(found);
         found
     }
 
     pub(super) fn skip_spaces(&mut self) -> bool {
         let start = self.position;
-        while matches!(self.peek(), Some(b' ' | b'\t' | b'\n' | b'\r')) {
+        while matches!(self.peek_byte(), Some(b' ' | b'\t' | b'\n' | b'\r')) {
             self.position += 1;
         }
         self.position > start

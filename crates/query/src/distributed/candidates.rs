@@ -1,8 +1,8 @@
 //! Finds the shards that a query may need, from the matchers and time range of each of its
 //! selectors.
 //!
-//! The times are an upper bound of the range that the evaluation reads; they only matter where the shard map
-//! has several versions.
+//! Each time range is an upper bound of the range that the evaluation reads. Time ranges matter
+//! only if the shard map has several versions.
 
 use model::seam::ShardReader;
 use model::{Matcher, ShardId, StepGrid, TenantId, TimeRange};
@@ -11,7 +11,7 @@ use promql::functions::Action;
 
 /// The inclusive range of evaluation times of a subexpression, in ms.
 #[derive(Clone, Copy, Debug)]
-struct Window {
+struct EvalWindow {
     start: i64,
     end: i64,
 }
@@ -40,7 +40,7 @@ pub(crate) fn selector_scopes(
     subquery_step_ms: i64,
 ) -> Vec<SelectorScope<'_>> {
     let mut collector = ScopeCollector { grid, end_ms, lookback_ms, subquery_step_ms, scopes: Vec::new() };
-    collector.visit_expr(expr, Some(Window { start: grid.start, end: end_ms.max(grid.end()) }));
+    collector.visit_expr(expr, Some(EvalWindow { start: grid.start, end: end_ms.max(grid.end()) }));
     collector.scopes
 }
 
@@ -50,8 +50,10 @@ pub(crate) fn candidate_shards(
     tenant: &TenantId,
     scopes: &[SelectorScope<'_>],
 ) -> Vec<ShardId> {
-    let mut shards: Vec<ShardId> =
-        scopes.iter().flat_map(|scope| reader.shards(tenant, scope.matchers, scope.range)).collect();
+    let mut shards: Vec<ShardId> = scopes
+        .iter()
+        .flat_map(|scope| reader.shards_for_selector(tenant, scope.matchers, scope.range))
+        .collect();
     shards.sort_unstable();
     shards.dedup();
     shards
@@ -59,15 +61,15 @@ pub(crate) fn candidate_shards(
 
 /// Returns the smallest time range that covers all `scopes`.
 pub(crate) fn covering_range(scopes: &[SelectorScope<'_>]) -> TimeRange {
-    let after = scopes.iter().map(|n| n.range.after).min().unwrap_or(0);
-    let until = scopes.iter().map(|n| n.range.until).max().unwrap_or(0);
+    let after = scopes.iter().map(|scope| scope.range.after).min().unwrap_or(0);
+    let until = scopes.iter().map(|scope| scope.range.until).max().unwrap_or(0);
     TimeRange { after, until }
 }
 
 impl<'a> ScopeCollector<'a> {
     /// Collects the selectors in `expr`. A `window` of `None` means that the evaluation times are
     /// unknown, so any time may be read.
-    fn visit_expr(&mut self, expr: &'a Expr, window: Option<Window>) {
+    fn visit_expr(&mut self, expr: &'a Expr, window: Option<EvalWindow>) {
         match &expr.kind {
             ExprKind::Number { .. } | ExprKind::String(_) | ExprKind::Bytes(_) => {}
             ExprKind::Selector(selector) => self.visit_selector(selector, window, Some(0)),
@@ -79,9 +81,9 @@ impl<'a> ScopeCollector<'a> {
                 let step = if subquery.step_ms == 0 { self.subquery_step_ms } else { subquery.step_ms };
                 let has_fixed_durations = subquery.range_expr.is_none() && subquery.step_expr.is_none();
                 let inner = self
-                    .apply_modifiers(window, &subquery.modifiers)
+                    .apply_offset_and_at(window, &subquery.modifiers)
                     .filter(|_| has_fixed_durations)
-                    .map(|shifted| Window {
+                    .map(|shifted| EvalWindow {
                         start: shifted.start.saturating_sub(subquery.range_ms).saturating_sub(step),
                         end: shifted.end,
                     });
@@ -110,14 +112,14 @@ impl<'a> ScopeCollector<'a> {
         }
     }
 
-    fn visit_selector(&mut self, selector: &'a Selector, window: Option<Window>, range_ms: Option<i64>) {
-        let range = match (self.apply_modifiers(window, &selector.modifiers), range_ms) {
+    fn visit_selector(&mut self, selector: &'a Selector, window: Option<EvalWindow>, range_ms: Option<i64>) {
+        let range = match (self.apply_offset_and_at(window, &selector.modifiers), range_ms) {
             (Some(shifted), Some(range_ms)) => {
-                let back = range_ms.saturating_add(self.lookback_ms);
-                let ahead = if selector.extended == Extended::None { 0 } else { self.lookback_ms };
+                let lookback_span_ms = range_ms.saturating_add(self.lookback_ms);
+                let lookahead_ms = if selector.extended == Extended::None { 0 } else { self.lookback_ms };
                 TimeRange {
-                    after: shifted.start.saturating_sub(back).saturating_sub(1),
-                    until: shifted.end.saturating_add(ahead),
+                    after: shifted.start.saturating_sub(lookback_span_ms).saturating_sub(1),
+                    until: shifted.end.saturating_add(lookahead_ms),
                 }
             }
             _ => TimeRange::ALL,
@@ -125,18 +127,18 @@ impl<'a> ScopeCollector<'a> {
         self.scopes.push(SelectorScope { matchers: &selector.matchers, range });
     }
 
-    fn apply_modifiers(&self, window: Option<Window>, modifiers: &Modifiers) -> Option<Window> {
+    fn apply_offset_and_at(&self, window: Option<EvalWindow>, modifiers: &Modifiers) -> Option<EvalWindow> {
         if modifiers.offset_expr.is_some() {
             return None;
         }
         let base = match modifiers.at {
             None => window?,
-            Some(At::Time(time)) => Window { start: time, end: time },
-            Some(At::Start) => Window { start: self.grid.start, end: self.grid.start },
-            Some(At::End) => Window { start: self.end_ms, end: self.end_ms },
+            Some(At::Time(time)) => EvalWindow { start: time, end: time },
+            Some(At::Start) => EvalWindow { start: self.grid.start, end: self.grid.start },
+            Some(At::End) => EvalWindow { start: self.end_ms, end: self.end_ms },
         };
         let offset = modifiers.offset_ms;
-        Some(Window { start: base.start.saturating_sub(offset), end: base.end.saturating_sub(offset) })
+        Some(EvalWindow { start: base.start.saturating_sub(offset), end: base.end.saturating_sub(offset) })
     }
 }
 
@@ -144,21 +146,22 @@ impl<'a> ScopeCollector<'a> {
 mod tests {
     use super::*;
 
-    fn assert_ranges(text: &str, expected: &[(i64, i64)]) {
+    fn assert_selector_ranges(text: &str, expected: &[(i64, i64)]) {
         let expr = promql::parse(text, &promql::ParseOptions::default()).unwrap();
         let grid = StepGrid::range(1_000_000, 2_000_000, 10_000);
         let scopes = selector_scopes(&expr, grid, 2_000_000, 300_000, 60_000);
-        let found: Vec<(i64, i64)> = scopes.iter().map(|n| (n.range.after + 1, n.range.until)).collect();
-        assert_eq!(found, expected, "{text}");
+        let actual: Vec<(i64, i64)> =
+            scopes.iter().map(|scope| (scope.range.after + 1, scope.range.until)).collect();
+        assert_eq!(actual, expected, "{text}");
     }
 
     #[test]
     fn ranges_cover_all_samples_that_an_evaluation_reads() {
-        assert_ranges("up", &[(700_000, 2_000_000)]);
-        assert_ranges("rate(x[1m]) + up offset 1m", &[(640_000, 2_000_000), (640_000, 1_940_000)]);
-        assert_ranges("x @ 500", &[(200_000, 500_000)]);
-        assert_ranges("x @ end() offset -1m", &[(1_760_000, 2_060_000)]);
-        assert_ranges("max_over_time(x[10m:1m] offset 1m)", &[(-20_000, 1_940_000)]);
-        assert_ranges("1 + 2", &[]);
+        assert_selector_ranges("up", &[(700_000, 2_000_000)]);
+        assert_selector_ranges("rate(x[1m]) + up offset 1m", &[(640_000, 2_000_000), (640_000, 1_940_000)]);
+        assert_selector_ranges("x @ 500", &[(200_000, 500_000)]);
+        assert_selector_ranges("x @ end() offset -1m", &[(1_760_000, 2_060_000)]);
+        assert_selector_ranges("max_over_time(x[10m:1m] offset 1m)", &[(-20_000, 1_940_000)]);
+        assert_selector_ranges("1 + 2", &[]);
     }
 }

@@ -1,16 +1,17 @@
-//! Explains a query without running it: its closed form, its fragments and the nodes that would evaluate them.
+//! Explains a query without running it: the parsed expression, the parts that are pushed down, and
+//! the nodes that would evaluate them.
 
 use engine::EvalContext;
-use engine::distribute::{PartKind, Plan, plan};
+use engine::distribute::{PartKind, Plan, plan_query};
 use model::seam::ShardReader;
 use model::{Failure, StepGrid};
 use promql::ast::Expr;
 use serde_json::{Value, json};
 
-use super::fan_out::{NodeShards, are_all_local, initial_pushdown, region_name};
+use super::fan_out::{NodeShards, are_all_shards_local, initial_pushdown, region_name};
 use crate::error::QueryError;
 
-/// Returns the plan of a query over the shards of `groups` as JSON.
+/// Returns, as JSON, the plan of a query over the nodes and shards in `groups`.
 pub(crate) fn explain_plan(
     reader: &dyn ShardReader,
     expr: &Expr,
@@ -20,7 +21,7 @@ pub(crate) fn explain_plan(
     overlapping: bool,
 ) -> Result<Value, QueryError> {
     let pushdown = initial_pushdown(reader, groups, overlapping);
-    let plan = plan(expr, grid, context, pushdown).map_err(Failure::from)?;
+    let plan = plan_query(expr, grid, context, pushdown).map_err(Failure::from)?;
 
     let describe_group = |(node, shards): &NodeShards| {
         if let Some(region) = region_name(reader, shards) {
@@ -35,18 +36,18 @@ pub(crate) fn explain_plan(
     Ok(json!({
         "query": expr.to_string(),
         "root": plan.root_expression(),
-        "parts": parts_json(&plan),
-        "inputs": plan.inputs().map(|side| json!({"root": side.root_expression(), "parts": parts_json(side)})).collect::<Vec<_>>(),
+        "parts": plan_parts_to_json(&plan),
+        "inputs": plan.broadcast_plans().map(|side| json!({"root": side.root_expression(), "parts": plan_parts_to_json(side)})).collect::<Vec<_>>(),
         "places": groups.iter().map(describe_group).collect::<Vec<_>>(),
         "shards": groups.iter().map(|(_, shards)| shards.len()).sum::<usize>(),
         "overlapping": overlapping,
         // A query over local shards only is not split: one evaluation reads them as a single
         // source.
-        "distributed": !are_all_local(groups),
+        "distributed": !are_all_shards_local(groups),
     }))
 }
 
-fn parts_json(plan: &Plan) -> Vec<Value> {
+fn plan_parts_to_json(plan: &Plan) -> Vec<Value> {
     let describe_part = |(index, describe_part): (usize, &engine::distribute::Part)| {
         let grid = describe_part.grid();
         let mut description = json!({

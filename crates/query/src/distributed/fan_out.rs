@@ -24,11 +24,11 @@ use parking_lot::Mutex;
 use promql::ast::Expr;
 use tokio::time::Instant;
 
-pub(crate) use self::regions::has_regions;
+pub(crate) use self::regions::reads_from_regions;
 use self::rounds::Rounds;
 use super::lookup::{Lookup, LookupRequest, LookupResponse};
 use super::snapshot;
-use super::union::Union;
+use super::union::ShardUnion;
 use crate::error::QueryError;
 use crate::federation::foreign::Store;
 use crate::federation::missing_regions::{MissingRegions, Warnings};
@@ -46,7 +46,7 @@ pub(crate) struct FanOut<'f> {
     pub(crate) reader: &'f dyn ShardReader,
     /// Permits for evaluating the local node's share of the query.
     pub(crate) leaf_pool: &'f PermitPool,
-    /// Permits for merging the partials and evaluating the root.
+    /// Permits for merging the partial results and evaluating the rest of the query on this node.
     pub(crate) root_pool: &'f PermitPool,
     pub(crate) metrics: &'f Metrics,
     pub(crate) tenant: &'f TenantId,
@@ -56,11 +56,12 @@ pub(crate) struct FanOut<'f> {
     pub(crate) deadline: Instant,
     pub(crate) budget: &'f Arc<QueryBudget>,
     pub(crate) account: &'f Account,
-    /// The name and value of a label that is added to each series on read.
+    /// The name and value of the region label, if one is added to each series on read.
     pub(crate) label: Option<(String, String)>,
-    /// Collects the missing regions, where a partial response is allowed.
+    /// Collects the regions that are left out of the result; `None` unless a partial response is
+    /// allowed.
     pub(crate) missing_regions: Option<&'f MissingRegions>,
-    /// Collects the warnings of regions.
+    /// Collects the warnings that regions return with their responses.
     pub(crate) warnings: Option<&'f Warnings>,
     /// The remote store behind `reader`, if it reads from another server.
     pub(crate) store: Option<&'f Arc<Store>>,
@@ -68,8 +69,8 @@ pub(crate) struct FanOut<'f> {
     pub(crate) time_left: Mutex<BTreeMap<String, Duration>>,
 }
 
-/// Whether the local node serves all shards of `groups`.
-pub(crate) fn are_all_local(groups: &[NodeShards]) -> bool {
+/// Whether all shards in `groups` are served by the local node.
+pub(crate) fn are_all_shards_local(groups: &[NodeShards]) -> bool {
     groups.iter().all(|(node, _)| node.is_none())
 }
 
@@ -81,25 +82,28 @@ pub(crate) fn failed_due_to_shard_move<T>(
     read: &Result<T, QueryError>,
 ) -> bool {
     matches!(read, Err(QueryError::Unavailable { .. }))
-        && !are_all_local(&reader.group_shards_by_node(shards))
+        && !are_all_shards_local(&reader.group_shards_by_node(shards))
 }
 
 fn is_replicated_region(reader: &dyn ShardReader, (_, shards): &NodeShards) -> bool {
     shards.iter().any(|shard| reader.may_have_duplicates(*shard))
 }
 
-/// Returns the name of the region that `shards` represent, if any.
+/// Returns the name of the region that `shards` stand for in a query across regions, or `None` for
+/// ordinary shards.
 pub(crate) fn region_name(reader: &dyn ShardReader, shards: &[ShardId]) -> Option<String> {
     reader.region_of_shard(*shards.first()?)
 }
 
-/// Chooses how much of a query is pushed down to `groups` on the first attempt.
+/// Chooses how much of a query is pushed down to the nodes or regions in `groups` on the first
+/// attempt.
 pub(crate) fn initial_pushdown(
     reader: &dyn ShardReader,
     groups: &[NodeShards],
     overlapping: bool,
 ) -> Pushdown {
-    // Traffic between regions is expensive enough to justify an extra round trip.
+    // Joins are pushed down only to regions: traffic between regions is expensive enough to justify
+    // the extra round trip.
     let is_region =
         |group: &NodeShards| region_name(reader, &group.1).is_some() && !is_replicated_region(reader, group);
     match (overlapping, groups.iter().all(is_region)) {
@@ -118,18 +122,19 @@ pub(crate) enum FanOutRequest {
 
 /// The response of one node or region.
 pub(crate) enum FanOutResponse {
-    /// The encoded response of a remote node, and the first of its shards.
+    /// The encoded response of a remote node or region, and the first of its shards, which
+    /// identifies the sender.
     Encoded(Vec<u8>, ShardId),
-    /// The partial of the local node.
+    /// The partial result that the local node computed.
     Partial(Partial),
     Lookup(LookupResponse),
 }
 
 /// The outcome of a request to one node or region.
-enum Outcome {
+enum RequestOutcome {
     Responded {
         response: FanOutResponse,
-        /// The bytes that were read from another store to evaluate the request locally.
+        /// The number of bytes that were fetched from a third-party store to evaluate the request.
         store_bytes: u64,
     },
     /// The shards must be located again and the request retried.
@@ -160,7 +165,7 @@ impl FanOut<'_> {
         let mut pushdown = initial_pushdown(self.reader, &groups, overlapping);
         let network = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
         let groups = if overlapping { split_by_shard(&groups) } else { groups };
-        let regions = region_join::RegionJoin::new(self, &groups, expr, grid);
+        let regions = region_join::RegionMerger::new(self, &groups, expr, grid);
         let (replicated, groups) =
             groups.into_iter().partition(|group| is_replicated_region(self.reader, group));
 
@@ -172,20 +177,21 @@ impl FanOut<'_> {
             groups,
             replicated_groups: replicated,
             regions,
-            // Waiting for a region must not keep other queries from running.
-            permit: Some(permit).filter(|_| !has_regions(self.reader)),
+            // A query across regions releases its permit, so that waiting for a region does not
+            // keep other queries from running.
+            permit: Some(permit).filter(|_| !reads_from_regions(self.reader)),
             network,
             global_metrics: Default::default(),
         };
 
         loop {
-            match (rounds.run_attempt(pushdown).await?, pushdown) {
+            match (rounds.run_with_pushdown(pushdown).await?, pushdown) {
                 (None, _) => return Ok(None),
                 (Some(Ok(result)), _) => return Ok(Some(FanOutResult { result, network: rounds.network })),
                 (Some(Err(error)), _) if rounds.global_metrics.add_from_error(&error) => {}
                 (Some(Err(_)), Pushdown::Joins) => pushdown = Pushdown::Everything,
-                // Errors must match those of an evaluation over all series, so retry without
-                // pushdown.
+                // An evaluation error must match that of an evaluation over all series, so retry
+                // without pushdown.
                 (Some(Err(_)), Pushdown::Everything) => pushdown = Pushdown::Nothing,
                 (Some(Err(error)), Pushdown::Nothing) => return Err(QueryError::Execution(error)),
             }
@@ -193,8 +199,8 @@ impl FanOut<'_> {
         }
     }
 
-    /// Runs a label or metadata lookup on all `groups` and merges the results. Returns `None` if
-    /// the shard map has changed.
+    /// Runs a label or metadata lookup on all nodes or regions in `groups` and merges the results.
+    /// Returns `None` if the shard map has changed.
     pub(crate) async fn run_lookup(
         &self,
         lookup_request: LookupRequest,
@@ -223,8 +229,8 @@ impl FanOut<'_> {
         Ok(Some(merged))
     }
 
-    /// Sends `request` to all `groups` concurrently, with retries, and collects the responses.
-    /// Returns `None` if the shard map has changed.
+    /// Sends `request` concurrently to all nodes or regions in `groups`, with retries, and collects
+    /// the responses. Returns `None` if the shard map has changed.
     pub(crate) async fn gather_responses(
         &self,
         request: &FanOutRequest,
@@ -242,7 +248,7 @@ impl FanOut<'_> {
         let mut pending: FuturesUnordered<_> = groups
             .into_iter()
             .filter(is_included)
-            .map(|group| self.request_group(request, group, Duration::ZERO))
+            .map(|group| self.send_request_to_node(request, group, Duration::ZERO))
             .collect();
 
         let mut responses = Vec::new();
@@ -251,7 +257,7 @@ impl FanOut<'_> {
             network.fragments += u64::from(sent > 0);
             network.fragment_bytes += sent;
             match outcome? {
-                Outcome::Responded { response, store_bytes } => {
+                RequestOutcome::Responded { response, store_bytes } => {
                     if let FanOutResponse::Encoded(bytes, shard) = &response {
                         network.partial_bytes += bytes.len() as u64;
                         if let Some(region) = self.reader.region_of_shard(*shard) {
@@ -265,28 +271,29 @@ impl FanOut<'_> {
                     }
                     responses.push(response);
                 }
-                Outcome::Omitted => {}
-                Outcome::Retry { .. } if self.reader.epoch() != self.epoch => return Ok(None),
-                Outcome::Retry { shards, reason } if Instant::now() + backoff >= retry_deadline => {
+                RequestOutcome::Omitted => {}
+                RequestOutcome::Retry { .. } if self.reader.epoch() != self.epoch => return Ok(None),
+                RequestOutcome::Retry { shards, reason } if Instant::now() + backoff >= retry_deadline => {
                     let missing = snapshot::unavailable_error(self.reader, &shards, &reason);
                     match self.missing_regions.filter(|missing_regions| {
                         self.reader.may_omit_shards(&shards, missing_regions.is_partial_requested())
                     }) {
-                        Some(missing_regions) => missing_regions.record_missing(
+                        Some(missing_regions) => missing_regions.record_missing_region(
                             region_name(self.reader, &shards).unwrap_or_default(),
                             missing.to_string(),
                         ),
                         None => return Err(missing),
                     }
                 }
-                Outcome::Retry { shards, .. } => {
+                RequestOutcome::Retry { shards, .. } => {
                     self.metrics.snapshot_retries.inc();
                     network.retries += 1;
-                    // Groups that hold a single shard because of several shard map versions stay
-                    // single.
+                    // Only the shards of the failed request are regrouped, so shards that are
+                    // queried one by one because of several shard map versions remain separate.
                     let groups = self.reader.group_shards_by_node(&shards);
-                    pending
-                        .extend(groups.into_iter().map(|group| self.request_group(request, group, backoff)));
+                    pending.extend(
+                        groups.into_iter().map(|group| self.send_request_to_node(request, group, backoff)),
+                    );
                     backoff = (backoff * 2).min(Duration::from_millis(500));
                 }
             }
@@ -295,14 +302,14 @@ impl FanOut<'_> {
         Ok(Some(responses))
     }
 
-    /// Sends `request` to one group after `delay`. Returns the bytes sent to a remote node, and the
-    /// outcome.
-    async fn request_group(
+    /// Sends `request` to one node or region after `delay`. Returns the number of bytes sent (0 for
+    /// the local node) and the outcome.
+    async fn send_request_to_node(
         &self,
         request: &FanOutRequest,
         (node, shards): NodeShards,
         delay: Duration,
-    ) -> (u64, Result<Outcome, QueryError>) {
+    ) -> (u64, Result<RequestOutcome, QueryError>) {
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
@@ -323,17 +330,17 @@ impl FanOut<'_> {
             Ok(Ok(mut bytes)) => {
                 let store_bytes = self.consume_response_trailer(&shards, &mut bytes, started.elapsed());
                 let response = FanOutResponse::Encoded(bytes, shards.first().copied().unwrap_or(ShardId(0)));
-                Ok(Outcome::Responded { response, store_bytes })
+                Ok(RequestOutcome::Responded { response, store_bytes })
             }
             Ok(Err(failure)) if snapshot::is_retryable(&failure) => {
                 let reason = match region_name(self.reader, &shards) {
                     Some(_) => failure.message,
                     None => format!("node {node}: {}", failure.message),
                 };
-                Ok(Outcome::Retry { shards, reason })
+                Ok(RequestOutcome::Retry { shards, reason })
             }
-            Ok(Err(failure)) => self.handle_failure(&shards, failure),
-            Err(_) => self.handle_timeout(shards),
+            Ok(Err(failure)) => self.handle_request_failure(&shards, failure),
+            Err(_) => self.handle_request_timeout(shards),
         };
         (sent, outcome)
     }
@@ -383,17 +390,19 @@ impl FanOut<'_> {
         &self,
         request: &FanOutRequest,
         shards: &[ShardId],
-    ) -> Result<Outcome, QueryError> {
-        let permit = self.leaf_pool.acquire(self.tenant, self.deadline).await?;
-        let snapshots = match snapshot::take_once(self.reader, shards, self.level, self.deadline).await {
-            Ok(snapshots) => snapshots,
-            Err(failure) if snapshot::is_retryable(&failure) => {
-                return Ok(Outcome::Retry { shards: shards.to_vec(), reason: failure.message });
-            }
-            Err(failure) => return Err(failure.into()),
-        };
+    ) -> Result<RequestOutcome, QueryError> {
+        let permit = self.leaf_pool.acquire_permit(self.tenant, self.deadline).await?;
+        let snapshots =
+            match snapshot::take_snapshots_once(self.reader, shards, self.level, self.deadline).await {
+                Ok(snapshots) => snapshots,
+                Err(failure) if snapshot::is_retryable(&failure) => {
+                    return Ok(RequestOutcome::Retry { shards: shards.to_vec(), reason: failure.message });
+                }
+                Err(failure) => return Err(failure.into()),
+            };
 
-        let source = RegionLabelledSource::new(Box::new(Union::new(snapshots, false)), self.label.clone());
+        let source =
+            RegionLabelledSource::new(Box::new(ShardUnion::new(snapshots, false)), self.label.clone());
         let order = shards.first().map_or(0, |shard| shard.0);
         let request = request.clone();
         let tenant = self.tenant.clone();
@@ -413,28 +422,28 @@ impl FanOut<'_> {
                         budget: Arc::clone(&budget),
                     };
                     let requests: Vec<SelectRequest> = selectors.into_iter().map(select_request).collect();
-                    Ok(FanOutResponse::Lookup(lookup_request.execute(&source, &requests, limit)?))
+                    Ok(FanOutResponse::Lookup(lookup_request.run_on_source(&source, &requests, limit)?))
                 }
             };
 
-        let result = self.leaf_pool.run(permit, self.deadline, self.budget, work).await;
+        let result = self.leaf_pool.run_on_compute_thread(permit, self.deadline, self.budget, work).await;
         if failed_due_to_shard_move(self.reader, shards, &result) {
-            return Ok(Outcome::Retry {
+            return Ok(RequestOutcome::Retry {
                 shards: shards.to_vec(),
                 reason: "a shard has left this node".into(),
             });
         }
-        result.map(|response| Outcome::Responded { response, store_bytes: 0 })
+        result.map(|response| RequestOutcome::Responded { response, store_bytes: 0 })
     }
 }
 
-/// Splits `groups` so that each has exactly one shard.
+/// Splits the shard list of each node in `groups` into one entry per shard.
 fn split_by_shard(groups: &[NodeShards]) -> Vec<NodeShards> {
     groups.iter().flat_map(|(node, shards)| shards.iter().map(|shard| (*node, vec![*shard]))).collect()
 }
 
-/// Merges the `responses` for `parts` into one partial, and adds their per-step sample counts to
-/// `context`.
+/// Merges the nodes' `responses` for the subexpressions `parts` into one partial result, and adds
+/// their per-step sample counts to `context`.
 pub(crate) fn merge_partials(
     parts: &[Part],
     responses: Vec<FanOutResponse>,
@@ -451,7 +460,7 @@ pub(crate) fn merge_partials(
                 partial.set_rank(shard.0);
                 if let Some(counts) = &context.step_counts {
                     for (step, (all, new)) in partial.step_counts().iter().enumerate() {
-                        counts.add(step, *all, *new);
+                        counts.add_samples(step, *all, *new);
                     }
                 }
                 partial

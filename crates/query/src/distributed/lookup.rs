@@ -1,5 +1,6 @@
-//! Label and metadata lookups: over one node's series, merged over several nodes, and their encoding between nodes (JSON
-//! after one byte that distinguishes them from fragments).
+//! Label and metadata lookups: runs them over one node's series, merges the results of several
+//! nodes, and encodes them for transfer (as JSON, after one byte that distinguishes them from query
+//! fragments).
 
 use model::digest::{Digest, Values};
 use model::seam::{QueryBudget, ReadLevel, SelectRequest, SeriesSource, Terms};
@@ -14,26 +15,27 @@ use std::time::Duration;
 
 use super::union::distinct_metadata;
 
-/// The first byte of an encoded lookup. Fragments begin with their encoding version, which is a
-/// small number.
+/// The first byte of an encoded label or metadata lookup. It distinguishes lookups from query
+/// fragments, which begin with their encoding version, a small number.
 pub(crate) const LOOKUP_TAG: u8 = 0xf1;
 
-/// The kind of data that a lookup requests.
+/// The kind of data that a label or metadata lookup requests.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum LookupRequest {
-    /// Label sets.
+    /// The label sets of the matching series.
     Series,
-    /// Label names.
+    /// The label names of the matching series.
     Names,
-    /// Values of this label.
+    /// The values of the given label in the matching series.
     Values(String),
-    /// Metadata, of one family if given.
+    /// Metric metadata, restricted to one metric family if a name is given.
     Metadata(Option<String>),
-    /// The label digest. A region omits the labels whose hashes match these.
+    /// A digest of the label values in a region. The map holds the hash of each label that the
+    /// requester already has; labels with an unchanged hash are omitted from the response.
     Digest(BTreeMap<String, u64>),
 }
 
-/// The result of a lookup.
+/// The result of a label or metadata lookup.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum LookupResponse {
     Series(Vec<Labels>),
@@ -45,7 +47,7 @@ pub(crate) enum LookupResponse {
 impl LookupRequest {
     /// Runs the lookup on `source` with one request per selector. Returns at most `limit` entries
     /// (0 = all).
-    pub(crate) fn execute(
+    pub(crate) fn run_on_source(
         &self,
         source: &dyn SeriesSource,
         requests: &[SelectRequest],
@@ -85,16 +87,16 @@ impl LookupRequest {
 }
 
 /// Estimates the memory of label sets in bytes.
-pub(super) fn series_bytes(series: &[Labels]) -> u64 {
+pub(super) fn estimate_label_sets_bytes(series: &[Labels]) -> u64 {
     series.iter().map(|labels| (2 * size_of::<Labels>() + labels.as_bytes().len()) as u64).sum()
 }
 
 impl LookupResponse {
-    /// Estimates the memory of the response in bytes. A digest is negligible.
+    /// Estimates the memory of the response in bytes. A label digest is negligible and counts as 0.
     fn memory_bytes(&self) -> u64 {
         let metadata = |entry: &MetricMetadata| size_of_val(entry) + entry.family.len() + entry.help.len();
         match self {
-            Self::Series(series) => series_bytes(series),
+            Self::Series(series) => estimate_label_sets_bytes(series),
             Self::Strings(strings) => {
                 strings.iter().map(|text| (size_of::<&str>() + text.len()) as u64).sum()
             }
@@ -195,7 +197,7 @@ enum ResponseJson {
     Digest(BTreeMap<String, Values>),
 }
 
-/// A lookup as it is sent to one node or region.
+/// A label or metadata lookup as it is sent to one node or region.
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
     pub(crate) request: LookupRequest,
@@ -207,13 +209,14 @@ pub(crate) struct Lookup {
     pub(crate) selectors: Vec<Vec<Matcher>>,
     pub(crate) range: TimeRange,
     pub(crate) limit: usize,
-    /// The name and value of a label that is added to each series on read.
+    /// The name and value of the region label, if one is added to each series on read.
     pub(crate) label: Option<(String, String)>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct LookupJson {
-    ask: LookupRequest,
+    #[serde(rename = "ask")]
+    request: LookupRequest,
     tenant: String,
     shards: Vec<u32>,
     epoch: u64,
@@ -230,7 +233,7 @@ struct LookupJson {
 
 impl Lookup {
     /// Builds one select request for each selector.
-    pub(crate) fn select_requests(&self, budget: &Arc<QueryBudget>) -> Vec<SelectRequest> {
+    pub(crate) fn build_select_requests(&self, budget: &Arc<QueryBudget>) -> Vec<SelectRequest> {
         let request = |matchers: &Vec<Matcher>| SelectRequest {
             tenant: self.tenant.clone(),
             matchers: matchers.clone(),
@@ -244,7 +247,7 @@ impl Lookup {
         let matcher = |m: &Matcher| (m.name().to_owned(), m.op().as_str().to_owned(), m.value().to_owned());
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let json = LookupJson {
-            ask: self.request.clone(),
+            request: self.request.clone(),
             tenant: self.tenant.as_str().to_owned(),
             shards: self.shards.iter().map(|s| s.0).collect(),
             epoch: self.epoch.0,
@@ -281,7 +284,7 @@ impl Lookup {
         let selector = |matchers: Vec<(String, String, String)>| matchers.into_iter().map(matcher).collect();
 
         Ok(Self {
-            request: json.ask,
+            request: json.request,
             tenant: TenantId::new(&json.tenant).map_err(invalid)?,
             shards: json.shards.into_iter().map(ShardId).collect(),
             epoch: Epoch(json.epoch),

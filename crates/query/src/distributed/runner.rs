@@ -12,18 +12,19 @@ use tokio::time::Instant;
 
 use super::lookup::{LOOKUP_TAG, Lookup};
 use super::snapshot;
-use super::union::Union;
+use super::union::ShardUnion;
 use crate::federation::region_label::RegionLabelledSource;
 use crate::frontend::{Frontend, Options, format_selectors};
 
-/// Runs fragments for other nodes. Clones share the underlying frontend.
+/// Evaluates query fragments and lookups that other nodes send to this node. Clones share the
+/// underlying frontend.
 #[derive(Clone)]
 pub struct Leaf {
     frontend: Frontend,
 }
 
 impl Leaf {
-    /// Creates a leaf that evaluates fragments with the local `frontend`.
+    /// Creates a fragment runner that evaluates fragments with the local `frontend`.
     pub fn new(frontend: Frontend) -> Self {
         Self { frontend }
     }
@@ -36,34 +37,36 @@ impl Leaf {
     }
 
     async fn run_fragment(&self, fragment: Fragment) -> Result<Vec<u8>, Failure> {
-        self.check_epoch(fragment.epoch)?;
-        let frontend = self.frontend.for_part(fragment.is_rule);
+        self.check_shard_map_epoch(fragment.epoch)?;
+        let frontend = self.frontend.for_remote_query_part(fragment.is_rule);
         let options =
             Options { timeout: Some(fragment.deadline), ..Options::for_tenant(fragment.tenant.clone()) };
-        let limits = frontend.tenant_limits(&fragment.tenant).cap_memory(fragment.memory_bytes);
+        let limits = frontend.tenant_limits(&fragment.tenant).cap_memory_limit(fragment.memory_bytes);
         let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
-        let mut call = frontend.begin_call_with_limits("fragment", text, &options, limits).into_part();
-        call.active.write_to_file();
+        let mut call =
+            frontend.begin_call_with_limits("fragment", text, &options, limits).into_remote_query_part();
+        call.active.record_in_active_query_file();
 
         let order = fragment.shards.first().map_or(0, |shard| shard.0);
         let fragment = Arc::new(fragment);
         loop {
             let run = async {
-                let permit = frontend.leaf_pool().acquire(&call.tenant, call.deadline).await?;
-                let source =
-                    self.snapshot_union(&fragment.shards, fragment.read_level, call.deadline).await?;
+                let permit = frontend.leaf_pool().acquire_permit(&call.tenant, call.deadline).await?;
+                let source = self
+                    .take_snapshots_as_union(&fragment.shards, fragment.read_level, call.deadline)
+                    .await?;
                 let source = RegionLabelledSource::new(Box::new(source), fragment.extra_label.clone());
                 let context = fragment.eval_context(Arc::clone(&call.budget));
                 let fragment = Arc::clone(&fragment);
                 let account = Arc::clone(&call.account);
                 let work = move || {
                     let partial = source.evaluate_parts(&fragment.parts, &context, order, None)?;
-                    account.reserve(context.budget.used_bytes())?;
+                    account.reserve_for_encoding(context.budget.used_bytes())?;
                     Ok(partial.encode())
                 };
-                frontend.leaf_pool().run(permit, call.deadline, &call.budget, work).await
+                frontend.leaf_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
             };
-            let result = call.run_attempt(run).await;
+            let result = call.run_cancellable_attempt(run).await;
             if let Some(result) = call.finish_or_restart(result).await {
                 return Ok(result?);
             }
@@ -71,39 +74,41 @@ impl Leaf {
     }
 
     async fn run_lookup(&self, lookup: Lookup) -> Result<Vec<u8>, Failure> {
-        self.check_epoch(lookup.epoch)?;
+        self.check_shard_map_epoch(lookup.epoch)?;
         let frontend = &self.frontend;
         let options =
             Options { timeout: Some(lookup.deadline), ..Options::for_tenant(lookup.tenant.clone()) };
         let text = format_selectors(&lookup.selectors);
         let limits = frontend.tenant_limits(&lookup.tenant);
-        let mut call = frontend.begin_call_with_limits("fragment", text, &options, limits).into_part();
+        let mut call =
+            frontend.begin_call_with_limits("fragment", text, &options, limits).into_remote_query_part();
 
         loop {
             let run = async {
-                let permit = frontend.leaf_pool().acquire(&call.tenant, call.deadline).await?;
-                let source = self.snapshot_union(&lookup.shards, lookup.read_level, call.deadline).await?;
+                let permit = frontend.leaf_pool().acquire_permit(&call.tenant, call.deadline).await?;
+                let source =
+                    self.take_snapshots_as_union(&lookup.shards, lookup.read_level, call.deadline).await?;
                 let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
                 let lookup_request = lookup.request.clone();
-                let requests = lookup.select_requests(&call.budget);
+                let requests = lookup.build_select_requests(&call.budget);
                 let limit = lookup.limit;
                 let budget = Arc::clone(&call.budget);
                 let account = Arc::clone(&call.account);
                 let work = move || {
-                    let response = lookup_request.execute(&source, &requests, limit)?;
-                    account.reserve(budget.used_bytes())?;
+                    let response = lookup_request.run_on_source(&source, &requests, limit)?;
+                    account.reserve_for_encoding(budget.used_bytes())?;
                     Ok(response.encode()?)
                 };
-                frontend.leaf_pool().run(permit, call.deadline, &call.budget, work).await
+                frontend.leaf_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
             };
-            let result = call.run_attempt(run).await;
+            let result = call.run_cancellable_attempt(run).await;
             if let Some(result) = call.finish_or_restart(result).await {
                 return Ok(result?);
             }
         }
     }
 
-    fn check_epoch(&self, requested: Epoch) -> Result<(), Failure> {
+    fn check_shard_map_epoch(&self, requested: Epoch) -> Result<(), Failure> {
         let local = self.frontend.reader().epoch();
         if local == requested {
             return Ok(());
@@ -114,16 +119,17 @@ impl Leaf {
         ))
     }
 
-    /// Takes snapshots of `shards`, which must not overlap. A requester that cannot rule out
-    /// overlap requests each shard separately.
-    async fn snapshot_union(
+    /// Takes snapshots of `shards` and returns their union. The shards must not have series in
+    /// common; a requester that cannot rule that out requests each shard separately.
+    async fn take_snapshots_as_union(
         &self,
         shards: &[ShardId],
         level: ReadLevel,
         deadline: Instant,
-    ) -> Result<Union, Failure> {
-        let snapshots = snapshot::take_once(self.frontend.reader(), shards, level, deadline).await?;
-        Ok(Union::new(snapshots, false))
+    ) -> Result<ShardUnion, Failure> {
+        let snapshots =
+            snapshot::take_snapshots_once(self.frontend.reader(), shards, level, deadline).await?;
+        Ok(ShardUnion::new(snapshots, false))
     }
 }
 
@@ -132,7 +138,7 @@ impl FragmentRunner for Leaf {
         Box::pin(self.handle_request(fragment))
     }
 
-    fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
-        self.frontend.new_budget(tenant, limits).0
+    fn budget_for_remote_read(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
+        self.frontend.new_query_budget(tenant, limits).0
     }
 }

@@ -13,7 +13,7 @@ use crate::metrics::Metrics;
 
 /// Takes snapshots of `shards`, in order, with retries. Fails as soon as one shard fails
 /// permanently, and names that shard.
-pub(crate) async fn take_with_retries(
+pub(crate) async fn take_snapshots_with_retries(
     reader: &dyn ShardReader,
     shards: &[ShardId],
     level: ReadLevel,
@@ -22,13 +22,15 @@ pub(crate) async fn take_with_retries(
 ) -> Result<Vec<Arc<dyn SeriesSource>>, QueryError> {
     let retry_deadline = deadline.min(Instant::now() + reader.retry_timeout());
     try_join_all(
-        shards.iter().map(|shard| take_shard_with_retries(reader, *shard, level, retry_deadline, metrics)),
+        shards
+            .iter()
+            .map(|shard| take_shard_snapshot_with_retries(reader, *shard, level, retry_deadline, metrics)),
     )
     .await
 }
 
 /// Takes snapshots of `shards`, in order, without retries. The error names the shard that failed.
-pub(crate) async fn take_once(
+pub(crate) async fn take_snapshots_once(
     reader: &dyn ShardReader,
     shards: &[ShardId],
     level: ReadLevel,
@@ -45,12 +47,12 @@ pub(crate) async fn take_once(
     try_join_all(shards.iter().map(|shard| take_snapshot(*shard))).await
 }
 
-/// Whether a retry, possibly on another node, may succeed.
+/// Whether retrying after `failure`, possibly on another node, may succeed.
 pub(crate) fn is_retryable(failure: &Failure) -> bool {
     matches!(failure.code, Code::Unavailable | Code::WrongOwner)
 }
 
-async fn take_shard_with_retries(
+async fn take_shard_snapshot_with_retries(
     reader: &dyn ShardReader,
     shard: ShardId,
     level: ReadLevel,
@@ -99,13 +101,13 @@ mod tests {
     use model::{Matcher, TenantId, TimeRange};
     use prometheus_client::registry::Registry;
 
-    struct Flaky {
+    struct FlakyReader {
         failures: AtomicU32,
         code: Code,
     }
 
-    impl ShardReader for Flaky {
-        fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
+    impl ShardReader for FlakyReader {
+        fn shards_for_selector(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
             vec![ShardId(3)]
         }
 
@@ -126,22 +128,27 @@ mod tests {
         }
     }
 
-    async fn count_snapshots(failures: u32, code: Code, millis: u64) -> Result<usize, String> {
+    async fn count_snapshots_from_flaky_shard(
+        failures: u32,
+        code: Code,
+        timeout_ms: u64,
+    ) -> Result<usize, String> {
         let metrics = Metrics::register(&mut Registry::default(), 1);
-        let reader = Flaky { failures: AtomicU32::new(failures), code };
-        let deadline = Instant::now() + Duration::from_millis(millis);
+        let reader = FlakyReader { failures: AtomicU32::new(failures), code };
+        let deadline = Instant::now() + Duration::from_millis(timeout_ms);
         let result =
-            take_with_retries(&reader, &[ShardId(3)], ReadLevel::Linearizable, deadline, &metrics).await;
+            take_snapshots_with_retries(&reader, &[ShardId(3)], ReadLevel::Linearizable, deadline, &metrics)
+                .await;
         result.map(|snapshots| snapshots.len()).map_err(|e| e.to_string())
     }
 
     #[tokio::test]
     async fn unavailable_shard_is_retried_until_deadline_and_named_in_error() {
-        assert_eq!(count_snapshots(3, Code::Unavailable, 5_000).await, Ok(1));
+        assert_eq!(count_snapshots_from_flaky_shard(3, Code::Unavailable, 5_000).await, Ok(1));
         assert_eq!(
-            count_snapshots(1_000, Code::Unavailable, 60).await,
+            count_snapshots_from_flaky_shard(1_000, Code::Unavailable, 60).await,
             Err("shard 3 is not available: no leader".into())
         );
-        assert_eq!(count_snapshots(1, Code::Corrupt, 5_000).await, Err("no leader".into()));
+        assert_eq!(count_snapshots_from_flaky_shard(1, Code::Corrupt, 5_000).await, Err("no leader".into()));
     }
 }

@@ -13,22 +13,22 @@ use model::seam::{
 };
 use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, TenantId};
 
-use super::lookup::series_bytes;
+use super::lookup::estimate_label_sets_bytes;
 use crate::federation::replicas;
 
-/// The number of label sets from which helper threads pay off: reading them takes several times as
-/// long as starting a thread.
+/// The minimum number of label sets for which helper threads are started. Reading that many takes
+/// several times as long as starting a thread.
 const MIN_SERIES_FOR_THREADS: usize = 512;
 
-/// The union of snapshots.
-pub(crate) struct Union {
+/// A series source over the snapshots of several shards.
+pub(crate) struct ShardUnion {
     shards: Vec<Arc<dyn SeriesSource>>,
     overlapping: bool,
     /// Whether the shards represent regions, which have only the series of global rules in common.
     pub(crate) spans_regions: bool,
 }
 
-impl Union {
+impl ShardUnion {
     /// Creates the union of `shards`. If `overlapping` is set, a series may be in more than one of
     /// them.
     pub(crate) fn new(shards: Vec<Arc<dyn SeriesSource>>, overlapping: bool) -> Self {
@@ -48,13 +48,13 @@ impl Union {
                     seen.insert(labels);
                 }
             }
-            request.budget.check()?;
+            request.budget.check_may_continue()?;
         }
         Ok(shared)
     }
 }
 
-impl SeriesSource for Union {
+impl SeriesSource for ShardUnion {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         self.select_projected(request, &Projection::default())
     }
@@ -85,7 +85,7 @@ impl SeriesSource for Union {
         let shared = if self.overlapping {
             self.find_shared_series(request)?
         } else if self.spans_regions
-            && let Some(global) = crate::federation::global_series::restrict_to_global(request)
+            && let Some(global) = crate::federation::global_series::restrict_to_global_rule_series(request)
         {
             self.find_shared_series(&global)?
         } else {
@@ -95,7 +95,8 @@ impl SeriesSource for Union {
         Ok(Box::new(UnionIter {
             remaining_shards: self.shards.iter(),
             request: request.clone(),
-            // Series are merged by all their labels.
+            // Series that occur in several shards are merged by their full label sets, so no labels
+            // can be projected away.
             projection: if shared.is_empty() { projection.clone() } else { Projection::default() },
             current: None,
             shared,
@@ -109,7 +110,7 @@ impl SeriesSource for Union {
         let count = AtomicUsize::new(0);
         let read = |shard: &dyn SeriesSource| {
             let series = shard.series(request, limit)?;
-            request.budget.charge_memory(series_bytes(&series))?;
+            request.budget.charge_memory(estimate_label_sets_bytes(&series))?;
             Ok::<_, Failure>(series)
         };
 
@@ -126,8 +127,9 @@ impl SeriesSource for Union {
         for result in results.into_iter().filter_map(|(_, result)| result.into_inner()) {
             merged.append(&mut result?);
         }
-        // The caller charges the label sets that it keeps.
-        request.budget.release_memory(series_bytes(&merged));
+        // Release the memory here, because the caller charges the query budget for the label sets
+        // that it keeps.
+        request.budget.release_memory(estimate_label_sets_bytes(&merged));
         if self.overlapping {
             merged.sort_unstable();
             merged.dedup();
@@ -149,18 +151,18 @@ impl SeriesSource for Union {
         Terms::ValuesOf(name).collect_sorted(self, request, limit).map(|values| Vec::from(&values))
     }
 
-    fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
-        self.shards.iter().try_for_each(|shard| shard.announce_terms(request, terms))
+    fn charge_label_lookup(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
+        self.shards.iter().try_for_each(|shard| shard.charge_label_lookup(request, terms))
     }
 
-    fn add_terms(
+    fn add_label_terms(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
         limit: usize,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        self.shards.iter().try_for_each(|shard| shard.add_terms(request, terms, limit, found))
+        self.shards.iter().try_for_each(|shard| shard.add_label_terms(request, terms, limit, found))
     }
 
     fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
@@ -177,7 +179,7 @@ impl SeriesSource for Union {
             for series in shard.exemplars(request)? {
                 by_series.entry(series.labels).or_default().extend(series.exemplars);
             }
-            request.budget.check()?;
+            request.budget.check_may_continue()?;
         }
         let sorted = |(labels, mut exemplars): (Labels, Vec<Exemplar>)| {
             exemplars.sort_by_key(|e| e.timestamp);
@@ -218,8 +220,8 @@ struct UnionIter<'a> {
     current: Option<Box<dyn SeriesIter + 'a>>,
     /// The series that occur in several shards. They are buffered, merged and returned last.
     shared: HashSet<Labels>,
-    /// Whether the shards are regions that replicate each other, rather than holding parts of a
-    /// series.
+    /// Whether the shards are regions that replicate each other, rather than shards that hold
+    /// different time ranges of a series.
     are_replicas: bool,
     buffered: HashMap<Labels, SeriesData>,
 }
@@ -242,7 +244,9 @@ impl SeriesIter for UnionIter<'_> {
 
             self.request.budget.charge_memory(16 * out.timestamps.len() as u64)?;
             match self.buffered.get_mut(&out.labels) {
-                Some(buffered) if self.are_replicas => replicas::merge(buffered, std::mem::take(out)),
+                Some(buffered) if self.are_replicas => {
+                    replicas::merge_replica_samples(buffered, std::mem::take(out))
+                }
                 Some(buffered) => buffered.merge_samples(out),
                 None => {
                     self.buffered.insert(out.labels.clone(), std::mem::take(out));
@@ -280,7 +284,7 @@ mod tests {
         }
     }
 
-    fn two_shard_union(overlapping: bool) -> Union {
+    fn two_shard_union(overlapping: bool) -> ShardUnion {
         let mut first = MemorySource::new();
         first.push(&metric_labels("a"), 1, 10.0);
         first.push(&metric_labels("a"), 3, 30.0);
@@ -293,10 +297,10 @@ mod tests {
             second = MemorySource::new();
             second.push(&metric_labels("b"), 1, 1.0);
         }
-        Union::new(vec![Arc::new(first), Arc::new(second)], overlapping)
+        ShardUnion::new(vec![Arc::new(first), Arc::new(second)], overlapping)
     }
 
-    fn collect_series(union: &Union) -> Vec<SeriesData> {
+    fn collect_series(union: &ShardUnion) -> Vec<SeriesData> {
         let request = select_all_request();
         let mut iter = union.select(&request).unwrap();
         let mut out = Vec::new();
@@ -328,7 +332,7 @@ mod tests {
         second.push_exemplar(&metric_labels("b"), exemplar(0, 2.0));
         second.push_exemplar(&metric_labels("a"), exemplar(5, 3.0));
 
-        let union = Union::new(vec![Arc::new(first), Arc::new(second)], true);
+        let union = ShardUnion::new(vec![Arc::new(first), Arc::new(second)], true);
         let found = union.exemplars(&select_all_request()).unwrap();
         let values: Vec<(&str, Vec<f64>)> = found
             .iter()
@@ -338,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn series_spanning_two_map_versions_is_merged() {
+    fn series_spanning_two_shard_map_versions_is_merged() {
         let union = two_shard_union(true);
         let series = collect_series(&union);
         assert_eq!(series.len(), 2);

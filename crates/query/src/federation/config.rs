@@ -1,28 +1,28 @@
-//! The configuration of one region.
+//! The configuration of one region that a frontend queries.
 
 use std::time::Duration;
 
 use http_client::{HttpConfig, Secret};
 
-/// The kind of server behind a region.
+/// The kind of server that a region runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreKind {
     /// An Isobar cluster.
     Isobar,
-    /// An Isobar node with regions of its own.
+    /// An Isobar frontend that itself queries further regions.
     Federation,
     /// Prometheus, or a server with its remote read API.
     Prometheus,
-    /// Mimir, which has remote read and tenants.
+    /// Grafana Mimir, which supports remote read and tenants.
     Mimir,
-    /// Thanos's querier, which has no remote read.
+    /// A Thanos querier, which does not support remote read.
     Thanos,
-    /// VictoriaMetrics, which has no remote read.
+    /// VictoriaMetrics, which does not support remote read.
     VictoriaMetrics,
 }
 
 impl StoreKind {
-    /// Each kind with its name in the configuration.
+    /// Each store kind with its name in the configuration file.
     pub const NAMES: [(&'static str, Self); 6] = [
         ("isobar", Self::Isobar),
         ("federation", Self::Federation),
@@ -32,8 +32,8 @@ impl StoreKind {
         ("victoriametrics", Self::VictoriaMetrics),
     ];
 
-    /// Returns the name of the kind in the configuration.
-    pub fn name(self) -> &'static str {
+    /// Returns the name of this store kind in the configuration file.
+    pub fn config_name(self) -> &'static str {
         Self::NAMES.iter().find(|(_, kind)| *kind == self).map_or("", |(name, _)| name)
     }
 
@@ -43,32 +43,32 @@ impl StoreKind {
     }
 }
 
-/// When a store other than Isobar evaluates aggregations.
+/// Controls whether aggregations are pushed down to a third-party store as PromQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StorePushdown {
-    /// Push down only if the store's PromQL gives the same result.
+    /// Push aggregations down only if the store's PromQL gives the same result.
     Exact,
-    /// Push down even if the store's PromQL differs.
+    /// Push aggregations down even if the store's PromQL gives a different result.
     Always,
-    /// Never push down; fetch only raw series.
+    /// Never push aggregations down; fetch only raw series.
     Never,
 }
 
-/// A region, and how it is reached.
+/// The configuration of a region, and of the connection to it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RegionConfig {
     /// The name of the region.
     pub name: String,
-    /// The kind of server behind the endpoints.
+    /// The kind of server that the region's endpoints run.
     pub kind: StoreKind,
     /// When aggregations are pushed down to a store other than Isobar.
     pub pushdown: StorePushdown,
-    /// The URLs of the region's nodes. One is queried, and the others if it does not respond. All
-    /// servers of a [pair](Self::is_pair) are queried.
+    /// The URLs of the region's nodes. One node is queried, and the others only if it does not
+    /// respond. All servers of a [Prometheus HA pair](Self::is_prometheus_ha_pair) are queried.
     pub endpoints: Vec<Secret>,
-    /// How to connect and authenticate.
+    /// The HTTP client settings for the region: TLS, authentication and headers.
     pub http: HttpConfig,
-    /// The maximum time to wait for a response.
+    /// The maximum time to wait for a response from the region.
     pub timeout: Duration,
     /// Whether a query fails without this region.
     pub required: bool,
@@ -83,7 +83,8 @@ pub struct RegionConfig {
     /// The maximum age of a label digest that may be used to skip the region. Zero disables
     /// digests.
     pub digest_max_age: Duration,
-    /// If enabled, a Prometheus is read without its replica label, as its remote write is stored.
+    /// The HA deduplication settings. If they are enabled, the replica label is removed from series
+    /// read from a Prometheus, as it is when its remote writes are stored.
     pub ha: model::seam::HaConfig,
 }
 
@@ -97,7 +98,7 @@ impl RegionConfig {
 
     /// Whether the endpoints are Prometheus replicas that scrape independently, and so have
     /// different samples.
-    pub fn is_pair(&self) -> bool {
+    pub fn is_prometheus_ha_pair(&self) -> bool {
         self.kind == StoreKind::Prometheus && self.endpoints.len() > 1
     }
 }

@@ -17,10 +17,10 @@ use super::missing_regions::Warnings;
 use super::transport::{REGION_LABEL, RegionTransport};
 use crate::distributed::lookup::{Lookup, LookupRequest, LookupResponse};
 
-/// A digest covers the series with samples in this many past ms: enough for one-day dashboards and
-/// their ranges.
+/// How far back a label digest covers series with samples, in ms: enough for one-day dashboards and
+/// their range selectors.
 const DIGEST_WINDOW_MS: i64 = 2 * 24 * 3_600_000;
-/// The digest of a tenant is dropped after this long without a query.
+/// The label digest of a tenant is dropped after this long without a query.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum number of tenants with a digest per region. Queries of further tenants always go to
 /// the region.
@@ -38,7 +38,8 @@ struct TenantDigest {
     fetched: Option<Arc<FetchedDigest>>,
 }
 
-/// The digests of one region, by tenant.
+/// The label digests of one region, by tenant. A digest summarises the label values of the region's
+/// series.
 pub struct Digests {
     max_age: Duration,
     transport: Arc<dyn RegionTransport>,
@@ -47,32 +48,33 @@ pub struct Digests {
 }
 
 impl Digests {
-    /// Creates an empty set of digests. `max_age` must be positive.
+    /// Creates an empty set of label digests, each of which is used for up to `max_age`. `max_age`
+    /// must be positive.
     pub fn new(max_age: Duration, transport: Arc<dyn RegionTransport>, clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self { max_age, transport, clock, tenants: Mutex::default() })
     }
 
-    /// How old the digest of `tenant` is, if there is one.
-    pub fn age(&self, tenant: &TenantId) -> Option<Duration> {
+    /// Returns the age of the label digest of `tenant`, or `None` if there is none.
+    pub fn digest_age(&self, tenant: &TenantId) -> Option<Duration> {
         Some(self.tenants.lock().get(tenant)?.fetched.as_ref()?.as_of.elapsed())
     }
 
-    /// Whether the digest proves that the region has no matching series. Must be called inside a
-    /// runtime.
+    /// Whether the label digest proves that the region has no series that match `matchers` in
+    /// `range`. Must be called inside a Tokio runtime.
     pub(crate) fn excludes_selector(
         self: &Arc<Self>,
         tenant: &TenantId,
         matchers: &[Matcher],
         range: TimeRange,
     ) -> bool {
-        self.get_or_start_refresh(tenant).is_some_and(|fetched| {
+        self.get_digest_or_start_refresh(tenant).is_some_and(|fetched| {
             fetched.as_of.elapsed() <= self.max_age
                 && range.after >= fetched.after
                 && matchers.iter().any(|m| m.name() != REGION_LABEL && !fetched.digest.may_match(m))
         })
     }
 
-    fn get_or_start_refresh(self: &Arc<Self>, tenant: &TenantId) -> Option<Arc<FetchedDigest>> {
+    fn get_digest_or_start_refresh(self: &Arc<Self>, tenant: &TenantId) -> Option<Arc<FetchedDigest>> {
         let mut tenants = self.tenants.lock();
         if let Some(entry) = tenants.get_mut(tenant) {
             entry.last_used = Instant::now();
@@ -87,11 +89,11 @@ impl Digests {
 
     async fn refresh_loop(this: Weak<Self>, tenant: TenantId, interval: Duration) {
         let mut last = None::<Arc<FetchedDigest>>;
-        let mut failed = false;
+        let mut has_failed = false;
         while let Some(this) = this.upgrade() {
             let previous = last.as_ref().map(|last| last.digest.clone()).unwrap_or_default();
             let outcome = this.fetch_digest(&tenant, previous).await;
-            if !std::mem::replace(&mut failed, outcome.is_err())
+            if !std::mem::replace(&mut has_failed, outcome.is_err())
                 && let Err(error) = &outcome
             {
                 tracing::warn!(%tenant, %error, "region returned no digest; all queries will be sent to it");
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn series_older_than_max_age_are_never_excluded() {
+    async fn digest_never_excludes_series_older_than_its_max_age() {
         let region = Arc::new(GrowingRegion(Mutex::new(0)));
         let clock = Arc::new(SystemClock::new());
         let recent = TimeRange { after: clock.now_ms() - 1_000, until: i64::MAX };
@@ -191,6 +193,6 @@ mod tests {
         assert!(skipped > 30, "{skipped}");
 
         tokio::time::sleep(IDLE_TIMEOUT * 2).await;
-        assert_eq!(digests.age(&tenant), None);
+        assert_eq!(digests.digest_age(&tenant), None);
     }
 }

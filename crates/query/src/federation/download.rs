@@ -14,22 +14,24 @@ pub(super) const TRUNCATED: &str = "the response is truncated";
 const MAX_ERROR_BYTES: usize = 1 << 20;
 
 /// Memory charged to a query's budget, and released on drop.
-pub(super) struct Charge {
+pub(super) struct MemoryCharge {
     budget: Arc<QueryBudget>,
     bytes: u64,
 }
 
-impl Charge {
+impl MemoryCharge {
     pub(super) fn new(budget: &Arc<QueryBudget>) -> Self {
         Self { budget: Arc::clone(budget), bytes: 0 }
     }
 
-    /// Charges `bytes` more. Fails if the query exceeds its limit or has to stop.
-    pub(super) fn add(&mut self, bytes: usize) -> Result<(), Failure> {
+    /// Charges `bytes` more to the query's memory budget. Fails if the query exceeds its limit or
+    /// has to stop.
+    pub(super) fn charge_bytes(&mut self, bytes: usize) -> Result<(), Failure> {
         self.bytes += bytes as u64;
-        let outcome = self.budget.charge_memory(bytes as u64).and_then(|()| self.budget.check());
+        let outcome = self.budget.charge_memory(bytes as u64).and_then(|()| self.budget.check_may_continue());
 
-        // A shortage of memory here must not count as a failure of the store. The next check of the budget reports it.
+        // A local shortage of memory must not count as a failure of the remote store, so it is
+        // returned as `Cancelled`. The next check of the budget reports the real error.
         outcome.map_err(|failure| match failure.code {
             Code::Unavailable => Failure::new(Code::Cancelled, failure.message),
             _ => failure,
@@ -37,7 +39,7 @@ impl Charge {
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
         self.budget.release_memory(self.bytes);
     }
@@ -46,17 +48,18 @@ impl Drop for Charge {
 /// A reader that charges the bytes read to a query's budget.
 pub(super) struct ChargingReader<'c, R> {
     pub(super) reader: R,
-    pub(super) charge: &'c mut Charge,
+    pub(super) charge: &'c mut MemoryCharge,
     /// The budget error that stopped reading, if any.
     pub(super) failure: Option<Failure>,
 }
 
 impl<R: Read> Read for ChargingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        // A parser may continue reading after an error.
+        // Keep failing once the budget is exceeded, because a parser may continue reading after an
+        // error.
         if self.failure.is_none() {
             let length = self.reader.read(buffer)?;
-            match self.charge.add(length) {
+            match self.charge.charge_bytes(length) {
                 Ok(()) => return Ok(length),
                 Err(failure) => self.failure = Some(failure),
             }
@@ -77,17 +80,19 @@ pub(super) async fn download_with_budget(
     budget: &Arc<QueryBudget>,
 ) -> Result<OutboundResponse, Failure> {
     let limit = request.response_limit;
-    let mut stream =
-        client.call_streaming(request).await.map_err(|error| Failure::new(Code::Unavailable, error))?;
+    let mut stream = client
+        .send_with_streamed_response(request)
+        .await
+        .map_err(|error| Failure::new(Code::Unavailable, error))?;
 
     let truncated = |error| Failure::new(Code::Unavailable, format!("{TRUNCATED}: {error}"));
-    let mut charge = Charge::new(budget);
+    let mut charge = MemoryCharge::new(budget);
     let mut body = Vec::new();
     while body.len() < limit {
-        let Some(piece) = stream.next_chunk().await.map_err(truncated)? else { break };
-        budget.count_received(piece.len() as u64);
-        charge.add(piece.len())?;
-        body.extend_from_slice(&piece);
+        let Some(chunk) = stream.next_chunk().await.map_err(truncated)? else { break };
+        budget.count_received_bytes(chunk.len() as u64);
+        charge.charge_bytes(chunk.len())?;
+        body.extend_from_slice(&chunk);
     }
 
     let mut response = OutboundResponse { status: stream.status, headers: stream.headers, body };

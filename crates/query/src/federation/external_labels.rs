@@ -1,6 +1,6 @@
-//! The `external_labels` of a Prometheus. It adds them to remote read responses and to nothing else, and
-//! matches selectors against stored series, which lack them. So selectors are translated on the way there,
-//! and applied again to the response.
+//! The `external_labels` of a Prometheus server. Prometheus adds them only to remote read
+//! responses, and matches selectors against stored series, which lack them. Selectors are therefore
+//! translated before they are sent, and applied again to the response.
 
 use model::{Labels, METRIC_NAME, MatchOp, Matcher};
 
@@ -19,12 +19,12 @@ fn ensure_non_empty_matcher(mut matchers: Vec<Matcher>) -> Vec<Matcher> {
 }
 
 /// Whether `labels` satisfy all `matchers`.
-pub(super) fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
+pub(super) fn labels_match_all(matchers: &[Matcher], labels: &Labels) -> bool {
     matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or("")))
 }
 
 impl ExternalLabels {
-    /// Returns no external labels, for a store that treats them like all other labels.
+    /// Returns an empty set of external labels, for a store that treats them like all other labels.
     pub(super) fn empty() -> Self {
         Self(Some(Labels::empty()))
     }
@@ -37,7 +37,8 @@ impl ExternalLabels {
             else {
                 return Some(Labels::empty());
             };
-            let pairs = pairs.iter().filter_map(|(name, value)| Some((name.text()?, value.text()?)));
+            let pairs =
+                pairs.iter().filter_map(|(name, value)| Some((name.scalar_text()?, value.scalar_text()?)));
             Labels::from_pairs(pairs.filter(|(_, value)| !value.is_empty())).ok()
         };
         Self(golang::yaml::parse(yaml).ok().and_then(read))
@@ -64,7 +65,8 @@ impl ExternalLabels {
             {
                 None
             }
-            // Prometheus itself translates an equality.
+            // Prometheus itself translates an equality matcher on an external label, so the matcher
+            // is sent unchanged.
             (Some(_), _) | (None, MatchOp::Equal) => Some(matcher.clone()),
             _ if matcher.name() == METRIC_NAME || matcher.matches_empty() => Some(matcher.clone()),
             (None, MatchOp::Regex) => {
@@ -119,17 +121,19 @@ mod tests {
             for value in ["", "eu", "us", "eu|us", ".+", ".*", "us|"] {
                 let selector = [Matcher::new("cluster", op, value).unwrap()];
                 for labels in &stored {
-                    let is_wanted = matches_all(&selector, &external.add_to_labels(labels.clone()));
-                    let is_found =
-                        external.exact_selectors(&selector).iter().any(|exact| matches_all(exact, labels));
+                    let is_wanted = labels_match_all(&selector, &external.add_to_labels(labels.clone()));
+                    let is_found = external
+                        .exact_selectors(&selector)
+                        .iter()
+                        .any(|exact| labels_match_all(exact, labels));
                     assert_eq!(is_found, is_wanted, "{selector:?} {labels:?}");
                     assert!(
-                        !is_wanted || matches_all(&external.superset_selector(&selector), labels),
+                        !is_wanted || labels_match_all(&external.superset_selector(&selector), labels),
                         "{selector:?} {labels:?}"
                     );
                     let without_config = ExternalLabels(None).superset_selector(&selector);
                     assert!(
-                        !is_wanted || op == MatchOp::Equal || matches_all(&without_config, labels),
+                        !is_wanted || op == MatchOp::Equal || labels_match_all(&without_config, labels),
                         "{selector:?} {labels:?}"
                     );
                 }

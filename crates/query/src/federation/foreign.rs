@@ -30,7 +30,7 @@ use self::raw::MergedSeries;
 use self::server::Server;
 use self::session::Session;
 use super::config::StoreKind;
-use super::identity::Identity;
+use super::identity::RegionIdentity;
 use super::link::Link;
 use super::missing_regions::REPLICA_NOT_READ;
 use crate::distributed::union::distinct_metadata;
@@ -39,7 +39,8 @@ use crate::{Frontend, RegionTransport, Warnings};
 /// The minimum interval between log lines for warnings that cannot be attached to a response.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A region whose raw series are evaluated on the local node.
+/// A region that runs a third-party store. Its raw series are fetched, and queries over them are
+/// evaluated on the local node.
 pub(super) struct ForeignRegion {
     pub(super) frontend: Frontend,
     pub(super) store: Arc<Store>,
@@ -64,13 +65,13 @@ impl RegionTransport for ForeignRegion {
     }
 }
 
-/// Presents a store as the only shard of a cluster.
+/// Presents a third-party store as the only shard of a cluster.
 pub(super) struct StoreReader {
     pub(super) store: Arc<Store>,
 }
 
 impl ShardReader for StoreReader {
-    fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
+    fn shards_for_selector(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         vec![ShardId(0)]
     }
 
@@ -95,19 +96,21 @@ impl ShardReader for StoreReader {
 /// threads.
 #[derive(Clone)]
 pub(crate) struct Store {
-    /// The link to the region as a whole.
+    /// The connection to the region as a whole, as opposed to one of its servers.
     link: Arc<Link>,
     /// The servers of the store, in order of preference.
     servers: Arc<[Server]>,
-    identity: Arc<Identity>,
+    identity: Arc<RegionIdentity>,
     runtime: Handle,
-    /// Collects the store's warnings. If unset, they are logged.
+    /// Collects the warnings that the store returns, for the query's response. If `None`, they are
+    /// logged instead.
     warnings: Option<Warnings>,
     last_logged: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Store {
-    /// `replicas` has a link for each server of a pair, and is empty for other stores. Must be called inside a runtime.
+    /// Creates a store that is read through `link`. `replicas` has a link for each server of a
+    /// Prometheus HA pair, and is empty for other stores. Must be called inside a Tokio runtime.
     pub(super) fn new(link: Arc<Link>, replicas: Vec<Arc<Link>>) -> Self {
         let identity = Arc::clone(&link.identity);
         let links = if replicas.is_empty() { vec![Arc::clone(&link)] } else { replicas };
@@ -122,21 +125,22 @@ impl Store {
         }
     }
 
-    fn kind(&self) -> StoreKind {
+    fn store_kind(&self) -> StoreKind {
         self.link.config.kind
     }
 
     pub(super) fn is_isobar(&self) -> bool {
-        self.kind().is_isobar()
+        self.store_kind().is_isobar()
     }
 
-    /// See [`crate::Region::inspect_store_config`].
+    /// Describes the store's settings that make results through this frontend differ from the
+    /// store's own. See [`crate::Region::inspect_store_config`].
     pub(super) async fn inspect_config(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
         let inspections = self.servers.iter().map(|server| server.inspect_config(tenant, lookback_ms));
-        merge_distinct(futures::future::join_all(inspections).await, 0)
+        merge_sorted_distinct(futures::future::join_all(inspections).await, 0)
     }
 
-    fn try_start_log_interval(&self) -> bool {
+    fn should_log_now(&self) -> bool {
         let mut last_logged = self.last_logged.lock();
         let is_due = last_logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
@@ -146,20 +150,20 @@ impl Store {
     }
 
     /// Counts and logs that the region could not evaluate its part of a query.
-    pub(super) fn record_fallback(&self, reason: &str) {
+    pub(super) fn record_raw_series_fallback(&self, reason: &str) {
         self.link.counters.fallbacks.inc();
-        if self.try_start_log_interval() {
-            tracing::warn!(region = %self.link.name(), reason, "a region cannot evaluate a query; fetching its raw series instead");
+        if self.should_log_now() {
+            tracing::warn!(region = %self.link.region_name(), reason, "a region cannot evaluate a query; fetching its raw series instead");
         }
     }
 
     fn report_warning(&self, text: &str) {
-        let text = self.link.redactor.redact(text);
+        let text = self.link.redactor.redact_secrets(text);
         if let Some(warnings) = &self.warnings {
-            return warnings.add(&text);
+            return warnings.add_warning(&text);
         }
-        if self.try_start_log_interval() {
-            tracing::warn!(region = %self.link.name(), warning = model::text::first_chars(&text, 500), "a region returned a warning");
+        if self.should_log_now() {
+            tracing::warn!(region = %self.link.region_name(), warning = model::text::first_chars(&text, 500), "a region returned a warning");
         }
     }
 
@@ -171,7 +175,7 @@ impl Store {
         budget: &Arc<QueryBudget>,
         read: impl AsyncFn(&Session<'_>) -> Result<T, Failure>,
     ) -> Result<Vec<T>, Failure> {
-        budget.check()?;
+        budget.check_may_continue()?;
         let received_before = budget.received_bytes();
         let outcomes =
             self.runtime.block_on(pair::read_all_replicas(&self.servers, tenant, async move |server| {
@@ -182,12 +186,13 @@ impl Store {
         if let Some(warnings) = &self.warnings {
             warnings.count_store_bytes(budget.received_bytes() - received_before);
         }
-        budget.check()?;
-        self.identity.check_consistency().map_err(|error| Failure::new(Code::Unavailable, error))?;
+        budget.check_may_continue()?;
+        self.identity.check_endpoint_consistency().map_err(|error| Failure::new(Code::Unavailable, error))?;
 
         let mut results = self.collect_available_results(outcomes)?;
         if results.len() > 1 && results.iter().any(|(_, has_known_labels)| !has_known_labels) {
-            // With an unknown replica label, the series of both would be counted.
+            // Use only one replica: if the replica label is unknown, the series of both replicas
+            // would be counted.
             results.truncate(1);
             self.report_warning(&format!(
                 "{REPLICA_NOT_READ}: merging needs access to /api/v1/status/config"
@@ -204,7 +209,7 @@ impl Store {
             match outcome {
                 Ok(result) => results.push(result),
                 Err(failure) if failure.code == Code::Unavailable && self.servers.len() > 1 => {
-                    errors.push(format!("{}: {}", server.url(), failure.message));
+                    errors.push(format!("{}: {}", server.redacted_url(), failure.message));
                 }
                 Err(failure) => return Err(failure),
             }
@@ -223,7 +228,7 @@ impl Store {
 }
 
 /// Merges `lists`, sorted and deduplicated, keeping the first `limit` items (0 = all).
-fn merge_distinct<T: Ord>(lists: Vec<Vec<T>>, limit: usize) -> Vec<T> {
+fn merge_sorted_distinct<T: Ord>(lists: Vec<Vec<T>>, limit: usize) -> Vec<T> {
     let items: BTreeSet<T> = lists.into_iter().flatten().collect();
     items.into_iter().take(if limit == 0 { usize::MAX } else { limit }).collect()
 }
@@ -231,26 +236,28 @@ fn merge_distinct<T: Ord>(lists: Vec<Vec<T>>, limit: usize) -> Vec<T> {
 impl SeriesSource for Store {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let replicas =
-            self.read_from_servers(&request.tenant, &request.budget, async |session| match self.kind() {
-                StoreKind::Thanos => session.select_from_thanos(request).await,
-                StoreKind::VictoriaMetrics => session.select_by_query(request).await,
-                _ => session.select_by_remote_read(request).await,
+            self.read_from_servers(&request.tenant, &request.budget, async |session| {
+                match self.store_kind() {
+                    StoreKind::Thanos => session.select_from_thanos(request).await,
+                    StoreKind::VictoriaMetrics => session.select_by_range_selector(request).await,
+                    _ => session.select_by_remote_read(request).await,
+                }
             })?;
         Ok(Box::new(MergedSeries::new(replicas, request.range)))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
         let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
-            session.series(&request.matchers, request.range).await
+            session.fetch_series(&request.matchers, request.range).await
         })?;
-        Ok(merge_distinct(lists, limit))
+        Ok(merge_sorted_distinct(lists, limit))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
         let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
-            session.label_names(request).await
+            session.fetch_label_names(request).await
         })?;
-        Ok(merge_distinct(lists, limit))
+        Ok(merge_sorted_distinct(lists, limit))
     }
 
     fn label_values(
@@ -260,17 +267,18 @@ impl SeriesSource for Store {
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
         let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
-            session.label_values(request, name).await
+            session.fetch_label_values(request, name).await
         })?;
-        Ok(merge_distinct(lists, limit))
+        Ok(merge_sorted_distinct(lists, limit))
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
         let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
-            session.exemplars(request).await
+            session.fetch_exemplars(request).await
         })?;
 
-        // Replicas scrape mostly the same exemplars, so those of the first that has any are enough.
+        // Replicas scrape mostly the same exemplars, so for each series those of the first replica
+        // that has any are enough.
         let mut by_series = BTreeMap::new();
         for series in lists.into_iter().flatten() {
             by_series.entry(series.labels.clone()).or_insert(series);
@@ -280,7 +288,7 @@ impl SeriesSource for Store {
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
         let lists = self.read_from_servers(tenant, &QueryBudget::unlimited(), async |session| {
-            session.metadata(family).await
+            session.fetch_metadata(family).await
         })?;
         Ok(distinct_metadata(lists.into_iter().flatten().collect()))
     }

@@ -17,10 +17,11 @@ use tokio::time::{Instant, timeout};
 use super::link::timeout_message;
 use crate::{RegionTransport, Warnings};
 
-/// The number of consecutive slow failures that opens the breaker.
+/// The number of consecutive slow failures that opens the circuit breaker.
 const MAX_SLOW_FAILURES: u32 = 3;
 
-/// Each class has its own permits and breakers, so that dashboards cannot cut rules off from a region.
+/// The class of a request to a region. Each class has its own permits and circuit breakers, so that
+/// dashboards cannot cut rules off from a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum RequestClass {
     Query,
@@ -28,12 +29,12 @@ pub(super) enum RequestClass {
     Lookup,
 }
 
-/// The limits of the requests to one region.
+/// The timeouts, concurrency limit and queue limit for requests to one region.
 pub(super) struct GateLimits {
     /// The timeout of a request, including the wait for a permit.
     pub(super) timeout: Duration,
-    /// The timeout while the breaker is open. A failure that takes at least this long counts as
-    /// slow.
+    /// The request timeout while the circuit breaker is open. A failure that takes at least this
+    /// long counts as slow.
     pub(super) short_timeout: Duration,
     pub(super) max_concurrency: usize,
     pub(super) max_queued: usize,
@@ -42,7 +43,7 @@ pub(super) struct GateLimits {
 struct Breaker {
     slow_failures: u32,
     last_failure: Instant,
-    has_trial: bool,
+    has_trial_request: bool,
 }
 
 type BreakerKey = (TenantId, RequestClass);
@@ -50,23 +51,25 @@ type BreakerKey = (TenantId, RequestClass);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Admission {
     Closed,
-    /// The breaker is open, and this request continues after its caller has timed out.
+    /// The circuit breaker is open, and this trial request continues in the background after its
+    /// caller has timed out.
     Trial,
     Open,
 }
 
-/// Admits fragments and lookups to one region.
-pub(super) struct Gate {
+/// Limits the concurrency and duration of the query fragments and lookups that are sent to one
+/// region.
+pub(super) struct RegionGate {
     region: String,
     transport: Arc<dyn RegionTransport>,
     limits: GateLimits,
-    /// The permits, indexed by [`RequestClass`].
+    /// One concurrency limiter per request class, indexed by [`RequestClass`].
     permits: [FairSemaphore; 3],
     breakers: Mutex<HashMap<BreakerKey, Breaker>>,
     failures: Counter,
 }
 
-impl Gate {
+impl RegionGate {
     pub(super) fn new(
         region: String,
         transport: Arc<dyn RegionTransport>,
@@ -82,7 +85,7 @@ impl Gate {
     }
 
     /// Sends `request` to the region, and returns the response within the region's timeout.
-    pub(super) async fn request(
+    pub(super) async fn send_request(
         self: &Arc<Self>,
         tenant: TenantId,
         class: RequestClass,
@@ -102,22 +105,24 @@ impl Gate {
                 .map(|joined| joined.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))),
         };
         response.unwrap_or_else(|_| {
-            Err(self.count_failure(format!("{}, after repeated timeouts", timeout_message(limit))))
+            Err(self
+                .count_unavailable_failure(format!("{}, after repeated timeouts", timeout_message(limit))))
         })
     }
 
     fn check_breaker(&self, key: &BreakerKey) -> Admission {
         let mut breakers = self.breakers.lock();
-        // Old failures do not reflect the region's current state.
+        // Drop breakers whose last failure is old, because it no longer reflects the region's
+        // state.
         breakers.retain(|_, breaker| {
-            breaker.has_trial || breaker.last_failure.elapsed() < 2 * self.limits.timeout
+            breaker.has_trial_request || breaker.last_failure.elapsed() < 2 * self.limits.timeout
         });
 
         match breakers.get_mut(key).filter(|breaker| breaker.slow_failures >= MAX_SLOW_FAILURES) {
             None => Admission::Closed,
-            Some(breaker) if breaker.has_trial => Admission::Open,
+            Some(breaker) if breaker.has_trial_request => Admission::Open,
             Some(breaker) => {
-                breaker.has_trial = true;
+                breaker.has_trial_request = true;
                 Admission::Trial
             }
         }
@@ -134,7 +139,7 @@ impl Gate {
         let limit = self.limits.timeout;
         let response = timeout(limit, self.send_with_permit(&key, request, &warnings))
             .await
-            .unwrap_or_else(|_| Err(self.count_failure(timeout_message(limit))));
+            .unwrap_or_else(|_| Err(self.count_unavailable_failure(timeout_message(limit))));
 
         match &response {
             Ok(_) => self.close_breaker(&key),
@@ -155,21 +160,22 @@ impl Gate {
         if permit.queue_lengths().is_some_and(|(tenant_queued, total_queued)| {
             total_queued > max_queued && tenant_queued > max_queued / 10
         }) {
-            return Err(
-                self.count_failure(format!("too many queries are waiting for it: limit {max_queued}"))
-            );
+            return Err(self.count_unavailable_failure(format!(
+                "too many queries are waiting for it: limit {max_queued}"
+            )));
         }
         let _permit = permit.wait_until_granted().await;
 
         let response = self.transport.send_request(tenant, request, warnings).await;
-        // The link has already counted failures with the code `Unavailable`.
+        // `Link` has already counted failures with the code `Unavailable`, so only the others are
+        // counted here.
         if response.as_ref().is_err_and(|failure| failure.code != Code::Unavailable) {
             self.failures.inc();
         }
         response
     }
 
-    fn count_failure(&self, message: String) -> Failure {
+    fn count_unavailable_failure(&self, message: String) -> Failure {
         self.failures.inc();
         Failure::new(Code::Unavailable, message)
     }
@@ -184,14 +190,14 @@ impl Gate {
     fn record_failure(&self, key: &BreakerKey, admission: Admission, failure: &Failure, elapsed: Duration) {
         let mut breakers = self.breakers.lock();
         if let Some(breaker) = breakers.get_mut(key).filter(|_| admission == Admission::Trial) {
-            breaker.has_trial = false;
+            breaker.has_trial_request = false;
         }
         if elapsed < self.limits.short_timeout || !matches!(failure.code, Code::Unavailable | Code::Timeout) {
             return;
         }
 
         let now = Instant::now();
-        let new_breaker = Breaker { slow_failures: 0, last_failure: now, has_trial: false };
+        let new_breaker = Breaker { slow_failures: 0, last_failure: now, has_trial_request: false };
         let breaker = breakers.entry(key.clone()).or_insert(new_breaker);
         breaker.slow_failures = breaker.slow_failures.saturating_add(1);
         breaker.last_failure = now;

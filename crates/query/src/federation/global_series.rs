@@ -1,8 +1,9 @@
-//! The series of global rules in queries over regions.
+//! Handles the series that global rules (rules evaluated over all regions) have recorded, in
+//! queries over regions.
 //!
-//! Several regions may have recorded the same series. It gets no region label, so its raw samples
-//! merge at the frontend. A region that receives a fragment over such a series returns the metric
-//! name instead of a result, and the frontend plans again.
+//! Several regions may have recorded the same series. Such a series gets no region label, so its
+//! raw samples are merged at the frontend. A region that receives a fragment over such a series
+//! returns the metric name instead of a result, and the frontend plans the query again.
 
 use std::collections::BTreeSet;
 
@@ -15,35 +16,35 @@ use model::{Failure, METRIC_NAME, MatchOp, Matcher};
 use super::Federation;
 use crate::distributed::candidates;
 
-/// The prefix of a partial's error that is followed by a JSON list of metric names. Older frontends
-/// transfer all raw series after any error.
+/// The prefix of the error with which a region reports metrics of global rules; a JSON list of
+/// their names follows. Older frontends fetch all raw series after any error.
 const RECORDED_ERROR_PREFIX: &str = "recorded by global rules: ";
 
 /// Whether a selector has `__region__=""`, which selects the series of global rules and no others.
-pub(crate) fn selects_only_global(matchers: &[Matcher]) -> bool {
+pub(crate) fn selects_only_global_rule_series(matchers: &[Matcher]) -> bool {
     let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
     region_matchers.clone().all(Matcher::matches_empty)
         && region_matchers.any(|matcher| matcher.op() == MatchOp::Equal)
 }
 
-/// Returns the metric name of a selector that has one and no region matcher. Such a selector also
-/// selects the series of global rules.
+/// Returns the metric name of a selector that has a name and no region matcher. Such a selector
+/// also selects the series of global rules.
 pub(crate) fn selected_metric_name(matchers: &[Matcher]) -> Option<&str> {
     let name =
         matchers.iter().find(|matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal)?;
     matchers.iter().all(|matcher| matcher.name() != REGION_LABEL).then(|| name.value())
 }
 
-/// Whether a selector is for recorded series, by the colon in their names, and omits those of global rules although its
-/// matchers accept a series without a region.
-fn omits_global_unexpectedly(matchers: &[Matcher]) -> bool {
+/// Whether a selector appears to be for recorded series (its metric name has a colon) and accepts
+/// series without a region label, yet does not select the series of global rules.
+fn unexpectedly_omits_global_rule_series(matchers: &[Matcher]) -> bool {
     let has_recorded_name = |matcher: &Matcher| {
         let is_positive = matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex);
         matcher.name() == METRIC_NAME && is_positive && matcher.value().replace("(?:", "").contains(':')
     };
     matchers.iter().any(has_recorded_name)
         && matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL).all(Matcher::matches_empty)
-        && !selects_only_global(matchers)
+        && !selects_only_global_rule_series(matchers)
         && selected_metric_name(matchers).is_none()
 }
 
@@ -55,7 +56,7 @@ impl Federation {
             return None;
         }
         let expr = promql::parse(query, &promql::ParseOptions::ALL).ok()?;
-        expr.selectors().iter().any(|(selector, _)| omits_global_unexpectedly(&selector.matchers)).then(|| {
+        expr.all_selectors().iter().any(|(selector, _)| unexpectedly_omits_global_rule_series(&selector.matchers)).then(|| {
             format!(
                 "PromQL info: series of global rules are selected only by a metric name without a matcher on {REGION_LABEL}, \
                  or by {REGION_LABEL}=\"\""
@@ -65,14 +66,14 @@ impl Federation {
 }
 
 /// Restricts `request` to the series of global rules. Returns `None` if it cannot select any.
-pub(crate) fn restrict_to_global(request: &SelectRequest) -> Option<SelectRequest> {
+pub(crate) fn restrict_to_global_rule_series(request: &SelectRequest) -> Option<SelectRequest> {
     let matchers = [&request.matchers[..], &[Matcher::equal(REGION_LABEL, "")]].concat();
-    (selects_only_global(&request.matchers) || selected_metric_name(&request.matchers).is_some())
+    (selects_only_global_rule_series(&request.matchers) || selected_metric_name(&request.matchers).is_some())
         .then(|| SelectRequest { matchers, ..request.clone() })
 }
 
-/// Returns a failed partial that lists the metrics of global rules in `stored`, if `parts` would
-/// evaluate any.
+/// If `parts` select metrics that global rules have recorded in `stored`, returns a failed partial
+/// result that lists those metrics.
 pub(super) fn reject_global_series(
     parts: &[Part],
     stored: &dyn SeriesSource,
@@ -80,7 +81,8 @@ pub(super) fn reject_global_series(
 ) -> Result<Option<Partial>, Failure> {
     let mut names = BTreeSet::new();
     for part in parts.iter().filter(|part| part.kind() != PartKind::Series) {
-        // The evaluation reports a part that does not parse.
+        // A subexpression that does not parse is skipped here, because its evaluation reports the
+        // error.
         let Ok(expr) = promql::parse(part.text(), &promql::ParseOptions::ALL) else { continue };
         for scope in
             candidates::selector_scopes(&expr, part.grid(), part.grid().end(), context.lookback_ms, 1)
@@ -104,7 +106,8 @@ pub(super) fn reject_global_series(
 pub(crate) struct GlobalMetrics(BTreeSet<String>);
 
 impl GlobalMetrics {
-    /// Adds the metrics listed in the `error` of a partial. Returns whether any of them is new.
+    /// Adds the global rule metrics that a region listed in its `error`. Returns whether any of
+    /// them is new.
     pub(crate) fn add_from_error(&mut self, error: &str) -> bool {
         let previous_len = self.0.len();
         let list = error.strip_prefix(RECORDED_ERROR_PREFIX);
@@ -113,8 +116,8 @@ impl GlobalMetrics {
         self.0.len() > previous_len
     }
 
-    pub(crate) fn are_selected_by(&self, matchers: &[Matcher]) -> bool {
-        selects_only_global(matchers)
+    pub(crate) fn is_any_selected_by(&self, matchers: &[Matcher]) -> bool {
+        selects_only_global_rule_series(matchers)
             || selected_metric_name(matchers).is_some_and(|name| self.0.contains(name))
     }
 }

@@ -1,5 +1,5 @@
-//! Tracks which cluster is behind each endpoint of a region. Two clusters under one name, or one
-//! under two, would give wrong results.
+//! Tracks which cluster is behind each endpoint of a region. Two clusters under one region name, or
+//! one cluster under two names, would give wrong results.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use super::config::RegionConfig;
 use crate::headers::{CLUSTER, NAMED};
 
-/// How long an endpoint that switched back to an earlier cluster is treated as a load balancer over
-/// both.
+/// How long an endpoint that switched back to an earlier cluster ID is treated as a load balancer
+/// in front of both clusters.
 const ALTERNATION_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// How long a process identity is used to detect two regions as the same Prometheus. It must
@@ -26,37 +26,37 @@ const PROCESS_IDENTITY_TTL: Duration = Duration::from_secs(30);
 struct PrometheusIdentity {
     /// The external labels, without the replica label.
     labels: Labels,
-    /// Identifies the Prometheus process.
+    /// The start time and working directory that identify the Prometheus process, if known.
     process: Option<String>,
     observed_at: Instant,
 }
 
-/// The identity that an endpoint last reported. It is kept while the endpoint is down, because the
-/// other endpoints are used then.
+/// The cluster identity that an endpoint last reported. It is kept while the endpoint is down,
+/// because the other endpoints are used then.
 #[derive(Clone, Copy)]
 struct EndpointIdentity {
-    /// The cluster id, or `None` for a version that does not report it.
+    /// The cluster ID, or `None` if the endpoint runs a version that does not report it.
     cluster: Option<u64>,
-    /// Whether the endpoint has checked the region's name against its own.
-    is_named: bool,
+    /// Whether the endpoint has verified that the configured region name is its own.
+    has_verified_name: bool,
     previous_cluster: Option<u64>,
     alternated_at: Option<Instant>,
 }
 
-/// The identities of all regions of a frontend.
-pub(super) type Identities = Arc<Mutex<Vec<Weak<Identity>>>>;
+/// The observed cluster identities of all regions that a frontend queries.
+pub(super) type Identities = Arc<Mutex<Vec<Weak<RegionIdentity>>>>;
 
-/// The observed identities of the endpoints of one region.
-pub(super) struct Identity {
+/// The clusters or Prometheus servers that have been observed behind the endpoints of one region.
+pub(super) struct RegionIdentity {
     config: RegionConfig,
     endpoints: Mutex<BTreeMap<usize, EndpointIdentity>>,
     servers: Mutex<BTreeMap<usize, PrometheusIdentity>>,
     all_regions: Identities,
 }
 
-impl Identity {
-    /// Creates the identity of a region, replacing an earlier one with the same name in
-    /// `identities`.
+impl RegionIdentity {
+    /// Creates the record of which cluster is behind a region, and registers it in `identities`,
+    /// replacing an earlier one with the same region name.
     pub(super) fn new(config: &RegionConfig, identities: &Identities) -> Arc<Self> {
         let this = Arc::new(Self {
             config: config.clone(),
@@ -64,41 +64,46 @@ impl Identity {
             servers: Mutex::default(),
             all_regions: Arc::clone(identities),
         });
-        Self::unregister(identities, &config.name);
+        Self::unregister_region(identities, &config.name);
         identities.lock().push(Arc::downgrade(&this));
         this
     }
 
     /// Removes the region `name` from `identities` when it is no longer configured.
-    pub(super) fn unregister(identities: &Identities, name: &str) {
+    pub(super) fn unregister_region(identities: &Identities, name: &str) {
         identities.lock().retain(|other| other.upgrade().is_some_and(|other| other.config.name != name));
     }
 
     /// Records the cluster identity in the headers of a successful response from `endpoint`.
     pub(super) fn record_response_headers(&self, endpoint: usize, headers: &HeaderMap) {
         let cluster = headers.get(CLUSTER).and_then(|id| id.to_str().ok()?.parse().ok());
-        let mut seen = self.endpoints.lock();
-        let seen = seen.entry(endpoint).or_insert(EndpointIdentity {
+        let mut endpoints = self.endpoints.lock();
+        let identity = endpoints.entry(endpoint).or_insert(EndpointIdentity {
             cluster,
-            is_named: false,
+            has_verified_name: false,
             previous_cluster: None,
             alternated_at: None,
         });
-        seen.is_named = headers.contains_key(NAMED);
+        identity.has_verified_name = headers.contains_key(NAMED);
 
-        if cluster.is_none() || cluster == seen.cluster {
+        if cluster.is_none() || cluster == identity.cluster {
             return;
         }
-        if cluster == seen.previous_cluster {
-            seen.alternated_at = Some(Instant::now());
-        } else if seen.cluster.is_some() {
+        if cluster == identity.previous_cluster {
+            identity.alternated_at = Some(Instant::now());
+        } else if identity.cluster.is_some() {
             tracing::warn!(region = %self.config.name, endpoint = %self.redacted_url(endpoint), "an endpoint now belongs to a different cluster");
         }
-        seen.previous_cluster = std::mem::replace(&mut seen.cluster, cluster);
+        identity.previous_cluster = std::mem::replace(&mut identity.cluster, cluster);
     }
 
     /// Records the external `labels` and the `process` identity of the Prometheus at `endpoint`.
-    pub(super) fn record_prometheus(&self, endpoint: usize, labels: Labels, process: Option<String>) {
+    pub(super) fn record_prometheus_identity(
+        &self,
+        endpoint: usize,
+        labels: Labels,
+        process: Option<String>,
+    ) {
         self.servers
             .lock()
             .insert(endpoint, PrometheusIdentity { labels, process, observed_at: Instant::now() });
@@ -110,8 +115,9 @@ impl Identity {
         recent.filter_map(|server| server.process.clone()).collect()
     }
 
-    /// Fails unless all Prometheus servers are replicas of each other.
-    fn check_replicas(&self) -> Result<(), String> {
+    /// Fails unless all Prometheus servers of the region have the same external labels, and so are
+    /// replicas of each other.
+    fn check_servers_are_replicas(&self) -> Result<(), String> {
         let servers = self.servers.lock();
         let Some((first, expected)) = servers.first_key_value() else { return Ok(()) };
         let Some((endpoint, other)) = servers.iter().find(|(_, other)| other.labels != expected.labels)
@@ -138,19 +144,20 @@ impl Identity {
         (0..self.config.endpoints.len()).filter(|endpoint| !seen.contains_key(endpoint)).collect()
     }
 
-    /// Returns the region's cluster id and whether that cluster has checked its name, once an
-    /// endpoint has reported them.
-    pub(super) fn reported_cluster(&self) -> Option<(u64, bool)> {
-        self.endpoints.lock().values().find_map(|seen| Some((seen.cluster?, seen.is_named)))
+    /// Returns the region's cluster ID and whether that cluster has verified the region name, or
+    /// `None` until an endpoint has reported them.
+    pub(super) fn reported_cluster_identity(&self) -> Option<(u64, bool)> {
+        self.endpoints.lock().values().find_map(|seen| Some((seen.cluster?, seen.has_verified_name)))
     }
 
     pub(super) fn redacted_url(&self, endpoint: usize) -> String {
         http_client::redact_url(self.config.endpoints[endpoint].expose())
     }
 
-    /// Fails if the endpoints' identities show that the region's results cannot be trusted.
-    pub(super) fn check_consistency(&self) -> Result<(), String> {
-        self.check_replicas()?;
+    /// Fails if the region's endpoints belong to different clusters or to the same cluster as
+    /// another region, so that its results cannot be trusted.
+    pub(super) fn check_endpoint_consistency(&self) -> Result<(), String> {
+        self.check_servers_are_replicas()?;
 
         let mut first = None;
         for (endpoint, seen) in &*self.endpoints.lock() {
@@ -176,14 +183,16 @@ impl Identity {
         }
     }
 
-    /// Whether both regions return the same series under different labels. Different credentials or
-    /// headers may select another tenant.
+    /// Whether this region and `other` return the same series under different region labels.
+    /// Regions with different credentials or headers do not count, because those may select another
+    /// tenant.
     fn is_duplicate_of(&self, other: &Self) -> bool {
         let a = &self.config;
         let b = &other.config;
         let same_access = a.kind == b.kind && a.http.auth == b.http.auth && a.http.headers == b.http.headers;
-        // A cluster that was restored from another's snapshot may have its id.
-        let same_cluster = || matches!((self.reported_cluster(), other.reported_cluster()), (Some(a), Some(b)) if a.0 == b.0 && !(a.1 && b.1));
+        // A cluster that was restored from another's snapshot may have the same ID, so equal IDs
+        // are accepted if both clusters have verified their region names.
+        let same_cluster = || matches!((self.reported_cluster_identity(), other.reported_cluster_identity()), (Some(a), Some(b)) if a.0 == b.0 && !(a.1 && b.1));
         let same_process = || {
             let others = other.recent_process_ids();
             self.recent_process_ids().iter().any(|process| others.contains(process))

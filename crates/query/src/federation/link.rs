@@ -1,4 +1,5 @@
-//! The link to one region: a deadline across its endpoints, hedging and a circuit breaker.
+//! The connection to one region, with a deadline across its endpoints, hedged requests and a
+//! circuit breaker.
 //!
 //! A slow request may simply be large, so neither hedging nor the breaker relies on request latency. Both send the endpoint
 //! a cheap probe and act only if that gets no response either.
@@ -19,21 +20,21 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::config::{RegionConfig, StoreKind};
 use super::download::download_with_budget;
-use super::identity::{Identities, Identity};
+use super::identity::{Identities, RegionIdentity};
 use super::metrics::RegionCounters;
 use super::tenancy::Tenancy;
 use crate::{LinkStatus, LocalCluster, RegionLink, RegionTransport, Warnings, headers};
 
 /// The path at which a node serves requests for its region.
 const REGION_API_PATH: &str = "/api/v1/region";
-/// How long a probe may take, unless the region's timeout is shorter.
+/// How long a health probe of an endpoint may take, unless the region's timeout is shorter.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval between probes while the breaker is open.
+/// The interval between health probes while the circuit breaker is open.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The initial and the maximum interval between checks of which cluster the endpoints belong to.
 const IDENTIFY_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
 
-/// The state shared by all links of a frontend.
+/// The state that a frontend's connections to all its regions share.
 #[derive(Clone)]
 pub(super) struct LinkContext {
     pub(super) local: LocalCluster,
@@ -50,38 +51,42 @@ pub(super) struct Link {
     client: RequestClient,
     pub(super) context: LinkContext,
     pub(super) redactor: Redactor,
-    pub(super) identity: Arc<Identity>,
-    /// Set once the first request has checked the endpoints that were still unknown.
+    pub(super) identity: Arc<RegionIdentity>,
+    /// Set once the first request has checked which cluster the not yet identified endpoints belong
+    /// to.
     identified: OnceCell<()>,
     pub(super) counters: RegionCounters,
     /// The index of the endpoint that responded last.
     last_endpoint: AtomicUsize,
     /// Whether a background task is probing the endpoints until one responds.
     is_probing: AtomicBool,
-    /// The error with which requests fail immediately while the breaker is open.
-    open: Mutex<Option<Failure>>,
+    /// The error with which requests fail immediately while the circuit breaker is open; `None`
+    /// while it is closed.
+    breaker_error: Mutex<Option<Failure>>,
 }
 
 /// An HTTP request to a region, which any of its endpoints may serve.
 #[derive(Default)]
 pub(super) struct RegionRequest<'a> {
     pub(super) method: Method,
-    /// The path, appended to the endpoint's own.
+    /// The request path, which is appended to the path of the endpoint's URL.
     pub(super) path: &'a str,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) body: bytes::Bytes,
     /// Whether a store may lack the path. If so, 404 is [`Code::NotFound`] and does not mark the
     /// region as unavailable.
     pub(super) is_path_optional: bool,
-    /// Whether 400, 404 and 422 are responses instead of failures.
+    /// Whether responses with status 400, 404 or 422 are returned to the caller instead of being
+    /// turned into failures.
     pub(super) passes_rejections: bool,
     /// Whether the request is for all tenants, and so has no tenant header.
     pub(super) all_tenants: bool,
     /// Whether the request is excluded from the request and failure counters.
     pub(super) is_uncounted: bool,
-    /// The budget that is charged for the response while it arrives.
+    /// The query's memory budget, which is charged for the response while it arrives.
     pub(super) budget: Option<&'a Arc<QueryBudget>>,
-    /// Collects the warnings that a nested federation forwards.
+    /// Collects the warnings that the region forwards if it is itself a frontend over further
+    /// regions.
     pub(super) warnings: Option<&'a Warnings>,
 }
 
@@ -89,7 +94,8 @@ fn unavailable_error(reason: impl Into<String>) -> Failure {
     Failure::new(Code::Unavailable, reason.into())
 }
 
-/// One failure for those of all endpoints. Its HTTP status is that of a rejection, if there is one.
+/// Merges the failures of all endpoints into one. Its HTTP status is that of a rejected request, if
+/// there was one.
 fn merge_failures(failures: &[Failure]) -> Failure {
     let messages: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
     let rejections = failures.iter().filter(|failure| failure.is_http_rejection());
@@ -105,8 +111,8 @@ pub(super) fn timeout_message(duration: Duration) -> String {
 }
 
 impl Link {
-    /// Creates the link, and starts identifying the endpoints of an Isobar region. Must be called
-    /// inside a runtime.
+    /// Creates the connection to a region and, for an Isobar region, starts checking which cluster
+    /// its endpoints belong to. Must be called inside a Tokio runtime.
     pub(super) fn new(config: &RegionConfig, context: &LinkContext, counters: RegionCounters) -> Arc<Self> {
         let client = RequestClient::new(&config.http, http_client::USER_AGENT, Arc::clone(&context.clock));
         if let Err(error) = client.check_config() {
@@ -119,28 +125,28 @@ impl Link {
             client,
             context: context.clone(),
             redactor: Redactor::new(config.endpoints.iter().map(Secret::expose), &config.http),
-            identity: Identity::new(config, &context.identities),
+            identity: RegionIdentity::new(config, &context.identities),
             identified: OnceCell::new(),
             counters,
             last_endpoint: AtomicUsize::new(0),
             is_probing: AtomicBool::new(false),
-            open: Mutex::new(None),
+            breaker_error: Mutex::new(None),
         });
 
         if config.kind.is_isobar() {
-            tokio::spawn(Self::identify_periodically(Arc::downgrade(&link)));
+            tokio::spawn(Self::identify_endpoints_periodically(Arc::downgrade(&link)));
         }
         link
     }
 
-    pub(super) fn name(&self) -> &str {
+    pub(super) fn region_name(&self) -> &str {
         &self.config.name
     }
 
     /// Converts an unsuccessful HTTP response into a failure.
     fn failure_from_response(&self, OutboundResponse { status, body, .. }: &OutboundResponse) -> Failure {
         let text = String::from_utf8_lossy(body);
-        let text = self.redactor.redact(model::text::first_chars(text.trim(), 500));
+        let text = self.redactor.redact_secrets(model::text::first_chars(text.trim(), 500));
         match status {
             400 => Failure::new(Code::Invalid, text),
             422 => Failure::new(Code::Execution, text),
@@ -151,7 +157,8 @@ impl Link {
         }
     }
 
-    /// Probes `endpoints` for their cluster. An endpoint that fails keeps its previous identity.
+    /// Probes `endpoints` to learn which cluster each belongs to. An endpoint that fails keeps its
+    /// previous identity.
     async fn identify_endpoints(&self, endpoints: impl IntoIterator<Item = usize>) {
         futures::future::join_all(
             endpoints
@@ -161,14 +168,14 @@ impl Link {
         .await;
     }
 
-    /// Periodically checks the identity of all endpoints, because requests go to only one until it
-    /// fails.
-    async fn identify_periodically(this: Weak<Self>) {
+    /// Periodically checks which cluster each endpoint belongs to. Requests do not reveal that,
+    /// because they go to only one endpoint until it fails.
+    async fn identify_endpoints_periodically(this: Weak<Self>) {
         let mut interval = IDENTIFY_INTERVAL.0;
         let mut logged_error = None;
         while let Some(link) = this.upgrade() {
             link.identify_endpoints(0..link.config.endpoints.len()).await;
-            let error = link.identity.check_consistency().err();
+            let error = link.identity.check_endpoint_consistency().err();
             if let Some(error) = error.as_ref().filter(|_| error != logged_error) {
                 tracing::error!(region = %link.config.name, %error, "a region is misconfigured; queries that need it fail");
             }
@@ -188,14 +195,15 @@ impl Link {
     ) -> Result<OutboundResponse, Failure> {
         let initial_check = self.identified.get_or_init(async || {
             if self.config.kind.is_isobar() && self.config.endpoints.len() > 1 {
-                // A slower endpoint is checked when it responds.
+                // An endpoint that misses this timeout has its identity checked when it next
+                // responds.
                 let limit = self.config.hedge_after.min(self.config.timeout / 2);
                 let _ = timeout(limit, self.identify_endpoints(self.identity.unidentified_endpoints())).await;
             }
         });
 
         let (response, &()) = tokio::join!(self.request_with_hedging(tenant, request), initial_check);
-        self.identity.check_consistency().map_err(unavailable_error)?;
+        self.identity.check_endpoint_consistency().map_err(unavailable_error)?;
         response
     }
 
@@ -205,22 +213,24 @@ impl Link {
         tenant: &TenantId,
         request: &RegionRequest<'_>,
     ) -> Result<Vec<u8>, Failure> {
-        Ok(self.request(tenant, request).await?.body)
+        Ok(self.send_to_region(tenant, request).await?.body)
     }
 
-    pub(super) async fn request(
+    pub(super) async fn send_to_region(
         &self,
         tenant: &TenantId,
         request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
         let limit = self.config.timeout;
-        self.context.tenancy.check_access(&self.config, tenant).map_err(unavailable_error)?;
+        self.context.tenancy.check_region_access(&self.config, tenant).map_err(unavailable_error)?;
         let count = u64::from(!request.is_uncounted);
         self.counters.requests.inc_by(count);
 
-        let breaker_error = self.open.lock().clone();
+        let breaker_error = self.breaker_error.lock().clone();
         let response = match breaker_error {
-            Some(why) => Err(Failure { http_status: why.http_status, ..unavailable_error(why.message) }),
+            Some(error) => {
+                Err(Failure { http_status: error.http_status, ..unavailable_error(error.message) })
+            }
             None => timeout(limit, self.request_with_identity_check(tenant, request))
                 .await
                 .unwrap_or_else(|_| Err(unavailable_error(timeout_message(limit)))),
@@ -233,8 +243,8 @@ impl Link {
         response
     }
 
-    /// Sends `request` to the endpoint that responded last, and also to the next whenever one fails
-    /// or the newest is unresponsive.
+    /// Sends `request` to the endpoint that responded last. Also sends it to the next endpoint
+    /// whenever one fails or the most recently tried one is unresponsive.
     async fn request_with_hedging(
         &self,
         tenant: &TenantId,
@@ -272,7 +282,7 @@ impl Link {
 
     async fn wait_until_unresponsive(&self, endpoint: usize) {
         sleep(self.config.hedge_after).await;
-        while let Ok(Ok(())) = timeout(self.config.hedge_after, self.check_alive(endpoint)).await {
+        while let Ok(Ok(())) = timeout(self.config.hedge_after, self.check_endpoint_alive(endpoint)).await {
             sleep(self.config.hedge_after).await;
         }
     }
@@ -287,19 +297,19 @@ impl Link {
         let this = Weak::clone(&self.this);
         tokio::spawn(async move {
             while let Some(link) = this.upgrade() {
-                let probes =
-                    (0..link.config.endpoints.len()).map(|endpoint| Box::pin(link.check_alive(endpoint)));
-                let why = futures::future::select_ok(probes).await.err();
+                let probes = (0..link.config.endpoints.len())
+                    .map(|endpoint| Box::pin(link.check_endpoint_alive(endpoint)));
+                let error = futures::future::select_ok(probes).await.err();
                 let region = &link.config.name;
-                match (std::mem::replace(&mut *link.open.lock(), why.clone()), &why) {
-                    (None, Some(why)) => {
-                        tracing::warn!(%region, error = %why, "a region is unreachable; requests to it fail immediately")
+                match (std::mem::replace(&mut *link.breaker_error.lock(), error.clone()), &error) {
+                    (None, Some(error)) => {
+                        tracing::warn!(%region, error = %error, "a region is unreachable; requests to it fail immediately")
                     }
                     (Some(_), None) => tracing::info!(%region, "a region is reachable again"),
                     _ => {}
                 }
 
-                if why.is_none() {
+                if error.is_none() {
                     return link.is_probing.store(false, Ordering::Release);
                 }
                 drop(link);
@@ -308,9 +318,9 @@ impl Link {
         });
     }
 
-    /// Checks that an endpoint responds at all. Rejections count as alive, because they may apply
-    /// to only one tenant.
-    async fn check_alive(&self, endpoint: usize) -> Result<(), Failure> {
+    /// Checks that an endpoint responds at all. An endpoint that rejects the probe counts as alive,
+    /// because the rejection may apply to only one tenant.
+    async fn check_endpoint_alive(&self, endpoint: usize) -> Result<(), Failure> {
         match self.probe_endpoint(endpoint, &self.context.tenancy.default).await? {
             response @ OutboundResponse { status: 502..=504, .. } => {
                 Err(self.failure_from_response(&response))
@@ -343,7 +353,9 @@ impl Link {
             200 if response.body.len() < limit => {
                 if let Some(warnings) = request.warnings {
                     let values = response.headers.get_all(headers::WARNING);
-                    values.iter().for_each(|text| warnings.add(&String::from_utf8_lossy(text.as_bytes())));
+                    values
+                        .iter()
+                        .for_each(|text| warnings.add_warning(&String::from_utf8_lossy(text.as_bytes())));
                 }
                 Ok(response)
             }
@@ -365,7 +377,7 @@ impl Link {
         request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
         let mut headers = request.headers.clone();
-        headers.extend(self.context.tenancy.request_headers(&self.config, tenant));
+        headers.extend(self.context.tenancy.tenant_headers(&self.config, tenant));
         if request.all_tenants {
             headers.retain(|(name, _)| name != "x-scope-orgid");
             headers.push((HeaderName::from_static(headers::ALL_TENANTS), HeaderValue::from_static("true")));
@@ -376,7 +388,7 @@ impl Link {
         ));
 
         // An Isobar node may itself be a frontend over several regions, so the request specifies
-        // the scope.
+        // whether it is for the node's own cluster or for all its regions.
         let scope = match self.config.kind {
             StoreKind::Isobar => format!("own=true&region={}", golang::query_escape(&self.config.name)),
             StoreKind::Federation => "nested=true".to_owned(),
@@ -395,16 +407,21 @@ impl Link {
             headers,
             body: request.body.clone(),
             response_limit: self.context.max_response_bytes,
-            // Callers apply a shorter timeout with their own error message.
+            // This timeout is only a backstop: callers apply a shorter one with their own error
+            // message.
             timeout: self.config.timeout + PROBE_TIMEOUT,
         };
 
         let response = match request.budget {
             Some(budget) => download_with_budget(&self.client, outbound, budget).await,
-            None => self.client.call(outbound).await.map_err(|error| unavailable_error(error.to_string())),
+            None => {
+                self.client.send_request(outbound).await.map_err(|error| unavailable_error(error.to_string()))
+            }
         };
-        let response = response
-            .map_err(|failure| Failure { message: self.redactor.redact(&failure.message), ..failure })?;
+        let response = response.map_err(|failure| Failure {
+            message: self.redactor.redact_secrets(&failure.message),
+            ..failure
+        })?;
         if response.status == 200 && self.config.kind.is_isobar() {
             self.identity.record_response_headers(endpoint, &response.headers);
         }
@@ -429,8 +446,8 @@ impl RegionTransport for Link {
             ..RegionRequest::default()
         };
         Box::pin(async move {
-            let response = self.request(tenant, &region_request).await?;
-            // Rejects other content, such as the login page of a proxy.
+            let response = self.send_to_region(tenant, &region_request).await?;
+            // Reject responses of another content type, such as the login page of a proxy.
             let media = response.headers.get(http::header::CONTENT_TYPE);
             match media.filter(|media| *media != "application/octet-stream") {
                 Some(media) => Err(Failure::internal(format!("unexpected response of the type {media:?}"))),
@@ -456,7 +473,7 @@ impl RegionLink for Link {
                 .await
             {
                 Err(failure) if failure.code == Code::NotFound => Ok(None),
-                // VictoriaMetrics returns this error instead of 404.
+                // VictoriaMetrics returns "unsupported path requested" instead of 404.
                 Err(failure) if optional && failure.message.contains("unsupported path requested") => {
                     Ok(None)
                 }
@@ -474,7 +491,8 @@ impl RegionLink for Link {
     ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>> {
         let tenancy = &self.context.tenancy;
         let request = RegionRequest {
-            // Every frontend polls for silences, even in regions that have no alerting.
+            // Silence polls are not counted, because every frontend polls for silences, even in
+            // regions that have no alerting.
             is_uncounted: path.starts_with("/api/v1/region/silences"),
             method,
             path,
@@ -486,7 +504,7 @@ impl RegionLink for Link {
         };
 
         Box::pin(async move {
-            let outbound = self.request(tenant.unwrap_or(&tenancy.default), &request).await?;
+            let outbound = self.send_to_region(tenant.unwrap_or(&tenancy.default), &request).await?;
             let mut response = http::Response::new(outbound.body);
             *response.status_mut() = outbound.status.try_into().unwrap_or(http::StatusCode::BAD_GATEWAY);
             *response.headers_mut() = outbound.headers;
@@ -496,13 +514,13 @@ impl RegionLink for Link {
 
     fn cluster_id(&self) -> Option<u64> {
         self.identity
-            .reported_cluster()
-            .filter(|_| self.identity.check_consistency().is_ok())
+            .reported_cluster_identity()
+            .filter(|_| self.identity.check_endpoint_consistency().is_ok())
             .map(|(id, _)| id)
     }
 
     fn probe_status<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
-        let probe_status = move |endpoint: usize| async move {
+        let probe_endpoint_status = move |endpoint: usize| async move {
             let started = Instant::now();
             let outcome = match self.probe_endpoint(endpoint, tenant).await {
                 Ok(OutboundResponse { status: 200, .. }) => Ok(started.elapsed()),
@@ -514,15 +532,15 @@ impl RegionLink for Link {
 
         Box::pin(async move {
             let mut endpoints =
-                futures::future::join_all((0..self.config.endpoints.len()).map(probe_status)).await;
-            if let Err(error) = self.identity.check_consistency() {
+                futures::future::join_all((0..self.config.endpoints.len()).map(probe_endpoint_status)).await;
+            if let Err(error) = self.identity.check_endpoint_consistency() {
                 for (_, outcome) in endpoints.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
                     *outcome = Err(error.clone());
                 }
             }
 
             LinkStatus {
-                kind: self.config.kind.name(),
+                kind: self.config.kind.config_name(),
                 endpoints,
                 requests: self.counters.requests.get(),
                 failures: self.counters.failures.get(),

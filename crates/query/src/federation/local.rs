@@ -1,4 +1,5 @@
-//! Selectors of operations on the local cluster only: deletions, rules and rule backfill.
+//! Resolves region matchers in the selectors of operations that affect only the local cluster:
+//! deletions, rules and rule backfill.
 //!
 //! Stored series have no [`REGION_LABEL`], so storage would consider `__region__!="eu"` true in eu. Such matchers are
 //! resolved here.
@@ -12,7 +13,7 @@ use crate::error::QueryError;
 /// The value of [`REGION_LABEL`] for the series of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalRegion {
-    /// The cluster has this region name.
+    /// The local cluster is configured with, or listed under, the given region name.
     Named(String),
     /// The cluster has no region name and lists no regions.
     Unnamed,
@@ -69,7 +70,7 @@ impl LocalRegion {
 mod tests {
     use super::*;
 
-    fn strip_and_format(region: &LocalRegion, text: &str) -> Option<String> {
+    fn strip_region_matchers_and_format(region: &LocalRegion, text: &str) -> Option<String> {
         let mut expr = promql::parse(text, &promql::ParseOptions::default()).unwrap();
         region.strip_region_matchers_in_expr(&mut expr).ok().map(|()| promql::prettify(&expr))
     }
@@ -88,12 +89,15 @@ mod tests {
             ("up{__region__=''}", None),
             ("up or max_over_time((up{__region__='us'})[5m:])", None),
         ] {
-            assert_eq!(strip_and_format(&eu, text).as_deref(), expected, "{text}");
+            assert_eq!(strip_region_matchers_and_format(&eu, text).as_deref(), expected, "{text}");
         }
 
-        assert_eq!(strip_and_format(&LocalRegion::Unnamed, "up{__region__!='us'}").as_deref(), Some("up"));
-        assert_eq!(strip_and_format(&LocalRegion::Unnamed, "up{__region__='us'}"), None);
-        assert_eq!(strip_and_format(&LocalRegion::Unknown, "up{__region__!='us'}"), None);
-        assert_eq!(strip_and_format(&LocalRegion::Unknown, "up").as_deref(), Some("up"));
+        assert_eq!(
+            strip_region_matchers_and_format(&LocalRegion::Unnamed, "up{__region__!='us'}").as_deref(),
+            Some("up")
+        );
+        assert_eq!(strip_region_matchers_and_format(&LocalRegion::Unnamed, "up{__region__='us'}"), None);
+        assert_eq!(strip_region_matchers_and_format(&LocalRegion::Unknown, "up{__region__!='us'}"), None);
+        assert_eq!(strip_region_matchers_and_format(&LocalRegion::Unknown, "up").as_deref(), Some("up"));
     }
 }

@@ -22,7 +22,7 @@ const COUNTERS: [(&str, &str); 7] = [
     ("isobar_region_replica_failures", "Reads of a Prometheus pair that went on without one of its replicas"),
 ];
 
-/// The counters of one region.
+/// The request, failure and traffic counters of one region.
 #[derive(Clone)]
 pub(super) struct RegionCounters {
     pub(super) requests: Counter,

@@ -11,21 +11,21 @@ use super::provenance::Provenance;
 /// The maximum number of warnings per response, and the maximum length of each.
 const MAX_WARNINGS: (usize, usize) = (20, 500);
 
-/// The prefixes of the annotations of a store's PromQL engine.
+/// The prefixes of the info and warning annotations from a third-party store's PromQL engine.
 pub(super) const PROMQL_INFO: &str = "PromQL info:";
 pub(super) const PROMQL_WARNING: &str = "PromQL warning:";
-/// The prefix of the warning that a pair was read from fewer replicas than it has.
+/// The prefix of the warning that not all replicas of a Prometheus HA pair could be read.
 pub(super) const REPLICA_NOT_READ: &str = "a replica was not read, so gaps in the others are not filled";
 
-/// Whether a region's `warning` may mean that its result lacks data. One replica of a pair has all
-/// current data. A federation prepends the name of its region, so the prefixes are matched
-/// anywhere.
+/// Whether a region's `warning` may mean that its result lacks data. PromQL annotations do not, nor
+/// does a missing replica, because one replica of an HA pair has all current data. A nested
+/// frontend prepends a region name, so the prefixes are matched anywhere in the text.
 fn indicates_partial_result(warning: &str) -> bool {
     ![PROMQL_INFO, PROMQL_WARNING, REPLICA_NOT_READ].iter().any(|harmless| warning.contains(harmless))
 }
 
-/// The deduplicated warnings of regions, and the bytes read from other stores. Clones share the
-/// same state.
+/// The deduplicated warnings of regions, and the number of bytes read from third-party stores.
+/// Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Warnings {
     texts: Arc<Mutex<BTreeSet<String>>>,
@@ -34,7 +34,7 @@ pub struct Warnings {
 
 impl Warnings {
     /// Adds a warning, truncated and reduced to one line.
-    pub fn add(&self, text: &str) {
+    pub fn add_warning(&self, text: &str) {
         let mut texts = self.texts.lock();
         if texts.len() < MAX_WARNINGS.0 {
             texts.insert(model::text::first_chars(text, MAX_WARNINGS.1).replace(char::is_control, " "));
@@ -42,7 +42,7 @@ impl Warnings {
     }
 
     /// Returns the warnings, sorted.
-    pub fn list(&self) -> Vec<String> {
+    pub fn sorted_texts(&self) -> Vec<String> {
         self.texts.lock().iter().cloned().collect()
     }
 
@@ -50,18 +50,18 @@ impl Warnings {
         self.store_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Appends the warnings and the byte count to a region's `response`, because a shard reader
-    /// returns only bytes for a fragment.
-    pub(crate) fn append_to(&self, response: &mut Vec<u8>) {
-        let text = self.list().join("\n");
+    /// Appends the warnings and the number of bytes read from third-party stores to a region's
+    /// `response` as a trailer, because a `ShardReader` can return only bytes for a fragment.
+    pub(crate) fn append_as_trailer(&self, response: &mut Vec<u8>) {
+        let text = self.sorted_texts().join("\n");
         response.extend_from_slice(text.as_bytes());
         response.extend_from_slice(&text.len().to_le_bytes());
         response.extend_from_slice(&self.store_bytes.load(Ordering::Relaxed).to_le_bytes());
     }
 
-    /// Removes the trailer written by [`Self::append_to`]. Returns the warnings, one per line, and
-    /// the bytes read from a store.
-    pub(crate) fn split_off(response: &mut Vec<u8>) -> Option<(String, u64)> {
+    /// Removes the trailer written by [`Self::append_as_trailer`]. Returns the warnings, one per
+    /// line, and the number of bytes read from third-party stores.
+    pub(crate) fn split_off_trailer(response: &mut Vec<u8>) -> Option<(String, u64)> {
         let (rest, store_bytes) = response.split_last_chunk()?;
         let store_bytes = u64::from_le_bytes(*store_bytes);
         let (rest, length) = rest.split_last_chunk()?;
@@ -88,25 +88,27 @@ pub struct MissingRegions {
 }
 
 impl MissingRegions {
-    /// Creates an empty record. With `is_partial_requested`, the response may lack any region, even
-    /// a required one.
+    /// Creates an empty record of missing regions. With `is_partial_requested`, the response may
+    /// lack any region, even a required one.
     pub fn new(is_partial_requested: bool) -> Self {
         Self { is_partial_requested, ..Self::default() }
     }
 
-    /// Also records in `provenance` where the data comes from.
+    /// Makes the query also record in `provenance` which regions its data comes from.
     #[must_use]
     pub fn with_provenance(self, provenance: Provenance) -> Self {
         Self { provenance, ..self }
     }
 
-    /// Waits only briefly for these regions.
+    /// Marks the regions in `dispensable` as not needed for a complete result, so that the query
+    /// waits only briefly for them.
     #[must_use]
-    pub fn with_dispensable(self, dispensable: BTreeSet<String>) -> Self {
+    pub fn with_dispensable_regions(self, dispensable: BTreeSet<String>) -> Self {
         Self { dispensable, ..self }
     }
 
-    /// Whether the result is complete without `region`.
+    /// Whether the query's result is complete without `region`, so that it is waited for only
+    /// briefly.
     pub fn is_dispensable(&self, region: &str) -> bool {
         self.dispensable.contains(region)
     }
@@ -116,7 +118,7 @@ impl MissingRegions {
     }
 
     /// Records that `region` is missing from the response, with a `message` that explains why.
-    pub fn record_missing(&self, region: String, message: String) {
+    pub fn record_missing_region(&self, region: String, message: String) {
         self.reasons.lock().entry(region).or_insert(message);
     }
 
@@ -126,25 +128,25 @@ impl MissingRegions {
     }
 
     /// Records that `region` responded, but warned that its result may lack data.
-    pub fn record_incomplete(&self, region: String) {
+    pub fn record_incomplete_region(&self, region: String) {
         self.incomplete.lock().insert(region);
     }
 
     /// Marks `region` as incomplete if any line of `warnings` indicates missing data.
-    pub(crate) fn record_warnings(&self, region: &str, warnings: &str) {
+    pub(crate) fn record_region_warnings(&self, region: &str, warnings: &str) {
         if warnings.lines().any(indicates_partial_result) {
-            self.record_incomplete(region.to_owned());
+            self.record_incomplete_region(region.to_owned());
         }
     }
 
-    /// The regions that responded with a result that may lack data, sorted.
+    /// Returns the regions that responded with a result that may lack data, sorted by name.
     pub fn incomplete_regions(&self) -> Vec<String> {
         self.incomplete.lock().iter().cloned().collect()
     }
 
     /// Returns a message for each missing region, followed by the warnings of the other regions.
     pub fn warning_messages(&self) -> Vec<String> {
-        self.reasons.lock().values().cloned().chain(self.warnings.list()).collect()
+        self.reasons.lock().values().cloned().chain(self.warnings.sorted_texts()).collect()
     }
 }
 
@@ -155,10 +157,10 @@ mod tests {
     #[test]
     fn only_warnings_about_missing_data_make_a_region_incomplete() {
         let missing = MissingRegions::default();
-        missing.record_warnings("healthy", "");
-        missing.record_warnings("pair", &format!("{REPLICA_NOT_READ}: connection refused"));
-        missing.record_warnings("nested", "region eu: PromQL info: metric might not be a counter");
-        missing.record_warnings(
+        missing.record_region_warnings("healthy", "");
+        missing.record_region_warnings("pair", &format!("{REPLICA_NOT_READ}: connection refused"));
+        missing.record_region_warnings("nested", "region eu: PromQL info: metric might not be a counter");
+        missing.record_region_warnings(
             "thanos",
             "PromQL info: metric might not be a counter\nreceive series from store: EOF",
         );

@@ -1,5 +1,5 @@
-//! Records which regions a result is based on, so that a global alert can later decide whether its
-//! absence from the result is meaningful.
+//! Records which regions a query result is based on. A global alerting rule uses this to decide
+//! whether an alert that is absent from the result has really resolved.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 /// The regions from which the data of a query came. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Provenance {
-    /// The region that evaluates the rule. Its recordings win over equally complete ones, which may
-    /// lack data that only it can read.
+    /// The region that evaluates the rule. Its recorded samples are preferred over equally complete
+    /// ones from other regions, which may lack data that only this region can read.
     own_region: Option<String>,
     sources: Arc<Mutex<Sources>>,
 }
@@ -19,12 +19,13 @@ pub struct Provenance {
 #[derive(Debug, Default)]
 struct Sources {
     with_data: BTreeSet<String>,
-    /// The gaps in the series of global rules, if the query read any.
+    /// The regions that were missing when the samples of global rules were recorded; `None` if the
+    /// query read no such series.
     recorded: Option<RecordedGaps>,
 }
 
 impl Provenance {
-    /// Creates an empty record for a rule that is evaluated in `own_region`.
+    /// Creates an empty record of data sources for a rule that is evaluated in `own_region`.
     pub fn new(own_region: Option<String>) -> Self {
         Self { own_region, ..Self::default() }
     }
@@ -53,8 +54,9 @@ impl Provenance {
         regions
     }
 
-    /// Returns two subsets of `all_regions`: those missing from the newest recorded samples, and
-    /// those missing from the newest or from many older ones.
+    /// Returns two subsets of `all_regions`: the regions that were missing when the newest samples
+    /// of global rules were recorded, and those that were missing for the newest samples or for
+    /// many older ones.
     pub fn regions_missing_from_recordings(&self, all_regions: &[String]) -> [BTreeSet<String>; 2] {
         let recorded = self.sources.lock().recorded;
         let masks = recorded.map(|gaps| [gaps.in_some_newest, gaps.in_many]).unwrap_or_default();

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use engine::EvalContext;
-use engine::distribute::{Part, Partial, run_delegated};
+use engine::distribute::{Part, Partial, run_parts_with_delegate};
 use model::scope::{GLOBAL, SCOPE_LABEL, is_global};
 use model::seam::{
     Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
@@ -13,10 +13,10 @@ use model::{Failure, Labels, MatchOp, Matcher, MetricMetadata, TenantId};
 use super::foreign::Store;
 use super::global_series;
 
-/// Wraps the source behind the pointer `S`, and adds a label to all of its series.
+/// Wraps the series source behind the pointer `S`, and adds the region label to its series.
 pub(crate) struct RegionLabelledSource<S> {
     source: S,
-    /// The name and value of the added label. `None` leaves the series unchanged.
+    /// The name and value of the region label. `None` leaves the series unchanged.
     label: Option<(String, String)>,
 }
 
@@ -25,13 +25,13 @@ impl<S> RegionLabelledSource<S> {
         Self { source, label }
     }
 
-    /// Rewrites `request` for the wrapped source, without the matchers on the added label. Returns
-    /// `None` if these exclude every series.
+    /// Rewrites `request` for the wrapped source by removing the matchers on the region label.
+    /// Returns `None` if those matchers exclude every series.
     fn to_inner_request(&self, request: &SelectRequest) -> Result<Option<SelectRequest>, Failure> {
         let Some((name, value)) = &self.label else { return Ok(Some(request.clone())) };
         let (label_matchers, mut matchers): (Vec<Matcher>, Vec<Matcher>) =
             request.matchers.iter().cloned().partition(|matcher| matcher.name() == name);
-        if global_series::selects_only_global(&label_matchers) {
+        if global_series::selects_only_global_rule_series(&label_matchers) {
             matchers.push(Matcher::equal(SCOPE_LABEL, GLOBAL));
         } else if !label_matchers.iter().all(|matcher| matcher.matches(value)) {
             return Ok(None);
@@ -41,13 +41,13 @@ impl<S> RegionLabelledSource<S> {
             let match_all = Matcher::new(model::METRIC_NAME, MatchOp::NotEqual, "");
             matchers.push(match_all.map_err(|error| Failure::internal(error.to_string()))?);
         }
-        if !label_matchers.is_empty() && !global_series::selects_only_global(&label_matchers) {
-            matchers.extend(not_global_matcher());
+        if !label_matchers.is_empty() && !global_series::selects_only_global_rule_series(&label_matchers) {
+            matchers.extend(matcher_excluding_global_rule_series());
         }
         Ok(Some(SelectRequest { matchers, ..request.clone() }))
     }
 
-    fn to_visible_labels(&self, labels: &Labels) -> Labels {
+    fn apply_region_label(&self, labels: &Labels) -> Labels {
         match &self.label {
             None => labels.clone(),
             Some(_) if is_global(labels) => labels.without_label(SCOPE_LABEL),
@@ -56,12 +56,13 @@ impl<S> RegionLabelledSource<S> {
     }
 }
 
-fn not_global_matcher() -> Option<Matcher> {
+fn matcher_excluding_global_rule_series() -> Option<Matcher> {
     Matcher::new(SCOPE_LABEL, MatchOp::NotEqual, GLOBAL).ok()
 }
 
 impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
-    /// Evaluates `parts`. `store` is the remote store behind this source, if there is one.
+    /// Evaluates the pushed-down subexpressions `parts` over this source. `store` is the remote
+    /// store behind the source, if there is one.
     pub(crate) fn evaluate_parts(
         &self,
         parts: &[Part],
@@ -78,13 +79,14 @@ impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
         let delegate = |part: &Part| {
             store.map_or(Ok(None), |store| store.push_down_aggregation(part, self.label.as_ref(), context))
         };
-        run_delegated(parts, self, context, order, &delegate)
+        run_parts_with_delegate(parts, self, context, order, &delegate)
     }
 }
 
 struct LabelledIter<'a, S> {
     source: &'a RegionLabelledSource<S>,
-    /// The underlying series, or `None` if the label excludes every series.
+    /// The iterator of the wrapped source, or `None` if the matchers on the region label exclude
+    /// every series.
     series: Option<Box<dyn SeriesIter + 'a>>,
 }
 
@@ -97,7 +99,7 @@ impl<S> SeriesIter for LabelledIter<'_, S> {
         if !series.next_series(out)? {
             return Ok(false);
         }
-        out.labels = self.source.to_visible_labels(&out.labels);
+        out.labels = self.source.apply_region_label(&out.labels);
         Ok(true)
     }
 }
@@ -127,7 +129,7 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
             && *matchers == request.matchers
             && global_series::selected_metric_name(matchers).is_none()
         {
-            matchers.extend(not_global_matcher());
+            matchers.extend(matcher_excluding_global_rule_series());
         }
 
         let series =
@@ -140,7 +142,12 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
             return self.source.series(request, limit);
         }
         let Some(request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
-        Ok(self.source.series(&request, limit)?.iter().map(|labels| self.to_visible_labels(labels)).collect())
+        Ok(self
+            .source
+            .series(&request, limit)?
+            .iter()
+            .map(|labels| self.apply_region_label(labels))
+            .collect())
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
@@ -166,7 +173,7 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         let Some(inner_request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
         match &self.label {
             Some((added_name, value)) if added_name == name => {
-                let has_series = !global_series::selects_only_global(&request.matchers)
+                let has_series = !global_series::selects_only_global_rule_series(&request.matchers)
                     && !self.source.label_names(&inner_request, 1)?.is_empty();
                 Ok(has_series.then(|| value.clone()).into_iter().collect())
             }
@@ -183,7 +190,7 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         let exemplars = self.source.exemplars(&request)?;
         Ok(exemplars
             .into_iter()
-            .map(|series| SeriesExemplars { labels: self.to_visible_labels(&series.labels), ..series })
+            .map(|series| SeriesExemplars { labels: self.apply_region_label(&series.labels), ..series })
             .collect())
     }
 
@@ -207,7 +214,7 @@ mod tests {
         }
         let source = RegionLabelledSource::new(&memory, Some(("__region__".into(), "eu".into())));
 
-        let check = |selector: &[(&str, MatchOp, &str)], jobs: &[&str]| {
+        let assert_selected_jobs = |selector: &[(&str, MatchOp, &str)], jobs: &[&str]| {
             let matchers = selector.iter().map(|(name, op, value)| Matcher::new(*name, *op, *value).unwrap());
             let request = SelectRequest {
                 tenant: TenantId::anonymous(),
@@ -233,10 +240,16 @@ mod tests {
             assert_eq!(names.first().map(String::as_str), (!jobs.is_empty()).then_some("__name__"));
         };
 
-        check(&[("__name__", MatchOp::Equal, "x")], &["a", "b"]);
-        check(&[("__region__", MatchOp::Equal, "eu")], &["a", "b"]);
-        check(&[("__region__", MatchOp::Regex, "e.|us"), ("job", MatchOp::Equal, "b")], &["b"]);
-        check(&[("__name__", MatchOp::Equal, "x"), ("__region__", MatchOp::NotEqual, "eu")], &[]);
-        check(&[("__name__", MatchOp::Equal, "x"), ("__region__", MatchOp::Equal, "")], &[]);
+        assert_selected_jobs(&[("__name__", MatchOp::Equal, "x")], &["a", "b"]);
+        assert_selected_jobs(&[("__region__", MatchOp::Equal, "eu")], &["a", "b"]);
+        assert_selected_jobs(
+            &[("__region__", MatchOp::Regex, "e.|us"), ("job", MatchOp::Equal, "b")],
+            &["b"],
+        );
+        assert_selected_jobs(
+            &[("__name__", MatchOp::Equal, "x"), ("__region__", MatchOp::NotEqual, "eu")],
+            &[],
+        );
+        assert_selected_jobs(&[("__name__", MatchOp::Equal, "x"), ("__region__", MatchOp::Equal, "")], &[]);
     }
 }

@@ -1,4 +1,5 @@
-//! Builds the components for each region of `isobar.federation`.
+//! Builds the connection, request limits and label digests for each region that is configured in
+//! `isobar.federation`.
 
 use std::sync::Arc;
 
@@ -9,15 +10,15 @@ use prometheus_client::registry::Registry;
 
 use super::config::{RegionConfig, StoreKind};
 use super::foreign::{ForeignRegion, Store};
-use super::gate::{Gate, GateLimits};
-use super::identity::{Identities, Identity};
+use super::gate::{GateLimits, RegionGate};
+use super::identity::{Identities, RegionIdentity};
 use super::link::{Link, LinkContext};
 use super::metrics::{Metrics, RegionCounters};
 use super::tenancy::Tenancy;
 use super::version_fallback::VersionFallback;
 use crate::{Digests, Federation, Frontend, LocalCluster, Region, RegionTransport};
 
-/// The upper bound on the size of a response in bytes, which also applies if queries have no memory
+/// The maximum size in bytes of a region's response. It also applies if queries have no memory
 /// limit.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
@@ -28,14 +29,15 @@ pub struct Regions {
     /// regions.
     configured: Mutex<Vec<(RegionConfig, Region)>>,
     link_context: LinkContext,
-    /// The settings for evaluating the series of other stores locally.
+    /// The query settings for evaluating the raw series of third-party stores on this node.
     query_config: crate::Config,
     metrics: Metrics,
 }
 
 impl Regions {
-    /// Starts without regions, so that queries read the local cluster through `local_reader`. The
-    /// size of a response is capped at the per-query memory limit in `query_config`.
+    /// Creates an empty set of regions, so that queries read the local cluster through
+    /// `local_reader`. The size of a region's response is capped at the per-query memory limit in
+    /// `query_config`.
     pub fn new(
         local_reader: Arc<dyn ShardReader>,
         local: LocalCluster,
@@ -66,7 +68,7 @@ impl Regions {
     }
 
     /// Returns the shard reader that queries use.
-    pub fn reader(&self) -> Arc<Federation> {
+    pub fn shard_reader(&self) -> Arc<Federation> {
         Arc::clone(&self.reader)
     }
 
@@ -79,7 +81,7 @@ impl Regions {
 
         for (removed, _) in configured.iter().filter(|(config, _)| !configs.contains(config)) {
             self.metrics.remove_region(&removed.name);
-            Identity::unregister(&self.link_context.identities, &removed.name);
+            RegionIdentity::unregister_region(&self.link_context.identities, &removed.name);
         }
 
         let get_or_build = |config: &RegionConfig| {
@@ -100,7 +102,7 @@ impl Regions {
     fn build_region(&self, config: &RegionConfig) -> Region {
         let counters = self.metrics.counters_for(&config.name);
         let link = Link::new(config, &self.link_context, counters);
-        let store = Arc::new(Store::new(Arc::clone(&link), self.replica_links(&link)));
+        let store = Arc::new(Store::new(Arc::clone(&link), self.build_replica_links(&link)));
         let raw = self.build_foreign_region(Arc::clone(&store));
         let transport: Arc<dyn RegionTransport> = match config.kind.is_isobar() {
             true => Arc::new(VersionFallback { link: Arc::clone(&link), raw }),
@@ -113,17 +115,21 @@ impl Regions {
             max_concurrency: self.query_config.max_concurrency,
             max_queued: self.query_config.max_queued,
         };
-        let gate =
-            Gate::new(config.name.clone(), Arc::clone(&transport), limits, link.counters.failures.clone());
+        let gate = RegionGate::new(
+            config.name.clone(),
+            Arc::clone(&transport),
+            limits,
+            link.counters.failures.clone(),
+        );
 
-        let age = Some(config.digest_max_age).filter(|age| !age.is_zero());
+        let digest_max_age = Some(config.digest_max_age).filter(|digest_max_age| !digest_max_age.is_zero());
         Region {
             name: config.name.clone(),
             label: config.label.clone(),
             has_replicas: false,
             is_federation: config.kind == StoreKind::Federation,
             is_isobar: config.kind.is_isobar(),
-            digests: age
+            digests: digest_max_age
                 .map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.link_context.clock))),
             required: config.required,
             has_credentials: config.has_credentials(),
@@ -135,18 +141,19 @@ impl Regions {
         }
     }
 
-    /// Creates a link for each server if `region` is a pair, so that each has its own timeout and
-    /// circuit breaker.
-    fn replica_links(&self, region: &Link) -> Vec<Arc<Link>> {
-        if !region.config.is_pair() {
+    /// Creates a link to each server if `region` is a Prometheus HA pair, so that each server has
+    /// its own timeout and circuit breaker.
+    fn build_replica_links(&self, region: &Link) -> Vec<Arc<Link>> {
+        if !region.config.is_prometheus_ha_pair() {
             return Vec::new();
         }
-        // The store checks the identity of the pair, and counts a failure only if no replica responds.
+        // The replica links get separate identities and failure counters: `Store` checks the
+        // identity of the whole pair, and counts a failure only if no replica responds.
         let context = LinkContext { identities: Identities::default(), ..self.link_context.clone() };
         let counters = RegionCounters { failures: Counter::default(), ..region.counters.clone() };
 
         let replicas = region.config.endpoints.iter().zip(1..).map(|(endpoint, number)| RegionConfig {
-            name: format!("{} (replica {number})", region.name()),
+            name: format!("{} (replica {number})", region.region_name()),
             endpoints: vec![endpoint.clone()],
             ..region.config.clone()
         });
@@ -155,7 +162,8 @@ impl Regions {
 
     fn build_foreign_region(&self, store: Arc<Store>) -> ForeignRegion {
         let reader = Arc::new(super::foreign::StoreReader { store: Arc::clone(&store) });
-        // The metrics of the requesting frontend count the query, so this one's are discarded.
+        // The requesting frontend's metrics already count the query, so this inner frontend gets a
+        // throwaway registry.
         let clock = Arc::clone(&self.link_context.clock);
         ForeignRegion {
             frontend: Frontend::new(reader, self.query_config.clone(), clock, &mut Registry::default()),

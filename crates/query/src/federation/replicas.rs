@@ -1,26 +1,28 @@
 //! Merges the samples that two replicas have of one series: the servers of an HA pair, or a region and its `copies_of`.
 //!
-//! Replicas scrape at different times and by different clocks, so interleaving their samples would double them and make
-//! counters fall. The first is followed and the second only fills its gaps, by the rules of the import.
+//! Replicas scrape at different times and by different clocks, so interleaving their samples would
+//! double them and make counters fall. The preferred replica's samples are kept, and the other
+//! replica only fills their gaps, by the same rules as in an import.
 
 mod counter;
 #[cfg(test)]
 mod random_tests;
 
 use engine::distribute::{RecordedGaps, merge_recordings};
-use formats::import::{fill_gaps, fill_gaps_unguarded, is_stale_at, select_samples};
+use formats::import::{fill_gaps, fill_gaps_without_reset_check, is_stale_at, select_samples};
 use model::seam::SeriesData;
 
-use self::counter::{Counter, Relation};
+use self::counter::{CounterMatch, ReplicaCounter};
 
 /// The relative tolerance for rounding: VictoriaMetrics keeps 12 significant digits of a value.
 const ROUNDING_TOLERANCE: f64 = 1e-11;
 
-/// Adds the samples of `other` where `preferred` has gaps.
-pub(crate) fn merge(preferred: &mut SeriesData, mut other: SeriesData) {
+/// Adds the samples of the replica `other` where the series `preferred` has gaps.
+pub(crate) fn merge_replica_samples(preferred: &mut SeriesData, mut other: SeriesData) {
     let lacks_regions = RecordedGaps::from_series(preferred).is_some_and(|gaps| !gaps.in_any.is_empty());
     if lacks_regions || model::scope::is_global(&preferred.labels) {
-        // Each region evaluates a global rule at the same times, and the more complete sample wins.
+        // Each region evaluates a global rule at the same times, so for each time the sample that
+        // was computed from more regions is kept.
         return merge_recordings(preferred, &other);
     }
 
@@ -29,33 +31,37 @@ pub(crate) fn merge(preferred: &mut SeriesData, mut other: SeriesData) {
         return;
     }
 
-    undo_rounding(preferred, &mut other);
+    align_rounded_values(preferred, &mut other);
     let merged = fill_gaps_in_order(preferred, &other);
 
-    // A scrape that is missing at the edge of a short range does not show as a gap, but a rate needs two samples.
-    let has_rate = count_values(&other) == other.timestamps.len() && other.timestamps.len() > 1;
-    *preferred = if has_rate && count_values(&merged) < 2 { other } else { merged };
+    // Use `other` instead if only it has the two samples that a rate needs: a scrape that is
+    // missing at the edge of a short range does not show as a gap.
+    let other_has_rate =
+        count_non_stale_samples(&other) == other.timestamps.len() && other.timestamps.len() > 1;
+    *preferred = if other_has_rate && count_non_stale_samples(&merged) < 2 { other } else { merged };
 }
 
-/// The number of samples that are not staleness markers.
-fn count_values(data: &SeriesData) -> usize {
+/// Returns the number of samples in `data` that are not staleness markers.
+fn count_non_stale_samples(data: &SeriesData) -> usize {
     (0..data.timestamps.len()).filter(|index| !is_stale_at(data, *index)).count()
 }
 
-/// Fills the gaps of `preferred` with those samples of `other` that continue its counter, if it is one.
+/// Fills the gaps of `preferred` with samples of `other`. If the series is a counter, samples that
+/// would be out of order by value are left out.
 fn fill_gaps_in_order(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
-    let merged = fill_gaps_unguarded(preferred, other);
+    let merged = fill_gaps_without_reset_check(preferred, other);
     if merged.timestamps == preferred.timestamps && merged.values == preferred.values {
         return merged;
     }
 
-    let preferred_counter = Counter::from_series(preferred);
-    let other_counter = Counter::from_series(other);
-    let merged = match preferred_counter.relation_to(&other_counter) {
-        Relation::Same => merged,
-        Relation::Unknown => fill_gaps(preferred, other),
-        Relation::Different => {
-            // The other counter's values inside a gap would show as a jump and a reset.
+    let preferred_counter = ReplicaCounter::from_series(preferred);
+    let other_counter = ReplicaCounter::from_series(other);
+    let merged = match preferred_counter.compare_with_replica(&other_counter) {
+        CounterMatch::Same => merged,
+        CounterMatch::Unknown => fill_gaps(preferred, other),
+        CounterMatch::Different => {
+            // The replicas scraped different counters, so values of `other` inside a gap would show
+            // as a jump and a reset. Use only those outside the time span of `preferred`.
             let span = preferred.timestamps[0]..=preferred.timestamps[preferred.timestamps.len() - 1];
             let outside =
                 (0..other.timestamps.len()).filter(|index| !span.contains(&other.timestamps[*index]));
@@ -70,7 +76,7 @@ fn fill_gaps_in_order(preferred: &SeriesData, other: &SeriesData) -> SeriesData 
 
 /// Replaces each value of `other` with a neighbouring value of `preferred` if they differ only by
 /// rounding. An idle counter would otherwise decrease where the two replicas meet.
-fn undo_rounding(preferred: &SeriesData, other: &mut SeriesData) {
+fn align_rounded_values(preferred: &SeriesData, other: &mut SeriesData) {
     for (timestamp, value) in other.timestamps.iter().zip(&mut other.values) {
         let next = preferred.timestamps.partition_point(|candidate| candidate < timestamp);
         let neighbours = &preferred.values[next.saturating_sub(1)..preferred.values.len().min(next + 1)];
@@ -99,22 +105,23 @@ mod tests {
     /// Returns scrapes 0 to 99 except those in `gap`, with timestamps `offset` ms after each full
     /// interval.
     fn scraped_series(offset: i64, gap: Range<i64>, value: impl Fn(i64) -> f64) -> SeriesData {
-        let stamps: Vec<i64> = (0..100).filter(|n| !gap.contains(n)).map(|n| n * INTERVAL + offset).collect();
+        let timestamps: Vec<i64> =
+            (0..100).filter(|n| !gap.contains(n)).map(|n| n * INTERVAL + offset).collect();
         SeriesData {
             labels: Labels::from_pairs([("__name__", "orders_total")]).unwrap(),
-            values: stamps.iter().map(|timestamp| value(*timestamp)).collect(),
-            timestamps: stamps,
+            values: timestamps.iter().map(|timestamp| value(*timestamp)).collect(),
+            timestamps,
             ..SeriesData::default()
         }
     }
 
     fn merge_replicas(mut preferred: SeriesData, other: SeriesData) -> SeriesData {
-        merge(&mut preferred, other);
+        merge_replica_samples(&mut preferred, other);
         preferred
     }
 
     #[test]
-    fn gaps_are_filled_without_resets_or_doubled_samples_at_any_phase_and_skew() {
+    fn gaps_are_filled_without_resets_or_duplicates_at_any_scrape_offset_and_clock_skew() {
         for offset in (0..INTERVAL).step_by(1_000) {
             for skew in [-20_000, -7_000, -2_000, 0, 2_000, 7_000, 20_000] {
                 for gap in [0..0, 0..30, 40..60, 70..100] {
@@ -135,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_rounds_does_not_reset_an_idle_counter() {
+    fn rounded_values_of_one_replica_do_not_reset_an_idle_counter() {
         for rounded in [1_234.567_890_12, 1_234.567_890_13] {
             for gap in [0..30, 40..60, 70..100] {
                 let merged = merge_replicas(
@@ -149,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_counter_of_another_process_does_not_fill_a_restart() {
+    fn gap_is_not_filled_from_a_replica_that_scraped_a_different_counter() {
         let restarted = scraped_series(0, 40..60, |timestamp| (timestamp % (60 * INTERVAL)) as f64);
         let merged = merge_replicas(
             restarted.clone(),
@@ -159,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_inside_a_long_gap_keeps_the_samples_before_it() {
+    fn long_gap_with_a_counter_reset_is_filled_completely() {
         let value = |timestamp| ((timestamp + 1_000 * INTERVAL) % (1_088 * INTERVAL)) as f64;
         let merged = merge_replicas(scraped_series(0, 10..90, value), scraped_series(1_000, 0..0, value));
         assert_eq!(merged.timestamps.len(), 100);
@@ -167,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_of_two_scrapes_has_a_rate_if_one_replica_has_both() {
+    fn short_range_keeps_two_samples_if_one_replica_has_both() {
         for offset in (0..INTERVAL).step_by(1_000) {
             for gap in [1..100, 0..99] {
                 let both = if gap.start == 0 { 0..98 } else { 2..100 };
@@ -187,11 +194,11 @@ mod tests {
             data.values[50] = model::stale_nan();
             data
         };
-        let markers =
+        let count_stale_markers =
             |data: SeriesData| (0..data.timestamps.len()).filter(|index| is_stale_at(&data, *index)).count();
 
-        assert_eq!(markers(merge_replicas(ending(0), scraped_series(1_000, 0..0, |_| 1.0))), 0);
-        assert_eq!(markers(merge_replicas(scraped_series(0, 0..0, |_| 1.0), ending(1_000))), 0);
-        assert_eq!(markers(merge_replicas(ending(0), ending(1_000))), 1);
+        assert_eq!(count_stale_markers(merge_replicas(ending(0), scraped_series(1_000, 0..0, |_| 1.0))), 0);
+        assert_eq!(count_stale_markers(merge_replicas(scraped_series(0, 0..0, |_| 1.0), ending(1_000))), 0);
+        assert_eq!(count_stale_markers(merge_replicas(ending(0), ending(1_000))), 1);
     }
 }

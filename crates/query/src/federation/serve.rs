@@ -34,9 +34,11 @@ impl Frontend {
                 return self.serve_region_lookup(options, Lookup::decode(rest)?, warnings).await;
             }
             let fragment = Fragment::decode(request)?;
-            self.for_part(fragment.is_rule).serve_region_fragment(options, fragment, warnings).await
+            self.for_remote_query_part(fragment.is_rule)
+                .serve_region_fragment(options, fragment, warnings)
+                .await
         };
-        self.with_metrics("region", run).await
+        self.run_with_metrics("region", run).await
     }
 
     async fn serve_region_fragment(
@@ -48,13 +50,15 @@ impl Frontend {
         let options =
             Options { timeout: Some(fragment.deadline), read_level: fragment.read_level, ..options };
         let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
-        for expr in fragment.parts.iter().filter_map(|part| self.parse(part.text()).ok()) {
+        for expr in fragment.parts.iter().filter_map(|part| self.parse_expr(part.text()).ok()) {
             self.count_expr_reads(&options.tenant, &expr);
         }
 
-        let mut call = self.begin_call("region", text, &options).into_part();
+        let mut call = self.begin_call("region", text, &options).into_remote_query_part();
         loop {
-            let result = call.run_attempt(self.gather_and_merge_partials(&call, &fragment, warnings)).await;
+            let result = call
+                .run_cancellable_attempt(self.gather_and_merge_partials(&call, &fragment, warnings))
+                .await;
             if let Some(result) = call.finish_or_restart(result).await {
                 return result;
             }
@@ -81,18 +85,19 @@ impl Frontend {
             }
         };
 
-        // Uses a leaf permit, because the requesting frontend's queries may hold all query permits
-        // while they wait for this response.
-        let permit = self.leaf_pool().acquire(&call.tenant, call.deadline).await?;
+        // Take a permit from the pool for fragments, because the requesting frontend's queries may
+        // hold all query permits while they wait for this response.
+        let permit = self.leaf_pool().acquire_permit(&call.tenant, call.deadline).await?;
         let account = Arc::clone(&call.account);
         let work = move || {
             let mut merged = merge_partials(&parts, responses, &context, &context.budget)?;
-            merged
-                .set_step_counts(context.step_counts.as_deref().map(StepCounts::counts).unwrap_or_default());
-            account.reserve(context.budget.used_bytes())?;
+            merged.set_step_counts(
+                context.step_counts.as_deref().map(StepCounts::counts_by_step).unwrap_or_default(),
+            );
+            account.reserve_for_encoding(context.budget.used_bytes())?;
             Ok(merged.encode())
         };
-        self.leaf_pool().run(permit, call.deadline, &call.budget, work).await
+        self.leaf_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
     }
 
     async fn serve_region_lookup(
@@ -104,8 +109,9 @@ impl Frontend {
         let Lookup { request: lookup_request, read_level, deadline, selectors, range, limit, label, .. } =
             lookup;
         let options = Options { timeout: Some(deadline), read_level, ..options };
-        let mut call =
-            self.begin_call("region", crate::frontend::format_selectors(&selectors), &options).into_part();
+        let mut call = self
+            .begin_call("region", crate::frontend::format_selectors(&selectors), &options)
+            .into_remote_query_part();
 
         loop {
             let run = async {
@@ -123,7 +129,7 @@ impl Frontend {
                     }
                 }
             };
-            let result = call.run_attempt(run).await;
+            let result = call.run_cancellable_attempt(run).await;
             if let Some(result) = call.finish_or_restart(result).await {
                 return result;
             }
@@ -148,7 +154,8 @@ impl Frontend {
             warnings: Some(warnings),
             ..self.new_fan_out(call, reader.epoch())
         };
-        let groups = reader.group_shards_by_node(&reader.shards(&call.tenant, &[], TimeRange::ALL));
+        let groups =
+            reader.group_shards_by_node(&reader.shards_for_selector(&call.tenant, &[], TimeRange::ALL));
         Ok((groups, fan_out))
     }
 }

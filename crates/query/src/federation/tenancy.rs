@@ -6,15 +6,15 @@ use model::TenantId;
 
 use super::config::{RegionConfig, StoreKind};
 
-/// Headers that name a tenant.
+/// The HTTP headers with which stores select a tenant.
 const TENANT_HEADERS: [&str; 2] = ["x-scope-orgid", "thanos-tenant"];
 
-/// The tenancy of this frontend.
+/// The multi-tenancy settings of this frontend.
 #[derive(Clone)]
 pub struct Tenancy {
     /// Whether multi-tenancy is enabled.
     pub is_enabled: bool,
-    /// The only tenant that may query a store without tenants.
+    /// The default tenant: the only one that may query a store without multi-tenancy.
     pub default: TenantId,
 }
 
@@ -30,9 +30,9 @@ fn configured_tenant_header(region: &RegionConfig) -> Option<&Vec<Source>> {
 }
 
 impl Tenancy {
-    /// Fails if `tenant` would receive the series of another tenant. An Isobar region without
-    /// multi-tenancy rejects the request itself.
-    pub(super) fn check_access(&self, region: &RegionConfig, tenant: &TenantId) -> Result<(), String> {
+    /// Fails if querying `region` would give `tenant` the series of another tenant. An Isobar
+    /// region without multi-tenancy rejects the request itself.
+    pub(super) fn check_region_access(&self, region: &RegionConfig, tenant: &TenantId) -> Result<(), String> {
         match configured_tenant_header(region).map(Vec::as_slice) {
             _ if *tenant == self.default => Ok(()),
             Some([Source::Inline(name)]) if name.expose() == tenant.as_str() => Ok(()),
@@ -45,17 +45,19 @@ impl Tenancy {
     }
 
     /// Returns the tenancy headers of a request for `tenant`.
-    pub(super) fn request_headers(
+    pub(super) fn tenant_headers(
         &self,
         region: &RegionConfig,
         tenant: &TenantId,
     ) -> Vec<(HeaderName, HeaderValue)> {
         let is_configured = configured_tenant_header(region).is_some();
         let mut headers = Vec::new();
-        // If multi-tenancy is off on this frontend, an Isobar region uses its own default tenant.
-        // Mimir has none.
+        // If multi-tenancy is off on this frontend, no tenant header is sent to an Isobar region,
+        // which uses its own default tenant. Other stores always get the header, because Mimir has
+        // no default tenant.
         if !is_configured && (self.is_enabled || !region.kind.is_isobar()) {
-            // Names of tenants are printable ASCII.
+            // The conversion to a header value cannot fail, because tenant names are printable
+            // ASCII.
             let name = HeaderValue::from_str(tenant.as_str());
             headers.extend(name.map(|name| (HeaderName::from_static(TENANT_HEADERS[0]), name)));
         }

@@ -20,13 +20,14 @@ pub mod headers {
     pub const ALL_TENANTS: &str = "x-isobar-all-tenants";
     /// Response header: the id of the region's cluster.
     pub const CLUSTER: &str = "x-isobar-cluster";
-    /// Response header: the region has checked its name (`--region`).
+    /// Response header: the region has verified that the requested region name is its own
+    /// (`--region`).
     pub const NAMED: &str = "x-isobar-region-named";
     /// Response header: a warning from one of a federation's regions.
     pub const WARNING: &str = "x-isobar-warning";
 }
 
-/// Sends fragments and lookups to a region.
+/// Sends query fragments and label or metadata lookups to a region.
 pub trait RegionTransport: Send + Sync {
     /// Sends `request` for `tenant` to the region, which serves it with
     /// [`crate::Frontend::serve_region_request`]. Fails with [`model::Code::Unavailable`] if no
@@ -49,8 +50,8 @@ pub trait RegionLink: Send + Sync {
         path: &'a str,
     ) -> BoxFuture<'a, Result<Option<Vec<u8>>, Failure>>;
 
-    /// Sends a request with a JSON body to the Alertmanager API, for a tenant or for the operator. A rejection of its content
-    /// is a response too.
+    /// Sends a request with a JSON body to the region's Alertmanager API, for `tenant` or, if that
+    /// is `None`, for the operator. A 400, 404 or 422 is returned as a response, not as an error.
     fn send_alertmanager_request<'a>(
         &'a self,
         tenant: Option<&'a TenantId>,
@@ -73,12 +74,12 @@ pub struct LinkStatus {
     pub kind: &'static str,
     /// The URL of each endpoint, without passwords, and its response time or error.
     pub endpoints: Vec<(String, Result<Duration, String>)>,
-    /// Requests since the region was configured.
+    /// The number of requests to the region since it was configured.
     pub requests: u64,
-    /// Requests for which the region was not available.
+    /// The number of requests for which the region was unavailable or returned an error.
     pub failures: u64,
-    /// The total size of the request bodies in bytes.
+    /// The total size in bytes of the request bodies sent to the region.
     pub sent_bytes: u64,
-    /// The total size of the response bodies in bytes.
+    /// The total size in bytes of the response bodies received from the region.
     pub received_bytes: u64,
 }

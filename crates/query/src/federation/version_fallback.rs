@@ -11,15 +11,17 @@ use super::foreign::ForeignRegion;
 use super::link::Link;
 use crate::{RegionTransport, Warnings};
 
-/// A transport that falls back to raw series. Each request tries the region first, so an upgrade
-/// takes effect immediately and the region's nodes may differ in version.
+/// A transport to an Isobar region that falls back to fetching raw series if the region cannot
+/// evaluate a request. Each request tries the region first, so an upgrade takes effect immediately
+/// and the region's nodes may differ in version.
 pub(super) struct VersionFallback {
     pub(super) link: Arc<Link>,
     pub(super) raw: ForeignRegion,
 }
 
-/// Whether the region did not understand the encoding, the language version or a function. The frontend has already checked the
-/// query, and evaluation errors arrive in a partial.
+/// Whether `failure` means that the region did not understand the encoding, the language version or
+/// a function. It cannot mean a bad query: the frontend has already checked the query, and
+/// evaluation errors arrive inside a partial result.
 fn is_version_mismatch(failure: &Failure) -> bool {
     failure.code == Code::Invalid
         || failure.code == Code::Execution && failure.message.contains(UNSUPPORTED_VERSION)
@@ -35,7 +37,7 @@ impl RegionTransport for VersionFallback {
         Box::pin(async move {
             match RegionTransport::send_request(&*self.link, tenant, request.clone(), warnings).await {
                 Err(failure) if is_version_mismatch(&failure) => {
-                    self.raw.store.record_fallback(&failure.message);
+                    self.raw.store.record_raw_series_fallback(&failure.message);
                     self.raw.send_request(tenant, request, warnings).await
                 }
                 outcome => outcome,

@@ -12,10 +12,10 @@ use super::{Frontend, Options};
 use crate::QueryError;
 use crate::distributed::fan_out::region_name;
 
-const MAX_STEPS: usize = 40;
+const MAX_SUBEXPRESSIONS: usize = 40;
 
 /// The start, end and step of a query, in ms.
-type Range = (i64, i64, i64);
+type QueryRange = (i64, i64, i64);
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -46,10 +46,10 @@ impl Frontend {
     pub async fn analyze_query(
         &self,
         text: &str,
-        range: Range,
+        range: QueryRange,
         options: &Options,
     ) -> Result<serde_json::Value, QueryError> {
-        let root = self.parse(text)?;
+        let root = self.parse_expr(text)?;
         let limit = self.tenant_limits(&options.tenant).timeout;
         let deadline = Instant::now() + options.timeout.map_or(limit, |timeout| timeout.min(limit));
         let options = || Options {
@@ -61,21 +61,22 @@ impl Frontend {
         collect_subexpressions(&root, 1, &mut subexpressions);
         let mut steps = Vec::new();
         let mut leaves = Vec::new();
-        for (index, (depth, expr)) in subexpressions.iter().enumerate().take(MAX_STEPS) {
-            // Wrapped in `count`, because the real query does not materialize the series of a
-            // subexpression either.
+        for (index, (depth, expr)) in subexpressions.iter().enumerate().take(MAX_SUBEXPRESSIONS) {
+            // The subexpression is wrapped in `count`, because the full query does not materialize
+            // its series either.
             let counted = format!("count({expr})");
             let cost = self
-                .measure_cost(if index == 0 { text } else { &counted }, index > 0, range, &options())
+                .measure_query_cost(if index == 0 { text } else { &counted }, index > 0, range, &options())
                 .await;
             steps.push(json!({"depth": depth, "query": expr.to_string(), "cost": cost}));
             let is_leaf = subexpressions.get(index + 1).is_none_or(|(next, _)| next <= depth);
-            if is_leaf && expr.value_type() == ValueType::Vector && !expr.selectors().is_empty() {
+            if is_leaf && expr.value_type() == ValueType::Vector && !expr.all_selectors().is_empty() {
                 leaves.push(format!("(count({expr}) or vector(0))"));
             }
         }
 
-        let context = self.eval_context(&options(), range.1, false, model::seam::QueryBudget::unlimited());
+        let context =
+            self.new_eval_context(&options(), range.1, false, model::seam::QueryBudget::unlimited());
         let (groups, _) =
             self.locate_query_shards(&root, model::StepGrid::range(range.0, range.1, range.2), &context);
         let mut shards = Vec::new();
@@ -83,10 +84,10 @@ impl Frontend {
             groups.into_iter().flat_map(|(_, shards)| shards).collect::<std::collections::BTreeSet<_>>()
         {
             let single_shard = Self { only_shard: Some(shard), ..self.clone() };
-            let mut cost = single_shard.measure_cost(text, false, range, &options()).await;
+            let mut cost = single_shard.measure_query_cost(text, false, range, &options()).await;
             if !leaves.is_empty() && cost.error.is_none() {
                 Cost { series: cost.series, error: cost.error, .. } =
-                    single_shard.measure_cost(&leaves.join(" + "), true, range, &options()).await;
+                    single_shard.measure_query_cost(&leaves.join(" + "), true, range, &options()).await;
             }
             shards.push(match region_name(self.reader(), &[shard]) {
                 Some(region) => json!({"region": region, "cost": cost}),
@@ -97,13 +98,13 @@ impl Frontend {
         Ok(json!({"steps": steps, "omittedSteps": subexpressions.len() - steps.len(), "shards": shards}))
     }
 
-    /// Runs `text` and measures its cost. With `is_count`, the largest value of the result is the
-    /// number of series.
-    async fn measure_cost(
+    /// Runs the query `text` and measures its cost. If `is_count` is set, the largest value of the
+    /// result is reported as the number of series.
+    async fn measure_query_cost(
         &self,
         text: &str,
         is_count: bool,
-        (start, end, step): Range,
+        (start, end, step): QueryRange,
         options: &Options,
     ) -> Cost {
         // A missing region is reported as the error of this measurement, not as a partial response.

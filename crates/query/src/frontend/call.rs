@@ -1,4 +1,5 @@
-//! One call of the frontend: its limits, its entry among the active queries, and its restarts after it has yielded its memory.
+//! The lifecycle of one request to the query frontend: its limits, its entry among the active
+//! queries, and its restarts after it was preempted to free memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,28 +12,30 @@ use super::{Frontend, Options};
 use crate::error::QueryError;
 use crate::federation::missing_regions::MissingRegions;
 use crate::memory::{Account, ResultMemory};
-use crate::scheduler::active::ActiveGuard;
+use crate::scheduler::active::ActiveQueryGuard;
 use crate::scheduler::threads::{self, Priority};
 
-/// The maximum number of restarts after yielding memory. Beyond it, the query fails.
+/// The maximum number of times that a query is restarted after being preempted to free memory. One
+/// more preemption fails the query.
 const MAX_RESTARTS: u32 = 10;
-/// How long a part of another node's query waits for memory. That node holds memory in the
-/// meantime, for which a part of a local query may be waiting.
+/// The maximum time that a part of another node's query waits for memory. The wait is limited to
+/// avoid a deadlock: that node holds memory in the meantime, for which a part of a local query may
+/// be waiting.
 const PART_MEMORY_WAIT: Duration = Duration::from_secs(5);
 
-/// The limits of one call.
+/// The timeout and the resource limits of one request to the query frontend.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallLimits {
     pub(crate) timeout: Duration,
-    /// The flag or key that set `timeout`.
+    /// The name of the flag or configuration key that set `timeout`, for error messages.
     pub(crate) timeout_setting: &'static str,
     pub(crate) query: QueryLimits,
 }
 
 impl CallLimits {
-    /// Lowers the memory limit to `memory_bytes`, the limit of the node that sent a part. 0 means
-    /// no limit.
-    pub(crate) fn cap_memory(mut self, memory_bytes: u64) -> Self {
+    /// Lowers the memory limit to `memory_bytes`, the limit of the node that sent this part of a
+    /// distributed query. 0 means no limit.
+    pub(crate) fn cap_memory_limit(mut self, memory_bytes: u64) -> Self {
         if memory_bytes != 0 && !(1..memory_bytes).contains(&self.query.memory_bytes) {
             self.query.memory_bytes = memory_bytes;
         }
@@ -40,21 +43,22 @@ impl CallLimits {
     }
 }
 
-/// The state of one frontend call across its attempts.
+/// The state of one request to the query frontend, kept across its restarts.
 pub(crate) struct CallContext {
     pub(crate) tenant: TenantId,
     pub(crate) level: ReadLevel,
     pub(crate) deadline: Instant,
     pub(super) started: Instant,
     pub(crate) limits: CallLimits,
-    /// The budget of the current attempt. `account` is also replaced for each attempt.
+    /// The resource budget of the current attempt to run the query. Like `account`, it is replaced
+    /// on each restart.
     pub(crate) budget: Arc<QueryBudget>,
     pub(crate) account: Arc<Account>,
-    pub(crate) active: ActiveGuard,
-    pub(super) per_step: bool,
+    pub(crate) active: ActiveQueryGuard,
+    pub(super) per_step_stats: bool,
     pub(super) missing_regions: Option<MissingRegions>,
     result_memory: ResultMemory,
-    /// The deadline for waiting for memory.
+    /// The time at which a preempted query stops waiting for memory and fails.
     memory_deadline: Instant,
     restarts: u32,
 }
@@ -66,13 +70,14 @@ fn cancelled_error() -> QueryError {
 impl CallContext {
     /// Marks the call as a part of another node's or region's query, which shortens its wait for
     /// memory.
-    pub(crate) fn into_part(mut self) -> Self {
+    pub(crate) fn into_remote_query_part(mut self) -> Self {
         self.memory_deadline = self.deadline.min(self.started + PART_MEMORY_WAIT);
         self
     }
 
-    /// Runs one attempt until it ends, an operator cancels it, or it has to yield its memory.
-    pub(crate) async fn run_attempt<T>(
+    /// Runs one attempt of the query until it finishes, is cancelled by an administrator, or is
+    /// preempted to free memory.
+    pub(crate) async fn run_cancellable_attempt<T>(
         &self,
         run: impl Future<Output = Result<T, QueryError>>,
     ) -> Result<T, QueryError> {
@@ -80,33 +85,35 @@ impl CallContext {
             biased;
             result = run => result,
             () = self.active.stopped.cancelled() => return Err(cancelled_error()),
-            () = self.account.wait_for_yield() => return Err(self.account.out_of_memory_error().into()),
+            () = self.account.wait_for_preemption() => return Err(self.account.out_of_memory_error().into()),
         };
 
-        // Having yielded takes precedence over any result or error of the evaluation.
-        if self.account.has_yielded() {
+        // A preempted query returns an out-of-memory error, whatever result or error its evaluation
+        // produced.
+        if self.account.is_preempted() {
             return Err(self.account.out_of_memory_error().into());
         }
         let value = result?;
         self.budget.check_sample_limit()?;
-        self.account.keep_result(self.budget.used_bytes())?;
-        self.result_memory.set(Some(Arc::clone(&self.account)));
+        self.account.hold_result_memory(self.budget.used_bytes())?;
+        self.result_memory.set_account(Some(Arc::clone(&self.account)));
         Ok(value)
     }
 
-    /// Returns the final result of the call, given the `result` of an attempt. If the attempt has
-    /// yielded its memory, waits until the next may begin and returns `None`.
+    /// Returns the final result of the request, given the `result` of one attempt. If the attempt
+    /// was preempted to free memory, waits until the query may restart and returns `None`.
     pub(crate) async fn finish_or_restart<T>(
         &mut self,
         result: Result<T, QueryError>,
     ) -> Option<Result<T, QueryError>> {
-        if result.is_ok() || !self.account.has_yielded() || self.restarts == MAX_RESTARTS {
+        if result.is_ok() || !self.account.is_preempted() || self.restarts == MAX_RESTARTS {
             return Some(result);
         }
 
         self.restarts += 1;
-        // The memory is freed when the threads of the last attempt have dropped its budget too.
-        self.account = self.account.next_attempt();
+        // The previous attempt's memory is freed only once its threads have also dropped their
+        // references to its budget.
+        self.account = self.account.open_for_next_attempt();
         self.budget = threads::cooperative_budget(self.limits.query, Arc::clone(&self.account));
         self.active.replace_budget(Arc::clone(&self.budget));
 
@@ -120,11 +127,12 @@ impl CallContext {
 
 impl Frontend {
     /// Sets the query limits of tenants for subsequent calls.
-    pub fn set_limits(&self, limits: &Arc<LimitTable>) {
+    pub fn set_tenant_limits(&self, limits: &Arc<LimitTable>) {
         self.inner.limits.store(Arc::clone(limits));
     }
 
-    /// Returns the limits of `tenant`: its overrides, or else those of the flags.
+    /// Returns the query limits of `tenant`: its overrides, or else the limits set by command-line
+    /// flags.
     pub(crate) fn tenant_limits(&self, tenant: &TenantId) -> CallLimits {
         let table = self.inner.limits.load();
         let mut limits = self.node_limits();
@@ -151,7 +159,7 @@ impl Frontend {
     }
 
     /// Creates the budget of a query, and its account in the node's memory budget.
-    pub(crate) fn new_budget(
+    pub(crate) fn new_query_budget(
         &self,
         tenant: &TenantId,
         limits: QueryLimits,
@@ -160,14 +168,15 @@ impl Frontend {
         (threads::cooperative_budget(limits, Arc::clone(&account)), account)
     }
 
-    /// Begins a call under the limits of its tenant, and records it in the active query file.
+    /// Starts tracking a request under the limits of its tenant, and records it in the active query
+    /// file.
     pub(crate) fn begin_call(&self, kind: &'static str, text: String, options: &Options) -> CallContext {
         let call = self.begin_call_with_limits(kind, text, options, self.tenant_limits(&options.tenant));
-        call.active.write_to_file();
+        call.active.record_in_active_query_file();
         call
     }
 
-    /// Begins a call under `limits`, without recording it in the active query file yet.
+    /// Starts tracking a request under `limits`, without recording it in the active query file yet.
     pub(crate) fn begin_call_with_limits(
         &self,
         kind: &'static str,
@@ -175,13 +184,14 @@ impl Frontend {
         options: &Options,
         limits: CallLimits,
     ) -> CallContext {
-        // A caller with several requests must not wait for the memory of its own last result.
-        options.memory.set(None);
+        // Release the caller's previous result, so that a caller with several requests never waits
+        // for memory that it holds itself.
+        options.memory.set_account(None);
 
         let inner = &self.inner;
         let started = Instant::now();
-        let (budget, account) = self.new_budget(&options.tenant, limits.query);
-        let active = inner.active.register_query(
+        let (budget, account) = self.new_query_budget(&options.tenant, limits.query);
+        let active = inner.active_queries.register_query(
             options.tenant.clone(),
             kind,
             text,
@@ -200,7 +210,7 @@ impl Frontend {
             budget,
             account,
             active,
-            per_step: options.per_step,
+            per_step_stats: options.per_step_stats,
             missing_regions: options.missing_regions.clone(),
             result_memory: options.memory.clone(),
             memory_deadline: deadline,

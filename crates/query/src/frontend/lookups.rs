@@ -8,16 +8,17 @@ use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, StringList, Time
 
 use super::{CallContext, Frontend, Options, format_selectors};
 use crate::distributed::candidates::SelectorScope;
-use crate::distributed::fan_out::{are_all_local, failed_due_to_shard_move, has_regions};
+use crate::distributed::fan_out::{are_all_shards_local, failed_due_to_shard_move, reads_from_regions};
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
 use crate::distributed::union::distinct_metadata;
 use crate::error::QueryError;
 use crate::scheduler::pool::PermitPool;
 
 impl Frontend {
-    /// The label sets of series that match any of `selectors` (sets of matchers) and may have samples in `range`,
-    /// each once; at most `limit` (0 = all).
-    pub async fn series(
+    /// Returns the distinct label sets of the series that match any of `selectors` (sets of
+    /// matchers) and may have samples in `range`. Returns at most `limit` of them (0 means no
+    /// limit).
+    pub async fn lookup_series(
         &self,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
@@ -33,10 +34,11 @@ impl Frontend {
                 _ => Err(unexpected_response_error()),
             }
         };
-        self.with_metrics("series", run).await
+        self.run_with_metrics("series", run).await
     }
 
-    /// Label names of series that match any of `selectors` (none = every series), sorted; at most `limit` (0 = all).
+    /// Returns the sorted label names of the series that match any of `selectors`, or of all series
+    /// if there is no selector. Returns at most `limit` names (0 means no limit).
     pub async fn label_names(
         &self,
         selectors: Vec<Vec<Matcher>>,
@@ -44,12 +46,19 @@ impl Frontend {
         limit: usize,
         options: &Options,
     ) -> Result<StringList, QueryError> {
-        let run = self.lookup_strings("labels", LookupRequest::Names, selectors, range, limit, options);
-        self.with_metrics("labels", run).await
+        let run = self.lookup_label_names_or_values(
+            "labels",
+            LookupRequest::Names,
+            selectors,
+            range,
+            limit,
+            options,
+        );
+        self.run_with_metrics("labels", run).await
     }
 
-    /// Values of label `name` of series that match any of `selectors` (none = every series), sorted; at most
-    /// `limit` (0 = all).
+    /// Returns the sorted values of the label `name` in the series that match any of `selectors`,
+    /// or in all series if there is no selector. Returns at most `limit` values (0 means no limit).
     pub async fn label_values(
         &self,
         name: &str,
@@ -59,12 +68,20 @@ impl Frontend {
         options: &Options,
     ) -> Result<StringList, QueryError> {
         let lookup_request = LookupRequest::Values(name.to_owned());
-        let run = self.lookup_strings("label_values", lookup_request, selectors, range, limit, options);
-        self.with_metrics("label_values", run).await
+        let run = self.lookup_label_names_or_values(
+            "label_values",
+            lookup_request,
+            selectors,
+            range,
+            limit,
+            options,
+        );
+        self.run_with_metrics("label_values", run).await
     }
 
-    /// The exemplars in `range` of the series that match any of `selectors`, sorted by labels.
-    pub async fn exemplars(
+    /// Returns the exemplars in `range` of the series that match any of `selectors`, sorted by
+    /// labels.
+    pub async fn query_exemplars(
         &self,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
@@ -75,18 +92,25 @@ impl Frontend {
             let inner = &self.inner;
             let pool = if options.for_frontend { &inner.leaf_pool } else { &inner.lookup_pool };
             loop {
-                let result =
-                    call.run_attempt(self.run_exemplars_attempt(&call, pool, selectors.clone(), range)).await;
+                let result = call
+                    .run_cancellable_attempt(self.run_exemplars_attempt(
+                        &call,
+                        pool,
+                        selectors.clone(),
+                        range,
+                    ))
+                    .await;
                 if let Some(result) = call.finish_or_restart(result).await {
                     return result;
                 }
             }
         };
-        self.with_metrics("exemplars", run).await
+        self.run_with_metrics("exemplars", run).await
     }
 
-    /// Metadata of metric families (of one, when `family` is given), sorted by family.
-    pub async fn metadata(
+    /// Returns the metadata of all metric families, or only of `family` if it is given, sorted by
+    /// family.
+    pub async fn lookup_metadata(
         &self,
         family: Option<&str>,
         options: &Options,
@@ -101,10 +125,10 @@ impl Frontend {
                 _ => Err(unexpected_response_error()),
             }
         };
-        self.with_metrics("metadata", run).await
+        self.run_with_metrics("metadata", run).await
     }
 
-    async fn lookup_strings(
+    async fn lookup_label_names_or_values(
         &self,
         kind: &'static str,
         lookup_request: LookupRequest,
@@ -141,7 +165,13 @@ impl Frontend {
         );
         loop {
             let result = call
-                .run_attempt(self.run_lookup_attempt(&call, &lookup_request, &selectors, range, limit))
+                .run_cancellable_attempt(self.run_lookup_attempt(
+                    &call,
+                    &lookup_request,
+                    &selectors,
+                    range,
+                    limit,
+                ))
                 .await;
             if let Some(result) = call.finish_or_restart(result).await {
                 return result;
@@ -159,13 +189,13 @@ impl Frontend {
     ) -> Result<LookupResponse, QueryError> {
         let inner = &self.inner;
         loop {
-            let permit = inner.lookup_pool.acquire(&call.tenant, call.deadline).await?;
+            let permit = inner.lookup_pool.acquire_permit(&call.tenant, call.deadline).await?;
             let epoch = self.reader.epoch();
             let scopes: Vec<SelectorScope<'_>> =
                 selectors.iter().map(|matchers| SelectorScope { matchers, range }).collect();
             let (groups, overlapping) = self.locate_shards(self.reader(), &call.tenant, &scopes);
 
-            if are_all_local(&groups) {
+            if are_all_shards_local(&groups) {
                 let local_shards: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
                 let source = self.snapshot_shards(&local_shards, overlapping, call).await?;
                 let request = |matchers| SelectRequest {
@@ -179,13 +209,16 @@ impl Frontend {
                 let may_be_small =
                     source.supports_inline_reads() && matches!(lookup_request, LookupRequest::Values(_));
                 let lookup_request = lookup_request.clone();
-                let work = move || Ok(lookup_request.execute(&source, &requests, limit)?);
+                let work = move || Ok(lookup_request.run_on_source(&source, &requests, limit)?);
                 let found = match may_be_small.then(|| inner.lookup_pool.try_run_inline(&call.budget, &work))
                 {
                     Some(Some(found)) => found,
                     _ => {
-                        call.active.write_to_file();
-                        inner.lookup_pool.run(permit, call.deadline, &call.budget, work).await
+                        call.active.record_in_active_query_file();
+                        inner
+                            .lookup_pool
+                            .run_on_compute_thread(permit, call.deadline, &call.budget, work)
+                            .await
                     }
                 };
                 if failed_due_to_shard_move(self.reader(), &local_shards, &found) {
@@ -194,9 +227,10 @@ impl Frontend {
                 return found;
             }
 
-            // Waiting for a region must not keep other lookups from running.
-            let _permit = Some(permit).filter(|_| !has_regions(self.reader()));
-            call.active.write_to_file();
+            // A multi-region lookup releases its permit, so that waiting for a slow region does not
+            // block other lookups.
+            let _permit = Some(permit).filter(|_| !reads_from_regions(self.reader()));
+            call.active.record_in_active_query_file();
             let fan_out = self.new_fan_out(call, epoch);
             if let Some(response) =
                 fan_out.run_lookup(lookup_request.clone(), selectors.to_vec(), range, limit, groups).await?
@@ -217,7 +251,7 @@ impl Frontend {
             selectors.iter().map(|matchers| SelectorScope { matchers, range }).collect();
         let region_pool = self.region_read_pool(&call.tenant, &scopes);
         let pool = region_pool.as_deref().unwrap_or(pool);
-        let permit = pool.acquire(&call.tenant, call.deadline).await?;
+        let permit = pool.acquire_permit(&call.tenant, call.deadline).await?;
 
         let source = self.snapshot_for_selectors(&scopes, call).await?;
         let tenant = call.tenant.clone();
@@ -238,7 +272,7 @@ impl Frontend {
             let series = |(labels, exemplars)| SeriesExemplars { labels, exemplars };
             Ok(by_series.into_iter().map(series).collect())
         };
-        pool.run(permit, call.deadline, &call.budget, work).await
+        pool.run_on_compute_thread(permit, call.deadline, &call.budget, work).await
     }
 }
 

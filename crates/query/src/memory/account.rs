@@ -15,41 +15,42 @@ use super::{Shared, State};
 use crate::error::QueryError;
 use crate::scheduler::threads;
 
-/// The granularity in which memory is granted, in bytes. A query that stays within the first step
-/// takes no lock and never yields.
-pub(super) const STEP: u64 = 256 << 10;
-/// The bytes that a query may keep beyond its use, so that it does not release and reacquire memory
-/// for each series.
-const SLACK: u64 = 4 * STEP;
+/// The granularity in which memory is granted to a query, in bytes. A query that needs no more than
+/// this takes no lock and is never preempted.
+pub(super) const GRANT_BYTES: u64 = 256 << 10;
+/// The unused bytes that a query may keep reserved, so that it does not release and reacquire
+/// memory for each series.
+const MAX_UNUSED_BYTES: u64 = 4 * GRANT_BYTES;
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// The interval between checks of whether a query may restart. Polled, because the capacity changes
-/// without an event.
+/// The interval at which a preempted query checks whether it may restart. It has to poll, because
+/// the available memory changes without an event.
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A bit that is set in the arrival order of a stalled query, so that it counts as younger than all
-/// others.
+/// A bit that is set in the arrival order of a query that waits for a slow region, so that it
+/// counts as younger than all other queries.
 const STALLED: u64 = 1 << 63;
 
-/// Stops a query that has to yield.
+/// The signal that stops a query when it is preempted to free its memory.
 #[derive(Debug, Default)]
-pub(super) struct YieldSignal {
-    /// The flag that compute threads poll.
+pub(super) struct PreemptionSignal {
+    /// Whether the query has been preempted. Compute threads poll this flag.
     is_raised: AtomicBool,
-    /// Wakes async tasks that wait.
+    /// Wakes the query's async tasks when it is preempted.
     token: CancellationToken,
-    /// A lower bound on the bytes that the query needs.
+    /// A lower bound on the memory that the query needs in bytes, from its usage when it was
+    /// preempted.
     reached_bytes: AtomicU64,
 }
 
-impl YieldSignal {
-    pub(super) fn raise(&self, reached_bytes: u64) {
+impl PreemptionSignal {
+    pub(super) fn signal_preemption(&self, reached_bytes: u64) {
         self.reached_bytes.fetch_max(reached_bytes, Ordering::Relaxed);
         self.is_raised.store(true, Ordering::Release);
         self.token.cancel();
     }
 }
 
-/// The memory of one attempt of a query, released on drop.
+/// The memory that one attempt of a query holds in the node's budget. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct Account {
     shared: Arc<Shared>,
@@ -57,11 +58,11 @@ pub(crate) struct Account {
     arrival: AtomicU64,
     tenant: TenantId,
     is_rule: bool,
-    signal: Arc<YieldSignal>,
-    /// A lock-free copy of the account's bytes in the ledger.
+    signal: Arc<PreemptionSignal>,
+    /// A copy of this query's reserved bytes in the ledger, which can be read without the lock.
     granted: AtomicU64,
-    /// See [`Account::reserve`].
-    reserved: AtomicU64,
+    /// The bytes set aside for encoding the result, see [`Account::reserve_for_encoding`].
+    encoding_bytes: AtomicU64,
     is_in_ledger: AtomicBool,
 }
 
@@ -81,7 +82,7 @@ impl Account {
             is_rule,
             signal: Arc::default(),
             granted: AtomicU64::new(0),
-            reserved: AtomicU64::new(0),
+            encoding_bytes: AtomicU64::new(0),
             is_in_ledger: AtomicBool::new(false),
         })
     }
@@ -103,10 +104,10 @@ impl Account {
             self.shared.changed.notify_all();
         }
         self.granted.store(bytes, Ordering::Relaxed);
-        self.shared.record_total(state);
+        self.shared.record_memory_usage(state);
     }
 
-    fn acquire(&self, needed: u64) -> Result<(), Failure> {
+    fn acquire_memory(&self, needed: u64) -> Result<(), Failure> {
         let limit = large_query_capacity(self.shared.budget);
         if needed > limit {
             let message = format!(
@@ -115,7 +116,7 @@ impl Account {
             return Err(Failure::new(Code::TooMany, message));
         }
 
-        let bytes = needed.next_multiple_of(STEP).min(limit);
+        let bytes = needed.next_multiple_of(GRANT_BYTES).min(limit);
         let mut state = self.shared.lock_and_update_capacity();
         self.check_preempted()?;
         // Another thread of the query may have acquired the memory already.
@@ -123,19 +124,19 @@ impl Account {
             return Ok(());
         }
 
-        let Some(victims) = state.ledger.select_victims(self.id, bytes, Instant::now()) else {
-            self.signal.raise(bytes);
+        let Some(victims) = state.ledger.select_queries_to_preempt(self.id, bytes, Instant::now()) else {
+            self.signal.signal_preemption(bytes);
             self.shared.preempt_query(&mut state, self.id);
             return self.check_preempted();
         };
         victims.into_iter().for_each(|victim| self.shared.preempt_query(&mut state, victim));
         self.set_held_bytes(&mut state, bytes);
 
-        // Runtime threads must not block. They only account for memory that is small or already
-        // allocated.
+        // Only compute threads wait for preempted queries to free their memory. Async runtime
+        // threads must not block, and only account for memory that is small or already allocated.
         while threads::is_compute_thread()
-            && !self.has_yielded()
-            && let Some(until) = state.ledger.yield_deadline(0)
+            && !self.is_preempted()
+            && let Some(until) = state.ledger.memory_release_deadline(0)
         {
             match until.saturating_duration_since(Instant::now()) {
                 Duration::ZERO if self.is_rule => break,
@@ -145,23 +146,23 @@ impl Account {
         }
 
         if threads::is_compute_thread() {
-            self.shared.purge_freed(state);
+            self.shared.purge_allocator_if_due(state);
         }
         self.check_preempted()
     }
 
     /// Reserves `bytes` for encoding the result, until the query ends. They do not count against
     /// the query's own limit.
-    pub(crate) fn reserve(&self, bytes: u64) -> Result<(), Failure> {
-        self.reserved.fetch_add(bytes, Ordering::Relaxed);
+    pub(crate) fn reserve_for_encoding(&self, bytes: u64) -> Result<(), Failure> {
+        self.encoding_bytes.fetch_add(bytes, Ordering::Relaxed);
         let needed = self.granted.load(Ordering::Relaxed) + bytes;
-        if needed <= STEP { Ok(()) } else { self.acquire(needed) }
+        if needed <= GRANT_BYTES { Ok(()) } else { self.acquire_memory(needed) }
     }
 
     /// Records that the evaluation has ended and that its result takes `bytes`. Fails if the query
-    /// has had to yield.
-    pub(crate) fn keep_result(&self, bytes: u64) -> Result<(), Failure> {
-        if bytes <= STEP && !self.is_in_ledger.load(Ordering::Relaxed) {
+    /// has been preempted.
+    pub(crate) fn hold_result_memory(&self, bytes: u64) -> Result<(), Failure> {
+        if bytes <= GRANT_BYTES && !self.is_in_ledger.load(Ordering::Relaxed) {
             return Ok(());
         }
         let mut state = self.shared.state.lock();
@@ -171,8 +172,8 @@ impl Account {
         Ok(())
     }
 
-    /// Marks the query as waiting for a slow region. A stalled query and its successor yield to all
-    /// other queries of their tenant.
+    /// Sets whether the query is waiting for a slow region. Any other query of its tenant may
+    /// preempt such a query, also after it has restarted.
     pub(crate) fn set_stalled(&self, is_stalled: bool) {
         let before = self.arrival.load(Ordering::Relaxed);
         let arrival = if is_stalled { before | STALLED } else { before & !STALLED };
@@ -182,25 +183,25 @@ impl Account {
         }
     }
 
-    pub(crate) fn has_yielded(&self) -> bool {
+    pub(crate) fn is_preempted(&self) -> bool {
         self.signal.is_raised.load(Ordering::Acquire)
     }
 
-    /// Waits until the query has to yield.
-    pub(crate) async fn wait_for_yield(&self) {
+    /// Waits until the query is preempted to free its memory.
+    pub(crate) async fn wait_for_preemption(&self) {
         self.signal.token.cancelled().await;
     }
 
-    /// Returns the error for the client of a query that has yielded.
+    /// Returns the retryable error for the client of a query that was preempted to free memory.
     pub(crate) fn out_of_memory_error(&self) -> Failure {
         let message = "not enough memory for this query at the moment: the node's query memory is in use \
                        (--query.memory-budget); retry later, or select fewer series or a larger step";
         Failure::unavailable(message, RETRY_AFTER)
     }
 
-    /// Creates the account for the next attempt of a query that has yielded, queued for
+    /// Creates the memory account for the next attempt of a preempted query, queued for
     /// [`Account::wait_for_restart`].
-    pub(crate) fn next_attempt(&self) -> Arc<Self> {
+    pub(crate) fn open_for_next_attempt(&self) -> Arc<Self> {
         let arrival = self.arrival.load(Ordering::Relaxed);
         let next = Self::new(Arc::clone(&self.shared), self.tenant.clone(), self.is_rule, Some(arrival));
         let reached = self.signal.reached_bytes.load(Ordering::Relaxed);
@@ -210,7 +211,8 @@ impl Account {
         next
     }
 
-    /// Waits until the [next attempt](Account::next_attempt) may start.
+    /// Waits until there is enough memory for the [next attempt](Account::open_for_next_attempt) of
+    /// a preempted query to start.
     pub(crate) async fn wait_for_restart(&self) {
         loop {
             tokio::time::sleep(RESTART_POLL_INTERVAL).await;
@@ -232,25 +234,29 @@ impl Account {
 
 impl MemoryAccount for Account {
     fn grow_to(&self, used: u64) -> Result<(), Failure> {
-        let needed = used.saturating_add(self.reserved.load(Ordering::Relaxed));
-        if needed <= STEP.max(self.granted.load(Ordering::Relaxed)) { Ok(()) } else { self.acquire(needed) }
+        let needed = used.saturating_add(self.encoding_bytes.load(Ordering::Relaxed));
+        if needed <= GRANT_BYTES.max(self.granted.load(Ordering::Relaxed)) {
+            Ok(())
+        } else {
+            self.acquire_memory(needed)
+        }
     }
 
     fn shrink_to(&self, used: u64) {
-        let needed = used.saturating_add(self.reserved.load(Ordering::Relaxed));
-        if self.granted.load(Ordering::Relaxed) <= needed.saturating_add(SLACK) {
+        let needed = used.saturating_add(self.encoding_bytes.load(Ordering::Relaxed));
+        if self.granted.load(Ordering::Relaxed) <= needed.saturating_add(MAX_UNUSED_BYTES) {
             return;
         }
         let mut state = self.shared.state.lock();
         let holder = self.ledger_entry(&mut state);
-        if !holder.is_delivering() {
-            let bytes = holder.bytes.min(needed.next_multiple_of(STEP));
+        if !holder.is_sending_result() {
+            let bytes = holder.bytes.min(needed.next_multiple_of(GRANT_BYTES));
             self.set_held_bytes(&mut state, bytes);
         }
     }
 
     fn check_preempted(&self) -> Result<(), Failure> {
-        if self.has_yielded() { Err(self.out_of_memory_error()) } else { Ok(()) }
+        if self.is_preempted() { Err(self.out_of_memory_error()) } else { Ok(()) }
     }
 }
 
@@ -259,19 +265,19 @@ impl Drop for Account {
         if *self.is_in_ledger.get_mut() {
             let mut state = self.shared.state.lock();
             state.ledger.holders.remove(&self.id);
-            self.shared.record_total(&mut state);
+            self.shared.record_memory_usage(&mut state);
             self.shared.changed.notify_all();
         }
     }
 }
 
-/// Keeps the result of the last request made with an [`Options`](crate::Options) value in the
-/// node's budget, until all clones are dropped.
+/// Keeps the result of the last request made with an [`Options`](crate::Options) value charged to
+/// the node's memory budget, until all clones are dropped.
 #[derive(Clone, Debug, Default)]
 pub struct ResultMemory(Arc<Mutex<Option<Arc<Account>>>>);
 
 impl ResultMemory {
-    pub(crate) fn set(&self, account: Option<Arc<Account>>) {
+    pub(crate) fn set_account(&self, account: Option<Arc<Account>>) {
         *self.0.lock() = account;
     }
 
@@ -280,7 +286,7 @@ impl ResultMemory {
     /// `None` if there is no result.
     ///
     /// # Errors
-    /// Fails if the result has already had to yield its memory.
+    /// Fails if the result has already been preempted to free its memory.
     pub fn hold_for_response(
         &self,
         encoded_bytes: Option<u64>,
@@ -288,19 +294,19 @@ impl ResultMemory {
     ) -> Result<Option<HeldResult>, QueryError> {
         let Some(account) = self.0.lock().take() else { return Ok(None) };
         let bytes = encoded_bytes.unwrap_or_else(|| account.granted.load(Ordering::Relaxed));
-        account.keep_result(bytes + buffer_bytes)?;
+        account.hold_result_memory(bytes + buffer_bytes)?;
         Ok(Some(HeldResult(account)))
     }
 }
 
-/// The memory of a response that is being sent.
+/// The memory reservation of a query response that is being sent to the client.
 #[derive(Debug)]
 pub struct HeldResult(Arc<Account>);
 
 impl HeldResult {
     /// Waits until the response has to be aborted and dropped, because other queries need its
     /// memory.
-    pub async fn wait_for_yield(&self) {
-        self.0.wait_for_yield().await;
+    pub async fn wait_for_preemption(&self) {
+        self.0.wait_for_preemption().await;
     }
 }

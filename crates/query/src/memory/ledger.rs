@@ -1,5 +1,5 @@
-//! Tracks which queries hold memory, and decides which of them yield. It has no side effects, and
-//! takes the time as an argument.
+//! Tracks which queries hold memory, and decides which of them are preempted when memory is short.
+//! It has no side effects, and takes the time as an argument.
 //!
 //! A query may take memory from
 //! 1. any ad-hoc query, if it belongs to a rule;
@@ -17,39 +17,42 @@ use std::time::Duration;
 use model::TenantId;
 use tokio::time::Instant;
 
-use super::account::YieldSignal;
+use super::account::PreemptionSignal;
 
-/// After this time, a response that is still being sent may be aborted for queries of its own
-/// tenant.
+/// After this time, a response that is still being sent may be aborted to free memory for queries
+/// of its own tenant.
 pub(super) const SLOW_RESPONSE: Duration = Duration::from_secs(60);
-/// How long a query that yields may take to free its memory before it is no longer waited for.
+/// How long other queries wait for a preempted query to free its memory.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a query waits for a margin above the memory that it had reached, so that it does not
-/// restart only to yield again. The wait is bounded, because the query may have been almost done.
+/// How long a preempted query waits for 25 % more memory than it had reached, so that it does not
+/// restart only to be preempted again. The wait is bounded, because the query may have been almost
+/// done.
 const MARGIN_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The query yielded at `reached` bytes, and restarts when it can get them.
+    /// The query was preempted when it held `reached` bytes, and restarts when that much memory is
+    /// available.
     Waiting {
         reached: u64,
         since: Instant,
     },
     Running,
-    /// The query is running again. Only one per tenant does at a time, or they would displace each
-    /// other again.
+    /// The query is running again after a preemption. A tenant has only one such query at a time,
+    /// or they would preempt each other again.
     Restarted,
-    /// The result of the query is being sent.
+    /// The evaluation has ended, and the query's result is being sent to the client.
     Delivering {
         since: Instant,
     },
-    /// The query is stopping, and its memory is promised to others.
-    Yielding {
+    /// The query has been preempted and is stopping. Its memory is already granted to other
+    /// queries.
+    Preempted {
         since: Instant,
     },
 }
 
-/// One attempt of a query.
+/// The ledger entry of one attempt of a query: the memory that it holds, and its phase.
 #[derive(Debug)]
 pub(super) struct Holder {
     pub(super) tenant: TenantId,
@@ -58,15 +61,16 @@ pub(super) struct Holder {
     pub(super) arrival: u64,
     pub(super) bytes: u64,
     pub(super) phase: Phase,
-    pub(super) signal: Arc<YieldSignal>,
+    pub(super) signal: Arc<PreemptionSignal>,
 }
 
 impl Holder {
-    pub(super) fn is_delivering(&self) -> bool {
+    pub(super) fn is_sending_result(&self) -> bool {
         matches!(self.phase, Phase::Delivering { .. })
     }
 
-    /// Returns the key of the group with which this query shares a fair portion of the memory.
+    /// Returns the group among which memory is shared fairly: the rule queries or the ad-hoc
+    /// queries of one tenant.
     fn fairness_group(&self) -> (bool, &TenantId) {
         (self.is_rule, &self.tenant)
     }
@@ -78,7 +82,7 @@ fn total_bytes<'l>(entries: impl IntoIterator<Item = &'l Entry<'l>>) -> u64 {
     entries.into_iter().map(|(_, holder)| holder.bytes).sum()
 }
 
-fn bytes_by_group<'l>(entries: &[Entry<'l>]) -> HashMap<(bool, &'l TenantId), u64> {
+fn bytes_by_fairness_group<'l>(entries: &[Entry<'l>]) -> HashMap<(bool, &'l TenantId), u64> {
     let mut held = HashMap::new();
     for (_, holder) in entries {
         *held.entry(holder.fairness_group()).or_default() += holder.bytes;
@@ -95,7 +99,8 @@ pub(super) fn large_query_capacity(capacity: u64) -> u64 {
 #[derive(Debug)]
 pub(super) struct Ledger {
     budget: u64,
-    /// The budget, or less while the rest of the process needs the memory.
+    /// The bytes that queries may hold now: the whole budget, or less while the rest of the process
+    /// needs the memory.
     pub(super) capacity: u64,
     pub(super) holders: BTreeMap<u64, Holder>,
 }
@@ -110,35 +115,36 @@ impl Ledger {
         self.holders.values().map(|holder| holder.bytes).sum()
     }
 
-    fn is_large(&self, bytes: u64) -> bool {
+    fn is_large_query(&self, bytes: u64) -> bool {
         bytes > self.capacity / 32
     }
 
-    /// Returns the queries that hold memory and are not yielding.
-    fn active_holders(&self) -> impl Iterator<Item = Entry<'_>> {
+    /// Returns the queries that hold memory and have not been preempted.
+    fn unpreempted_queries(&self) -> impl Iterator<Item = Entry<'_>> {
         let entries = self.holders.iter().map(|(id, holder)| (*id, holder));
-        entries.filter(|(_, holder)| holder.bytes > 0 && !matches!(holder.phase, Phase::Yielding { .. }))
+        entries.filter(|(_, holder)| holder.bytes > 0 && !matches!(holder.phase, Phase::Preempted { .. }))
     }
 
-    /// Selects the queries that have to yield so that `id` can hold `bytes`. Returns `None` if `id`
-    /// has to yield itself.
-    pub(super) fn select_victims(&self, id: u64, bytes: u64, now: Instant) -> Option<Vec<u64>> {
+    /// Selects the queries to preempt so that query `id` can hold `bytes`. Returns `None` if query
+    /// `id` has to be preempted itself.
+    pub(super) fn select_queries_to_preempt(&self, id: u64, bytes: u64, now: Instant) -> Option<Vec<u64>> {
         let requester = self.holders.get(&id)?;
-        let mut others: Vec<Entry<'_>> = self.active_holders().filter(|(other, _)| *other != id).collect();
+        let mut others: Vec<Entry<'_>> =
+            self.unpreempted_queries().filter(|(other, _)| *other != id).collect();
         let mut victims = Vec::new();
 
         while !self.fits_in_capacity(requester, bytes, &others) {
-            let held = bytes_by_group(&others);
+            let held = bytes_by_fairness_group(&others);
             let requester_share = held.get(&requester.fairness_group()).unwrap_or(&0) + bytes;
             let may_take = |other: &Holder| match other.phase {
                 _ if requester.is_rule != other.is_rule => requester.is_rule,
-                // The rule's result is being stored.
+                // A finished rule query is not preempted, because its result is being stored.
                 Phase::Delivering { .. } if other.is_rule => false,
                 _ if other.tenant != requester.tenant => held[&other.fairness_group()] > requester_share,
                 Phase::Delivering { since } => now - since >= SLOW_RESPONSE,
                 _ => other.arrival > requester.arrival,
             };
-            let index = self.first_to_yield(&others, may_take)?;
+            let index = self.next_query_to_preempt(&others, may_take)?;
             victims.push(others.swap_remove(index).0);
         }
         Some(victims)
@@ -147,55 +153,61 @@ impl Ledger {
     fn fits_in_capacity(&self, requester: &Holder, bytes: u64, others: &[Entry<'_>]) -> bool {
         let total = bytes + total_bytes(others);
         if requester.is_rule {
-            // Memory that ad-hoc queries have just freed may still lower the capacity.
+            // Rules alone may use the whole budget, because the capacity may still be lowered by
+            // memory that ad-hoc queries have just freed.
             let has_only_rules = others.iter().all(|(_, other)| other.is_rule);
             return total <= if has_only_rules { self.budget } else { self.capacity };
         }
-        let large = bytes + total_bytes(others.iter().filter(|(_, other)| self.is_large(other.bytes)));
-        total <= self.capacity && (!self.is_large(bytes) || large <= large_query_capacity(self.capacity))
+        let large = bytes + total_bytes(others.iter().filter(|(_, other)| self.is_large_query(other.bytes)));
+        total <= self.capacity
+            && (!self.is_large_query(bytes) || large <= large_query_capacity(self.capacity))
     }
 
-    /// Returns the index in `entries` of the next query to yield. An evaluation yields before a
-    /// response, which cannot be restarted.
-    fn first_to_yield(&self, entries: &[Entry<'_>], is_eligible: impl Fn(&Holder) -> bool) -> Option<usize> {
-        let held = bytes_by_group(entries);
+    /// Returns the index in `entries` of the next query to preempt. A running evaluation is
+    /// preempted before a response, which cannot be restarted.
+    fn next_query_to_preempt(
+        &self,
+        entries: &[Entry<'_>],
+        is_eligible: impl Fn(&Holder) -> bool,
+    ) -> Option<usize> {
+        let held = bytes_by_fairness_group(entries);
         (0..entries.len()).filter(|index| is_eligible(entries[*index].1)).max_by_key(|index| {
             let holder = entries[*index].1;
             (
                 !holder.is_rule,
                 held[&holder.fairness_group()],
-                self.is_large(holder.bytes),
-                !holder.is_delivering(),
+                self.is_large_query(holder.bytes),
+                !holder.is_sending_result(),
                 holder.arrival,
             )
         })
     }
 
-    /// Selects the ad-hoc queries that have to yield because the capacity has shrunk.
+    /// Selects the ad-hoc queries to preempt because the memory available to queries has shrunk.
     pub(super) fn select_victims_over_capacity(&self) -> Vec<u64> {
-        let mut holders = self.active_holders().collect::<Vec<_>>();
+        let mut holders = self.unpreempted_queries().collect::<Vec<_>>();
         let mut victims = Vec::new();
         while self.capacity < self.budget
             && total_bytes(&holders) > self.capacity
-            && let Some(index) = self.first_to_yield(&holders, |holder| !holder.is_rule)
+            && let Some(index) = self.next_query_to_preempt(&holders, |holder| !holder.is_rule)
         {
             victims.push(holders.swap_remove(index).0);
         }
         victims
     }
 
-    /// Returns the deadline for yielding queries to free their memory, if `extra_bytes` fit only
-    /// after they have.
-    pub(super) fn yield_deadline(&self, extra_bytes: u64) -> Option<Instant> {
+    /// Returns the deadline for preempted queries to free their memory. Returns `None` if there are
+    /// none, or if `extra_bytes` already fit.
+    pub(super) fn memory_release_deadline(&self, extra_bytes: u64) -> Option<Instant> {
         let deadlines = self.holders.values().filter_map(|holder| match holder.phase {
-            Phase::Yielding { since } if holder.bytes > 0 => Some(since + STOP_TIMEOUT),
+            Phase::Preempted { since } if holder.bytes > 0 => Some(since + STOP_TIMEOUT),
             _ => None,
         });
         deadlines.max().filter(|_| self.held_bytes() + extra_bytes > self.capacity)
     }
 
-    /// Whether the waiting query `id` can get its memory, and no other query of its tenant has
-    /// precedence. Small queries go first, then old ones.
+    /// Whether the preempted query `id` can get the memory that it needs to restart, and no other
+    /// query of its tenant has precedence. Small queries go first, then old ones.
     pub(super) fn may_restart(&self, id: u64, now: Instant) -> bool {
         let Some(requester @ Holder { phase: Phase::Waiting { reached, .. }, .. }) = self.holders.get(&id)
         else {
@@ -203,7 +215,7 @@ impl Ledger {
         };
         let group =
             || self.holders.iter().filter(|(_, other)| other.fairness_group() == requester.fairness_group());
-        let order = |reached: u64, holder: &Holder| (self.is_large(reached), holder.arrival);
+        let order = |reached: u64, holder: &Holder| (self.is_large_query(reached), holder.arrival);
         let is_ahead = |other: &Holder| matches!(other.phase, Phase::Waiting { reached: theirs, .. } if order(theirs, other) < order(*reached, requester));
 
         group().all(|(_, other)| other.phase != Phase::Restarted)
@@ -216,8 +228,10 @@ impl Ledger {
             return false;
         };
         let wanted = if now - since < MARGIN_WAIT { reached + reached / 4 } else { reached };
-        // Memory that the query has just freed may still lower the capacity.
+        // Cap the request at the current capacity, which may still be lowered by memory that the
+        // query has just freed.
         let bytes = wanted.min(large_query_capacity(self.capacity));
-        self.yield_deadline(bytes).is_none() && self.select_victims(id, bytes, now).is_some()
+        self.memory_release_deadline(bytes).is_none()
+            && self.select_queries_to_preempt(id, bytes, now).is_some()
     }
 }

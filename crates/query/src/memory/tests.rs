@@ -1,19 +1,19 @@
-//! Tests of which queries yield their memory, and when they restart.
+//! Tests of which queries are preempted to free memory, and when they restart.
 
 use model::Code;
 use model::seam::MemoryAccount as _;
 
-use super::account::STEP;
+use super::account::GRANT_BYTES;
 use super::ledger::{SLOW_RESPONSE, large_query_capacity};
 use super::*;
 
 const MIB: u64 = 1 << 20;
 
-fn test_memory() -> QueryMemory {
+fn new_test_memory_budget() -> QueryMemory {
     QueryMemory::with_memory_probe(80 * MIB, u64::MAX, || None, || ())
 }
 
-fn account_holding(memory: &QueryMemory, tenant: &str, mib: u64) -> Arc<Account> {
+fn open_account_with_mib(memory: &QueryMemory, tenant: &str, mib: u64) -> Arc<Account> {
     let account = memory.open_account(&TenantId::new(tenant).unwrap(), tenant.starts_with("rule"));
     account.grow_to(mib * MIB).unwrap();
     account
@@ -25,16 +25,16 @@ fn held_bytes(memory: &QueryMemory) -> u64 {
 
 #[test]
 fn single_query_gets_all_but_the_reserve_for_small_queries() {
-    let memory = test_memory();
-    let large = account_holding(&memory, "a", 70);
+    let memory = new_test_memory_budget();
+    let large = open_account_with_mib(&memory, "a", 70);
     assert_eq!(large.grow_to(71 * MIB).unwrap_err().code, Code::TooMany);
 
     let small = [
-        account_holding(&memory, "a", 2),
-        account_holding(&memory, "b", 2),
-        account_holding(&memory, "rule", 2),
+        open_account_with_mib(&memory, "a", 2),
+        open_account_with_mib(&memory, "b", 2),
+        open_account_with_mib(&memory, "rule", 2),
     ];
-    assert!(!large.has_yielded());
+    assert!(!large.is_preempted());
 
     large.shrink_to(MIB);
     assert_eq!(held_bytes(&memory), 7 * MIB);
@@ -43,32 +43,32 @@ fn single_query_gets_all_but_the_reserve_for_small_queries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn response_yields_to_a_smaller_tenant_and_to_its_own_only_when_slow() {
-    let memory = test_memory();
-    let response = account_holding(&memory, "a", 60);
-    response.keep_result(60 * MIB).unwrap();
-    assert_eq!(account_holding(&memory, "a", 1).grow_to(20 * MIB).unwrap_err().code, Code::Unavailable);
-    assert!(account_holding(&memory, "b", 1).grow_to(61 * MIB).is_err() && !response.has_yielded());
-    drop(account_holding(&memory, "b", 20));
-    assert!(response.has_yielded());
+async fn response_is_preempted_by_smaller_tenant_but_by_own_tenant_only_when_slow() {
+    let memory = new_test_memory_budget();
+    let response = open_account_with_mib(&memory, "a", 60);
+    response.hold_result_memory(60 * MIB).unwrap();
+    assert_eq!(open_account_with_mib(&memory, "a", 1).grow_to(20 * MIB).unwrap_err().code, Code::Unavailable);
+    assert!(open_account_with_mib(&memory, "b", 1).grow_to(61 * MIB).is_err() && !response.is_preempted());
+    drop(open_account_with_mib(&memory, "b", 20));
+    assert!(response.is_preempted());
     drop(response);
 
-    let response = account_holding(&memory, "a", 60);
-    response.keep_result(60 * MIB).unwrap();
+    let response = open_account_with_mib(&memory, "a", 60);
+    response.hold_result_memory(60 * MIB).unwrap();
     tokio::time::advance(SLOW_RESPONSE).await;
-    drop(account_holding(&memory, "a", 20));
-    assert!(response.has_yielded());
+    drop(open_account_with_mib(&memory, "a", 20));
+    assert!(response.is_preempted());
 }
 
 #[tokio::test(start_paused = true)]
-async fn younger_query_yields_and_restarts_when_memory_is_free() {
-    let memory = test_memory();
-    let older = account_holding(&memory, "a", 30);
-    let younger = account_holding(&memory, "a", 30);
+async fn younger_query_is_preempted_and_restarts_when_memory_is_free() {
+    let memory = new_test_memory_budget();
+    let older = open_account_with_mib(&memory, "a", 30);
+    let younger = open_account_with_mib(&memory, "a", 30);
     older.grow_to(50 * MIB).unwrap();
-    assert!(younger.has_yielded());
+    assert!(younger.is_preempted());
 
-    let next = younger.next_attempt();
+    let next = younger.open_for_next_attempt();
     drop(younger);
     assert!(tokio::time::timeout(Duration::from_secs(10), next.wait_for_restart()).await.is_err());
     drop(older);
@@ -77,34 +77,34 @@ async fn younger_query_yields_and_restarts_when_memory_is_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_query_that_fits_waits_neither_for_a_margin_nor_behind_one_that_does_not() {
-    let memory = test_memory();
-    let response = account_holding(&memory, "a", 30);
-    response.keep_result(30 * MIB).unwrap();
-    let too_large = account_holding(&memory, "a", 1);
+async fn preempted_query_that_fits_restarts_ahead_of_one_that_does_not() {
+    let memory = new_test_memory_budget();
+    let response = open_account_with_mib(&memory, "a", 30);
+    response.hold_result_memory(30 * MIB).unwrap();
+    let too_large = open_account_with_mib(&memory, "a", 1);
     too_large.grow_to(50 * MIB).unwrap_err();
-    let almost_done = account_holding(&memory, "a", 39);
-    drop(account_holding(&memory, "rule", 20));
-    assert!(almost_done.has_yielded());
+    let almost_done = open_account_with_mib(&memory, "a", 39);
+    drop(open_account_with_mib(&memory, "rule", 20));
+    assert!(almost_done.is_preempted());
 
-    let [too_large, almost_done] = [too_large, almost_done].map(|account| account.next_attempt());
+    let [too_large, almost_done] = [too_large, almost_done].map(|account| account.open_for_next_attempt());
     assert!(tokio::time::timeout(SLOW_RESPONSE / 2, almost_done.wait_for_restart()).await.is_ok());
     drop(almost_done);
-    assert!(!too_large.try_restart() && !response.has_yielded());
+    assert!(!too_large.try_restart() && !response.is_preempted());
 }
 
 #[test]
-fn ad_hoc_queries_yield_to_the_rest_of_the_process_and_rules_do_not() {
+fn process_memory_pressure_preempts_ad_hoc_queries_but_not_rules() {
     static RESIDENT: AtomicU64 = AtomicU64::new(0);
     let memory =
         QueryMemory::with_memory_probe(80 * MIB, 200 * MIB, || Some(RESIDENT.load(Ordering::Relaxed)), || ());
-    let query = account_holding(&memory, "a", 40);
-    let rule = account_holding(&memory, "rule", 20);
-    for (resident, has_yielded) in [(200, false), (260, true)] {
+    let query = open_account_with_mib(&memory, "a", 40);
+    let rule = open_account_with_mib(&memory, "rule", 20);
+    for (resident, is_preempted) in [(200, false), (260, true)] {
         RESIDENT.store(resident * MIB, Ordering::Relaxed);
         memory.0.state.lock().measured_at = None;
-        memory.0.preempt_over_capacity();
-        assert_eq!(query.has_yielded(), has_yielded);
+        memory.0.preempt_queries_over_capacity();
+        assert_eq!(query.is_preempted(), is_preempted);
     }
     rule.grow_to(70 * MIB).unwrap();
 }
@@ -116,15 +116,15 @@ async fn freed_memory_is_purged_before_the_next_query_takes_it() {
     let memory = QueryMemory::with_memory_probe(80 * MIB, u64::MAX, || None, purge);
     let take_turns = move || {
         [3, 3, 3, 60, 1, 1].map(|mib| {
-            let _query = account_holding(&memory, "a", mib);
+            let _query = open_account_with_mib(&memory, "a", mib);
             PURGES.load(Ordering::Relaxed)
         })
     };
-    assert_eq!(crate::scheduler::threads::spawn(take_turns).await.unwrap(), [0, 0, 1, 2, 3, 3]);
+    assert_eq!(crate::scheduler::threads::spawn_compute_task(take_turns).await.unwrap(), [0, 0, 1, 2, 3, 3]);
 }
 
-/// A query of the simulation.
-struct Simulated {
+/// The state of one query in the randomized test of the memory budget.
+struct SimulatedQuery {
     account: Arc<Account>,
     is_rule: bool,
     size: u64,
@@ -133,7 +133,7 @@ struct Simulated {
 }
 
 #[tokio::test(start_paused = true)]
-async fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
+async fn random_queries_finish_within_budget_and_rules_are_never_preempted() {
     for seed in 1..=50u64 {
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut random = move |limit: u64| {
@@ -141,15 +141,15 @@ async fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
             (state >> 33) % limit
         };
 
-        let memory = test_memory();
-        let mut queries: Vec<Simulated> = (0..24)
+        let memory = new_test_memory_budget();
+        let mut queries: Vec<SimulatedQuery> = (0..24)
             .map(|index| {
-                // All rules fit into the budget together.
+                // Rule queries are sized so that all of them fit into the memory budget together.
                 let is_rule = index % 8 == 7;
                 let tenant = TenantId::new(&random(3).to_string()).unwrap();
-                let size =
-                    STEP + random(if is_rule { 20 * MIB } else { large_query_capacity(80 * MIB) - STEP });
-                Simulated {
+                let size = GRANT_BYTES
+                    + random(if is_rule { 20 * MIB } else { large_query_capacity(80 * MIB) - GRANT_BYTES });
+                SimulatedQuery {
                     account: memory.open_account(&tenant, is_rule),
                     is_rule,
                     size,
@@ -175,9 +175,10 @@ async fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
             if query.account.grow_to(query.used).is_ok() && query.used == query.size {
                 queries.swap_remove(index);
             }
-            for query in queries.iter_mut().filter(|query| query.account.has_yielded()) {
+            for query in queries.iter_mut().filter(|query| query.account.is_preempted()) {
                 assert!(!query.is_rule, "seed {seed}");
-                (query.account, query.used, query.is_waiting) = (query.account.next_attempt(), 0, true);
+                (query.account, query.used, query.is_waiting) =
+                    (query.account.open_for_next_attempt(), 0, true);
             }
             assert!(held_bytes(&memory) <= 80 * MIB, "seed {seed}");
         }
@@ -186,14 +187,14 @@ async fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
 }
 
 #[test]
-fn a_query_that_waits_for_a_slow_region_yields_to_a_younger_one() {
+fn query_waiting_for_slow_region_is_preempted_by_younger_query() {
     for has_responded in [false, true] {
-        let memory = test_memory();
-        let older = account_holding(&memory, "a", 60);
+        let memory = new_test_memory_budget();
+        let older = open_account_with_mib(&memory, "a", 60);
         older.set_stalled(true);
         older.set_stalled(!has_responded);
 
-        assert_eq!(account_holding(&memory, "a", 1).grow_to(20 * MIB).is_err(), has_responded);
-        assert_eq!(older.has_yielded(), !has_responded);
+        assert_eq!(open_account_with_mib(&memory, "a", 1).grow_to(20 * MIB).is_err(), has_responded);
+        assert_eq!(older.is_preempted(), !has_responded);
     }
 }

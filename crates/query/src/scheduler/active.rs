@@ -1,4 +1,5 @@
-//! The table of active queries: client, text, start time and a handle for cancellation.
+//! The table of active queries, with the tenant, text, start time and a cancellation handle of
+//! each.
 //!
 //! The table is mirrored in a file of fixed slots, so that the next start after a crash can log which queries were running
 //! (upstream: `promql/query_logger.go`). The file is never fsynced: it survives a crash of the process, not of the machine.
@@ -19,10 +20,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 
-/// The size of a slot of the file in bytes.
+/// The size in bytes of one slot of the active query file, which holds one query.
 const SLOT_BYTES: usize = 1_000;
-/// The maximum number of slots. Queries, lookups and fragments have separate permits, so no single
-/// setting bounds their total.
+/// The maximum number of slots in the active query file. Queries, lookups and fragments have
+/// separate permits, so no single setting bounds their total.
 const MAX_SLOTS: usize = 4_096;
 
 /// A query that is running or queued.
@@ -32,15 +33,15 @@ pub struct ActiveQuery {
     pub id: u64,
     /// The tenant that sent the query.
     pub tenant: TenantId,
-    /// The kind of call, such as `instant`, `range`, `series`, `labels` or `label_values`.
+    /// The kind of request, such as `instant`, `range`, `series`, `labels` or `label_values`.
     pub kind: &'static str,
     /// The query text, or the selectors of a lookup.
     pub text: String,
-    /// When the query arrived, in ms.
+    /// The Unix time in ms at which the query arrived.
     pub started_ms: i64,
-    /// Samples touched so far.
+    /// The number of samples that the query has read so far.
     pub samples: u64,
-    /// The peak memory use so far, in bytes.
+    /// The peak memory usage of the query so far, in bytes.
     pub peak_bytes: u64,
 }
 
@@ -58,26 +59,26 @@ struct Entry {
 
 /// The table of a node's active queries.
 #[derive(Debug, Default)]
-pub(crate) struct ActiveTable {
+pub(crate) struct ActiveQueryTable {
     last_id: AtomicU64,
     entries: Mutex<BTreeMap<u64, Entry>>,
-    file: Option<SlotFile>,
+    file: Option<ActiveQueryFile>,
 }
 
 /// The active query file: fixed-size slots that hold JSON, or zeros if unused.
 #[derive(Debug)]
-struct SlotFile {
+struct ActiveQueryFile {
     file: File,
-    free: Mutex<Vec<usize>>,
+    free_slots: Mutex<Vec<usize>>,
 }
 
-impl SlotFile {
+impl ActiveQueryFile {
     /// Opens and truncates `path`, which then grows to at most `slots` slots. Also returns its
     /// previous entries as lines of JSON.
     fn open(path: &Path, slots: usize) -> io::Result<(Self, Vec<String>)> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let length = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
-        // A file written by another program may be of any size.
+        // Limit how much is read, because a file written by another program may be of any size.
         let mut previous = vec![0; length.min(SLOT_BYTES * MAX_SLOTS)];
         let read = file.read_at(&mut previous, 0)?;
 
@@ -89,10 +90,10 @@ impl SlotFile {
         let unfinished = previous[..read].chunks(SLOT_BYTES).filter_map(text).collect();
 
         file.set_len(0)?;
-        Ok((Self { file, free: Mutex::new((0..slots).rev().collect()) }, unfinished))
+        Ok((Self { file, free_slots: Mutex::new((0..slots).rev().collect()) }, unfinished))
     }
 
-    fn write(&self, slot: usize, text: &[u8]) {
+    fn write_slot(&self, slot: usize, text: &[u8]) {
         let mut bytes = [0; SLOT_BYTES];
         let length = text.len().min(SLOT_BYTES);
         bytes[..length].copy_from_slice(&text[..length]);
@@ -104,7 +105,7 @@ impl SlotFile {
 
 /// Encodes a query as JSON that fits into a slot, truncating its text at a character boundary if
 /// needed.
-fn encode_slot(query: &str, tenant: &TenantId, started_ms: i64) -> Vec<u8> {
+fn encode_active_query_entry(query: &str, tenant: &TenantId, started_ms: i64) -> Vec<u8> {
     let mut length = query.len().min(SLOT_BYTES);
     loop {
         length = query.floor_char_boundary(length);
@@ -113,18 +114,19 @@ fn encode_slot(query: &str, tenant: &TenantId, started_ms: i64) -> Vec<u8> {
         if text.len() <= SLOT_BYTES || length == 0 {
             return text;
         }
-        // JSON escaping expands one byte to at most six.
+        // JSON escaping expands one byte to at most six, so at least a sixth of the excess has to
+        // be cut from the query.
         length = length.saturating_sub((text.len() - SLOT_BYTES).div_ceil(6));
     }
 }
 
-impl ActiveTable {
+impl ActiveQueryTable {
     /// Creates the table, mirrored in a file if `config` names one, and logs the queries that did
     /// not finish in the previous run. Queries are still served if the file is unusable, for
     /// example on a full disk.
     pub(crate) fn from_config(config: &Config) -> Self {
         let Some(path) = &config.active_file else { return Self::default() };
-        match Self::with_file(path, MAX_SLOTS) {
+        match Self::with_active_query_file(path, MAX_SLOTS) {
             Ok((table, unfinished)) => {
                 if !unfinished.is_empty() {
                     let queries = format!("[{}]", unfinished.join(","));
@@ -141,8 +143,8 @@ impl ActiveTable {
 
     /// Creates a table that is mirrored in the file `path` with `slots` slots. Also returns the
     /// queries that were active when the previous process ended, as lines of JSON.
-    fn with_file(path: &Path, slots: usize) -> io::Result<(Self, Vec<String>)> {
-        let (file, unfinished) = SlotFile::open(path, slots)?;
+    fn with_active_query_file(path: &Path, slots: usize) -> io::Result<(Self, Vec<String>)> {
+        let (file, unfinished) = ActiveQueryFile::open(path, slots)?;
         Ok((Self { file: Some(file), ..Self::default() }, unfinished))
     }
 
@@ -154,10 +156,10 @@ impl ActiveTable {
         text: String,
         started_ms: i64,
         budget: Arc<QueryBudget>,
-    ) -> ActiveGuard {
+    ) -> ActiveQueryGuard {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let stopped = CancellationToken::new();
-        let guard = ActiveGuard {
+        let guard = ActiveQueryGuard {
             table: Arc::clone(self),
             id,
             budget: Arc::clone(&budget),
@@ -168,7 +170,7 @@ impl ActiveTable {
     }
 
     /// Returns all active queries, oldest first.
-    pub(crate) fn list(&self) -> Vec<ActiveQuery> {
+    pub(crate) fn list_queries(&self) -> Vec<ActiveQuery> {
         let entries = self.entries.lock();
         let to_active_query = |(id, entry): (&u64, &Entry)| ActiveQuery {
             id: *id,
@@ -176,14 +178,14 @@ impl ActiveTable {
             kind: entry.kind,
             text: entry.text.clone(),
             started_ms: entry.started_ms,
-            samples: entry.budget.samples(),
+            samples: entry.budget.samples_read(),
             peak_bytes: entry.budget.peak_bytes(),
         };
         entries.iter().map(to_active_query).collect()
     }
 
-    /// Cancels query `id`. Returns false if there is no such query.
-    pub(crate) fn cancel(&self, id: u64) -> bool {
+    /// Cancels the active query `id`. Returns false if there is no such query.
+    pub(crate) fn cancel_query(&self, id: u64) -> bool {
         let entries = self.entries.lock();
         let Some(entry) = entries.get(&id) else { return false };
         entry.budget.cancel();
@@ -192,19 +194,20 @@ impl ActiveTable {
     }
 }
 
-/// Keeps a query in the table. Dropping it, for example because the connection closed, stops the query.
+/// Keeps a query in the table of active queries. Dropping the guard, for example because the
+/// connection closed, stops the query.
 #[derive(Debug)]
-pub(crate) struct ActiveGuard {
-    table: Arc<ActiveTable>,
+pub(crate) struct ActiveQueryGuard {
+    table: Arc<ActiveQueryTable>,
     id: u64,
     budget: Arc<QueryBudget>,
-    /// Triggered when an operator cancels the query, to wake async tasks. Compute threads check the
-    /// budget instead.
+    /// Triggered when an administrator cancels the query, to wake its async tasks. Compute threads
+    /// check the query's budget instead.
     pub(crate) stopped: CancellationToken,
 }
 
-impl ActiveGuard {
-    /// Switches to the `budget` of a restarted attempt.
+impl ActiveQueryGuard {
+    /// Replaces the query's resource budget with that of its next attempt, after a restart.
     pub(crate) fn replace_budget(&mut self, budget: Arc<QueryBudget>) {
         if let Some(entry) = self.table.entries.lock().get_mut(&self.id) {
             entry.budget = Arc::clone(&budget);
@@ -214,26 +217,26 @@ impl ActiveGuard {
 
     /// Writes the query to the active query file, at most once. Call this before work that could
     /// crash the process; until then the query is only listed in memory.
-    pub(crate) fn write_to_file(&self) {
+    pub(crate) fn record_in_active_query_file(&self) {
         let Some(file) = &self.table.file else { return };
         let mut entries = self.table.entries.lock();
         let Some(entry) = entries.get_mut(&self.id).filter(|entry| entry.slot.is_none()) else { return };
-        let Some(slot) = file.free.lock().pop() else { return };
+        let Some(slot) = file.free_slots.lock().pop() else { return };
 
         entry.slot = Some(slot);
-        let text = encode_slot(&entry.text, &entry.tenant, entry.started_ms);
+        let text = encode_active_query_entry(&entry.text, &entry.tenant, entry.started_ms);
         drop(entries);
-        file.write(slot, &text);
+        file.write_slot(slot, &text);
     }
 }
 
-impl Drop for ActiveGuard {
+impl Drop for ActiveQueryGuard {
     fn drop(&mut self) {
         self.budget.cancel();
         let entry = self.table.entries.lock().remove(&self.id);
         if let (Some(file), Some(slot)) = (&self.table.file, entry.and_then(|entry| entry.slot)) {
-            file.write(slot, &[]);
-            file.free.lock().push(slot);
+            file.write_slot(slot, &[]);
+            file.free_slots.lock().push(slot);
         }
     }
 }
@@ -244,35 +247,35 @@ mod tests {
 
     #[test]
     fn a_query_is_listed_until_its_guard_drops_and_can_be_cancelled() {
-        let table = Arc::new(ActiveTable::default());
+        let table = Arc::new(ActiveQueryTable::default());
         let budget = QueryBudget::unlimited();
         let guard =
             table.register_query(TenantId::anonymous(), "instant", "up".into(), 5, Arc::clone(&budget));
-        let listed = table.list();
+        let listed = table.list_queries();
         assert_eq!((listed.len(), listed[0].text.as_str(), listed[0].started_ms), (1, "up", 5));
 
-        assert!(!table.cancel(listed[0].id + 1));
-        assert!(budget.check().is_ok());
-        assert!(table.cancel(listed[0].id));
-        assert!(budget.check().is_err());
+        assert!(!table.cancel_query(listed[0].id + 1));
+        assert!(budget.check_may_continue().is_ok());
+        assert!(table.cancel_query(listed[0].id));
+        assert!(budget.check_may_continue().is_err());
 
         drop(guard);
-        assert!(table.list().is_empty());
-        assert!(!table.cancel(listed[0].id));
+        assert!(table.list_queries().is_empty());
+        assert!(!table.cancel_query(listed[0].id));
     }
 
     #[test]
-    fn file_records_more_queries_than_max_concurrency() {
+    fn active_query_file_records_more_queries_than_max_concurrency() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queries.active");
         let config = Config { active_file: Some(path.clone()), max_concurrency: 1, ..Config::default() };
-        let table = Arc::new(ActiveTable::from_config(&config));
-        let enter = |kind| {
+        let table = Arc::new(ActiveQueryTable::from_config(&config));
+        let register = |kind| {
             table.register_query(TenantId::anonymous(), kind, "up".into(), 0, QueryBudget::unlimited())
         };
-        let guards = ["instant", "series", "fragment"].map(enter);
-        guards.iter().for_each(ActiveGuard::write_to_file);
-        assert_eq!(SlotFile::open(&path, 0).unwrap().1.len(), 3);
+        let guards = ["instant", "series", "fragment"].map(register);
+        guards.iter().for_each(ActiveQueryGuard::record_in_active_query_file);
+        assert_eq!(ActiveQueryFile::open(&path, 0).unwrap().1.len(), 3);
     }
 
     #[test]
@@ -280,22 +283,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queries.active");
         let open = || {
-            let (table, unfinished) = ActiveTable::with_file(&path, 2).unwrap();
+            let (table, unfinished) = ActiveQueryTable::with_active_query_file(&path, 2).unwrap();
             (Arc::new(table), unfinished)
         };
         let (table, unfinished) = open();
         assert!(unfinished.is_empty());
 
-        let enter = |table: &Arc<ActiveTable>, text: String| {
+        let register = |table: &Arc<ActiveQueryTable>, text: String| {
             let guard =
                 table.register_query(TenantId::anonymous(), "instant", text, 7_000, QueryBudget::unlimited());
-            guard.write_to_file();
+            guard.record_in_active_query_file();
             guard
         };
         let long = format!("\"{}\"", "é\u{1}".repeat(2_000));
-        let short = enter(&table, "up".into());
-        let truncated = enter(&table, long.clone());
-        let without_slot = enter(&table, "x".into());
+        let short = register(&table, "up".into());
+        let truncated = register(&table, long.clone());
+        let without_slot = register(&table, "x".into());
 
         // Reopening without dropping the guards simulates a crash.
         let (_, unfinished) = open();
@@ -308,11 +311,11 @@ mod tests {
         drop((short, truncated, without_slot));
 
         let (table, _) = open();
-        drop(enter(&table, "gone".into()));
+        drop(register(&table, "gone".into()));
         let (_, unfinished) = open();
         assert!(unfinished.is_empty(), "{unfinished:?}");
 
         std::fs::write(&path, [0xff; 3_333]).unwrap();
-        assert_eq!(open().1.len(), 4, "garbage is shown, never fatal");
+        assert_eq!(open().1.len(), 4, "a corrupt file is reported and does not prevent opening");
     }
 }

@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-/// All threads together may compute for `cores` × `period` in each period; then the kernel stops them until the next.
+/// A cgroup CPU limit. All threads together may run for `cores` × `period` in each period, after
+/// which the kernel throttles them until the next period.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct CpuLimit {
-    /// The quota in cores, which is always positive.
+    /// The CPU quota in cores, which is always positive.
     pub(crate) cores: f64,
     pub(crate) period: Duration,
 }
@@ -21,7 +22,8 @@ impl CpuLimit {
             .filter(|limit| limit.cores < f64::from(processors))
     }
 
-    /// Parses a quota and a period in µs. A quota of `max` or -1 means no limit.
+    /// Parses the CPU quota and period of a cgroup, both in µs. A quota of `max` or -1 means no
+    /// limit.
     fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split_whitespace().map(|word| word.parse::<u32>().ok().filter(|us| *us > 0));
         let quota = numbers.next()??;
@@ -62,7 +64,7 @@ mod tests {
     use super::*;
 
     /// Returns the limit found in the given cgroup files, as cores and period in ms.
-    fn limit_from_files(groups: &str, files: &[(&str, &str)]) -> Option<(f64, u128)> {
+    fn cpu_limit_from_files(groups: &str, files: &[(&str, &str)]) -> Option<(f64, u128)> {
         let root = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = root.path().join(name);
@@ -76,18 +78,18 @@ mod tests {
     fn lowest_limit_among_ancestor_cgroups_applies() {
         let files =
             [("a/cpu.max", "75000 50000"), ("a/b/cpu.max", "400000 100000"), ("a/b/c/cpu.max", "max 100000")];
-        assert_eq!(limit_from_files("0::/a/b/c\n", &files), Some((1.5, 50)));
-        assert_eq!(limit_from_files("0::/other\n", &files), None);
-        assert_eq!(limit_from_files("0::/\n", &[("cpu.max", "25000 100000")]), Some((0.25, 100)));
+        assert_eq!(cpu_limit_from_files("0::/a/b/c\n", &files), Some((1.5, 50)));
+        assert_eq!(cpu_limit_from_files("0::/other\n", &files), None);
+        assert_eq!(cpu_limit_from_files("0::/\n", &[("cpu.max", "25000 100000")]), Some((0.25, 100)));
     }
 
     #[test]
     fn cgroup_v1_container_finds_its_limit_at_the_root() {
         let files = |quota| [("cpu/cpu.cfs_quota_us", quota), ("cpu/cpu.cfs_period_us", "100000")];
         let groups = "4:cpuset:/x\n3:cpu,cpuacct:/kubepods/a:b\n0::/\n";
-        assert_eq!(limit_from_files(groups, &files("50000")), Some((0.5, 100)));
-        assert_eq!(limit_from_files(groups, &files("-1")), None);
-        assert_eq!(limit_from_files("4:cpuset:/x\n", &files("50000")), None);
+        assert_eq!(cpu_limit_from_files(groups, &files("50000")), Some((0.5, 100)));
+        assert_eq!(cpu_limit_from_files(groups, &files("-1")), None);
+        assert_eq!(cpu_limit_from_files("4:cpuset:/x\n", &files("50000")), None);
     }
 
     #[test]

@@ -1,17 +1,19 @@
-//! Decides which queries are tried inline, because the round trip to a compute thread takes longer than evaluating a few
-//! series. Only work that neither waits nor computes for long may occupy a runtime thread; an attempt is abandoned before it
-//! would.
+//! Decides which queries are first tried inline, on the async runtime's thread, because the round
+//! trip to a compute thread takes longer than evaluating a few series. Only work that neither waits
+//! nor computes for long may occupy a runtime thread, so an inline attempt is abandoned before it
+//! does either.
 
 use engine::EvalContext;
 use promql::ast::{AggregateOp, Expr, ExprKind, Extended};
 
-/// The number of samples that an inline attempt may process, which takes about one time slice of a
-/// compute thread.
+/// The maximum number of samples that a query may process inline on an async runtime thread. This
+/// takes about one time slice of a compute thread.
 pub(crate) const MAX_INLINE_SAMPLES: u64 = 16_384;
-/// The maximum height of an expression that is tried inline.
+/// The maximum depth of an expression that may be evaluated inline on an async runtime thread.
 const MAX_HEIGHT: usize = 4;
 
-/// Whether the work for `expr` is proportional to the data that it reads, and can be restarted.
+/// Whether `expr` may be tried on an async runtime thread: its cost is proportional to the data
+/// that it reads, and its evaluation can be restarted.
 pub(crate) fn may_run_inline(expr: &Expr, context: &EvalContext) -> bool {
     context.step_counts.is_none() && is_simple_expr(expr, MAX_HEIGHT)
 }

@@ -1,5 +1,5 @@
-//! The boundary between async code and computation: [`PermitPool::run`] is the only place where evaluation leaves the runtime's
-//! threads.
+//! The boundary between async code and computation: [`PermitPool::run_on_compute_thread`] is the
+//! only point at which evaluation leaves the async runtime's threads.
 //!
 //! A permit is taken before the work starts and released when the work really ends, even if its caller has left. Deadlines
 //! therefore free callers immediately, and running work never exceeds the number of permits.
@@ -30,7 +30,7 @@ pub(crate) struct PermitPool {
 pub(crate) struct Permit {
     _permit: FairPermit,
     /// How long the caller waited for the permit.
-    pub(crate) waited: Duration,
+    pub(crate) wait_time: Duration,
 }
 
 struct WaitingGuard<'a>(&'a PermitPool);
@@ -48,7 +48,11 @@ impl PermitPool {
     }
 
     /// Waits for a permit until `deadline`.
-    pub(crate) async fn acquire(&self, tenant: &TenantId, deadline: Instant) -> Result<Permit, QueryError> {
+    pub(crate) async fn acquire_permit(
+        &self,
+        tenant: &TenantId,
+        deadline: Instant,
+    ) -> Result<Permit, QueryError> {
         let started = Instant::now();
         if started >= deadline {
             return Err(QueryError::Timeout("query timed out in query queue".into()));
@@ -56,7 +60,7 @@ impl PermitPool {
 
         let request = self.semaphore.request_permit(tenant);
         let Some((tenant_queued, total_queued)) = request.queue_lengths() else {
-            return Ok(Permit { _permit: request, waited: Duration::ZERO });
+            return Ok(Permit { _permit: request, wait_time: Duration::ZERO });
         };
         // Even if other tenants have filled the queue, this tenant may use a tenth of its capacity.
         if total_queued > self.max_waiting && tenant_queued > self.max_waiting / 10 {
@@ -67,14 +71,15 @@ impl PermitPool {
         self.metrics.waiting.inc();
         let _waiting = WaitingGuard(self);
         match tokio::time::timeout_at(deadline, request.wait_until_granted()).await {
-            Ok(permit) => Ok(Permit { _permit: permit, waited: started.elapsed() }),
+            Ok(permit) => Ok(Permit { _permit: permit, wait_time: started.elapsed() }),
             Err(_) => Err(QueryError::Timeout("query timed out in query queue".into())),
         }
     }
 
-    /// Runs `work` on a compute thread, holding `permit`. At `deadline` the budget is stopped and
-    /// the caller gets a timeout; the work ends at its next check.
-    pub(crate) async fn run<T: Send + 'static>(
+    /// Runs `work` on a compute thread, holding `permit`. At `deadline`, `budget` is marked as
+    /// timed out and the caller gets a timeout error. The work ends the next time that it checks
+    /// the budget.
+    pub(crate) async fn run_on_compute_thread<T: Send + 'static>(
         &self,
         permit: Permit,
         deadline: Instant,
@@ -92,14 +97,14 @@ impl PermitPool {
                 Err(_) => QueryError::Internal("unexpected error: the runtime is shutting down".into()),
             }),
             Err(_) => {
-                budget.time_out();
+                budget.mark_timed_out();
                 Err(QueryError::Timeout("query timed out in expression evaluation".into()))
             }
         }
     }
 
-    /// Tries `work` on the caller's thread. Returns `None` if it turns out [not to be
-    /// small](super::inline).
+    /// Tries to run `work` on the caller's thread. Returns `None` if it turns out to be [too
+    /// expensive to run inline](super::inline).
     pub(crate) fn try_run_inline<T>(
         &self,
         budget: &QueryBudget,
@@ -139,46 +144,49 @@ mod tests {
     #[tokio::test]
     async fn full_queue_rejects_and_waiter_times_out() {
         let pool = make_pool(1, 1);
-        let held = pool.acquire(&TENANT, generous_deadline()).await.unwrap();
+        let held = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
         let now = Instant::now();
         let (first, second) = tokio::join!(
-            pool.acquire(&TENANT, now + Duration::from_millis(5)),
-            pool.acquire(&TENANT, generous_deadline())
+            pool.acquire_permit(&TENANT, now + Duration::from_millis(5)),
+            pool.acquire_permit(&TENANT, generous_deadline())
         );
         assert!(matches!(first, Err(QueryError::Timeout(_))), "{first:?}");
         assert!(matches!(second, Err(QueryError::Unavailable { .. })), "{second:?}");
         drop(held);
-        assert!(pool.acquire(&TENANT, generous_deadline()).await.is_ok());
+        assert!(pool.acquire_permit(&TENANT, generous_deadline()).await.is_ok());
     }
 
     #[tokio::test]
     async fn panic_is_an_internal_error_and_releases_the_permit() {
         let pool = make_pool(1, 0);
         let budget = QueryBudget::unlimited();
-        let permit = pool.acquire(&TENANT, generous_deadline()).await.unwrap();
-        let result: Result<(), _> = pool.run(permit, generous_deadline(), &budget, || panic!("boom")).await;
+        let permit = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
+        let result: Result<(), _> =
+            pool.run_on_compute_thread(permit, generous_deadline(), &budget, || panic!("boom")).await;
         assert_eq!(result.unwrap_err().to_string(), "unexpected error: boom");
         let inline_result = pool.try_run_inline::<()>(&budget, || panic!("here")).unwrap();
         assert_eq!(inline_result.unwrap_err().to_string(), "unexpected error: here");
-        assert!(pool.acquire(&TENANT, generous_deadline()).await.is_ok());
+        assert!(pool.acquire_permit(&TENANT, generous_deadline()).await.is_ok());
     }
 
     #[tokio::test]
     async fn deadline_frees_the_caller_but_holds_the_permit_until_work_ends() {
         let pool = make_pool(1, 0);
         let budget = QueryBudget::unlimited();
-        let permit = pool.acquire(&TENANT, generous_deadline()).await.unwrap();
+        let permit = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let inner = Arc::clone(&budget);
         let work = move || {
             ended.recv().ok();
-            inner.check().map_err(QueryError::from)
+            inner.check_may_continue().map_err(QueryError::from)
         };
 
-        let result = pool.run(permit, Instant::now() + Duration::from_millis(5), &budget, work).await;
+        let result = pool
+            .run_on_compute_thread(permit, Instant::now() + Duration::from_millis(5), &budget, work)
+            .await;
         assert!(matches!(result, Err(QueryError::Timeout(_))), "{result:?}");
         assert!(matches!(
-            pool.acquire(&TENANT, generous_deadline()).await,
+            pool.acquire_permit(&TENANT, generous_deadline()).await,
             Err(QueryError::Unavailable { .. })
         ));
 
@@ -192,16 +200,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_tenant_that_fills_the_pool_and_its_queue_does_not_keep_another_out() {
+    async fn tenant_that_fills_pool_and_queue_does_not_block_other_tenants() {
         let pool = make_pool(1, 10);
         let other = TenantId::new("other").unwrap();
         let _busy: Vec<_> = (0..11).map(|_| pool.semaphore.request_permit(&TENANT)).collect();
         assert!(matches!(
-            pool.acquire(&TENANT, generous_deadline()).await,
+            pool.acquire_permit(&TENANT, generous_deadline()).await,
             Err(QueryError::Unavailable { .. })
         ));
-        let first = pool.acquire(&other, generous_deadline()).await.unwrap();
-        let (second, ()) = tokio::join!(pool.acquire(&other, generous_deadline()), async { drop(first) });
+        let first = pool.acquire_permit(&other, generous_deadline()).await.unwrap();
+        let (second, ()) =
+            tokio::join!(pool.acquire_permit(&other, generous_deadline()), async { drop(first) });
         assert!(second.is_ok());
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::pool::PermitPool;
 use super::threads::Priority;
 
-/// The pools that are in use, by regions and priority.
+/// The permit pools of running multi-region raw reads, keyed by the regions read and the priority.
 #[derive(Default)]
 pub(crate) struct RegionReadPools(Mutex<HashMap<PoolKey, Weak<PermitPool>>>);
 

@@ -18,35 +18,40 @@ use tokio::time::Instant;
 use super::throttle;
 use crate::memory::Account;
 
-/// How long an idle thread is kept. It exceeds the intervals of dashboards and rules, since
-/// starting a thread takes longer than a small query.
+/// How long an idle compute thread is kept. This exceeds the refresh intervals of dashboards and
+/// rules, since starting a thread takes longer than a small query.
 const KEEP_ALIVE: Duration = Duration::from_secs(150);
 
-/// Added to the niceness of query threads: beside a thread that writes, each gets a tenth of a core.
+/// The amount added to the niceness of query threads. When one competes with a thread that handles
+/// writes, it gets a tenth of the core.
 const NICENESS: i32 = 10;
 
-/// The scheduling priority of an evaluation.
+/// The scheduling priority of the thread that evaluates a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Priority {
-    /// Lower priority than writes, for ad-hoc queries.
+    /// A lower thread priority than that of writes, for ad-hoc queries.
     Low,
-    /// The same priority as writes, for rules, whose alerts must not wait for dashboards.
+    /// The same thread priority as that of writes, for rules, whose alerts must not wait for
+    /// dashboards.
     Normal,
 }
 
-/// Runtimes of which only the blocking threads are used. There is one per priority, because a thread cannot regain a priority that
-/// it gave up. Helper threads inherit it.
-static LOW: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+/// The pool of low-priority compute threads: a runtime of which only the blocking threads are used.
+/// There is one pool per priority, because a thread cannot regain a priority that it gave up.
+/// Helper threads inherit the priority.
+static LOW_PRIORITY_POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
     build_thread_pool("query", || {
         if let Err(error) = rustix::process::nice(NICENESS) {
             tracing::debug!(%error, "failed to lower the priority of a query thread");
         }
     })
 });
-static NORMAL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| build_thread_pool("rule", || ()));
+static NORMAL_PRIORITY_POOL: LazyLock<std::io::Result<Runtime>> =
+    LazyLock::new(|| build_thread_pool("rule", || ()));
 
 fn build_thread_pool(name: &str, on_start: fn()) -> std::io::Result<Runtime> {
-    // Permits bound the threads; work that waited for a thread while holding a permit could deadlock.
+    // The thread limit is effectively unlimited, since query permits already bound the number of
+    // threads. Work that waited for a thread while holding a permit could deadlock.
     Builder::new_current_thread()
         .thread_name(name)
         .max_blocking_threads(1 << 16)
@@ -55,8 +60,8 @@ fn build_thread_pool(name: &str, on_start: fn()) -> std::io::Result<Runtime> {
         .build()
 }
 
-/// Runs `work` on a query thread, inside the caller's runtime.
-pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+/// Runs `work` on a low-priority compute thread, with access to the caller's async runtime.
+pub fn spawn_compute_task<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     spawn_with_priority(Priority::Low, work)
 }
 
@@ -66,42 +71,44 @@ pub(crate) fn spawn_with_priority<T: Send + 'static>(
 ) -> JoinHandle<T> {
     let caller = Handle::current();
     let pool = match priority {
-        Priority::Low => &*LOW,
-        Priority::Normal => &*NORMAL,
+        Priority::Low => &*LOW_PRIORITY_POOL,
+        Priority::Normal => &*NORMAL_PRIORITY_POOL,
     };
     let pool = pool.as_ref().map_or(&caller, Runtime::handle).clone();
 
     pool.spawn_blocking(move || {
         let _runtime_guard = caller.enter();
-        let _computing = ComputeGuard::begin();
+        let _computing = ComputeGuard::enter_compute_thread();
         work()
     })
 }
 
 /// Starts encoding a few pieces of a response on a query thread, with at most two such tasks per
 /// core. `work` must be short, since all large responses wait for it.
-pub async fn spawn_encoding<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub async fn spawn_encoding_task<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(2 * *CORES));
-    // The semaphore is never closed.
+    // Acquiring the permit cannot fail, because the semaphore is never closed.
     let permit = PERMITS.acquire().await;
-    spawn(move || {
+    spawn_compute_task(move || {
         let _permit = permit;
         work()
     })
 }
 
-/// Yields the core if the thread's time slice is over. Work without a budget must call this at
-/// least every 0.1 ms. Does nothing outside compute threads.
+/// Yields the core if the thread's time slice is over. Work that does not check a `QueryBudget`
+/// must call this at least every 0.1 ms. Does nothing outside compute threads.
 pub fn yield_if_slice_expired() {
-    count_series_and_yield(SERIES_PER_CLOCK_CHECK);
+    count_series_and_yield_if_due(SERIES_PER_CLOCK_CHECK);
 }
 
 /// Marks the current thread as a compute thread with time slices, until dropped.
 struct ComputeGuard;
 
 impl ComputeGuard {
-    fn begin() -> Self {
-        begin_slice(Duration::ZERO);
+    fn enter_compute_thread() -> Self {
+        begin_time_slice(Duration::ZERO);
         Self
     }
 }
@@ -112,11 +119,12 @@ impl Drop for ComputeGuard {
     }
 }
 
-/// How long a thread computes before it offers its core to others. Regardless of niceness, the
-/// kernel often lets it finish a slice of milliseconds first, and a write wakes half a dozen
-/// threads one after the other.
-const SLICE: Duration = Duration::from_micros(200);
-/// The number of series between two checks of the clock.
+/// How long a compute thread runs before it yields its core. The slice is short because, regardless
+/// of niceness, the kernel often lets a thread run for milliseconds before it switches, and a write
+/// wakes half a dozen threads one after the other.
+const TIME_SLICE: Duration = Duration::from_micros(200);
+/// The number of series that a compute thread processes between two checks of whether its time
+/// slice is over.
 const SERIES_PER_CLOCK_CHECK: usize = 16;
 
 thread_local! {
@@ -127,7 +135,7 @@ thread_local! {
 
 /// Creates a query budget whose checks make compute threads yield at the end of their time slice.
 pub(crate) fn cooperative_budget(limits: QueryLimits, account: Arc<Account>) -> Arc<QueryBudget> {
-    QueryBudget::new_cooperative(limits, Some(account), count_series_and_yield)
+    QueryBudget::new_cooperative(limits, Some(account), count_series_and_yield_if_due)
 }
 
 /// Whether the caller runs on a compute thread, and so may block.
@@ -135,7 +143,7 @@ pub(crate) fn is_compute_thread() -> bool {
     SLICE_END.get().is_some()
 }
 
-fn count_series_and_yield(series: usize) {
+fn count_series_and_yield_if_due(series: usize) {
     SERIES_SINCE_CLOCK_CHECK.set(SERIES_SINCE_CLOCK_CHECK.get() + series);
     if SERIES_SINCE_CLOCK_CHECK.get() < SERIES_PER_CLOCK_CHECK {
         return;
@@ -146,18 +154,18 @@ fn count_series_and_yield(series: usize) {
     if SLICE_END.get().is_some_and(|end| end <= now) {
         std::thread::yield_now();
         let waited = now.elapsed();
-        throttle::wait_for_slice(next_slice_length(waited));
-        begin_slice(waited);
+        throttle::wait_for_cpu_quota(next_slice_length(waited));
+        begin_time_slice(waited);
     }
 }
 
-/// Returns the length of the next time slice. It grows with the wait, so that processes that never
-/// yield do not starve queries.
+/// Returns the length of the thread's next time slice. It grows with the time that the thread
+/// `waited` for the core, so that processes that never yield do not starve queries.
 fn next_slice_length(waited: Duration) -> Duration {
-    SLICE.max(waited / 8)
+    TIME_SLICE.max(waited / 8)
 }
 
-fn begin_slice(waited: Duration) {
+fn begin_time_slice(waited: Duration) {
     SLICE_END.set(Some(Instant::now() + next_slice_length(waited)));
 }
 
@@ -168,16 +176,16 @@ static CORES: LazyLock<usize> =
 /// queries than cores.
 static FREE_CORES: LazyLock<AtomicIsize> = LazyLock::new(|| AtomicIsize::new(CORES.cast_signed()));
 
-/// A claim on one core, released on drop.
+/// The reservation of one CPU core for a query thread, released on drop.
 struct CoreClaim<'c>(&'c AtomicIsize);
 
 impl<'c> CoreClaim<'c> {
-    fn claim(free: &'c AtomicIsize) -> Self {
+    fn claim_core(free: &'c AtomicIsize) -> Self {
         free.fetch_sub(1, Ordering::Relaxed);
         Self(free)
     }
 
-    fn try_claim_free(free: &'c AtomicIsize) -> Option<Self> {
+    fn try_claim_free_core(free: &'c AtomicIsize) -> Option<Self> {
         let taken =
             free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| (free > 0).then(|| free - 1));
         taken.ok().map(|_| Self(free))
@@ -190,26 +198,26 @@ impl Drop for CoreClaim<'_> {
     }
 }
 
-/// Moves this thread to another processor, if it runs on `busy`. Kernels that pack the threads of a nearly idle machine on few
-/// processors spread them later than most queries end.
-fn leave_cpu(busy: usize) -> rustix::io::Result<()> {
-    if rustix::thread::sched_getcpu() != busy {
+/// Moves this thread to another CPU if it runs on `busy_cpu`. Some kernels pack the threads of a
+/// nearly idle machine onto a few CPUs, and spread them only after most queries have ended.
+fn move_off_cpu(busy_cpu: usize) -> rustix::io::Result<()> {
+    if rustix::thread::sched_getcpu() != busy_cpu {
         return Ok(());
     }
     let allowed = rustix::thread::sched_getaffinity(None)?;
     let mut others = allowed;
-    others.unset(busy);
+    others.unset(busy_cpu);
     rustix::thread::sched_setaffinity(None, &others)?;
     rustix::thread::sched_setaffinity(None, &allowed)
 }
 
-/// Runs `work` on each of `items` until it returns false. It starts on this thread, and helper
-/// threads join once `work` calls its second argument.
+/// Runs `work` on each of `items`, until it returns false. Processing starts on the calling thread,
+/// and helper threads join once `work` calls the callback that is its second argument.
 pub(crate) fn for_each_parallel<T: Sync>(items: &[T], work: impl Fn(&T, &dyn Fn()) -> bool + Sync) {
-    for_each_on_cores(&FREE_CORES, items, work);
+    for_each_on_free_cores(&FREE_CORES, items, work);
 }
 
-fn for_each_on_cores<T: Sync>(
+fn for_each_on_free_cores<T: Sync>(
     free_cores: &AtomicIsize,
     items: &[T],
     work: impl Fn(&T, &dyn Fn()) -> bool + Sync,
@@ -224,18 +232,18 @@ fn for_each_on_cores<T: Sync>(
         should_continue
     };
 
-    // Helpers need the runtime to read replicas on other nodes.
+    // Helper threads need the async runtime to read replicas on other nodes.
     let runtime = Handle::try_current().ok();
     let run_helper = &|_core: CoreClaim<'_>, busy: usize| {
-        if let Err(error) = leave_cpu(busy) {
+        if let Err(error) = move_off_cpu(busy) {
             tracing::debug!(%error, "failed to move a helper thread to another CPU");
         }
         let _runtime_guard = runtime.as_ref().map(Handle::enter);
-        let _computing = ComputeGuard::begin();
+        let _computing = ComputeGuard::enter_compute_thread();
         while free_cores.load(Ordering::Relaxed) >= 0 && process_next(&|| ()) {}
     };
 
-    let _own_core = CoreClaim::claim(free_cores);
+    let _own_core = CoreClaim::claim_core(free_cores);
     std::thread::scope(|scope| {
         let helpers_started = Cell::new(false);
         let more_threads = || {
@@ -244,15 +252,15 @@ fn for_each_on_cores<T: Sync>(
             }
 
             let remaining = items.len().saturating_sub(next.load(Ordering::Relaxed));
-            for core in std::iter::from_fn(|| CoreClaim::try_claim_free(free_cores)).take(remaining) {
+            for core in std::iter::from_fn(|| CoreClaim::try_claim_free_core(free_cores)).take(remaining) {
                 let helper = std::thread::Builder::new().name("query-helper".into());
                 let current_cpu = rustix::thread::sched_getcpu();
                 if let Err(error) = helper.spawn_scoped(scope, move || run_helper(core, current_cpu)) {
                     tracing::debug!(%error, "failed to start a helper thread for a query");
                     break;
                 }
-                // Lets a helper that was scheduled on this processor run, so that it moves to
-                // another.
+                // Yield, so that a helper thread that was scheduled on this CPU can run and move
+                // itself to another CPU.
                 std::thread::yield_now();
             }
         };
@@ -275,7 +283,7 @@ mod tests {
         let free = AtomicIsize::new(cores);
         let barrier = Barrier::new(together);
         let done = Mutex::new(Vec::new());
-        for_each_on_cores(&free, &[0, 1, 2, 3, 4, 5, 6, 7], |item, more_threads| {
+        for_each_on_free_cores(&free, &[0, 1, 2, 3, 4, 5, 6, 7], |item, more_threads| {
             if is_large {
                 more_threads();
             }
@@ -295,32 +303,36 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_compute_threads_yield_when_their_slice_is_over() {
         let remaining = || {
-            QueryBudget::new_cooperative(QueryLimits::from_memory_limit(0), None, count_series_and_yield)
-                .check_after_series(SERIES_PER_CLOCK_CHECK)
-                .unwrap();
+            QueryBudget::new_cooperative(
+                QueryLimits::from_memory_limit(0),
+                None,
+                count_series_and_yield_if_due,
+            )
+            .check_after_series(SERIES_PER_CLOCK_CHECK)
+            .unwrap();
             SLICE_END.get().map(|end| end - Instant::now())
         };
         assert_eq!(remaining(), None);
 
-        let computing = ComputeGuard::begin();
-        begin_slice(Duration::from_millis(80));
+        let computing = ComputeGuard::enter_compute_thread();
+        begin_time_slice(Duration::from_millis(80));
         assert_eq!(remaining(), Some(Duration::from_millis(10)));
         tokio::time::advance(Duration::from_millis(10)).await;
-        assert_eq!(remaining(), Some(SLICE));
+        assert_eq!(remaining(), Some(TIME_SLICE));
         drop(computing);
         assert_eq!(remaining(), None);
     }
 
     #[test]
-    fn a_helper_may_run_anywhere_after_it_left_a_processor() {
+    fn cpu_affinity_is_restored_after_moving_off_a_cpu() {
         let allowed = rustix::thread::sched_getaffinity(None).unwrap();
-        // With a single processor there is no other to move to.
-        assert_eq!(leave_cpu(rustix::thread::sched_getcpu()).is_ok(), allowed.count() > 1);
+        // Moving the thread fails if the process may use only one CPU.
+        assert_eq!(move_off_cpu(rustix::thread::sched_getcpu()).is_ok(), allowed.count() > 1);
         assert_eq!(rustix::thread::sched_getaffinity(None).unwrap(), allowed);
     }
 
     #[test]
-    fn large_work_takes_the_free_cores_and_small_work_one() {
+    fn large_work_uses_all_free_cores_and_small_work_uses_one() {
         assert_eq!(count_threads_used(3, true, 3), 3);
         assert_eq!(count_threads_used(64, true, 8), 8);
         assert_eq!(count_threads_used(3, false, 1), 1);

@@ -13,13 +13,14 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::cpu_limit::CpuLimit;
 
-/// The share of the CPU limit up to which queries may fill it in the long run.
-const RATE: f64 = 0.8;
-/// The share of a period's quota that queries may use on top of [`RATE`]. The remainder is left for
-/// bursts of writes.
-const BURST: f64 = 0.1;
+/// Queries are throttled when the process uses more than this fraction of its CPU limit in the long
+/// run.
+const TARGET_CPU_SHARE: f64 = 0.8;
+/// The fraction of a period's CPU quota that queries may use in a burst, on top of
+/// [`TARGET_CPU_SHARE`]. The remainder is left for bursts of writes.
+const BURST_CPU_SHARE: f64 = 0.1;
 /// The share of the CPU limit that queries get even if other work needs all of it.
-const FLOOR: f64 = 0.1;
+const MIN_QUERY_CPU_SHARE: f64 = 0.1;
 /// How often the CPU limit is read again, since it can change for a running container.
 const LIMIT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -34,23 +35,24 @@ static THROTTLE: LazyLock<Throttle> = LazyLock::new(|| Throttle {
 struct Throttle {
     /// The instant from which all times in the throttle are measured.
     origin: Instant,
-    /// While no limit is set, lets threads skip the lock until this time.
+    /// The time in ms since `origin` until which the process is assumed to have no CPU limit, so
+    /// that threads can skip the lock.
     unlimited_until_ms: AtomicU64,
-    /// The token bucket, and when the limit is next read. The lock is held while waiting, so that
-    /// queries proceed in turn.
-    bucket: FairMutex<(Option<Bucket>, Duration)>,
+    /// The token bucket, and the time at which the CPU limit is next read. Threads hold the lock
+    /// while they wait, so that queries proceed in turn.
+    bucket: FairMutex<(Option<TokenBucket>, Duration)>,
     waited: Counter<f64, AtomicU64>,
 }
 
 /// Returns the counter of seconds for which queries were throttled.
-pub(crate) fn throttled_seconds() -> Counter<f64, AtomicU64> {
+pub(crate) fn throttled_seconds_counter() -> Counter<f64, AtomicU64> {
     THROTTLE.waited.clone()
 }
 
-/// Blocks until this thread may compute for another `slice`. The wait is at most half a period,
-/// plus as much for each thread ahead of it.
+/// Blocks until the CPU throttle lets this thread compute for another `slice`. The wait is at most
+/// half a cgroup period, plus as much for each thread ahead of this one.
 #[allow(clippy::disallowed_methods, reason = "the CPU quota refills in real time")]
-pub(crate) fn wait_for_slice(slice: Duration) {
+pub(crate) fn wait_for_cpu_quota(slice: Duration) {
     let Throttle { origin, unlimited_until_ms, bucket, waited } = &*THROTTLE;
     if origin.elapsed() < Duration::from_millis(unlimited_until_ms.load(Ordering::Relaxed)) {
         return;
@@ -67,60 +69,72 @@ pub(crate) fn wait_for_slice(slice: Duration) {
                 }
                 None => tracing::info!("the process no longer has a CPU limit"),
             }
-            *bucket = limit.map(|limit| Bucket::new_full(limit, origin.elapsed(), process_cpu()));
+            *bucket = limit.map(|limit| TokenBucket::new_full(limit, origin.elapsed(), process_cpu_time()));
         }
     }
 
     let Some(bucket) = bucket else {
         return unlimited_until_ms.store(reread_at.as_millis().try_into().unwrap_or(0), Ordering::Relaxed);
     };
-    while let Some(wait) = bucket.delay_before_slice(slice, origin.elapsed(), process_cpu()) {
+    while let Some(wait) = bucket.delay_before_slice(slice, origin.elapsed(), process_cpu_time()) {
         std::thread::sleep(wait);
         waited.inc_by(wait.as_secs_f64());
     }
 }
 
 /// Returns the CPU time of all threads since the process started.
-fn process_cpu() -> Duration {
+fn process_cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
-struct Bucket {
+struct TokenBucket {
     limit: CpuLimit,
     /// The CPU seconds that may be used immediately. Negative after overuse.
     tokens: f64,
-    /// When the tokens were last updated, and the CPU time of the process then.
+    /// The time at which the tokens were last updated, and the CPU time that the process had used
+    /// by then.
     last_update: (Duration, Duration),
-    /// Set from when the bucket runs empty until it is half full. Otherwise queries would sleep
-    /// before each slice.
+    /// Whether the token bucket has run empty and is not yet half full again. Without this
+    /// hysteresis, queries would sleep before each time slice.
     is_refilling: bool,
-    /// The time from which queries have had less than their [`FLOOR`] share.
-    floor_due: Duration,
+    /// The time at which queries get their next time slice even without tokens, which guarantees
+    /// them [`MIN_QUERY_CPU_SHARE`].
+    guaranteed_slice_at: Duration,
 }
 
-impl Bucket {
+impl TokenBucket {
     fn new_full(limit: CpuLimit, now: Duration, cpu: Duration) -> Self {
-        Self { limit, tokens: f64::INFINITY, last_update: (now, cpu), is_refilling: false, floor_due: now }
+        Self {
+            limit,
+            tokens: f64::INFINITY,
+            last_update: (now, cpu),
+            is_refilling: false,
+            guaranteed_slice_at: now,
+        }
     }
 
-    /// Returns how long to wait before trying again, or `None` if the `slice` may begin.
+    /// Returns how long a throttled thread must wait before trying again, or `None` if it may
+    /// compute for `slice` now.
     fn delay_before_slice(&mut self, slice: Duration, now: Duration, cpu: Duration) -> Option<Duration> {
         let CpuLimit { cores, period } = self.limit;
         let (then, cpu_then) = std::mem::replace(&mut self.last_update, (now, cpu));
-        let gained = now.saturating_sub(then).as_secs_f64() * RATE * cores;
+        let gained = now.saturating_sub(then).as_secs_f64() * TARGET_CPU_SHARE * cores;
         let used = cpu.saturating_sub(cpu_then).as_secs_f64();
         let quota = cores * period.as_secs_f64();
-        // The kernel also discards debts that are older than a period.
-        self.tokens = (self.tokens + gained - used).clamp(-quota, BURST * quota);
+        // The token debt is capped at one period's quota, because the kernel also forgets CPU
+        // overuse that is older than a period.
+        self.tokens = (self.tokens + gained - used).clamp(-quota, BURST_CPU_SHARE * quota);
 
-        let deficit = if self.is_refilling { BURST * quota / 2.0 } else { 0.0 } - self.tokens;
+        let deficit = if self.is_refilling { BURST_CPU_SHARE * quota / 2.0 } else { 0.0 } - self.tokens;
         self.is_refilling = deficit > 0.0;
-        if self.is_refilling && now < self.floor_due {
-            let refilled = Duration::from_secs_f64(deficit / (RATE * cores)).max(slice);
-            return Some(refilled.min(self.floor_due.saturating_sub(now)));
+        if self.is_refilling && now < self.guaranteed_slice_at {
+            let refilled = Duration::from_secs_f64(deficit / (TARGET_CPU_SHARE * cores)).max(slice);
+            return Some(refilled.min(self.guaranteed_slice_at.saturating_sub(now)));
         }
 
-        self.floor_due = (self.floor_due.max(now) + slice.div_f64(FLOOR * cores)).min(now + period / 2);
+        self.guaranteed_slice_at = (self.guaranteed_slice_at.max(now)
+            + slice.div_f64(MIN_QUERY_CPU_SHARE * cores))
+        .min(now + period / 2);
         None
     }
 }
@@ -131,20 +145,21 @@ mod tests {
 
     const SLICE: Duration = Duration::from_micros(200);
     const PERIOD: Duration = Duration::from_millis(100);
-    const SLICES_A_PERIOD: usize = 500;
+    const SLICES_PER_PERIOD: usize = 500;
 
     /// Simulates `threads` queries that begin after a quiet second, under a limit of `cores` of
     /// which other work uses the share `others`. Returns the share that the queries get in ten
     /// periods, and the peak share of the process within any one period.
-    fn simulate_shares(cores: f64, threads: usize, others: f64) -> (f64, f64) {
-        let mut bucket = Bucket::new_full(CpuLimit { cores, period: PERIOD }, Duration::ZERO, Duration::ZERO);
+    fn simulate_cpu_shares(cores: f64, threads: usize, others: f64) -> (f64, f64) {
+        let mut bucket =
+            TokenBucket::new_full(CpuLimit { cores, period: PERIOD }, Duration::ZERO, Duration::ZERO);
         let mut now = Duration::from_secs(1);
         let mut cpu = Duration::from_secs_f64(others * cores);
         let mut asleep_until = now;
         let mut slices = 0;
         let mut history = vec![cpu];
 
-        for _ in 0..10 * SLICES_A_PERIOD {
+        for _ in 0..10 * SLICES_PER_PERIOD {
             let mut begun = 0;
             for _ in 0..threads {
                 match (asleep_until <= now).then(|| bucket.delay_before_slice(SLICE, now, cpu)) {
@@ -159,7 +174,7 @@ mod tests {
         }
 
         let usage_per_period =
-            history.iter().zip(&history[SLICES_A_PERIOD..]).map(|(from, to)| to.saturating_sub(*from));
+            history.iter().zip(&history[SLICES_PER_PERIOD..]).map(|(from, to)| to.saturating_sub(*from));
         let share = |cpu: Duration| cpu.div_duration_f64(PERIOD) / cores;
         (share(SLICE * slices) / 10.0, share(usage_per_period.max().unwrap()))
     }
@@ -167,21 +182,24 @@ mod tests {
     #[test]
     fn queries_get_the_spare_cpu_and_never_exhaust_the_quota() {
         for (cores, threads, others) in [(0.5, 1, 0.0), (1.0, 20, 0.3), (4.0, 20, 0.0), (1.5, 4, 0.6)] {
-            let (queries, peak) = simulate_shares(cores, threads, others);
-            assert!((queries + others - RATE).abs() < 0.02 && peak < 1.0, "{cores}: {queries} {peak}");
+            let (queries, peak) = simulate_cpu_shares(cores, threads, others);
+            assert!(
+                (queries + others - TARGET_CPU_SHARE).abs() < 0.02 && peak < 1.0,
+                "{cores}: {queries} {peak}"
+            );
         }
     }
 
     #[test]
-    fn queries_get_exactly_their_floor_when_other_work_saturates_the_limit() {
+    fn queries_get_minimum_cpu_share_when_other_work_saturates_the_limit() {
         for threads in [1, 20] {
-            let (queries, _) = simulate_shares(1.0, threads, 1.0);
-            assert!((queries - FLOOR).abs() < 0.02, "{threads}: {queries}");
+            let (queries, _) = simulate_cpu_shares(1.0, threads, 1.0);
+            assert!((queries - MIN_QUERY_CPU_SHARE).abs() < 0.02, "{threads}: {queries}");
         }
     }
 
     #[test]
-    fn a_query_that_cannot_reach_the_limit_never_waits() {
-        assert!((simulate_shares(2.0, 1, 0.25).0 - 0.5).abs() < 1e-9);
+    fn query_below_the_cpu_limit_is_never_throttled() {
+        assert!((simulate_cpu_shares(2.0, 1, 0.25).0 - 0.5).abs() < 1e-9);
     }
 }

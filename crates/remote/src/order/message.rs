@@ -1,5 +1,5 @@
-//! Messages that nodes exchange about their queues. They are little-endian words of 8 bytes, the first of
-//! which is the version.
+//! Messages that nodes exchange about their remote write queues. A message consists of
+//! little-endian 8-byte words, the first of which is the protocol version.
 
 use std::sync::Arc;
 
@@ -8,14 +8,14 @@ use crate::segment::Position;
 
 const VERSION: u64 = 1;
 
-/// Requests a node's unconfirmed records for one endpoint.
+/// A request for the queue records of a node that one endpoint has not yet confirmed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StatusRequest {
-    /// The [`Status::session`] that `after` belongs to.
+    /// The [`Status::session`] of the queue run that the position `after` refers to.
     pub(super) session: u64,
     /// The requester already has the records up to and including this position.
     pub(super) after: Position,
-    /// Whether the requester is waiting for samples of the responding node.
+    /// Whether the requester is blocked by samples that the responding node has not yet sent.
     pub(super) is_urgent: bool,
     pub(crate) endpoint: String,
 }
@@ -30,19 +30,19 @@ pub(crate) struct Status {
     pub(super) confirmed: Position,
     /// Whether the queue has more records after `records`.
     pub(super) has_more: bool,
-    /// Whether samples have waited through a failed request or a restart, or for longer than
-    /// batching explains.
+    /// Whether the queue has a backlog: samples that were queued before a failed request or a
+    /// restart, or that have waited well beyond `batch_send_deadline`.
     pub(super) has_backlog: bool,
     /// Whether the last request to the endpoint got no response at all.
     pub(super) cannot_connect: bool,
     pub(super) records: Vec<Arc<RecordSummary>>,
 }
 
-fn write_words(out: &mut Vec<u8>, words: &[u64]) {
+fn write_u64_words(out: &mut Vec<u8>, words: &[u64]) {
     out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
 }
 
-fn read_words<const N: usize>(input: &mut &[u8]) -> Option<[u64; N]> {
+fn read_u64_words<const N: usize>(input: &mut &[u8]) -> Option<[u64; N]> {
     let mut words = [0; N];
     for word in &mut words {
         let (bytes, rest) = input.split_first_chunk()?;
@@ -54,7 +54,7 @@ fn read_words<const N: usize>(input: &mut &[u8]) -> Option<[u64; N]> {
 impl StatusRequest {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        write_words(
+        write_u64_words(
             &mut out,
             &[VERSION, self.session, self.after.segment, self.after.offset, self.is_urgent.into()],
         );
@@ -63,7 +63,7 @@ impl StatusRequest {
     }
 
     pub(crate) fn decode(mut input: &[u8]) -> Option<Self> {
-        let [VERSION, session, segment, offset, is_urgent] = read_words(&mut input)? else { return None };
+        let [VERSION, session, segment, offset, is_urgent] = read_u64_words(&mut input)? else { return None };
         let endpoint = String::from_utf8(input.to_vec()).ok()?;
         Some(Self { session, after: Position { segment, offset }, is_urgent: is_urgent != 0, endpoint })
     }
@@ -72,24 +72,27 @@ impl StatusRequest {
 impl Status {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        write_words(&mut out, &[VERSION, self.session, self.confirmed.segment, self.confirmed.offset]);
-        write_words(&mut out, &[self.has_more, self.has_backlog, self.cannot_connect].map(u64::from));
+        write_u64_words(&mut out, &[VERSION, self.session, self.confirmed.segment, self.confirmed.offset]);
+        write_u64_words(&mut out, &[self.has_more, self.has_backlog, self.cannot_connect].map(u64::from));
         for RecordSummary { position, received_at: received, keys } in self.records.iter().map(Arc::as_ref) {
-            write_words(&mut out, &[position.segment, position.offset, *received as u64, keys.len() as u64]);
-            keys.iter().for_each(|(key, timestamp)| write_words(&mut out, &[*key, *timestamp as u64]));
+            write_u64_words(
+                &mut out,
+                &[position.segment, position.offset, *received as u64, keys.len() as u64],
+            );
+            keys.iter().for_each(|(key, timestamp)| write_u64_words(&mut out, &[*key, *timestamp as u64]));
         }
         out
     }
 
     pub(super) fn decode(mut input: &[u8]) -> Option<Self> {
-        let [VERSION, session, segment, offset] = read_words(&mut input)? else { return None };
+        let [VERSION, session, segment, offset] = read_u64_words(&mut input)? else { return None };
         let confirmed = Position { segment, offset };
-        let [has_more, has_backlog, cannot_connect] = read_words(&mut input)?.map(|flag| flag != 0);
+        let [has_more, has_backlog, cannot_connect] = read_u64_words(&mut input)?.map(|flag| flag != 0);
 
         let mut records = Vec::new();
         while !input.is_empty() {
-            let [segment, offset, received, count] = read_words(&mut input)?;
-            let key = |_| read_words(&mut input).map(|[key, timestamp]| (key, timestamp as i64));
+            let [segment, offset, received, count] = read_u64_words(&mut input)?;
+            let key = |_| read_u64_words(&mut input).map(|[key, timestamp]| (key, timestamp as i64));
             let keys = (0..count).map(key).collect::<Option<_>>()?;
             records.push(Arc::new(RecordSummary {
                 position: Position { segment, offset },
@@ -101,7 +104,8 @@ impl Status {
     }
 }
 
-/// Fuzz target: checks that every message that decodes survives a round trip.
+/// Fuzz target: checks that every status request or response that can be decoded is unchanged by
+/// encoding and decoding it again.
 ///
 /// # Panics
 /// Panics if a round trip changes the message.

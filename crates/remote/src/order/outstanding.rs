@@ -1,4 +1,5 @@
-//! This node's unconfirmed records for one endpoint, as published to its peers.
+//! The queue records of this node that one endpoint has not yet confirmed. Other nodes request them
+//! to keep samples in order.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -15,15 +16,16 @@ use crate::cursor::Progress;
 use crate::journal::QueueEnd;
 use crate::segment::Position;
 
-/// How long after an urgent request samples are sent without waiting for a batch to fill.
-const URGENT_FOR: Duration = Duration::from_secs(1);
+/// How long samples are sent without waiting for a batch to fill, after a flush or a blocked node
+/// has asked for them.
+const URGENT_MODE_DURATION: Duration = Duration::from_secs(1);
 /// Samples count as a backlog once they have waited this much longer than `batch_send_deadline`.
 const BACKLOG_GRACE: Duration = Duration::from_secs(5);
-/// No further record is added to a status response once it has this many keys.
+/// No further record is added to a status response once it has this many series keys.
 const MAX_RESPONSE_KEYS: usize = 200_000;
 
-/// The unconfirmed part of the queue for one endpoint.
-pub(crate) struct Outstanding {
+/// The part of the remote write queue that one endpoint has not yet confirmed.
+pub(crate) struct UnconfirmedRecords {
     pub(crate) progress: Arc<Progress>,
     pub(crate) end: watch::Receiver<QueueEnd>,
     /// Notifies the queue that a flush or another node is waiting for it.
@@ -37,16 +39,17 @@ pub(crate) struct Outstanding {
 #[derive(Default)]
 struct State {
     window: Window,
-    /// The queue position up to which the window extends.
-    scanned: Position,
-    confirmed: Position,
-    /// When a request last failed or the queue started, in milliseconds.
-    interrupted: i64,
+    /// The queue position up to which records have been added to `window`.
+    scanned_up_to: Position,
+    confirmed_up_to: Position,
+    /// The time at which a request last failed or the queue started, as a Unix timestamp in
+    /// milliseconds.
+    interrupted_at: i64,
     cannot_connect: bool,
     urgent_until: Option<Instant>,
 }
 
-impl Outstanding {
+impl UnconfirmedRecords {
     /// Creates the state of a queue that has not been read yet. `deadline` is the endpoint's
     /// `batch_send_deadline`.
     pub(crate) fn new(end: watch::Receiver<QueueEnd>, clock: Arc<dyn Clock>, deadline: Duration) -> Self {
@@ -56,63 +59,71 @@ impl Outstanding {
             urgency_signal: Notify::new(),
             session: RandomState::new().hash_one(0) | 1,
             backlog_age_ms: i64::try_from((deadline + BACKLOG_GRACE).as_millis()).unwrap_or(i64::MAX),
-            state: Mutex::new(State { interrupted: clock.now_ms(), ..State::default() }),
+            state: Mutex::new(State { interrupted_at: clock.now_ms(), ..State::default() }),
             clock,
         }
     }
 
-    /// Adds the records that were read before `scanned`.
-    pub(crate) fn extend_window(&self, records: impl Iterator<Item = Arc<RecordSummary>>, scanned: Position) {
+    /// Adds `records` to the window of unconfirmed records. `scanned` is the position up to which
+    /// the queue has been read.
+    pub(crate) fn add_unconfirmed_records(
+        &self,
+        records: impl Iterator<Item = Arc<RecordSummary>>,
+        scanned: Position,
+    ) {
         let mut state = self.state.lock();
         records.for_each(|record| state.window.push(record));
-        state.scanned = scanned;
+        state.scanned_up_to = scanned;
     }
 
-    /// Lets other nodes overtake the records before `cursor`. The cursor must be on disk first;
-    /// otherwise a restart would resend older samples after newer ones from other nodes.
-    pub(crate) fn confirm_before(&self, cursor: Position) {
+    /// Marks the records before `cursor` as confirmed, so that other nodes no longer wait for them.
+    /// The cursor must be on disk first; otherwise a restart would resend older samples after newer
+    /// ones from other nodes.
+    pub(crate) fn confirm_records_before(&self, cursor: Position) {
         let mut state = self.state.lock();
-        state.window.remove_before(cursor);
-        state.confirmed = cursor;
+        state.window.remove_records_before(cursor);
+        state.confirmed_up_to = cursor;
     }
 
-    /// Records the outcome of a request attempt.
-    pub(crate) fn record_attempt(&self, has_response: bool, is_final: bool) {
+    /// Records whether an attempt to send a request got a response, and whether that response was
+    /// final.
+    pub(crate) fn record_send_attempt(&self, has_response: bool, is_final: bool) {
         let mut state = self.state.lock();
         state.cannot_connect = !has_response;
         if !is_final {
-            state.interrupted = self.clock.now_ms();
+            state.interrupted_at = self.clock.now_ms();
         }
     }
 
     /// Makes the queue send and confirm samples without delay for a short time.
-    pub(crate) fn mark_urgent(&self) {
-        self.state.lock().urgent_until = Some(Instant::now() + URGENT_FOR);
+    pub(crate) fn suspend_batching(&self) {
+        self.state.lock().urgent_until = Some(Instant::now() + URGENT_MODE_DURATION);
         self.urgency_signal.notify_one();
         self.progress.advanced.notify_one();
     }
 
-    pub(crate) fn is_urgent(&self) -> bool {
+    pub(crate) fn is_batching_suspended(&self) -> bool {
         self.state.lock().urgent_until.is_some_and(|until| Instant::now() < until)
     }
 
     pub(super) fn has_backlog(&self) -> bool {
         let state = self.state.lock();
-        let limit = state.interrupted.max(self.clock.now_ms().saturating_sub(self.backlog_age_ms));
+        let limit = state.interrupted_at.max(self.clock.now_ms().saturating_sub(self.backlog_age_ms));
         state.window.records.front().is_some_and(|first| first.received_at < limit)
     }
 
-    /// Calls `read` with the window and with whether the queue has more records after it.
-    pub(super) fn with_window<T>(&self, read: impl FnOnce(&Window, bool) -> T) -> T {
+    /// Calls `read` with the window of unconfirmed records, and with whether the queue has more
+    /// records after that window.
+    pub(super) fn with_unconfirmed_window<T>(&self, read: impl FnOnce(&Window, bool) -> T) -> T {
         let end = self.end.borrow().position;
         let state = self.state.lock();
-        read(&state.window, state.scanned < end)
+        read(&state.window, state.scanned_up_to < end)
     }
 
     /// Builds the response to another node's status request.
-    pub(crate) fn build_status(&self, request: &StatusRequest) -> Status {
+    pub(crate) fn build_status_response(&self, request: &StatusRequest) -> Status {
         if request.is_urgent {
-            self.mark_urgent();
+            self.suspend_batching();
         }
 
         let end = self.end.borrow().position;
@@ -132,8 +143,8 @@ impl Outstanding {
 
         Status {
             session: self.session,
-            confirmed: state.confirmed,
-            has_more: state.scanned < end || known_count + records.len() < window_records.len(),
+            confirmed: state.confirmed_up_to,
+            has_more: state.scanned_up_to < end || known_count + records.len() < window_records.len(),
             has_backlog,
             cannot_connect: state.cannot_connect,
             records,

@@ -1,4 +1,4 @@
-//! This node's copy of another node's window.
+//! This node's view of the unconfirmed records in another node's remote write queue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use super::Peers;
 use super::message::{Status, StatusRequest};
 use super::window::{RecordSummary, Window};
 
-/// How long a node has to respond.
+/// How long another node has to respond to a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node whose request takes longer than this to fail is retried in the background, where it
-/// delays nothing.
+/// If a status request takes longer than this to fail, the node is retried in the background, so
+/// that it does not delay sending.
 const SLOW_FAILURE_THRESHOLD: Duration = Duration::from_millis(100);
 /// The delay between background retries of an unreachable node.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a node that does not support this protocol is assumed to be still starting.
+/// How long a node that reports status requests as unsupported is assumed to be still starting.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
 /// The result of a status request to a node.
 pub(super) enum Response {
     Status(Status),
-    /// The node runs a version without this protocol, or has only just started.
+    /// The node runs a version that does not support status requests, or has only just started.
     Unsupported,
     Failed {
         is_slow: bool,
@@ -35,22 +35,24 @@ pub(super) enum Response {
 pub(super) struct Peer {
     pub(super) name: String,
     pub(super) window: Window,
-    /// The node's last status, without the records.
+    /// The peer's last status response, without its records, which are kept in `window`.
     pub(super) status: Status,
     pub(super) is_down: bool,
-    /// Whether the node is ignored until it comes back or makes progress.
+    /// Whether this node has stopped waiting for the peer, until the peer comes back or makes
+    /// progress.
     pub(super) is_skipped: bool,
-    /// Whether the node has older samples of a series that this node wants to send.
+    /// Whether the peer has older samples of a series that this node is about to send.
     pub(super) is_awaited: bool,
-    /// Since when the node has blocked this node without making progress, although the endpoint is
-    /// up.
+    /// The time since which the peer has blocked this node without making progress, although the
+    /// endpoint is up.
     pub(super) stuck_since: Option<Instant>,
     unsupported_since: Option<Instant>,
     reconnecting: JoinSet<()>,
 }
 
 impl Peer {
-    /// Whether `record`, from another node, must wait for this peer.
+    /// Whether `record`, which is queued on another node, must wait for this peer before it is
+    /// sent.
     pub(super) fn blocks_record(&self, record: &RecordSummary) -> bool {
         let is_unknown = self.is_down || self.status.has_more && !self.window.covers_receive_time(record);
         !self.is_skipped && (is_unknown || self.window.has_older_sample(record))
@@ -86,7 +88,7 @@ impl Peer {
         })
     }
 
-    pub(super) fn apply_response(&mut self, response: Response, peers: &Arc<dyn Peers>, node: NodeId) {
+    pub(super) fn apply_status_response(&mut self, response: Response, peers: &Arc<dyn Peers>, node: NodeId) {
         let since = self.unsupported_since.take().unwrap_or_else(Instant::now);
         self.unsupported_since = matches!(response, Response::Unsupported).then_some(since);
 
@@ -113,7 +115,7 @@ impl Peer {
             (self.is_skipped, self.stuck_since) = (false, None);
         }
 
-        self.window.remove_before(status.confirmed);
+        self.window.remove_records_before(status.confirmed);
         std::mem::take(&mut status.records).into_iter().for_each(|record| self.window.push(record));
         self.status = status;
     }

@@ -1,4 +1,5 @@
-//! The oldest unconfirmed records of one node's queue, reduced to the fields that decide their order.
+//! Summaries of the oldest unconfirmed records in one node's remote write queue, used to decide the
+//! send order across nodes.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -6,13 +7,16 @@ use std::sync::Arc;
 
 use crate::segment::Position;
 
-/// The fields of a record that determine when it may be sent.
+/// The fields of a queue record that determine when it may be sent relative to the records of other
+/// nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RecordSummary {
     pub(crate) position: Position,
-    /// When the record's node received it, in milliseconds.
+    /// The time at which the node received the record's samples, as a Unix timestamp in
+    /// milliseconds.
     pub(crate) received_at: i64,
-    /// A hash of each series with its first timestamp. A scrape has one entry, for its target.
+    /// The label hash and first timestamp of each series in the record. A scrape record has a
+    /// single entry, for its target.
     pub(crate) keys: Vec<(u64, i64)>,
 }
 
@@ -20,23 +24,23 @@ pub(crate) struct RecordSummary {
 #[derive(Debug, Default)]
 pub(super) struct Window {
     pub(super) records: VecDeque<Arc<RecordSummary>>,
-    /// The timestamps of each key, in the order of the queue.
-    pending: HashMap<u64, VecDeque<i64>>,
+    /// The unconfirmed timestamps of each series hash or scrape target, in queue order.
+    timestamps_by_key: HashMap<u64, VecDeque<i64>>,
 }
 
 impl Window {
     pub(super) fn push(&mut self, record: Arc<RecordSummary>) {
         for (key, timestamp) in &record.keys {
-            self.pending.entry(*key).or_default().push_back(*timestamp);
+            self.timestamps_by_key.entry(*key).or_default().push_back(*timestamp);
         }
         self.records.push_back(record);
     }
 
     /// Removes the records before `cursor`.
-    pub(super) fn remove_before(&mut self, cursor: Position) {
+    pub(super) fn remove_records_before(&mut self, cursor: Position) {
         while let Some(record) = self.records.pop_front_if(|record| record.position < cursor) {
             for (key, _) in &record.keys {
-                if let Entry::Occupied(mut entry) = self.pending.entry(*key) {
+                if let Entry::Occupied(mut entry) = self.timestamps_by_key.entry(*key) {
                     entry.get_mut().pop_front();
                     if entry.get().is_empty() {
                         entry.remove();
@@ -46,15 +50,16 @@ impl Window {
         }
     }
 
-    /// Whether the window has an older sample of one of the series in `record`.
+    /// Whether these unconfirmed records include an older sample of one of the series in `record`.
     pub(super) fn has_older_sample(&self, record: &RecordSummary) -> bool {
-        let first = |key| self.pending.get(key).and_then(VecDeque::front);
+        let first = |key| self.timestamps_by_key.get(key).and_then(VecDeque::front);
         record.keys.iter().any(|(key, timestamp)| first(key).is_some_and(|first| first < timestamp))
     }
 
-    /// Whether the window has every record that its node received before `record` was received.
+    /// Whether this window of unconfirmed records extends to the time at which `record` was
+    /// received, so that no earlier record is missing from it.
     pub(super) fn covers_receive_time(&self, record: &RecordSummary) -> bool {
-        // Check both ends of the window, because a clock can be set back.
+        // Check both the first and the last record, because a clock can be set back.
         self.records
             .front()
             .into_iter()

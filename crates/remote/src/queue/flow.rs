@@ -1,4 +1,5 @@
-//! The main loop of a queue: when it reads, when its records go into requests, and how it stops.
+//! The main loop of an endpoint's send queue: reads records, puts them into requests, and drains
+//! the queue on shutdown.
 
 use std::io;
 use std::sync::Arc;
@@ -16,15 +17,15 @@ use crate::segment::Position;
 
 /// How often the required number of shards is recomputed.
 const RESHARD_INTERVAL: Duration = Duration::from_secs(10);
-/// The bytes of records to read ahead of the send position: about 100,000 samples.
+/// The number of bytes of records to read ahead of the send position: about 100,000 samples.
 const MAX_LOOKAHEAD_BYTES: usize = 1 << 20;
 /// The interval between status requests to other nodes while the queue keeps up, and the maximum
 /// backoff while it waits for them.
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The initial backoff while the queue waits for other nodes.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
-/// How long after a stop further records are sent, and when in-flight requests are abandoned.
-/// Abandoned requests are sent after the next start.
+/// Two durations that count from the stop signal: until no further records are sent, and until
+/// in-flight requests are abandoned. Abandoned requests are sent after the next start.
 const SHUTDOWN_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 /// The delay before retrying after the queue could not be read.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -41,7 +42,7 @@ impl Queue {
         );
         let send = async {
             if self.send_until_stopped().await.is_ok() {
-                // Records that cannot be sent in time stay on disk.
+                // A timeout is ignored: records that cannot be sent before shutdown stay on disk.
                 let _ = self.drain_after_stop().await;
             }
             self.close_shards().await;
@@ -50,7 +51,8 @@ impl Queue {
         tokio::join!(checkpoints, send);
     }
 
-    /// Whether the queue was stopped so long ago that it must not begin another record.
+    /// Whether the drain period after the stop signal is over, so that no further record may be
+    /// sent.
     fn is_past_drain_deadline(&self) -> bool {
         self.sender.stop.is_cancelled()
             && self.stopped_at.get_or_init(Instant::now).elapsed() >= SHUTDOWN_TIMEOUTS.0
@@ -76,61 +78,64 @@ impl Queue {
             .metadata
             .filter(|_| self.sender.destination.settings.version == Version::V1);
         let interval = metadata.map_or(Duration::MAX / 4, |(interval, _)| interval);
-        let mut metadata_due = Instant::now().checked_add(interval);
-        let mut read_due = Some(Instant::now());
-        let mut round_due = Instant::now();
+        let mut next_metadata_at = Instant::now().checked_add(interval);
+        let mut next_read_at = Some(Instant::now());
+        let mut next_release_at = Instant::now();
         let mut backoff = Duration::ZERO;
 
         loop {
-            let batch_due = self
+            let next_batch_deadline = self
                 .shards
                 .iter()
                 .filter(|shard| shard.pending_request.is_some())
                 .map(|shard| shard.send_deadline)
                 .min();
-            let has_room = self.has_lookahead_room();
+            let has_capacity = self.has_lookahead_capacity();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                _ = reshard.tick() => self.reshard().await?,
-                () = wait_until(metadata_due) => {
-                    metadata_due = Instant::now().checked_add(interval);
+                _ = reshard.tick() => self.adjust_shard_count().await?,
+                () = wait_until(next_metadata_at) => {
+                    next_metadata_at = Instant::now().checked_add(interval);
                     self.send_metadata().await?;
                 }
-                () = wait_until(batch_due) => self.flush_shards(Some(Instant::now())).await?,
-                () = wait_until(Some(round_due)), if !self.pending_records.is_empty() => {
-                    let is_behind = !has_room || self.scanned.1.is_none();
-                    let count = self.release_records().await?;
+                () = wait_until(next_batch_deadline) => self.flush_shards(Some(Instant::now())).await?,
+                () = wait_until(Some(next_release_at)), if !self.pending_records.is_empty() => {
+                    let is_behind = !has_capacity || self.scanned.1.is_none();
+                    let count = self.batch_sendable_records().await?;
                     backoff = if count > 0 { Duration::ZERO } else { (backoff * 3 / 2).clamp(INITIAL_BACKOFF, PEER_POLL_INTERVAL) };
-                    let should_batch = self.pending_records.is_empty() && !is_behind && self.has_peers() && !outstanding.is_urgent();
-                    round_due = Instant::now() + if should_batch { PEER_POLL_INTERVAL.min(self.sender.destination.settings.batch_send_deadline) } else { backoff };
-                    // Other nodes may be waiting to see more of this queue.
-                    if read_due.is_some_and(|due| due <= Instant::now()) {
-                        read_due = self.read_ahead().await;
+                    let should_batch = self.pending_records.is_empty() && !is_behind && self.has_peers() && !outstanding.is_batching_suspended();
+                    next_release_at = Instant::now() + if should_batch { PEER_POLL_INTERVAL.min(self.sender.destination.settings.batch_send_deadline) } else { backoff };
+                    // Read further ahead, because other nodes may be waiting to learn about later
+                    // records of this queue.
+                    if next_read_at.is_some_and(|due| due <= Instant::now()) {
+                        next_read_at = self.read_ahead().await;
                     }
                 }
                 () = outstanding.urgency_signal.notified() => {
-                    round_due = round_due.min(Instant::now() + backoff);
+                    next_release_at = next_release_at.min(Instant::now() + backoff);
                     self.flush_shards(None).await?;
                 }
-                () = wait_until(read_due), if has_room => read_due = self.read_ahead().await,
-                changed = self.end.changed(), if read_due.is_none() => {
-                    // If the writer is gone, keep sending the remaining records until the stop.
-                    read_due = Some(Instant::now() + changed.map_or(READ_RETRY_DELAY, |()| Duration::ZERO));
+                () = wait_until(next_read_at), if has_capacity => next_read_at = self.read_ahead().await,
+                changed = self.end.changed(), if next_read_at.is_none() => {
+                    // If the task that appends to the queue has ended, keep sending the remaining
+                    // records until the stop signal.
+                    next_read_at = Some(Instant::now() + changed.map_or(READ_RETRY_DELAY, |()| Duration::ZERO));
                 }
             }
         }
     }
 
-    /// Sends the last records after a stop, so that other nodes do not overtake them.
+    /// Sends the remaining records after the stop signal, so that other nodes do not send newer
+    /// samples ahead of them.
     async fn drain_after_stop(&mut self) -> Result<(), Stopped> {
         while !self.is_past_drain_deadline() {
-            self.sender.outstanding.mark_urgent();
+            self.sender.outstanding.suspend_batching();
             self.read_ahead().await;
             if self.pending_records.is_empty() {
                 break;
             }
-            if self.release_records().await? == 0 {
+            if self.batch_sendable_records().await? == 0 {
                 tokio::time::sleep(INITIAL_BACKOFF * 5).await;
             }
         }
@@ -138,10 +143,10 @@ impl Queue {
     }
 
     fn has_peers(&self) -> bool {
-        self.order.as_ref().is_some_and(|order| !order.is_alone())
+        self.order.as_ref().is_some_and(|order| !order.is_only_node())
     }
 
-    fn has_lookahead_room(&self) -> bool {
+    fn has_lookahead_capacity(&self) -> bool {
         self.pending_bytes < MAX_LOOKAHEAD_BYTES
     }
 
@@ -152,7 +157,7 @@ impl Queue {
         self.scanned.1 = None;
 
         while self.scanned.0 < end.position {
-            if !self.has_lookahead_room() {
+            if !self.has_lookahead_capacity() {
                 return Some(Instant::now());
             }
             let mut records = match self.read_chunk(end.position).await {
@@ -171,7 +176,7 @@ impl Queue {
             let unsent = records.iter().filter(|pending| pending.record.position >= self.start_mark.position);
             self.sender
                 .outstanding
-                .extend_window(unsent.map(|pending| Arc::clone(&pending.summary)), self.scanned.0);
+                .add_unconfirmed_records(unsent.map(|pending| Arc::clone(&pending.summary)), self.scanned.0);
             self.pending_bytes += records.iter().map(|pending| pending.record.payload.len()).sum::<usize>();
             self.pending_records.extend(records);
         }
@@ -186,22 +191,23 @@ impl Queue {
         let new_lookahead = || Lookahead::new(self.dir.clone(), self.scanned.0.segment, self.order.is_some());
         let mut lookahead = self.lookahead.take().unwrap_or_else(new_lookahead);
         let with_keys = self.has_peers();
-        let read = tokio::task::spawn_blocking(move || (lookahead.next_records(end, with_keys), lookahead));
+        let read =
+            tokio::task::spawn_blocking(move || (lookahead.read_next_records(end, with_keys), lookahead));
         let (records, lookahead) = read.await?;
         self.lookahead = Some(lookahead);
         records
     }
 
-    /// Moves the read mark to the end of the queue if all records have been put into requests.
+    /// Moves the read position to the end of the queue if all records have been put into requests.
     fn advance_to_end_if_idle(&mut self) {
         if let Some(end) = self.scanned.1.filter(|_| self.pending_records.is_empty()) {
             self.read_mark = end;
-            self.sender.outstanding.progress.set_read_mark(end);
+            self.sender.outstanding.progress.set_read_position(end);
         }
     }
 
     /// Puts the records that need not wait for other nodes into requests, and returns their number.
-    async fn release_records(&mut self) -> Result<usize, Stopped> {
+    async fn batch_sendable_records(&mut self) -> Result<usize, Stopped> {
         let mut count = self.pending_records.len();
         if let Some(order) = &mut self.order {
             let unsent = self
@@ -210,20 +216,20 @@ impl Queue {
                 .filter(|pending| pending.record.position >= self.start_mark.position);
             let unsent: Vec<_> = unsent.map(|pending| Arc::clone(&pending.summary)).collect();
             if !unsent.is_empty() {
-                count = count - unsent.len() + order.count_sendable(&unsent).await;
+                count = count - unsent.len() + order.count_sendable_records(&unsent).await;
             }
         }
 
         for _ in 0..count {
-            // Stopping between two records ensures that nothing is sent twice.
-            let is_open = !self.is_past_drain_deadline();
-            let Some(pending) = self.pending_records.pop_front_if(|_| is_open) else { break };
+            // Stop only between two records, so that no sample is sent twice.
+            let may_send = !self.is_past_drain_deadline();
+            let Some(pending) = self.pending_records.pop_front_if(|_| may_send) else { break };
             self.pending_bytes -= pending.record.payload.len();
             self.process_record(&pending).await?;
         }
 
         self.advance_to_end_if_idle();
-        if self.sender.outstanding.is_urgent() {
+        if self.sender.outstanding.is_batching_suspended() {
             self.flush_shards(None).await?;
         }
         Ok(count)
@@ -233,7 +239,8 @@ impl Queue {
 /// Completes at `time`, or never if it is `None`.
 async fn wait_until(time: Option<Instant>) {
     match time {
-        // A timer would round up to the next millisecond.
+        // Do not sleep for a time in the past, because the timer would round up to the next
+        // millisecond.
         Some(time) if time <= Instant::now() => tokio::task::coop::consume_budget().await,
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,

@@ -1,4 +1,4 @@
-//! Tests of the queues of several nodes with one endpoint.
+//! Tests that samples arrive in order when several nodes send their queues to one endpoint.
 
 use model::NodeId;
 
@@ -62,7 +62,7 @@ impl Cluster {
     async fn start_node(&mut self, node: usize, endpoint: &Arc<MockEndpoint>) {
         let test_node = &mut self.nodes[node];
         test_node.peers = Some(Arc::new(MockPeers(node as u64, Arc::clone(&self.network))));
-        test_node.restart();
+        test_node.restart_writer();
         test_node.configure_endpoints(&[(endpoint, endpoint_settings("one"))]).await;
         self.network.lock().insert(node as u64, Link::Up(Arc::clone(&test_node.remote)));
     }
@@ -79,7 +79,7 @@ impl Cluster {
 
     /// Writes 60 samples of series `a` round-robin to the nodes while the endpoint fails every
     /// request.
-    async fn fill_during_outage(&self) {
+    async fn fill_queues_during_outage(&self) {
         *self.endpoint.forced_status.lock() = Some(503);
         for offset in 0..60 {
             self.write_samples(offset % 3, &["a"], offset).await;
@@ -89,7 +89,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn assert_order_lost(&self, node: usize, reason: &str, count: u64) {
+    fn assert_order_lost_counter(&self, node: usize, reason: &str, count: u64) {
         self.nodes[node].assert_metric(&format!(
             r#"isobar_remote_queue_order_lost_total{{remote_name="one",url="http://receiver/",reason="{reason}"}} {count}"#
         ));
@@ -97,17 +97,17 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backlog_on_three_nodes_arrives_in_order_after_any_outage() {
+async fn backlog_on_three_nodes_arrives_in_order_after_a_long_outage() {
     let cluster = Cluster::new().await;
-    cluster.fill_during_outage().await;
+    cluster.fill_queues_during_outage().await;
     tokio::time::sleep(Duration::from_secs(300)).await;
     *cluster.endpoint.forced_status.lock() = None;
     cluster.endpoint.wait_for_samples(60).await;
-    assert_eq!(cluster.endpoint.timestamps("a"), (0..60).collect::<Vec<_>>());
+    assert_eq!(cluster.endpoint.accepted_timestamps("a"), (0..60).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backlog_larger_than_the_windows_arrives_in_order() {
+async fn backlog_larger_than_the_lookahead_arrives_in_order() {
     let cluster = Cluster::new().await;
     *cluster.endpoint.forced_status.lock() = Some(0);
     let names: Vec<String> = (0..10_000).map(|number| format!("m{number}")).collect();
@@ -123,11 +123,11 @@ async fn a_backlog_larger_than_the_windows_arrives_in_order() {
 
     *cluster.endpoint.forced_status.lock() = None;
     cluster.endpoint.wait_for_samples(150_009).await;
-    assert_eq!(cluster.endpoint.timestamps("a"), (0..9).collect::<Vec<_>>());
+    assert_eq!(cluster.endpoint.accepted_timestamps("a"), (0..9).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_target_that_moved_arrives_in_order() {
+async fn samples_of_a_target_that_moved_between_nodes_arrive_in_order() {
     let cluster = Cluster::new().await;
     *cluster.endpoint.forced_status.lock() = Some(503);
     for offset in 0..90 {
@@ -140,28 +140,29 @@ async fn a_target_that_moved_arrives_in_order() {
 
     *cluster.endpoint.forced_status.lock() = None;
     cluster.endpoint.wait_for_samples(90).await;
-    assert_eq!(cluster.endpoint.timestamps("up"), (0..90).collect::<Vec<_>>());
+    assert_eq!(cluster.endpoint.accepted_timestamps("up"), (0..90).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_restarts_is_waited_for() {
+async fn queues_wait_for_older_samples_of_a_restarting_node() {
     let mut cluster = Cluster::new().await;
-    cluster.fill_during_outage().await;
+    cluster.fill_queues_during_outage().await;
     cluster.stop_node(1, Link::Down).await;
-    // The duration of the endpoint's outage does not count towards the timeout.
+    // The duration of the endpoint's outage does not count towards the timeout for waiting for a
+    // node that is down.
     tokio::time::sleep(Duration::from_secs(200)).await;
     *cluster.endpoint.forced_status.lock() = None;
     tokio::time::sleep(Duration::from_secs(40)).await;
     cluster.start_node(1, &Arc::clone(&cluster.endpoint)).await;
     cluster.endpoint.wait_for_samples(60).await;
-    assert_eq!(cluster.endpoint.timestamps("a"), (0..60).collect::<Vec<_>>());
+    assert_eq!(cluster.endpoint.accepted_timestamps("a"), (0..60).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_stays_down_or_cannot_connect_is_skipped() {
+async fn queues_stop_waiting_for_a_node_that_stays_down_or_cannot_connect() {
     for link in [Some(Link::Down), Some(Link::Frozen), None] {
         let mut cluster = Cluster::new().await;
-        cluster.fill_during_outage().await;
+        cluster.fill_queues_during_outage().await;
         cluster.stop_node(1, link.clone().unwrap_or(Link::Down)).await;
         if link.is_none() {
             cluster
@@ -174,15 +175,15 @@ async fn a_node_that_stays_down_or_cannot_connect_is_skipped() {
         *cluster.endpoint.forced_status.lock() = None;
         cluster.endpoint.wait_for_samples(40).await;
         assert_eq!(
-            cluster.endpoint.timestamps("a"),
+            cluster.endpoint.accepted_timestamps("a"),
             (0..60).filter(|offset| offset % 3 != 1).collect::<Vec<_>>()
         );
-        cluster.assert_order_lost(2, "node_unavailable", 1);
+        cluster.assert_order_lost_counter(2, "node_unavailable", 1);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_backlog_no_node_is_waited_for() {
+async fn queues_without_a_backlog_do_not_wait_for_unavailable_nodes() {
     for link in [Link::Down, Link::Frozen, Link::OldVersion] {
         let cluster = Cluster::new().await;
         cluster.stop_node(1, link).await;
@@ -190,24 +191,25 @@ async fn without_a_backlog_no_node_is_waited_for() {
             cluster.write_samples(offset % 2 * 2, &["a"], offset).await;
         }
         tokio::time::sleep(Duration::from_secs(4)).await;
-        assert_eq!(cluster.endpoint.timestamps("a"), (0..6).collect::<Vec<_>>());
-        cluster.assert_order_lost(0, "node_unavailable", 0);
+        assert_eq!(cluster.endpoint.accepted_timestamps("a"), (0..6).collect::<Vec<_>>());
+        cluster.assert_order_lost_counter(0, "node_unavailable", 0);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_wait_cycle_between_queues_is_broken() {
     let cluster = Cluster::new().await;
-    cluster.fill_during_outage().await;
+    cluster.fill_queues_during_outage().await;
     for (node, name, offset) in [(0, "x", 2), (1, "y", 2), (0, "y", 1), (1, "x", 1)] {
-        // The backlog of `a` holds these samples back until both nodes have all of them.
+        // The backlog of series `a` delays sending, so that all four samples are queued before any
+        // is sent.
         cluster.write_samples(node, &[name], offset).await;
     }
     *cluster.endpoint.forced_status.lock() = None;
     cluster.endpoint.wait_for_samples(64).await;
     assert_eq!(
-        (cluster.endpoint.timestamps("x"), cluster.endpoint.timestamps("y")),
+        (cluster.endpoint.accepted_timestamps("x"), cluster.endpoint.accepted_timestamps("y")),
         (vec![2, 1], vec![1, 2])
     );
-    cluster.assert_order_lost(0, "conflict", 1);
+    cluster.assert_order_lost_counter(0, "conflict", 1);
 }

@@ -1,12 +1,13 @@
-//! The cluster's data format. The meta group records the newest one once all members agree to it, and never goes back.
-//! Until then no node writes anything that the previous version cannot read.
+//! Upgrades of the cluster's on-disk data format. The meta group records the newest format once all
+//! members accept it, and never downgrades. Until then no node writes anything that the previous
+//! version cannot read.
 
 use model::Failure;
 use storage::MetaWrite;
 
 use super::Context;
 use crate::config::DATA_FORMAT;
-use crate::meta::members::accepts_format;
+use crate::meta::members::accepts_newest_format;
 use crate::raft::command::Command;
 
 /// The key of the data format in the meta state. Present from format 3 on.
@@ -15,31 +16,35 @@ const FORMAT_KEY: &[u8] = b"format";
 impl Context {
     /// Returns whether the cluster writes the newest format, according to the local meta state.
     pub(crate) fn has_newest_format(&self) -> bool {
-        matches!(self.store.meta().get(FORMAT_KEY), Ok(Some(_)))
+        matches!(self.store.meta_table().get(FORMAT_KEY), Ok(Some(_)))
     }
 
-    /// The names of the members that keep the cluster on the previous format.
+    /// Returns the names of the members that do not accept the newest data format, and so keep the
+    /// cluster on the previous one.
     pub(crate) fn members_on_old_format(&self) -> Vec<String> {
         let Some(cluster) = self.cluster.load_full() else { return Vec::new() };
         cluster
             .members
             .values()
-            .filter(|member| !accepts_format(&member.own))
+            .filter(|member| !accepts_newest_format(&member.node_config))
             .map(|member| member.name.clone())
             .collect()
     }
 
-    /// Records the newest format if this node leads the meta group and all members agree, and uses it once it is recorded.
+    /// Commits the upgrade to the newest data format if this node leads the meta group and all
+    /// members accept that format. Once the upgrade is committed, switches the local storage to it.
     /// The node must belong to a cluster.
     pub(crate) async fn upgrade_format_if_agreed(&self) -> Result<(), Failure> {
-        // This node's record may be that of its last run.
+        // Check the local configuration too, because this node's member record may date from its
+        // previous run.
         let is_agreed = || self.config.format >= DATA_FORMAT && self.members_on_old_format().is_empty();
         if !self.has_newest_format() && self.meta_group()?.leader_term().is_some() && is_agreed() {
             let writes = vec![MetaWrite::Put {
                 key: FORMAT_KEY.to_vec(),
                 value: DATA_FORMAT.to_string().into_bytes(),
             }];
-            if self.commit_command(&Command { expect: vec![(FORMAT_KEY.to_vec(), None)], writes }).await? {
+            if self.commit_command(&Command { conditions: vec![(FORMAT_KEY.to_vec(), None)], writes }).await?
+            {
                 tracing::info!(format = DATA_FORMAT, "all nodes support the newest data format; using it");
             }
         }

@@ -26,7 +26,7 @@ use crate::meta::members::{Candidate, Member, NodeFacts, published_node_config, 
 use crate::metrics::Metrics;
 use crate::peer_calls::PeerCalls;
 use crate::raft::command::Command;
-use crate::raft::group::{Group, GroupContext, LeadError};
+use crate::raft::group::{Group, GroupContext, LeaderError};
 use crate::raft::last_contact::LastContact;
 use crate::raft::types::Applied;
 use crate::timeouts::Timeouts;
@@ -42,7 +42,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 pub(crate) const COMMIT_RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The components from which a [`Context`] is built.
-pub(crate) struct Setup {
+pub(crate) struct ContextSetup {
     pub(crate) config: ReplicationConfig,
     pub(crate) data_dir: DataDir,
     pub(crate) store: Arc<Store>,
@@ -58,7 +58,8 @@ pub(crate) struct Setup {
 pub struct ConfigMismatches {
     /// The settings in which each node differs, as (key, node's value, cluster's value).
     pub drift: BTreeMap<NodeId, Vec<(String, String, String)>>,
-    /// Further findings for operators, one sentence each.
+    /// Additional messages for operators about configuration differences between the nodes, one
+    /// sentence each.
     pub notes: Vec<String>,
 }
 
@@ -81,7 +82,7 @@ pub(crate) struct Context {
     pub(crate) disk_guard: Arc<DiskGuard>,
     /// The resources with which Raft groups are started.
     pub(crate) raft: GroupContext,
-    /// The groups that accept messages from peers, by replica id.
+    /// The local Raft groups that accept messages from peers, by replica id.
     pub(crate) groups: RwLock<HashMap<u64, Arc<Group>>>,
     pub(crate) last_contact: LastContact,
     /// The meta group, once this node has a replica of it.
@@ -98,7 +99,7 @@ pub(crate) struct Context {
     /// The warnings of the last retention check.
     pub(crate) retention_warnings: Mutex<Vec<String>>,
     pub(crate) config_mismatches: Mutex<ConfigMismatches>,
-    /// Notes of other components for the status, by topic.
+    /// Messages that other components add to the cluster status, by topic.
     pub(crate) notes: Mutex<BTreeMap<&'static str, String>>,
     /// Why this node is not in a cluster yet, or no longer is.
     pub(crate) waiting_reason: Mutex<String>,
@@ -107,17 +108,18 @@ pub(crate) struct Context {
     pub(crate) stopping: AtomicBool,
     /// The progress of incoming snapshots.
     pub(crate) snapshot_transfers: SnapshotTransfers,
-    /// Set to the reason once the process must restart because data that it needs is corrupt and
-    /// other nodes have it.
+    /// Set to the reason for a restart once the process must restart, because data that it needs is
+    /// corrupt and can be fetched from other nodes.
     pub(crate) restart_reason: watch::Sender<Option<String>>,
 }
 
 impl Context {
     /// Creates the context of a node on which no group runs yet.
-    pub(crate) fn new(setup: Setup) -> Result<Arc<Self>, ReplicationError> {
-        let Setup { mut config, data_dir, store, clock, raft, identity, address } = setup;
+    pub(crate) fn new(setup: ContextSetup) -> Result<Arc<Self>, ReplicationError> {
+        let ContextSetup { mut config, data_dir, store, clock, raft, identity, address } = setup;
 
-        // Elections slow down in proportion to the round-trip time.
+        // Scale the wait for a leader, because elections slow down in proportion to the round-trip
+        // time.
         let default_heartbeat = Timeouts::from_round_trip(ReplicationConfig::default().round_trip).heartbeat;
         let slowdown = raft.timeouts.heartbeat.div_duration_f64(default_heartbeat).max(1.0);
         config.leader_wait = config.leader_wait.mul_f64(slowdown);
@@ -133,8 +135,13 @@ impl Context {
             name if name.is_empty() => format!("{:016x}", node.0),
             name => name.clone(),
         };
-        let local_node =
-            Candidate { node, name, zone: config.zone.clone(), address, own: published_settings.clone() };
+        let local_node = Candidate {
+            node,
+            name,
+            zone: config.zone.clone(),
+            address,
+            node_config: published_settings.clone(),
+        };
         if !local_node.has_valid_fields() {
             let reason = "the node's name, zone or advertised address is longer than 255 bytes or holds control characters";
             return Err(ReplicationError::Meta(reason.to_owned()));
@@ -143,7 +150,7 @@ impl Context {
         let placeholder_map = ShardMap::new(
             Epoch(0),
             topology::shard_map::SCHEME,
-            ShardMap::initial(config.shards).versions().to_vec(),
+            ShardMap::new_initial(config.shards).versions().to_vec(),
         );
         let placeholder_map = placeholder_map.map_err(|error| ReplicationError::Meta(error.to_string()))?;
 
@@ -209,15 +216,16 @@ impl Context {
         self.meta.load_full().ok_or_else(not_a_member)
     }
 
-    /// Proposes a meta command as the meta group's leader. Returns whether its conditions held.
-    pub(crate) async fn propose_command_as_leader(&self, command: Vec<u8>) -> Result<bool, LeadError> {
-        let meta = self.meta_group().map_err(LeadError::Failed)?;
+    /// Proposes a meta command as the meta group's leader. Returns whether the command's
+    /// preconditions held, so that it was applied.
+    pub(crate) async fn propose_command_as_leader(&self, command: Vec<u8>) -> Result<bool, LeaderError> {
+        let meta = self.meta_group().map_err(LeaderError::Failed)?;
         let term = meta.wait_for_leadership(self.config.leader_wait).await?;
-        match meta.propose(command.into(), term).await? {
+        match meta.propose_entry(command.into(), term).await? {
             Applied::Meta(held) => Ok(held),
             other => {
                 let message = format!("applying a meta command returned {other:?}");
-                Err(LeadError::Failed(Failure::internal(message)))
+                Err(LeaderError::Failed(Failure::internal(message)))
             }
         }
     }
@@ -230,21 +238,23 @@ impl Context {
         node: NodeId,
         settings: &BTreeMap<String, String>,
     ) -> Vec<(String, String, String)> {
-        let mut drift = cluster.settings.find_drift(settings);
+        let mut drift = cluster.settings.find_settings_drift(settings);
         drift.extend(self.config_mismatches.lock().drift.get(&node).into_iter().flatten().cloned());
         drift
     }
 
-    /// Returns the description of this node that it sends in hello and join requests.
+    /// Returns this node's id, name, zone, address and current settings, as sent in hello and join
+    /// requests.
     pub(crate) fn local_candidate(&self) -> Candidate {
-        Candidate { own: self.published_settings.lock().clone(), ..self.local_node.clone() }
+        Candidate { node_config: self.published_settings.lock().clone(), ..self.local_node.clone() }
     }
 
-    /// Returns the runtime facts that this node publishes in its member record.
+    /// Returns the runtime facts that this node publishes in its member record: the age of its data
+    /// directory, its incarnation and the expiry of its certificate.
     pub(crate) fn node_facts(&self) -> NodeFacts {
         NodeFacts {
             age: self.data_dir.history().age,
-            life: self.incarnation,
+            incarnation: self.incarnation,
             certificate_until: self.peers.certificate_expiry().unwrap_or(0),
         }
     }
@@ -286,13 +296,13 @@ impl Context {
             let proposed =
                 tokio::time::timeout_at(deadline, self.propose_command_as_leader(bytes.clone())).await;
             let no_quorum = || Failure::unavailable("no quorum of the meta group is reachable", RETRY_AFTER);
-            let failure = match proposed.unwrap_or_else(|_| Err(LeadError::Failed(no_quorum()))) {
+            let failure = match proposed.unwrap_or_else(|_| Err(LeaderError::Failed(no_quorum()))) {
                 Ok(held) => return Ok(held),
-                Err(LeadError::NotLeader(Some(node))) if node != self.node => {
+                Err(LeaderError::NotLeader(Some(node))) if node != self.node => {
                     match self.send_request(node, &Request::Command(bytes.clone()), COMMIT_RPC_TIMEOUT).await
                     {
-                        Ok(Response::Held(held)) => return Ok(held),
-                        Ok(Response::Refused(reason)) => {
+                        Ok(Response::CommandResult(held)) => return Ok(held),
+                        Ok(Response::Rejected(reason)) => {
                             return Err(Failure::unavailable(reason, RETRY_AFTER));
                         }
                         Ok(_) => Failure::unavailable("the meta group currently has no leader", RETRY_AFTER),
@@ -335,7 +345,7 @@ impl Context {
         }
     }
 
-    /// Whether this node leads any group.
+    /// Returns whether this node is the leader of any Raft group.
     pub(crate) fn leads_any_group(&self) -> bool {
         self.groups.read().values().any(|group| group.leader_term().is_some())
     }
@@ -352,14 +362,15 @@ impl Context {
             .collect()
     }
 
-    /// The nodes that have a replica of the shard.
+    /// Returns the nodes that have a replica of the shard.
     pub(crate) fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
         let cluster = self.cluster.load();
         let replicas = cluster.as_ref().and_then(|cluster| cluster.replicas.get(&shard));
         replicas.map(|replicas| replicas.values().map(|placed| placed.node).collect()).unwrap_or_default()
     }
 
-    /// Returns whether any replica of the shard is leaving its node.
+    /// Returns whether any replica of the shard is marked as leaving, that is, is being moved off
+    /// its node.
     fn has_leaving_replica(&self, shard: ShardId) -> bool {
         let cluster = self.cluster.load();
         let replicas = cluster.as_ref().and_then(|cluster| cluster.replicas.get(&shard));
@@ -388,7 +399,7 @@ impl Context {
     /// Returns the local Raft group of a shard or of the meta state.
     pub(crate) fn group_by_subject(&self, subject: Subject) -> Result<Arc<Group>, Failure> {
         let groups = self.groups.read();
-        let found = groups.values().find(|group| group.target().transfer_subject() == subject);
+        let found = groups.values().find(|group| group.apply_target().transfer_subject() == subject);
         let missing = || Failure::unavailable(format!("{subject:?} is not on this node"), RETRY_AFTER);
         found.map(Arc::clone).ok_or_else(missing)
     }

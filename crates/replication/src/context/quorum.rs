@@ -15,9 +15,9 @@ use crate::raft::group::Group;
 
 /// The interval between quorum checks while a request waits for a shard.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How many consecutive checks must find no quorum. Checks are counted rather than timed, so that a
-/// process that was frozen first hears from its peers, and a disk that is briefly full at the end
-/// of a WAL segment can recover.
+/// How many consecutive checks must find no quorum before a request fails. Checks are counted
+/// rather than timed, so that a process that was frozen first hears from its peers, and a disk that
+/// is briefly full at the end of a WAL segment can recover.
 const FAILED_CHECKS_THRESHOLD: u32 = 5;
 
 impl Context {
@@ -33,7 +33,8 @@ impl Context {
             .collect()
     }
 
-    /// Returns the reachable members for which no connection failed at its last attempt.
+    /// Returns the reachable members, except those to which the latest attempt to open a connection
+    /// failed.
     pub(crate) fn fully_reachable_members(&self) -> BTreeSet<NodeId> {
         self.reachable_members().into_iter().filter(|node| !self.peers.last_connect_failed(*node)).collect()
     }
@@ -49,7 +50,8 @@ impl Context {
                     let reason = format!(
                         "shard {shard} has no quorum reachable from this node: {reachable} of {total} replicas respond"
                     );
-                    // The delay exceeds the longest one that is retried internally.
+                    // The retry delay exceeds the longest one for which a request is retried
+                    // internally, so the error reaches the client.
                     return Failure::unavailable(reason, RETRY_AFTER * 2);
                 }
                 Some(_) => failed_checks += 1,
@@ -88,12 +90,12 @@ impl Context {
             .find(|(reachable, total)| reachable * 2 <= *total && *total > 0)
     }
 
-    /// Returns an error if the voters with disk space are no quorum, so that nothing can be
-    /// committed. Runs on the leader. During a membership change both the old and the new voters
-    /// need a quorum.
+    /// Returns an error if the shard's voters that have disk space do not form a quorum, so that
+    /// nothing can be committed. Runs on the leader. During a membership change both the old and
+    /// the new voters need a quorum.
     pub(crate) fn disk_full_error(&self, shard: ShardId, group: &Group) -> Option<Failure> {
         let full_disks = &self.raft.full_disks;
-        if !full_disks.any_may_be_full() {
+        if !full_disks.any_disk_may_be_full() {
             return None;
         }
 
@@ -114,8 +116,8 @@ impl Context {
         Some(Failure::unavailable(reason, RETRY_AFTER * 5))
     }
 
-    /// Waits until several consecutive checks find no quorum with disk space, and returns the error
-    /// to report.
+    /// Waits until several consecutive checks find that too few of the shard's voters have disk
+    /// space for a quorum, and returns the error to report.
     pub(crate) async fn wait_for_disk_full_error(&self, shard: ShardId, group: &Group) -> Failure {
         let mut failed_checks = 0;
         loop {

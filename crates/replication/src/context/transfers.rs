@@ -12,7 +12,7 @@ pub(crate) struct IncomingSnapshot {
     pub(crate) bytes: u64,
     /// The estimated size of the snapshot in bytes.
     pub(crate) total: u64,
-    /// The estimated remaining time in seconds; 0 = not known yet.
+    /// The estimated remaining time of the transfer in seconds; 0 = not known yet.
     pub(crate) seconds_left: u64,
 }
 
@@ -26,7 +26,8 @@ impl SnapshotTransfers {
         self.0.lock().insert(shard, (now, IncomingSnapshot { total, ..IncomingSnapshot::default() }));
     }
 
-    /// Records that `bytes` more have arrived, and updates the estimate of the remaining time.
+    /// Records that `bytes` more bytes of the shard's snapshot have arrived, and updates the
+    /// estimate of the remaining time.
     pub(crate) fn record_progress(&self, shard: ShardId, bytes: u64, now: Duration) {
         if let Some((started, snapshot)) = self.0.lock().get_mut(&shard) {
             snapshot.bytes += bytes;

@@ -41,8 +41,8 @@ pub use quorum::Quorum;
 
 /// The interval between checks of which nodes are reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How many consecutive checks must find a node unreachable. Checks are counted rather than timed,
-/// so that a process that was frozen first hears from its peers.
+/// How many consecutive checks must find a node unreachable before it loses its leases. Checks are
+/// counted rather than timed, so that a process that was frozen first hears from its peers.
 const UNREACHABLE_CHECKS: u32 = 4;
 /// How long a request may go without receiving any part of its response.
 const RPC_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,17 +68,17 @@ impl Lease {
         &self.name
     }
 
-    /// Returns how often the lease has changed hands. The number is greater than that of every
-    /// earlier holder.
+    /// Returns how often the lease has been assigned to a new holder. The count is greater than the
+    /// one that any earlier holder saw.
     pub fn handover_count(&self) -> u64 {
         self.holder.handover_count
     }
 }
 
-/// One of the nodes that share a job.
+/// A node that offers to hold a lease, and so takes part in the job that the lease is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Participant {
-    /// The id of the node.
+    /// The id of the participating node.
     pub node: NodeId,
     /// Distinguishes this run of the node's process from other runs.
     pub incarnation: u64,
@@ -91,7 +91,7 @@ pub struct Participant {
 pub enum LeaseWriteError {
     /// Another node holds the lease now.
     Lost,
-    /// The write may or may not have been committed. It is safe to retry.
+    /// The write failed, but may still have been committed. It is safe to retry.
     Failed(Failure),
 }
 
@@ -114,7 +114,7 @@ pub(crate) struct CoordinatorInner {
     reconcile_now: Notify,
     /// A counter that is incremented whenever the local meta state has changed.
     changes: watch::Sender<u64>,
-    /// The log index of the meta state that was last published.
+    /// The log index of the meta state of which subscribers were last notified.
     published_index: AtomicU64,
 }
 
@@ -165,7 +165,7 @@ impl CoordinatorInner {
 
 /// Starts the task that follows the coordination state, publishes this node's capabilities, and
 /// assigns leases while this node leads the meta group.
-pub(crate) fn start(state: &Arc<CoordinatorInner>) {
+pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
     let state = Arc::clone(state);
     state.context.raft.data_runtime.clone().spawn(async move {
         *state.started_at_ms.lock() = state.time.now_ms();
@@ -187,7 +187,7 @@ pub(crate) fn start(state: &Arc<CoordinatorInner>) {
                 unreachable_counts = count_unreachable_checks(&state.context, &unreachable_counts);
             }
 
-            let outcome = reconcile(&state, incarnation, &unreachable_counts).await;
+            let outcome = reconcile_leases(&state, incarnation, &unreachable_counts).await;
             if let Err(failure) = &outcome
                 && !has_failed
             {
@@ -197,7 +197,8 @@ pub(crate) fn start(state: &Arc<CoordinatorInner>) {
 
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() {
-                    // The group is restarting, or the node is stopping.
+                    // The watch channel is closed because the meta group is restarting or the node
+                    // is stopping.
                     tokio::time::sleep(CHECK_INTERVAL).await;
                 },
                 () = state.reconcile_now.notified() => {}
@@ -207,9 +208,10 @@ pub(crate) fn start(state: &Arc<CoordinatorInner>) {
     });
 }
 
-/// Returns for how many consecutive checks each unreachable peer has been unreachable.
+/// Returns, for each unreachable peer, the number of consecutive checks that have found it
+/// unreachable.
 fn count_unreachable_checks(context: &Context, previous: &BTreeMap<NodeId, u32>) -> BTreeMap<NodeId, u32> {
-    let nodes = context.peers.nodes().into_iter().filter(|node| *node != context.node);
+    let nodes = context.peers.peer_ids().into_iter().filter(|node| *node != context.node);
     let unreachable = nodes.filter(|node| {
         context.peers.time_since_last_response(*node) >= context.raft.timeouts.unreachable_after
     });
@@ -218,14 +220,14 @@ fn count_unreachable_checks(context: &Context, previous: &BTreeMap<NodeId, u32>)
 
 /// Notifies local subscribers, updates this node's presence record and, on the meta group's leader,
 /// reassigns leases.
-async fn reconcile(
+async fn reconcile_leases(
     state: &Arc<CoordinatorInner>,
     incarnation: u64,
     unreachable_counts: &BTreeMap<NodeId, u32>,
 ) -> Result<(), Failure> {
     let Some(cluster) = state.context.cluster.load_full() else { return Ok(()) };
-    let index = state.context.store.meta().applied_mark().0;
-    let mut stored = CoordinationState::read(state.context.store.meta())?;
+    let index = state.context.store.meta_table().applied_mark().0;
+    let mut stored = CoordinationState::read_from_table(state.context.store.meta_table())?;
     state.notify_subscribers(&stored, index.0, state.context.node, incarnation);
 
     let names: Vec<String> = state.offers.lock().keys().map(|name| (*name).to_owned()).collect();
@@ -235,7 +237,7 @@ async fn reconcile(
     {
         let presence = NodePresence { incarnation, since: *state.started_at_ms.lock(), offers: names };
         let command = Command {
-            expect: vec![(presence_key(state.context.node), recorded.map(NodePresence::encode))],
+            conditions: vec![(presence_key(state.context.node), recorded.map(NodePresence::encode))],
             writes: vec![MetaWrite::Put { key: presence_key(state.context.node), value: presence.encode() }],
         };
         if state.context.commit_command(&command).await? {
@@ -249,7 +251,7 @@ async fn reconcile(
     if is_leader
         && let Some(new) = stored.reassign_leases(is_reachable, |node| cluster.members.contains_key(&node))
     {
-        let mut command = new.diff_command(&stored);
+        let mut command = new.command_to_update_from(&stored);
         let removed_ids: Vec<String> = stored
             .presence
             .keys()
@@ -257,14 +259,15 @@ async fn reconcile(
             .map(|node| format!("{:016x}", node.0))
             .collect();
         if !removed_ids.is_empty() {
-            let pairs = state.context.store.meta().scan(DATA_PREFIX)?;
+            let pairs = state.context.store.meta_table().scan_by_prefix(DATA_PREFIX)?;
             let orphaned = pairs
                 .into_iter()
                 .filter(|(key, _)| removed_ids.iter().any(|id| key.ends_with(id.as_bytes())));
             command.writes.extend(orphaned.map(|(key, _)| MetaWrite::Delete { key }));
         }
 
-        // If a concurrent change made the conditions fail, the next round retries.
+        // If a concurrent change makes the command's preconditions fail, the next reconciliation
+        // retries.
         state.context.commit_command(&command).await?;
     }
     Ok(())
@@ -281,22 +284,23 @@ impl std::fmt::Debug for Coordinator {
 }
 
 impl Coordinator {
-    fn state(&self) -> Result<Arc<CoordinatorInner>, Failure> {
+    fn upgrade_inner(&self) -> Result<Arc<CoordinatorInner>, Failure> {
         self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
     }
 
-    /// Returns this node in its current incarnation.
+    /// Returns the [`Participant`] record of this node, with its current incarnation and start
+    /// time.
     pub fn local_participant(&self) -> Result<Participant, Failure> {
-        let state = self.state()?;
+        let state = self.upgrade_inner()?;
         let since = *state.started_at_ms.lock();
         Ok(Participant { node: state.context.node, incarnation: state.context.incarnation, since })
     }
 
-    /// Offers to hold the lease `name`, which must be a single word. The receiver has the lease
-    /// while this node holds it. Only after the lease has appeared there is
-    /// [`Coordinator::scan_prefix`] certain to return everything that earlier holders wrote.
+    /// Offers to hold the lease `name`, which must be a single word. The returned channel contains
+    /// the lease while this node holds it. [`Coordinator::scan_prefix`] is certain to return
+    /// everything that earlier holders wrote only after the lease has appeared in that channel.
     pub fn offer_lease(&self, name: &'static str) -> watch::Receiver<Option<Lease>> {
-        let Ok(state) = self.state() else { return watch::channel(None).1 };
+        let Ok(state) = self.upgrade_inner() else { return watch::channel(None).1 };
         let receiver = state.offers.lock().entry(name).or_insert_with(|| watch::channel(None).0).subscribe();
         state.reconcile_now.notify_one();
         receiver
@@ -304,7 +308,7 @@ impl Coordinator {
 
     /// Watches the reachable nodes that offer to hold the lease `name`, sorted by id.
     pub fn watch_participants(&self, name: &'static str) -> watch::Receiver<Vec<Participant>> {
-        let Ok(state) = self.state() else { return watch::channel(Vec::new()).1 };
+        let Ok(state) = self.upgrade_inner() else { return watch::channel(Vec::new()).1 };
         let participants =
             state.participants.lock().entry(name).or_insert_with(|| watch::channel(Vec::new()).0).subscribe();
         state.reconcile_now.notify_one();
@@ -320,22 +324,22 @@ impl Coordinator {
     }
 
     async fn commit_withdrawal(&self, name: &'static str) -> Result<(), Failure> {
-        let state = self.state()?;
+        let state = self.upgrade_inner()?;
         if let Some(sender) = state.offers.lock().remove(name) {
             sender.send_replace(None);
         }
 
-        let stored = CoordinationState::read(state.context.store.meta())?;
+        let stored = CoordinationState::read_from_table(state.context.store.meta_table())?;
         let Some(presence) = stored.presence.get(&state.context.node) else { return Ok(()) };
         let mut updated = presence.clone();
         updated.offers.retain(|offered| offered != name);
 
         let command = Command {
-            expect: vec![(presence_key(state.context.node), Some(presence.encode()))],
+            conditions: vec![(presence_key(state.context.node), Some(presence.encode()))],
             writes: vec![MetaWrite::Put { key: presence_key(state.context.node), value: updated.encode() }],
         };
-        // If the condition fails, the record has just changed, and the next reconciliation updates
-        // it.
+        // If the precondition fails, this node's presence record has just changed, and the next
+        // reconciliation updates it.
         state.context.commit_command(&command).await.map(|_| ())
     }
 
@@ -346,11 +350,14 @@ impl Coordinator {
         lease: &Lease,
         writes: Vec<CoordinationWrite>,
     ) -> Result<(), LeaseWriteError> {
-        let state = self.state().map_err(LeaseWriteError::Failed)?;
+        let state = self.upgrade_inner().map_err(LeaseWriteError::Failed)?;
         let expect = vec![(lease_key(&lease.name), Some(lease.holder.encode()))];
         match state
             .context
-            .commit_command(&Command { expect, writes: writes.into_iter().map(to_meta_write).collect() })
+            .commit_command(&Command {
+                conditions: expect,
+                writes: writes.into_iter().map(to_meta_write).collect(),
+            })
             .await
         {
             Ok(true) => Ok(()),
@@ -367,40 +374,45 @@ impl Coordinator {
         expect: Vec<CoordinationWrite>,
         writes: Vec<CoordinationWrite>,
     ) -> Result<bool, Failure> {
-        let expect = expect.into_iter().map(|(key, value)| (data_key(&key), value)).collect();
-        self.state()?
+        let expect = expect.into_iter().map(|(key, value)| (prefixed_data_key(&key), value)).collect();
+        self.upgrade_inner()?
             .context
-            .commit_command(&Command { expect, writes: writes.into_iter().map(to_meta_write).collect() })
+            .commit_command(&Command {
+                conditions: expect,
+                writes: writes.into_iter().map(to_meta_write).collect(),
+            })
             .await
     }
 
-    /// Returns all pairs whose key begins with `prefix`, from the local replica.
+    /// Returns the key-value pairs of the coordination store whose key begins with `prefix`, read
+    /// from the local replica.
     pub fn scan_prefix(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, Failure> {
-        let pairs = self.state()?.context.store.meta().scan(&data_key(prefix))?;
+        let pairs =
+            self.upgrade_inner()?.context.store.meta_table().scan_by_prefix(&prefixed_data_key(prefix))?;
         Ok(pairs.into_iter().map(|(key, value)| (key[DATA_PREFIX.len()..].to_vec(), value)).collect())
     }
 
-    /// Returns the value of `key` from the local replica.
+    /// Returns the value of `key` in the coordination store, read from the local replica.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
-        Ok(self.state()?.context.store.meta().get(&data_key(key))?)
+        Ok(self.upgrade_inner()?.context.store.meta_table().get(&prefixed_data_key(key))?)
     }
 
     /// Watches a counter that is incremented whenever the result of [`Coordinator::scan_prefix`]
     /// may have changed.
     pub fn watch_changes(&self) -> watch::Receiver<u64> {
-        self.state().map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
+        self.upgrade_inner().map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
     }
 
     /// Registers `handler` for the requests about `name` that this node receives.
     pub fn register_handler(&self, name: &'static str, handler: Arc<dyn Responder>) {
-        if let Ok(state) = self.state() {
+        if let Ok(state) = self.upgrade_inner() {
             state.handlers.write().insert(name, handler);
         }
     }
 
     /// Returns the holder of the lease `name` according to the local replica.
     pub fn lease_holder(&self, name: &str) -> Option<NodeId> {
-        let text = self.state().ok()?.context.store.meta().get(&lease_key(name)).ok()??;
+        let text = self.upgrade_inner().ok()?.context.store.meta_table().get(&lease_key(name)).ok()??;
         Some(LeaseHolder::decode(std::str::from_utf8(&text).ok()?)?.node)
     }
 
@@ -413,7 +425,7 @@ impl Coordinator {
 
     /// Sends a request to the handler for `name` on `node`, which may be this node.
     pub async fn request_node(&self, node: NodeId, name: &str, request: Vec<u8>) -> Result<Vec<u8>, Failure> {
-        let state = self.state()?;
+        let state = self.upgrade_inner()?;
         if node == state.context.node {
             return dispatch_request(&state, name, request).await;
         }
@@ -425,12 +437,12 @@ impl Coordinator {
     }
 }
 
-pub(crate) fn data_key(key: &[u8]) -> Vec<u8> {
+pub(crate) fn prefixed_data_key(key: &[u8]) -> Vec<u8> {
     [DATA_PREFIX, key].concat()
 }
 
 fn to_meta_write((key, value): CoordinationWrite) -> MetaWrite {
-    let key = data_key(&key);
+    let key = prefixed_data_key(&key);
     match value {
         Some(value) => MetaWrite::Put { key, value },
         None => MetaWrite::Delete { key },
@@ -443,8 +455,9 @@ async fn dispatch_request(
     request: Vec<u8>,
 ) -> Result<Vec<u8>, Failure> {
     let handler = state.handlers.read().get(name).cloned();
-    let none = || Failure::unavailable(format!("this node {NO_RESPONDER} {name:?} just now"), RETRY_AFTER);
-    handler.ok_or_else(none)?.respond(request).await
+    let no_handler =
+        || Failure::unavailable(format!("this node {NO_RESPONDER} {name:?} just now"), RETRY_AFTER);
+    handler.ok_or_else(no_handler)?.respond(request).await
 }
 
 /// Handles a message from a peer. Returns `None` if it is not a coordination request.

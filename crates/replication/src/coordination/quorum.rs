@@ -15,7 +15,7 @@ pub struct Quorum {
     pub has_meta_quorum: bool,
     /// The shards for which this node reaches no quorum.
     pub lost_shards: Vec<ShardId>,
-    /// The other members that respond.
+    /// The other members that have responded to this node recently.
     pub reachable: BTreeSet<NodeId>,
     /// The names of the unreachable storage nodes, or their addresses while this node is starting.
     pub unreachable: Vec<String>,
@@ -27,9 +27,9 @@ impl Coordinator {
     /// Returns this node's view of the quorums, or `None` before it belongs to a cluster and after
     /// it has stopped.
     pub fn quorum_status(&self) -> Option<Quorum> {
-        let state = self.state().ok()?;
+        let state = self.upgrade_inner().ok()?;
         let context = &state.context;
-        let Some(meta) = context.meta.load_full() else { return quorum_status_before_start(context) };
+        let Some(meta) = context.meta.load_full() else { return quorum_status_before_groups_start(context) };
         let cluster = context.cluster.load_full()?;
 
         let reachable = context.reachable_members();
@@ -59,9 +59,9 @@ impl Coordinator {
 /// Returns the quorum status of a restarted node, which starts no group until other members have
 /// confirmed its data directory. The quorum counts as lost if most of the members that it remembers
 /// are unreachable. Any other delay is local and returns `None`.
-fn quorum_status_before_start(context: &Context) -> Option<Quorum> {
-    let is_member = matches!(context.data_dir.identity().standing, MembershipState::Member { .. });
-    let peers = context.peers.nodes().into_iter().filter(|node| *node != context.node);
+fn quorum_status_before_groups_start(context: &Context) -> Option<Quorum> {
+    let is_member = matches!(context.data_dir.identity().membership, MembershipState::Member { .. });
+    let peers = context.peers.peer_ids().into_iter().filter(|node| *node != context.node);
     let (reachable, unreachable): (BTreeSet<NodeId>, BTreeSet<NodeId>) = peers.partition(|node| {
         context.peers.time_since_last_response(*node) < context.raft.timeouts.unreachable_after
     });
@@ -72,10 +72,11 @@ fn quorum_status_before_start(context: &Context) -> Option<Quorum> {
                 has_meta_quorum: false,
                 lost_shards: Vec::new(),
                 reachable,
-                // Their names may be in the part of the log that is not applied yet.
+                // Report addresses, because the peers' names may be in the part of the meta log
+                // that is not applied yet.
                 unreachable: unreachable
                     .into_iter()
-                    .filter_map(|node| Some(context.peers.address(node)?.to_string()))
+                    .filter_map(|node| Some(context.peers.peer_address(node)?.to_string()))
                     .collect(),
                 node: context.local_node.name.clone(),
             }

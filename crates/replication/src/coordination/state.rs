@@ -72,13 +72,13 @@ pub(super) struct CoordinationState {
 }
 
 impl CoordinationState {
-    pub(super) fn read(table: &MetaTable) -> Result<Self, ReplicationError> {
+    pub(super) fn read_from_table(table: &MetaTable) -> Result<Self, ReplicationError> {
         let corrupt = |key: &[u8]| {
             ReplicationError::Meta(format!("record {:?} is corrupt", String::from_utf8_lossy(key)))
         };
         let mut state = Self::default();
 
-        for (key, value) in table.scan(PRESENCE_PREFIX.as_bytes())? {
+        for (key, value) in table.scan_by_prefix(PRESENCE_PREFIX.as_bytes())? {
             let node = std::str::from_utf8(&key[PRESENCE_PREFIX.len()..])
                 .ok()
                 .and_then(|id| u64::from_str_radix(id, 16).ok());
@@ -87,14 +87,14 @@ impl CoordinationState {
             state.presence.insert(NodeId(node), presence);
         }
 
-        for (key, value) in table.scan(LEASE_PREFIX.as_bytes())? {
+        for (key, value) in table.scan_by_prefix(LEASE_PREFIX.as_bytes())? {
             let holder = std::str::from_utf8(&value).ok().and_then(LeaseHolder::decode);
             let name = String::from_utf8_lossy(&key[LEASE_PREFIX.len()..]).into_owned();
             state.leases.insert(name, holder.ok_or_else(|| corrupt(&key))?);
         }
 
         let live = table.get(LIVE_KEY.as_bytes())?.unwrap_or_default();
-        let live = decode_live(&live).ok_or_else(|| corrupt(LIVE_KEY.as_bytes()))?;
+        let live = decode_live_nodes(&live).ok_or_else(|| corrupt(LIVE_KEY.as_bytes()))?;
         state.live = live;
         Ok(state)
     }
@@ -146,7 +146,8 @@ impl CoordinationState {
             let lease_count = |node: NodeId| new.leases.values().filter(|holder| holder.node == node).count();
             let next =
                 participants.iter().min_by_key(|candidate| (lease_count(candidate.node), candidate.node));
-            // Without a candidate the old holder is kept, to preserve the handover count.
+            // If no participant can take the lease, the old holder is kept, to preserve the
+            // handover count.
             if let Some(next) = next {
                 let handover_count = current.map_or(0, |current| current.handover_count) + 1;
                 new.leases.insert(
@@ -160,7 +161,7 @@ impl CoordinationState {
     }
 
     /// Returns the conditional command that changes the stored state from `old` to `self`.
-    pub(super) fn diff_command(&self, old: &Self) -> Command {
+    pub(super) fn command_to_update_from(&self, old: &Self) -> Command {
         let mut command = Command::default();
         let mut change = |key: Vec<u8>, before: Option<Vec<u8>>, after: Option<Vec<u8>>| {
             if before != after {
@@ -168,11 +169,12 @@ impl CoordinationState {
                     Some(value) => MetaWrite::Put { key: key.clone(), value },
                     None => MetaWrite::Delete { key: key.clone() },
                 });
-                command.expect.push((key, before));
+                command.conditions.push((key, before));
             }
         };
 
-        let live = |live: &BTreeMap<NodeId, u64>| Some(encode_live(live)).filter(|text| !text.is_empty());
+        let live =
+            |live: &BTreeMap<NodeId, u64>| Some(encode_live_nodes(live)).filter(|text| !text.is_empty());
         change(LIVE_KEY.as_bytes().to_vec(), live(&old.live), live(&self.live));
         for (node, presence) in old.presence.iter().filter(|(node, _)| !self.presence.contains_key(node)) {
             change(presence_key(*node), Some(presence.encode()), None);
@@ -196,7 +198,7 @@ pub(super) fn lease_key(name: &str) -> Vec<u8> {
     format!("{LEASE_PREFIX}{name}").into_bytes()
 }
 
-pub(super) fn encode_live(live: &BTreeMap<NodeId, u64>) -> Vec<u8> {
+pub(super) fn encode_live_nodes(live: &BTreeMap<NodeId, u64>) -> Vec<u8> {
     let mut text = String::new();
     for (node, incarnation) in live {
         // Writing into a String cannot fail.
@@ -205,7 +207,7 @@ pub(super) fn encode_live(live: &BTreeMap<NodeId, u64>) -> Vec<u8> {
     text.into_bytes()
 }
 
-pub(super) fn decode_live(bytes: &[u8]) -> Option<BTreeMap<NodeId, u64>> {
+pub(super) fn decode_live_nodes(bytes: &[u8]) -> Option<BTreeMap<NodeId, u64>> {
     let pair = |word: &str| {
         let (node, incarnation) = word.split_once(':')?;
         Some((NodeId(u64::from_str_radix(node, 16).ok()?), u64::from_str_radix(incarnation, 16).ok()?))

@@ -1,6 +1,6 @@
 //! Tests of leases on one node and on three. `sim` tests failover under faults.
 
-use super::state::{decode_live, encode_live};
+use super::state::{decode_live_nodes, encode_live_nodes};
 use super::*;
 use crate::cluster_test::{TIMEOUT, start_three_nodes, wait_until};
 use crate::node_test::{run_async_test, test_config, test_peering};
@@ -8,7 +8,7 @@ use crate::{Replication, ReplicationConfig};
 
 const SENDER: &str = "sender";
 
-async fn open(config: &ReplicationConfig) -> Arc<Replication> {
+async fn open_node(config: &ReplicationConfig) -> Arc<Replication> {
     let clock = Arc::new(model::seam::SystemClock::new());
     let mut registry = prometheus_client::registry::Registry::default();
     Replication::open(config.clone(), test_peering().await, clock, &mut registry).await.unwrap()
@@ -20,7 +20,7 @@ async fn wait_for_lease(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
     lease.unwrap()
 }
 
-fn pair(key: &str, value: &str) -> CoordinationWrite {
+fn put_write(key: &str, value: &str) -> CoordinationWrite {
     (key.into(), Some(value.into()))
 }
 
@@ -37,33 +37,35 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
     run_async_test(async {
         let dir = tempfile::tempdir().unwrap();
         let config = test_config(dir.path());
-        let node = open(&config).await;
+        let node = open_node(&config).await;
         let coordinator = node.coordinator();
         let first = wait_for_lease(&mut coordinator.offer_lease(SENDER)).await;
 
         coordinator
-            .write_with_lease(&first, vec![pair("a/1", "x"), pair("a/2", "y"), pair("b", "z")])
+            .write_with_lease(&first, vec![put_write("a/1", "x"), put_write("a/2", "y"), put_write("b", "z")])
             .await
             .unwrap();
         coordinator.write_with_lease(&first, vec![(b"a/2".to_vec(), None)]).await.unwrap();
         assert_eq!(coordinator.scan_prefix(b"a/").unwrap(), [(b"a/1".to_vec(), b"x".to_vec())]);
-        assert!(coordinator.compare_and_set(vec![pair("b", "z")], vec![pair("b", "w")]).await.unwrap());
+        assert!(
+            coordinator.compare_and_set(vec![put_write("b", "z")], vec![put_write("b", "w")]).await.unwrap()
+        );
         assert!(
             !coordinator
-                .compare_and_set(vec![pair("b", "z"), ("c".into(), None)], vec![pair("c", "w")])
+                .compare_and_set(vec![put_write("b", "z"), ("c".into(), None)], vec![put_write("c", "w")])
                 .await
                 .unwrap()
         );
 
         node.shutdown().await.unwrap();
         drop(node);
-        let node = open(&config).await;
+        let node = open_node(&config).await;
         let coordinator = node.coordinator();
         let second = wait_for_lease(&mut coordinator.offer_lease(SENDER)).await;
         assert!(second.handover_count() > first.handover_count());
 
         assert_eq!(
-            coordinator.write_with_lease(&first, vec![pair("a/1", "old")]).await,
+            coordinator.write_with_lease(&first, vec![put_write("a/1", "old")]).await,
             Err(LeaseWriteError::Lost)
         );
         assert_eq!(coordinator.get(b"a/1").unwrap(), Some(b"x".to_vec()));
@@ -78,7 +80,7 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
 }
 
 #[test]
-fn lease_has_one_holder_and_fails_over_when_it_dies() {
+fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
     run_async_test(async {
         let (_sites, _, mut nodes) = start_three_nodes(3).await;
         let mut offers: Vec<_> = nodes.iter().map(|node| node.coordinator().offer_lease(SENDER)).collect();
@@ -102,7 +104,7 @@ fn lease_has_one_holder_and_fails_over_when_it_dies() {
         let lease = wait_for_lease(&mut offers[index]).await;
         assert_eq!(offers.iter().filter(|offer| offer.borrow().is_some()).count(), 1);
 
-        nodes[index].coordinator().write_with_lease(&lease, vec![pair("k", "first")]).await.unwrap();
+        nodes[index].coordinator().write_with_lease(&lease, vec![put_write("k", "first")]).await.unwrap();
         for node in &nodes {
             wait_until("every node can reach the holder", async || {
                 node.coordinator().request_holder(SENDER, b"who ".to_vec()).await
@@ -123,12 +125,13 @@ fn lease_has_one_holder_and_fails_over_when_it_dies() {
         assert!(new_lease.handover_count() > lease.handover_count());
         assert_eq!(nodes[next].coordinator().get(b"k").unwrap(), Some(b"first".to_vec()));
         assert_eq!(
-            nodes[next].coordinator().write_with_lease(&lease, vec![pair("k", "late")]).await,
+            nodes[next].coordinator().write_with_lease(&lease, vec![put_write("k", "late")]).await,
             Err(LeaseWriteError::Lost)
         );
         assert_eq!(participants[next].borrow().len(), 2);
 
-        // After a withdrawal, the lease passes to the last node immediately.
+        // When the holder withdraws its offer, the lease passes to the only remaining participant
+        // immediately.
         nodes[next].coordinator().withdraw_offer(SENDER).await.unwrap();
         wait_for_lease(&mut offers[1 - next]).await;
         for node in nodes {
@@ -147,36 +150,37 @@ fn holder_keeps_its_lease_while_it_is_live() {
     let node = NodeId;
     let both = BTreeMap::from([(node(1), presence(10, &["a", "b"])), (node(2), presence(20, &["a", "b"]))]);
     let state = CoordinationState { presence: both, ..CoordinationState::default() };
-    let all = |_| true;
+    let always = |_| true;
 
-    let first = state.reassign_leases(all, all).unwrap();
+    let first = state.reassign_leases(always, always).unwrap();
     assert_eq!((first.leases["a"].node, first.leases["b"].node), (node(1), node(2)));
-    assert_eq!(first.reassign_leases(all, all), None);
+    assert_eq!(first.reassign_leases(always, always), None);
 
-    // A new incarnation of the holder gets a new lease, because it has lost its memory.
+    // A restarted holder is granted a new lease, because the new incarnation has lost the in-memory
+    // state of the old one.
     let mut restarted = first.clone();
     restarted.presence.insert(node(1), presence(11, &["a", "b"]));
     assert_eq!(
-        restarted.reassign_leases(all, all).unwrap().leases["a"],
+        restarted.reassign_leases(always, always).unwrap().leases["a"],
         LeaseHolder { node: node(1), incarnation: 11, handover_count: 2 }
     );
 
-    let after_failure = first.reassign_leases(|id| id != node(1), all).unwrap();
+    let after_failure = first.reassign_leases(|id| id != node(1), always).unwrap();
     assert_eq!(after_failure.leases["a"], LeaseHolder { node: node(2), incarnation: 20, handover_count: 2 });
     assert_eq!(after_failure.participants("a"), [Participant { node: node(2), incarnation: 20, since: 5 }]);
 
     // With no live node, the old holder is kept to preserve the handover count.
-    assert_eq!(first.reassign_leases(|_| false, all).unwrap().leases, first.leases);
+    assert_eq!(first.reassign_leases(|_| false, always).unwrap().leases, first.leases);
 
-    let removed = first.reassign_leases(all, |id| id != node(1)).unwrap();
+    let removed = first.reassign_leases(always, |id| id != node(1)).unwrap();
     assert_eq!(removed.presence.len(), 1);
-    let command = removed.diff_command(&first);
-    assert_eq!((command.expect.len(), command.writes.len()), (3, 3));
+    let command = removed.command_to_update_from(&first);
+    assert_eq!((command.conditions.len(), command.writes.len()), (3, 3));
 
     for holder in first.leases.values() {
         assert_eq!(LeaseHolder::decode(std::str::from_utf8(&holder.encode()).unwrap()), Some(*holder));
     }
-    assert_eq!(decode_live(&encode_live(&first.live)), Some(first.live.clone()));
+    assert_eq!(decode_live_nodes(&encode_live_nodes(&first.live)), Some(first.live.clone()));
     assert_eq!(
         NodePresence::decode(std::str::from_utf8(&presence(3, &["x"]).encode()).unwrap()),
         Some(presence(3, &["x"]))

@@ -22,7 +22,7 @@ pub(crate) enum DataDirPart {
 }
 
 impl DataDirPart {
-    fn name(self) -> &'static str {
+    fn dir_name(self) -> &'static str {
         match self {
             Self::Log => "log",
             Self::Database => "db",
@@ -39,11 +39,13 @@ pub(crate) struct KnownPeers {
     pub(crate) addresses: Vec<String>,
 }
 
-/// A line of DAMAGED: the name of the part, whether it was moved aside, and the reason.
+/// One line of the DAMAGED file: the name of the corrupt part of the data directory, whether it was
+/// moved aside, and the reason.
 type CorruptPart = (String, bool, String);
 
 impl DataDir {
-    /// Durably records the peers in OTHERS.
+    /// Durably records the peers' addresses, and whether the peers hold all of this node's data, in
+    /// the OTHERS file.
     pub(crate) fn record_known_peers(&self, peers: &KnownPeers) -> Result<(), ReplicationError> {
         if self.known_peers() == *peers {
             return Ok(());
@@ -56,7 +58,8 @@ impl DataDir {
             .map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 
-    /// Reads the peers from OTHERS. Returns none if the file is missing or truncated.
+    /// Reads the recorded peers from the OTHERS file. Returns no peers if the file is missing or
+    /// truncated.
     pub(crate) fn known_peers(&self) -> KnownPeers {
         let text = std::fs::read_to_string(self.dir.join("OTHERS")).unwrap_or_default();
         let mut lines = text.strip_suffix('\n').unwrap_or_default().lines();
@@ -68,15 +71,16 @@ impl DataDir {
     /// directory, by fetching all data from peers.
     pub(crate) fn can_rebuild_from_peers(&self, error: &ReplicationError) -> bool {
         error.is_corruption()
-            && matches!(self.identity().standing, MembershipState::Member { .. })
+            && matches!(self.identity().membership, MembershipState::Member { .. })
             && self.known_peers().have_all_data
     }
 
-    /// Records that a part is corrupt, so that the next start continues without it.
+    /// Records that the WAL or the database is corrupt, so that the next start continues without
+    /// it.
     pub(crate) fn record_corruption(&self, part: DataDirPart, reason: &str) -> Result<(), ReplicationError> {
         let mut lines = self.read_corrupt_parts()?;
-        lines.retain(|(name, ..)| name != part.name());
-        lines.push((part.name().to_owned(), false, reason.replace('\n', " ")));
+        lines.retain(|(name, ..)| name != part.dir_name());
+        lines.push((part.dir_name().to_owned(), false, reason.replace('\n', " ")));
         self.write_corrupt_parts(&lines)
     }
 
@@ -90,8 +94,9 @@ impl DataDir {
             let to = aside_dir.join(&*part);
             let result = std::fs::create_dir_all(&aside_dir).and_then(|()| {
                 if to.try_exists()? {
-                    // Keep the part that was moved earlier: it is worth more than the data written
-                    // since, or it is this part and the move was not recorded.
+                    // `damaged/` already holds this part, so keep that one and delete the source.
+                    // Either it is from an earlier corruption and is worth more than the data
+                    // written since, or this same part was moved and the move was not recorded.
                     remove_if_exists(&from)
                 } else {
                     std::fs::rename(&from, &to)
@@ -120,7 +125,8 @@ impl DataDir {
         remove_if_exists(&path).map_err(ReplicationError::io(path.display().to_string(), "remove"))
     }
 
-    /// Deletes the corrupt parts that were moved aside, if any.
+    /// Deletes the `damaged/` directory with the corrupt WAL or database that was moved aside, if
+    /// it exists.
     pub(crate) fn delete_corrupt_parts(&self) -> std::io::Result<()> {
         remove_if_exists(&self.dir.join("damaged"))
     }
@@ -181,19 +187,19 @@ mod tests {
         data_dir.move_corrupt_parts_aside().unwrap();
         assert_eq!(data_dir.corruption_reason().unwrap(), None);
 
-        let put = |text: &str| {
+        let write_db_file = |text: &str| {
             std::fs::create_dir_all(data_dir.store_dir()).unwrap();
             std::fs::write(data_dir.store_dir().join("file"), text).unwrap();
         };
         let read_moved_file = || std::fs::read_to_string(temp.path().join("damaged/db/file")).unwrap();
         for (text, reason) in [("first", "a bit\nflipped"), ("second", "another one")] {
-            put(text);
+            write_db_file(text);
             data_dir.record_corruption(DataDirPart::Database, reason).unwrap();
             data_dir.move_corrupt_parts_aside().unwrap();
             assert!(!data_dir.store_dir().try_exists().unwrap());
             assert_eq!(read_moved_file(), "first");
             // A new database in place of the corrupt one is not moved.
-            put("new");
+            write_db_file("new");
             data_dir.move_corrupt_parts_aside().unwrap();
             assert!(data_dir.store_dir().try_exists().unwrap());
         }

@@ -10,9 +10,10 @@
 //!      OTHERS, DAMAGED, damaged/   see `corruption`
 //! ```
 //!
-//! Only the owner may read the directory. NODE also reveals whether it is a copy: it holds its own creation time, which no
-//! copy tool can preserve. It also holds the directory's age, which the other members know too, so restoring an older state
-//! of the whole disk restores an older age. `membership::stale_dir` acts on both.
+//! Only the owner may read the directory. The NODE file also reveals whether the directory is a
+//! copy: it records its own creation time, which no copy tool can preserve. It also records the
+//! directory's age, a counter that the other members store too, so a disk that was restored to an
+//! older state is recognized by its lower age. `membership::stale_dir` acts on both signs.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -30,7 +31,7 @@ pub(crate) mod corruption;
 mod node_file;
 pub(crate) mod secret;
 
-use node_file::{OLD_FORMAT, creation_time_ns, read_identity, write_node_file};
+use node_file::{OLD_FORMAT, creation_time_ns, read_node_file, write_node_file};
 pub(crate) use node_file::{write_identity, write_synced};
 
 /// The cluster name if none is configured.
@@ -39,7 +40,8 @@ const DEFAULT_CLUSTER_NAME: &str = "isobar";
 /// The size of the reserve file. It lets the directory be opened on a full disk, because opening
 /// the database writes a little.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// The free space below which opening the directory releases the reserve.
+/// The free disk space in bytes below which the reserve file is deleted when the directory is
+/// opened.
 const OPENING_BYTES: u64 = 16 << 20;
 
 /// A marker file that exists while the directory is being recovered as a separate cluster.
@@ -50,20 +52,20 @@ pub(crate) const RESTORING: &str = "restoring";
 /// The node and cluster that a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster's name.
+    /// The name of the cluster that the directory belongs to.
     pub cluster_name: String,
     /// Whether the cluster name was configured rather than the default.
-    pub name_chosen: bool,
+    pub has_configured_name: bool,
     /// The id of this node.
     pub node: NodeId,
     /// The node's progress towards cluster membership.
-    pub standing: MembershipState,
+    pub membership: MembershipState,
 }
 
 impl Identity {
     /// Returns the id of this node's replica of the meta group, once it has been assigned one.
     pub(crate) fn meta_replica(&self) -> Option<u64> {
-        match &self.standing {
+        match &self.membership {
             MembershipState::Empty => None,
             MembershipState::Bootstrapping(agreement) => {
                 agreement.founders.get(&self.node).map(|m| m.meta_replica)
@@ -83,9 +85,9 @@ pub enum MembershipState {
     Bootstrapping(BootstrapAgreement),
     /// The node belongs to a cluster.
     Member {
-        /// Distinguishes the cluster from others with the same name.
+        /// The cluster's id, which distinguishes it from other clusters with the same name.
         cluster_id: u64,
-        /// This node's replica of the meta group.
+        /// The id of this node's replica of the meta group.
         meta_replica: u64,
     },
 }
@@ -97,18 +99,18 @@ pub struct BootstrapAgreement {
     pub cluster_id: u64,
     /// The node that bootstraps the cluster; the others wait for it.
     pub initiator: NodeId,
-    /// All founding nodes, including the initiator.
+    /// All nodes that bootstrap the cluster, including the initiator.
     pub founders: BTreeMap<NodeId, Member>,
 }
 
 /// The history of a data directory, used to detect stale copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DataDirHistory {
-    /// Incremented at every start on this directory, and every few minutes while the node runs; 0 =
-    /// never counted.
+    /// A logical age of the directory: a counter that is incremented at every start, and every few
+    /// minutes while the node runs; 0 = never counted.
     pub(crate) age: u64,
     /// Whether the directory is a copy that has not been confirmed as the latest state yet.
-    pub(crate) copied: bool,
+    pub(crate) is_copy: bool,
 }
 
 /// A data directory that this process has locked. Dropping the value releases the lock.
@@ -121,7 +123,7 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens `dir`, initializing it if it is missing or empty, and increments its age.
+    /// Opens `dir`, initializing it if it is missing or empty, and increments its age counter.
     /// `cluster_name` is the configured name, if any. Rejects a directory that is in use, belongs
     /// to another cluster or a newer version, or holds Prometheus blocks.
     pub fn open(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
@@ -175,11 +177,12 @@ impl DataDir {
         let lock = lock_dir(dir)?;
         release_reserve(dir)?;
 
-        let (identity, history, format) = match read_identity(dir)? {
+        let (identity, history, format) = match read_node_file(dir)? {
             Some((stored, history, format)) => {
-                // The copy may still be only in the page cache. A power cut could then lose parts
-                // of it after this node has made promises that rely on them.
-                if history.copied
+                // Sync the file system, because a copied directory may still be only in the page
+                // cache. A power cut could then lose parts of it after this node has cast votes or
+                // acknowledged entries that rely on them.
+                if history.is_copy
                     || creation_time_ns(&lock.0).map_err(ReplicationError::io(dir_name(), "read metadata"))?
                         == 0
                 {
@@ -192,9 +195,9 @@ impl DataDir {
                 reject_data_without_node_file(dir)?;
                 let identity = Identity {
                     cluster_name: cluster_name.unwrap_or(DEFAULT_CLUSTER_NAME).to_owned(),
-                    name_chosen: cluster_name.is_some(),
+                    has_configured_name: cluster_name.is_some(),
                     node: NodeId(random_id()),
-                    standing: MembershipState::Empty,
+                    membership: MembershipState::Empty,
                 };
                 (identity, DataDirHistory::default(), OLD_FORMAT)
             }
@@ -213,7 +216,8 @@ impl DataDir {
         self.node_file.lock().0.clone()
     }
 
-    /// Returns the directory's age and whether it is an unconfirmed copy.
+    /// Returns the data directory's age counter and whether the directory is a copy that is not yet
+    /// confirmed as the latest state.
     pub(crate) fn history(&self) -> DataDirHistory {
         self.node_file.lock().1
     }
@@ -221,9 +225,10 @@ impl DataDir {
     /// Durably records this node's membership state.
     pub(crate) fn set_membership_state(&self, state: MembershipState) -> Result<(), ReplicationError> {
         self.update_node_file(|(identity, history, _)| {
-            // A node without a cluster has made no promises that a copy could have lost.
-            history.copied &= identity.standing != MembershipState::Empty;
-            identity.standing = state;
+            // Clear the copy flag of a node that had no cluster yet: it has acknowledged nothing
+            // that a stale copy could have lost.
+            history.is_copy &= identity.membership != MembershipState::Empty;
+            identity.membership = state;
         })
     }
 
@@ -242,7 +247,8 @@ impl DataDir {
         is_recovering(&self.dir)
     }
 
-    /// Durably marks the start or the end of a recovery.
+    /// Durably creates or removes the marker file which shows that the directory is being recovered
+    /// as a separate cluster.
     pub(crate) fn set_recovering(&self, recovering: bool) -> Result<(), ReplicationError> {
         let path = self.dir.join(RECOVERING);
         let result = if recovering {
@@ -253,13 +259,13 @@ impl DataDir {
         result.map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 
-    /// Durably records the directory's history.
+    /// Durably records the data directory's age counter and copy flag in the NODE file.
     pub(crate) fn set_history(&self, history: DataDirHistory) -> Result<(), ReplicationError> {
         self.update_node_file(|contents| contents.1 = history)
     }
 
     /// Returns the directory's data format.
-    pub(crate) fn format(&self) -> u32 {
+    pub(crate) fn data_format(&self) -> u32 {
         self.node_file.lock().2
     }
 
@@ -297,7 +303,7 @@ impl DataDir {
         self.dir.join("incoming").join(format!("{replica:016x}"))
     }
 
-    /// The directory for data that is to replace the corrupt data of a shard.
+    /// Returns the directory for the data that is to replace the corrupt data of a shard.
     pub(crate) fn repair_dir(&self, shard: model::ShardId) -> PathBuf {
         self.dir.join("incoming").join(format!("repair-{shard}"))
     }
@@ -331,8 +337,8 @@ pub(crate) fn restrict_to_owner(dir: &Path) -> Result<(), ReplicationError> {
             let before = format!("{:04o}", mode & 0o7777);
             tracing::info!(dir = %dir_name(), %before, "the data directory was readable by other users; restricted it to its owner");
         }
-        // The directory belongs to another user, as is usual for volumes that are mounted for a
-        // group.
+        // Changing the permissions fails if the directory belongs to another user, as is usual for
+        // volumes that are mounted for a group.
         Err(error) => {
             tracing::warn!(dir = %dir_name(), %error, "failed to restrict the data directory to its owner; other users may read it");
         }
@@ -372,7 +378,8 @@ pub(crate) fn release_reserve(dir: &Path) -> Result<(), ReplicationError> {
     }
 }
 
-/// Creates the reserve file if it is missing and `free` bytes are enough for it.
+/// Creates the reserve file, which holds space for a start on a full disk, if it is missing and the
+/// `free` bytes of the disk are enough for it.
 pub(crate) fn ensure_reserve(dir: &Path, free: u64, is_small_disk: bool) -> std::io::Result<()> {
     let bytes = if is_small_disk { OPENING_BYTES } else { RESERVE_BYTES };
     if free < 2 * RESERVE_BYTES {
@@ -387,8 +394,8 @@ pub(crate) fn ensure_reserve(dir: &Path, free: u64, is_small_disk: bool) -> std:
     };
 
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes).map_err(|error| {
-        // A partial reserve is useless. Report the allocation error rather than an error of the
-        // removal.
+        // Remove the partially allocated reserve file, which is useless. Report the allocation
+        // error rather than an error of the removal.
         let _ = std::fs::remove_file(&path);
         error.into()
     })
@@ -409,13 +416,14 @@ pub(crate) fn random_id() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
 }
 
-/// Keeps other processes out of a data directory until it is dropped.
+/// The lock that keeps other processes out of a data directory. It is released when dropped.
 #[derive(Debug)]
 pub(crate) struct DirectoryLock(File);
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process shares it, and its lock, between fork and exec.
+        // Unlock explicitly. Closing the file is not enough, because a child process shares the
+        // file and its lock between fork and exec.
         if let Err(error) = self.0.unlock() {
             tracing::warn!(%error, "failed to unlock the data directory");
         }
@@ -489,8 +497,8 @@ fn shell_quote_path(dir: &Path) -> String {
     format!("'{}'", path.replace('\'', r"'\''"))
 }
 
-/// Fails if `dir`, which has no NODE file, holds data. The file was lost then, and a new identity
-/// would make the data unreadable.
+/// Fails if `dir`, which has no NODE file, holds data. That means that the NODE file was lost, and
+/// a new node identity would make the data unreadable.
 fn reject_data_without_node_file(dir: &Path) -> Result<(), ReplicationError> {
     for part in ["log", "db"] {
         let path = dir.join(part);
@@ -514,7 +522,7 @@ fn reconcile_cluster_name(
     if stored.cluster_name == configured {
         return Ok(stored);
     }
-    if stored.name_chosen {
+    if stored.has_configured_name {
         let name = &stored.cluster_name;
         return Err(rejection_error(
             dir,
@@ -522,7 +530,7 @@ fn reconcile_cluster_name(
         ));
     }
     stored.cluster_name = configured.to_owned();
-    stored.name_chosen = true;
+    stored.has_configured_name = true;
     Ok(stored)
 }
 
@@ -530,21 +538,21 @@ fn reconcile_cluster_name(
 mod tests {
     use super::*;
 
-    fn open_error(dir: &Path, name: Option<&str>) -> String {
+    fn open_error_message(dir: &Path, name: Option<&str>) -> String {
         DataDir::open(dir, name).expect_err("the directory is rejected").to_string()
     }
 
     #[test]
-    fn data_dir_keeps_its_identity_and_can_be_named_once() {
+    fn data_dir_keeps_its_identity_and_cluster_name_can_be_set_once() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a/b");
         let first = DataDir::open(&dir, None).unwrap().identity();
-        assert_eq!((first.cluster_name.as_str(), first.name_chosen), ("isobar", false));
+        assert_eq!((first.cluster_name.as_str(), first.has_configured_name), ("isobar", false));
         assert_eq!(DataDir::open(&dir, None).unwrap().identity(), first);
         let named = DataDir::open(&dir, Some("eu")).unwrap().identity();
         assert_eq!((named.cluster_name.as_str(), named.node), ("eu", first.node));
         assert_eq!(DataDir::open(&dir, None).unwrap().identity().cluster_name, "eu");
-        assert!(open_error(&dir, Some("us")).contains(r#"belongs to cluster "eu", not "us""#));
+        assert!(open_error_message(&dir, Some("us")).contains(r#"belongs to cluster "eu", not "us""#));
     }
 
     #[test]
@@ -555,7 +563,7 @@ mod tests {
             zone: if n == 1 { String::new() } else { "z".into() },
             address: format!("h{n}:9095"),
             meta_replica: n,
-            own: BTreeMap::from([("retention".into(), "15d".into())]),
+            node_config: BTreeMap::from([("retention".into(), "15d".into())]),
             facts: crate::meta::members::NodeFacts::default(),
         };
         let agreement = BootstrapAgreement {
@@ -570,7 +578,7 @@ mod tests {
 
         for state in steps {
             DataDir::open(temp.path(), None).unwrap().set_membership_state(state.clone()).unwrap();
-            assert_eq!(DataDir::open(temp.path(), None).unwrap().identity().standing, state);
+            assert_eq!(DataDir::open(temp.path(), None).unwrap().identity().membership, state);
         }
     }
 
@@ -580,27 +588,27 @@ mod tests {
         let dir = temp.path().join("a");
         let copy = temp.path().join("b");
         let history = |dir: &Path| DataDir::open(dir, None).unwrap().history();
-        assert_eq!(history(&dir), DataDirHistory { age: 1, copied: false });
-        assert_eq!(history(&dir), DataDirHistory { age: 2, copied: false });
+        assert_eq!(history(&dir), DataDirHistory { age: 1, is_copy: false });
+        assert_eq!(history(&dir), DataDirHistory { age: 2, is_copy: false });
 
         std::fs::create_dir(&copy).unwrap();
         std::fs::copy(dir.join("NODE"), copy.join("NODE")).unwrap();
-        assert_eq!(history(&dir), DataDirHistory { age: 3, copied: false });
+        assert_eq!(history(&dir), DataDirHistory { age: 3, is_copy: false });
         let has_creation_time =
             File::open(copy.join("NODE")).and_then(|file| creation_time_ns(&file)).unwrap() != 0;
-        assert_eq!(history(&copy), DataDirHistory { age: 3, copied: has_creation_time });
+        assert_eq!(history(&copy), DataDirHistory { age: 3, is_copy: has_creation_time });
         assert_eq!(
             history(&copy),
-            DataDirHistory { age: 4, copied: has_creation_time },
+            DataDirHistory { age: 4, is_copy: has_creation_time },
             "a restart does not clear the flag"
         );
 
-        DataDir::open(&copy, None).unwrap().set_history(DataDirHistory { age: 9, copied: false }).unwrap();
-        assert_eq!(history(&copy), DataDirHistory { age: 10, copied: false });
+        DataDir::open(&copy, None).unwrap().set_history(DataDirHistory { age: 9, is_copy: false }).unwrap();
+        assert_eq!(history(&copy), DataDirHistory { age: 10, is_copy: false });
 
         // A renamed directory is not a copy.
         std::fs::rename(&dir, temp.path().join("c")).unwrap();
-        assert_eq!(history(&temp.path().join("c")), DataDirHistory { age: 4, copied: false });
+        assert_eq!(history(&temp.path().join("c")), DataDirHistory { age: 4, is_copy: false });
     }
 
     #[test]
@@ -621,13 +629,13 @@ mod tests {
     fn data_dir_is_locked_while_open() {
         let temp = tempfile::tempdir().unwrap();
         let first = DataDir::open(temp.path(), None).unwrap();
-        assert!(open_error(temp.path(), None).contains("another process uses it"));
+        assert!(open_error_message(temp.path(), None).contains("another process uses it"));
         drop(first);
         DataDir::open(temp.path(), None).unwrap();
     }
 
     #[test]
-    fn a_descriptor_that_a_child_process_inherited_does_not_keep_the_lock() {
+    fn inherited_file_descriptor_does_not_keep_the_lock() {
         let temp = tempfile::tempdir().unwrap();
         let first = lock_dir(temp.path()).unwrap();
         let _inherited = first.0.try_clone().unwrap();
@@ -641,7 +649,7 @@ mod tests {
         let block = temp.path().join("01HQ3X9T4ZC9W3K5D2S8M7N6P5");
         std::fs::create_dir(&block).unwrap();
         std::fs::write(block.join("meta.json"), "{}").unwrap();
-        let text = open_error(temp.path(), None);
+        let text = open_error_message(temp.path(), None);
         assert!(
             text.contains("holds 1 Prometheus blocks") && text.contains("--storage.tsdb.path=OTHER"),
             "{text}"
@@ -660,7 +668,7 @@ mod tests {
             let mut bytes = text.clone().into_bytes();
             bytes[offset] ^= 1;
             std::fs::write(&path, &bytes).unwrap();
-            let message = open_error(temp.path(), None);
+            let message = open_error_message(temp.path(), None);
             assert!(
                 ["NODE file is corrupt", "newer binary", "first release"].iter().any(|t| message.contains(t)),
                 "byte {offset}: {message}"
@@ -668,11 +676,11 @@ mod tests {
         }
 
         std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 4")).unwrap();
-        assert!(open_error(temp.path(), None).contains("has format 4, this binary reads up to 3"));
+        assert!(open_error_message(temp.path(), None).contains("has format 4, this binary reads up to 3"));
 
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(temp.path().join("log")).unwrap();
         std::fs::write(temp.path().join("log/x"), "").unwrap();
-        assert!(open_error(temp.path(), None).contains("no NODE file"));
+        assert!(open_error_message(temp.path(), None).contains("no NODE file"));
     }
 }

@@ -13,10 +13,10 @@ use crate::ReplicationError;
 use crate::config::DATA_FORMAT;
 use crate::meta::members::Member;
 
-/// The format that the NODE file records for a directory in data format 1 or 2.
+/// The format number that the NODE file records for a directory in data format 1 or 2.
 pub(super) const OLD_FORMAT: u32 = 2;
 
-fn checksum(text: &str) -> String {
+fn fnv1a_checksum(text: &str) -> String {
     // 64-bit FNV-1a is enough to detect that a small text file was corrupted or edited.
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -51,11 +51,12 @@ pub(super) fn creation_time_ns(file: &File) -> std::io::Result<u128> {
 }
 
 fn encode_identity(identity: &Identity, history: DataDirHistory, created_ns: u128, format: u32) -> String {
-    let Identity { cluster_name, name_chosen, node, standing: membership_state } = identity;
+    let Identity { cluster_name, has_configured_name: name_chosen, node, membership: membership_state } =
+        identity;
     let mut text = format!(
         "isobar-data {format}\nnode-id {:016x}\nname-chosen {name_chosen}\ncluster-name {cluster_name}\nage {}\n\
          born {created_ns}\ncopied {}\n",
-        node.0, history.age, history.copied
+        node.0, history.age, history.is_copy
     );
 
     match membership_state {
@@ -75,7 +76,7 @@ fn encode_identity(identity: &Identity, history: DataDirHistory, created_ns: u12
         }
     }
 
-    text += &format!("checksum {}\n", checksum(&text));
+    text += &format!("checksum {}\n", fnv1a_checksum(&text));
     text
 }
 
@@ -98,7 +99,9 @@ fn write_synced_with(
     File::open(dir)?.sync_all()
 }
 
-pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, DataDirHistory, u32)>, ReplicationError> {
+pub(super) fn read_node_file(
+    dir: &Path,
+) -> Result<Option<(Identity, DataDirHistory, u32)>, ReplicationError> {
     let path = dir.join("NODE");
     let mut text = String::new();
     let read = File::open(&path).and_then(|file| {
@@ -117,12 +120,13 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, DataDirHisto
 
     let identity = decode_identity(&text).map_err(|reason| rejection_error(dir, reason))?;
 
-    // Earlier versions did not write these lines, so they are optional.
+    // The `born`, `age` and `copied` lines are optional, because earlier versions did not write
+    // them.
     let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
     let recorded_ns: u128 = value("born").and_then(|text| text.parse().ok()).unwrap_or(0);
     let history = DataDirHistory {
         age: value("age").and_then(|text| text.parse().ok()).unwrap_or(0),
-        copied: value("copied") == Some("true")
+        is_copy: value("copied") == Some("true")
             || (recorded_ns != created_ns && recorded_ns != 0 && created_ns != 0),
     };
     Ok(Some((
@@ -154,7 +158,7 @@ fn decode_identity(text: &str) -> Result<Identity, String> {
     }
 
     let body = text.rfind("checksum ").map(|at| &text[..at]).ok_or_else(corrupt)?;
-    if checksum(body) != value("checksum")? {
+    if fnv1a_checksum(body) != value("checksum")? {
         return Err(corrupt());
     }
 
@@ -184,8 +188,8 @@ fn decode_identity(text: &str) -> Result<Identity, String> {
 
     Ok(Identity {
         cluster_name: value("cluster-name")?,
-        name_chosen: value("name-chosen")? == "true",
+        has_configured_name: value("name-chosen")? == "true",
         node: NodeId(hex(&value("node-id")?)?),
-        standing: membership_state,
+        membership: membership_state,
     })
 }

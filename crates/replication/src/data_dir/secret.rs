@@ -1,4 +1,5 @@
-//! Credentials of the peer port: the cluster secret, from any of its locations, and certificates.
+//! Loads the credentials of the peer port: the cluster secret, from whichever source is configured,
+//! and the TLS certificates.
 
 use std::path::Path;
 
@@ -17,7 +18,7 @@ pub(crate) fn load_peer_security(
     cluster_name: &str,
 ) -> Result<rpc::Security, ReplicationError> {
     let secret = match secret {
-        PeerSecret::None => rpc::Secret::none(),
+        PeerSecret::None => rpc::Secret::unauthenticated(),
         PeerSecret::Text(text) => rpc::Secret::new(text)?,
         PeerSecret::File(file) => rpc::Secret::from_file(file.clone())?,
         PeerSecret::Own => {
@@ -34,6 +35,6 @@ pub(crate) fn load_peer_security(
 
     let tls = tls
         .cloned()
-        .map(|PeerTls { cert, key, ca }| rpc::Tls::load(rpc::TlsFiles { cert, key, ca }, cluster_name));
+        .map(|PeerTls { cert, key, ca }| rpc::Tls::from_files(rpc::TlsFiles { cert, key, ca }, cluster_name));
     Ok(rpc::Security { secret, tls: tls.transpose()? })
 }

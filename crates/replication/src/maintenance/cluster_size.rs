@@ -11,14 +11,14 @@ use crate::meta::Cluster;
 use crate::meta::settings::SizeLimit;
 use crate::shard::{LocalShards, placement};
 
-/// The percentage of the limit that imports may fill. The rest is for live writes and for errors of
-/// the estimate.
+/// The percentage of `retention-size` that imports may fill. The rest is for live writes and for
+/// errors of the size estimate.
 const IMPORT_PERCENT: u64 = 90;
-/// How long a survey of the nodes is used for imports.
-const SURVEY_VALIDITY: Duration = Duration::from_secs(5);
+/// How long an import budget, computed from the disk usage of all nodes, stays valid.
+const BUDGET_VALIDITY: Duration = Duration::from_secs(5);
 
-/// Returns whether the limit in the cluster's settings deletes nothing that the limit `in_force`
-/// keeps. Returns false if a node does not report its size.
+/// Returns whether the size limit in the cluster's settings deletes nothing that the current limit,
+/// `in_force`, keeps. Returns false if a node does not report its size.
 pub(super) async fn new_limit_deletes_nothing(
     local: &LocalShards,
     cluster: &Cluster,
@@ -46,7 +46,8 @@ pub(super) async fn new_limit_deletes_nothing(
     })
 }
 
-/// The bytes that this node may accept from imports until it surveys the nodes again.
+/// The number of bytes that this node may accept from imports before it must query the disk usage
+/// of all nodes again.
 #[derive(Debug, Default)]
 pub(crate) struct ImportBudget {
     bytes: u64,
@@ -55,7 +56,8 @@ pub(crate) struct ImportBudget {
 }
 
 impl ImportBudget {
-    /// Takes `bytes` from the budget, or returns why they must not be imported.
+    /// Reserves `bytes` of the import budget. Returns `None` on success, or the reason why the
+    /// import is rejected.
     pub(crate) async fn try_reserve(
         &mut self,
         local: &LocalShards,
@@ -72,9 +74,12 @@ impl ImportBudget {
         }
 
         if bytes > self.bytes || context.clock.monotonic_time() >= self.valid_until {
-            let (room, node) = fullest_node(local, &cluster).await?;
-            *self = Self { bytes: room, valid_until: context.clock.monotonic_time() + SURVEY_VALIDITY };
-            if bytes > room {
+            let (available_bytes, node) = fullest_node(local, &cluster).await?;
+            *self = Self {
+                bytes: available_bytes,
+                valid_until: context.clock.monotonic_time() + BUDGET_VALIDITY,
+            };
+            if bytes > available_bytes {
                 if retention_record::load_record(context)
                     .is_none_or(|(_, state)| state.limit.next != limit && !state.is_limit_suspended)
                 {
@@ -87,7 +92,7 @@ impl ImportBudget {
                     "importing more would take node {} above {IMPORT_PERCENT}% of retention-size={limit}, which deletes \
                      history ({} are left); raise the limit or add nodes, then resume the import",
                     cluster.display_name(node),
-                    size::format(room >> 10 << 10)
+                    size::format(available_bytes >> 10 << 10)
                 );
                 context.metrics.retention.rejected_imports.inc();
                 tracing::warn!(%reason, "rejected an import request");
@@ -100,8 +105,8 @@ impl ImportBudget {
     }
 }
 
-/// Records the import in the retention state, so that it does not make the size limit delete
-/// anything.
+/// Records in the retention state that an import is running, so that the imported data does not
+/// make the size limit delete anything.
 async fn record_import(context: &Context) -> Result<(), Failure> {
     let unavailable = || Failure::unavailable("the retention record is being updated", RETRY_AFTER);
     let (record, mut state) = retention_record::load_record(context).ok_or_else(unavailable)?;
@@ -111,20 +116,20 @@ async fn record_import(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the least space that any node has for imports, and that node. An unreachable node
-/// counts, because it will catch up.
+/// Returns the bytes available for imports on the fullest storage node, and that node. An
+/// unreachable node counts too, because it will catch up.
 async fn fullest_node(local: &LocalShards, cluster: &Cluster) -> Result<(u64, NodeId), Failure> {
     let unknown =
         || Failure::unavailable("the sizes of some shards or disks are not known at the moment", RETRY_AFTER);
     let space = placement::collect_layout(local, cluster).await.0.space.ok_or_else(unknown)?;
     let lowest_limit = space.nodes.values().filter_map(|node| node.limit).min();
 
-    let room = |node: NodeId| {
+    let available_on = |node: NodeId| {
         let limit = space.nodes.get(&node).and_then(|node| node.limit).or(lowest_limit)?;
         let used: u64 =
             cluster.replicas_on(node).iter().map(|(shard, ..)| space.shards.get(shard)).sum::<Option<_>>()?;
         Some(((limit / 100 * IMPORT_PERCENT).saturating_sub(used), node))
     };
-    let rooms: Option<Vec<_>> = cluster.storage_members().map(|(node, _)| room(node)).collect();
-    rooms.and_then(|rooms| rooms.into_iter().min()).ok_or_else(unknown)
+    let available: Option<Vec<_>> = cluster.storage_members().map(|(node, _)| available_on(node)).collect();
+    available.and_then(|rooms| rooms.into_iter().min()).ok_or_else(unknown)
 }

@@ -15,7 +15,8 @@ use crate::meta::settings::SizeLimit;
 use crate::raft::command::Command;
 use crate::shard::LocalShards;
 
-/// A change by less than this fraction is ignored: the size of some file systems varies with their use.
+/// A change of the disk size by less than the size divided by this number is ignored, because the
+/// size of some file systems varies with their use.
 const TOLERANCE_DIVISOR: u64 = 100;
 
 /// A disk that has shrunk so far that this node's data exceeds the size limit.
@@ -23,7 +24,8 @@ const TOLERANCE_DIVISOR: u64 = 100;
 pub(super) struct ShrunkDisk {
     pub(super) previous_bytes: u64,
     pub(super) bytes: u64,
-    /// The monotonic time at which the reduction was detected. A restart begins the delay again.
+    /// The monotonic time at which the smaller disk was detected. A restart of the node restarts
+    /// the retention delay.
     since: Duration,
 }
 
@@ -38,12 +40,14 @@ impl ShrunkDisk {
 pub(crate) struct DiskSize(Mutex<Option<ShrunkDisk>>);
 
 impl DiskSize {
-    /// The reduction that waits for its delay, if any.
+    /// Returns the reduction of the disk size that is waiting for the retention delay, if any.
     pub(super) fn pending_shrink(&self) -> Option<ShrunkDisk> {
         *self.0.lock()
     }
 
-    /// Returns the bytes that `limit` allows this node, which has `used` bytes of data.
+    /// Converts the size limit `limit` to bytes for this node, which has `used` bytes of data. The
+    /// previous disk size applies while a reduction that would delete data waits for the retention
+    /// delay.
     pub(super) async fn limit_bytes(
         &self,
         local: &LocalShards,
@@ -58,13 +62,14 @@ impl DiskSize {
         }
 
         let key = format!("disk-size/{}", context.node).into_bytes();
-        let stored = context.store.meta().get(&key)?;
+        let stored = context.store.meta_table().get(&key)?;
         let previous_bytes = stored.and_then(|stored| stored.try_into().ok()).map_or(0, u64::from_le_bytes);
         let has_changed = bytes.abs_diff(previous_bytes) > previous_bytes / TOLERANCE_DIVISOR;
 
         if has_changed && bytes < previous_bytes {
             let cluster = context.cluster_state()?;
-            // Replicas that are still starting or arriving are not part of `used`.
+            // Keep the previous disk size for now, because `used` excludes the replicas that are
+            // still starting or being transferred.
             if local.ready_shards().len() < cluster.replicas_on(context.node).len() {
                 return Ok(limit.to_bytes(previous_bytes));
             }
@@ -81,7 +86,7 @@ impl DiskSize {
 
         if has_changed {
             let writes = vec![MetaWrite::Put { key, value: bytes.to_le_bytes().to_vec() }];
-            context.commit_command(&Command { expect: Vec::new(), writes }).await?;
+            context.commit_command(&Command { conditions: Vec::new(), writes }).await?;
         }
         *self.0.lock() = None;
         Ok(limit.to_bytes(bytes))

@@ -44,30 +44,31 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 const RETENTION_INTERVAL: Duration = Duration::from_secs(10);
 /// How often idle series are evicted.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
-/// How long after a start no series counts as idle, which leaves time to correct a clock that is
-/// ahead. Series that have ended are evicted regardless.
+/// How long after the node's start no series is evicted as idle, which leaves time to correct a
+/// clock that is ahead. Series that have ended are evicted regardless.
 const IDLE_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// The unflushed bytes per series, about fifty samples, above which a flush is worth the cost of
 /// writing the open rows.
 const FLUSH_BYTES_PER_SERIES: u64 = 200;
 /// The lowest flush threshold. A smaller flush is not worth the files that it creates.
 const MIN_FLUSH_BYTES: u64 = 16 << 20;
-/// Bytes of one step of background work.
+/// The number of bytes that one step of background compaction processes.
 const STEP_BYTES: u64 = 4 << 20;
-/// Bytes of replaced pages whose space is reclaimed although more days wait to be sealed.
+/// The size in bytes of replaced pages from which their disk space is reclaimed even while more
+/// days wait to be sealed.
 const RECLAIM_BYTES: u64 = 128 << 20;
 /// The maximum number of series evicted from the head by one log entry.
 const EVICT_LIMIT: usize = 10_000;
-/// The delay between two eviction entries of a shard.
+/// The delay between two log entries that evict series of the same shard.
 const EVICT_DELAY: Duration = Duration::from_millis(50);
-/// How long after it ended a series is evicted from the head, in ms. A target that is down for less
-/// keeps its series.
+/// How long after a series has ended it is evicted from the head, in ms. A scrape target that is
+/// down for a shorter time keeps its series.
 const EVICT_ENDED_AFTER_MS: i64 = 600_000;
 /// Replaces [`EVICT_ENDED_AFTER_MS`] when [`MANY_ENDED_SERIES`] series of a shard have ended, to
 /// free their memory sooner.
 const EVICT_MANY_ENDED_AFTER_MS: i64 = 120_000;
-/// The number of ended series from which freeing memory matters more than keeping the series of
-/// targets that return.
+/// The number of ended series in a shard from which they are evicted sooner, because freeing memory
+/// then matters more than keeping the series of targets that may come back.
 const MANY_ENDED_SERIES: usize = 10_000;
 
 /// The maintenance threads of a node.
@@ -91,13 +92,14 @@ impl StopSignal {
         self.cancellation.cancel();
     }
 
-    /// Runs `work` until it completes or the signal is triggered. The groups stop first, so `work`
-    /// could otherwise wait for them forever.
-    fn block_on(&self, runtime: &Handle, work: impl Future<Output = ()>) {
+    /// Runs `work` until it completes or the stop signal is triggered. On shutdown the Raft groups
+    /// stop first, so `work` could otherwise wait for them forever.
+    fn block_on_until_stopped(&self, runtime: &Handle, work: impl Future<Output = ()>) {
         runtime.block_on(self.cancellation.run_until_cancelled(work));
     }
 
-    /// Sleeps for `timeout` or until the signal is triggered. Returns whether it is triggered.
+    /// Sleeps for `timeout` or until the stop signal is triggered. Returns whether it has been
+    /// triggered.
     fn wait_for_stop(&self, timeout: Duration) -> bool {
         let mut stopped = self.stopped.lock();
         if !*stopped {
@@ -123,14 +125,14 @@ impl MaintenanceTasks {
             Ok(())
         };
 
-        spawn("disk-guard", watch_disk)?;
-        spawn("seal", seal_when_woken)?;
-        spawn("flush", flush_when_due)?;
+        spawn("disk-guard", run_disk_guard_loop)?;
+        spawn("seal", run_seal_loop)?;
+        spawn("flush", run_flush_loop)?;
         spawn("background", run_background_work)?;
         Ok(Self { stop, threads: Mutex::new(threads) })
     }
 
-    /// Stops the threads at their next step and waits for them to exit.
+    /// Stops the maintenance threads at their next step and waits for them to exit.
     pub(crate) fn stop(&self) {
         self.stop.trigger();
         for thread in self.threads.lock().drain(..) {
@@ -142,29 +144,29 @@ impl MaintenanceTasks {
     }
 }
 
-/// Seals tiles into pages, which keeps that work off the write path. A new shard starts using this
-/// thread at its next iteration.
-fn seal_when_woken(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
+/// Runs the thread that seals tiles into pages, which keeps that work off the write path. A new
+/// shard starts using this thread at the loop's next iteration.
+fn run_seal_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
     while !stop.wait_for_stop(Duration::ZERO) {
         local.ready_shards().into_iter().for_each(|(_, handle)| handle.shard.seal_on_this_thread());
         std::thread::park_timeout(CHECK_INTERVAL);
     }
 }
 
-fn watch_disk(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
+fn run_disk_guard_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
     let context = &local.context;
     loop {
-        if context.store.take_space_exhausted() {
+        if context.store.take_disk_space_exhausted_flag() {
             context.disk_guard.release_reserve();
         }
-        context.disk_guard.refresh(context.log.available_bytes());
+        context.disk_guard.refresh_disk_usage(context.log.available_bytes());
         context.store.set_disk_space(context.disk_guard.usable_bytes(), context.disk_guard.free_bytes());
 
         context
             .metrics
             .waiting_bytes
             .set(i64::try_from(local.pending_bytes.used_bytes()).unwrap_or(i64::MAX));
-        let entries_left = local.progress().entries_left;
+        let entries_left = local.startup_progress().entries_left;
         context.metrics.replay_entries_left.set(i64::try_from(entries_left).unwrap_or(i64::MAX));
         crate::shard::status::update_cluster_metrics(local);
         crate::shard::readiness::update_readiness(local);
@@ -175,9 +177,9 @@ fn watch_disk(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
     }
 }
 
-/// Flushes shards by age, by unflushed bytes, by the number of out-of-order samples, and by the
-/// size of the WAL.
-fn flush_when_due(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
+/// Runs the thread that flushes shards, based on the age and size of their unflushed data, their
+/// number of out-of-order samples, and the size of the WAL.
+fn run_flush_loop(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
     let mut scheduler = FlushScheduler::default();
     while !stop.wait_for_stop(CHECK_INTERVAL) {
         scheduler.flush_due_groups(&local.context, runtime, &|| stop.wait_for_stop(Duration::ZERO));
@@ -201,8 +203,8 @@ impl FlushScheduler {
         should_stop: &(dyn Fn() -> bool + Sync),
     ) {
         if context.storage_failure().is_some() {
-            // Entries that may be missing from the WAL must not be flushed, and a failed database
-            // accepts no writes.
+            // Flush nothing after a storage failure: entries that may be missing from the WAL must
+            // not be flushed, and a failed database accepts no writes.
             return;
         }
 
@@ -214,7 +216,7 @@ impl FlushScheduler {
         let mut total = 0;
         let mut series = 0;
         for (id, group) in shards {
-            let Target::Shard(shard) = group.target() else { continue };
+            let Target::Shard(shard) = group.apply_target() else { continue };
             let stats = shard.flush_stats();
             if stats.entries == 0 {
                 self.shards_dirty_since.remove(&id);
@@ -231,7 +233,8 @@ impl FlushScheduler {
             }
         }
 
-        // Above the threshold, flush the largest shards until half of the threshold remains.
+        // If the unflushed bytes exceed the threshold, flush the largest shards until half of the
+        // threshold remains.
         not_due.sort_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
         let mut not_due = not_due.into_iter();
         let threshold =
@@ -250,7 +253,8 @@ impl FlushScheduler {
         let mut meta_due = false;
         let meta = context.meta.load_full();
         let mut pinning_groups: Vec<u64> = Vec::new();
-        // For a member that is catching up, the WAL may take half of the usable disk space.
+        // A group with a member that is catching up is exempt from the WAL size limit until the WAL
+        // takes half of the usable disk space.
         let mut catching_up: Vec<u64> = context
             .groups
             .read()
@@ -286,21 +290,22 @@ impl FlushScheduler {
             return;
         }
 
-        let is_meta_dirty = context.store.meta().applied_mark().0 != context.store.meta().durable_mark().0;
+        let is_meta_dirty =
+            context.store.meta_table().applied_mark().0 != context.store.meta_table().durable_mark().0;
         if is_meta_dirty {
             let dirty_since = *self.meta_dirty_since.get_or_insert(now);
             meta_due |= now.saturating_sub(dirty_since) >= context.config.flush_age;
         }
         if meta_due && is_meta_dirty {
             self.meta_dirty_since = None;
-            if let Err(error) = context.store.meta().flush() {
+            if let Err(error) = context.store.meta_table().flush() {
                 context.metrics.flush_failures.inc();
                 tracing::error!(%error, "failed to flush the meta group");
             }
         }
 
-        // Purge groups that needed no flush too: a member may have caught up since, or the WAL may
-        // have become too large.
+        // Also purge the logs of groups that were not flushed: a lagging member may have caught up
+        // since the last purge, or the WAL may have become too large.
         for group in context.groups.read().values() {
             spawn_purge(group, pinning_groups.contains(&group.id.0), runtime);
         }
@@ -323,7 +328,7 @@ fn for_each_parallel<T: Sync>(context: &Context, items: &[T], work: impl Fn(&T) 
 }
 
 fn flush_shard(context: &Context, group: &Arc<Group>, is_wal_too_large: bool, runtime: &Handle) {
-    let Target::Shard(shard) = group.target() else { return };
+    let Target::Shard(shard) = group.apply_target() else { return };
     let started = context.clock.monotonic_time();
     match shard.flush() {
         Ok(_) => {
@@ -344,7 +349,7 @@ fn flush_shard(context: &Context, group: &Arc<Group>, is_wal_too_large: bool, ru
 fn spawn_purge(group: &Arc<Group>, is_wal_too_large: bool, runtime: &Handle) {
     let group = Arc::clone(group);
     runtime.spawn(async move {
-        if let Err(error) = group.purge_durable(is_wal_too_large).await {
+        if let Err(error) = group.purge_log_to_durable_index(is_wal_too_large).await {
             tracing::debug!(group = %group.name, %error, "failed to purge the WAL");
         }
     });
@@ -352,12 +357,12 @@ fn spawn_purge(group: &Arc<Group>, is_wal_too_large: bool, runtime: &Handle) {
 
 /// A wall clock that ignores forward jumps: it advances monotonically from the lowest reading since
 /// the start.
-struct LowestClock {
+struct JumpResistantClock {
     /// The lowest observed difference of wall clock and monotonic time, in ms.
     offset: i64,
 }
 
-impl LowestClock {
+impl JumpResistantClock {
     fn now_ms(&mut self, clock: &dyn Clock) -> i64 {
         let monotonic = i64::try_from(clock.monotonic_time().as_millis()).unwrap_or(i64::MAX);
         self.offset = self.offset.min(clock.now_ms().saturating_sub(monotonic));
@@ -371,7 +376,7 @@ fn run_background_work(local: &LocalShards, stop: &StopSignal, runtime: &Handle)
     // Best effort: without permission, the thread keeps its normal priority.
     let _ = rustix::process::setpriority_process(None, 10);
     let started = context.clock.monotonic_time();
-    let mut clock = LowestClock { offset: i64::MAX };
+    let mut clock = JumpResistantClock { offset: i64::MAX };
     let mut tracker = retention::RetentionTracker::default();
 
     // A new cluster sets its retention floor immediately, because until then samples of any age are
@@ -380,7 +385,7 @@ fn run_background_work(local: &LocalShards, stop: &StopSignal, runtime: &Handle)
         if stop.wait_for_stop(INITIAL_RETENTION_INTERVAL) {
             return;
         }
-        stop.block_on(runtime, tracker.apply_retention(local));
+        stop.block_on_until_stopped(runtime, tracker.apply_retention(local));
     }
 
     let mut last_retention = None;
@@ -389,7 +394,8 @@ fn run_background_work(local: &LocalShards, stop: &StopSignal, runtime: &Handle)
     let mut delay = CHECK_INTERVAL;
     while !stop.wait_for_stop(delay) {
         if context.storage_failure().is_some() {
-            // A storage failure lasts until the process restarts.
+            // Skip all background work after a storage failure, which lasts until the process
+            // restarts.
             continue;
         }
 
@@ -402,16 +408,17 @@ fn run_background_work(local: &LocalShards, stop: &StopSignal, runtime: &Handle)
 
         if last_retention.is_none_or(|at| now.saturating_sub(at) >= RETENTION_INTERVAL) {
             last_retention = Some(now);
-            stop.block_on(runtime, tracker.apply_retention(local));
+            stop.block_on_until_stopped(runtime, tracker.apply_retention(local));
             if last_eviction == started {
-                // Days that ended while the node was down need not wait for the first eviction.
-                stop.block_on(runtime, retire_sources(local));
+                // Close the days that ended while the node was down right away, instead of waiting
+                // for the first eviction.
+                stop.block_on_until_stopped(runtime, retire_sources(local));
             }
         }
 
         if now.saturating_sub(last_eviction) >= EVICTION_INTERVAL {
             last_eviction = now;
-            stop.block_on(
+            stop.block_on_until_stopped(
                 runtime,
                 evict_series(local, now_ms, now.saturating_sub(started) >= IDLE_GRACE_PERIOD),
             );
@@ -445,9 +452,9 @@ fn run_compaction_step(shard: &storage::Shard, is_cleanup_due: bool) -> bool {
         .inspect_err(|error| tracing::error!(shard = id, %error, "background work failed; will retry"));
     let has_more = stepped.is_ok_and(|progress| progress.has_more);
 
-    // Clean up only after the steps have rewritten the day files, which the cleanup would do
-    // without pausing.
-    match (is_cleanup_due && !has_more).then(|| shard.clean_deleted()) {
+    // Remove deleted samples only once the compaction steps have rewritten the day files. The
+    // cleanup would otherwise rewrite them itself, without pausing between steps.
+    match (is_cleanup_due && !has_more).then(|| shard.purge_deleted_samples()) {
         Some(Ok(done)) if done.pages > 0 => tracing::info!(
             shard = id,
             pages = done.pages,
@@ -462,8 +469,9 @@ fn run_compaction_step(shard: &storage::Shard, is_cleanup_due: bool) -> bool {
     has_more
 }
 
-/// Proposes to evict the series that have ended at `now_ms`, and the idle ones if `evict_idle` is
-/// set, in small entries until none is left. Then retires the sources without series.
+/// Proposes to evict from the head the series that have ended at `now_ms`, and the idle series if
+/// `evict_idle` is set, in small log entries until none is left. Then retires the sources without
+/// series.
 async fn evict_series(local: &LocalShards, now_ms: i64, evict_idle: bool) {
     let context = &local.context;
     let idle_before =
@@ -480,11 +488,11 @@ async fn evict_series(local: &LocalShards, now_ms: i64, evict_idle: bool) {
 
         while let Some(term) = handle.group.leader_term() {
             let now = context.clock.now_ms();
-            let entry = handle.shard.plan_evict_ended(idle_before, ended_before, EVICT_LIMIT, now);
+            let entry = handle.shard.plan_evict_idle_and_ended(idle_before, ended_before, EVICT_LIMIT, now);
             if entry.is_empty() || context.stopping.load(Ordering::Relaxed) {
                 break;
             }
-            if let Err(failure) = handle.propose(term, entry).await {
+            if let Err(failure) = handle.propose_maintenance_entry(term, entry).await {
                 tracing::warn!(shard = id.0, error = %failure, "failed to propose housekeeping; will retry");
                 break;
             }
@@ -500,9 +508,9 @@ async fn retire_sources(local: &LocalShards) {
     let context = &local.context;
     for (id, handle) in local.ready_shards() {
         if let Some(term) = handle.group.leader_term().filter(|_| context.has_newest_format()) {
-            let entry = handle.shard.plan_retire(EVICT_LIMIT, context.clock.now_ms());
+            let entry = handle.shard.plan_source_retirement(EVICT_LIMIT, context.clock.now_ms());
             if !entry.is_empty()
-                && let Err(failure) = handle.propose(term, entry).await
+                && let Err(failure) = handle.propose_maintenance_entry(term, entry).await
             {
                 tracing::warn!(shard = id.0, error = %failure, "failed to propose housekeeping; will retry");
             }
@@ -541,13 +549,13 @@ mod tests {
     }
 
     #[test]
-    fn lowest_clock_ignores_forward_jumps() {
+    fn jump_resistant_clock_ignores_forward_jumps() {
         let clock = MockClock::default();
-        let mut lowest = LowestClock { offset: i64::MAX };
+        let mut resistant_clock = JumpResistantClock { offset: i64::MAX };
         let mut read_at = |wall, monotonic| {
             clock.wall.store(wall, Ordering::SeqCst);
             clock.monotonic.store(monotonic, Ordering::SeqCst);
-            lowest.now_ms(&clock)
+            resistant_clock.now_ms(&clock)
         };
         assert_eq!(
             [read_at(9_000, 1), read_at(1_002, 2), read_at(9_003, 3), read_at(1_004, 4)],
@@ -559,7 +567,7 @@ mod tests {
     fn stop_signal_cancels_work_that_waits_for_stopped_groups() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let stop = StopSignal::default();
-        stop.block_on(runtime.handle(), async {
+        stop.block_on_until_stopped(runtime.handle(), async {
             stop.trigger();
             std::future::pending().await
         });

@@ -1,8 +1,10 @@
 //! Applies retention: the meta group's leader sets the floor (`retention_state`), each node watches its own size
 //! (`size_limit`), and shard leaders advance their shard's floor.
 //!
-//! All nodes reject samples older than the record's floor. A shard's own floor hides samples and releases files. It moves by
-//! whole days, and only when a day expires, so that hibernating shards are not woken for less.
+//! The floor is the timestamp before which samples have expired. All nodes reject samples older
+//! than the floor in the retention record. A shard's own floor hides samples and releases files. It
+//! moves by whole days, and only when a day expires, so that hibernating shards are not woken for
+//! smaller changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use model::{Failure, ShardId, time};
 use storage::{SelectorTable, Shard};
 
 use super::retention_record::{self, RETENTION_KEY, load_record};
-use super::retention_state::{self, DAY_MS, JITTER_MS, RequestedRetention, RetentionState, day_of};
+use super::retention_state::{self, DAY_MS, JITTER_MS, RequestedRetention, RetentionState, day_number};
 use super::size_limit::SizeLimiter;
 use super::{cluster_size, retention_report};
 use crate::cluster_time;
@@ -28,12 +30,14 @@ pub(crate) const PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 /// The state that a node keeps between retention checks.
 #[derive(Default)]
 pub(super) struct RetentionTracker {
-    /// On the meta group's leader: the bytes of the stored record, and the current state.
+    /// The bytes of the stored retention record and the current retention state, cached while this
+    /// node leads the meta group.
     leader_state: Option<(Vec<u8>, RetentionState)>,
     last_update: Duration,
     last_persisted: Duration,
-    /// For each shard that this node leads, the first retained day when its head was last searched
-    /// for older samples. No such samples arrive later, because they are rejected.
+    /// For each shard that this node leads, the first retained day at the time when the shard's
+    /// head was last searched for expired samples. One search per day is enough, because older
+    /// samples are rejected from then on.
     searched_before_day: BTreeMap<ShardId, i64>,
     size_limiter: SizeLimiter,
 }
@@ -46,7 +50,7 @@ impl RetentionTracker {
         if let Err(failure) = local.context.upgrade_format_if_agreed().await {
             tracing::warn!(error = %failure, "failed to switch to the newest data format; will retry");
         }
-        if let Err(failure) = self.update_record(local, &cluster).await {
+        if let Err(failure) = self.update_retention_record(local, &cluster).await {
             tracing::debug!(error = %failure, "failed to determine the retention floor; no more data is deleted until it succeeds");
         }
 
@@ -54,12 +58,16 @@ impl RetentionTracker {
         let size = self.size_limiter.enforce_limit(local, record, &state).await;
         self.move_shard_floors(local, &state).await;
         move_series_floors(local, &state).await;
-        retention_report::publish_status(local, &cluster.settings, &state, size);
+        retention_report::publish_retention_status(local, &cluster.settings, &state, size);
     }
 
     /// Advances the retention state and stores it if necessary. Does nothing unless this node leads
     /// the meta group.
-    async fn update_record(&mut self, local: &LocalShards, cluster: &Cluster) -> Result<(), Failure> {
+    async fn update_retention_record(
+        &mut self,
+        local: &LocalShards,
+        cluster: &Cluster,
+    ) -> Result<(), Failure> {
         let context = &local.context;
         let cached = self.leader_state.take();
         if context.meta_group()?.leader_term().is_none() {
@@ -67,7 +75,7 @@ impl RetentionTracker {
         }
 
         let now = context.clock.monotonic_time();
-        let stored = context.store.meta().get(RETENTION_KEY)?;
+        let stored = context.store.meta_table().get(RETENTION_KEY)?;
         let mut clocks = cluster_time::fetch_peer_times(context, cluster).await;
         clocks.push(context.clock.now_ms());
         let Some(time) = retention_state::time_reached_by_quorum(clocks, cluster.storage_members().count())
@@ -75,7 +83,7 @@ impl RetentionTracker {
             return Err(Failure::unavailable("too few members report their time", CLOCK_RPC_TIMEOUT));
         };
 
-        let newest = data_days(local).last().copied();
+        let newest = days_with_data(local).last().copied();
         let previous = match &stored {
             None => None,
             Some(bytes) => Some(RetentionState::decode(bytes).ok_or_else(|| {
@@ -90,20 +98,22 @@ impl RetentionTracker {
         if let Some(previous) = previous.as_ref().filter(|previous| {
             rules.is_none() && retention_state::is_longer_retention(previous.retention.value, retention)
         }) {
-            // Rules that are not in force yet may be meant to keep what the shorter default deletes.
+            // Keep the previous, longer default retention until the nodes agree on the retention
+            // rules: those rules may be meant to keep samples that the shorter default would
+            // delete.
             retention = previous.retention.value;
         }
 
         let is_new = previous.is_none() && newest.is_none();
-        // An import of old days must not turn the time back.
-        let reached = previous.as_ref().map_or(i64::MIN, |previous| previous.now);
+        // The time that retention counts from must not move backwards when old days are imported.
+        let previous_now = previous.as_ref().map_or(i64::MIN, |previous| previous.now);
         let requested = RequestedRetention {
-            // When ingestion stops, expiry stops too. Allow one extra day, because the newest
-            // samples may not be flushed yet.
-            now: newest.map_or(time, |day| time.min((day + 2).saturating_mul(DAY_MS).max(reached))),
+            // Cap the time at the newest day with data, so that expiry stops when ingestion stops.
+            // Allow one extra day, because the newest samples may not be flushed yet.
+            now: newest.map_or(time, |day| time.min((day + 2).saturating_mul(DAY_MS).max(previous_now))),
             retention,
             limit,
-            fits: is_new
+            is_within_limit: is_new
                 || cluster_size::new_limit_deletes_nothing(local, cluster, in_force.unwrap_or_default())
                     .await,
             delay: cluster.settings.retention_delay_ms(),
@@ -113,20 +123,21 @@ impl RetentionTracker {
         let mut state = match (cached, &previous) {
             (Some((cached_record, mut state)), Some(_)) if Some(&cached_record) == stored.as_ref() => {
                 elapsed = duration_ms(now.saturating_sub(self.last_update));
-                state.advance(&requested, elapsed);
+                state.advance_time_and_settings(&requested, elapsed);
                 state
             }
             (_, Some(previous)) => {
                 let mut state = previous.clone();
                 state.resume_from_record(requested.now, duration_ms(PERSIST_INTERVAL) + JITTER_MS);
-                state.advance(&requested, 0);
+                state.advance_time_and_settings(&requested, 0);
                 state
             }
-            // Stored data proves that the time has reached its newest day.
+            // For the first record, stored data proves that the time has reached the newest day
+            // with data.
             (_, None) => RetentionState::new(&requested, newest.map(|day| (day + 1).saturating_mul(DAY_MS))),
         };
 
-        // A new cluster has nothing to lose.
+        // Retention rules apply without delay in a new cluster, which has no data to lose.
         let delay = if is_new { 0 } else { requested.delay };
         state.advance_rules(rules, delay, elapsed);
         self.last_update = now;
@@ -147,7 +158,7 @@ impl RetentionTracker {
 
     /// Moves the floors of the shards that this node leads to match the retention record.
     async fn move_shard_floors(&mut self, local: &LocalShards, state: &RetentionState) {
-        let first_day = day_of(state.floor());
+        let first_day = day_number(state.floor());
         let floor = if state.floor() == i64::MIN { i64::MIN } else { first_day.saturating_mul(DAY_MS) };
 
         for (id, handle) in local.ready_shards() {
@@ -159,7 +170,7 @@ impl RetentionTracker {
             let current_floor = handle.shard.retention_floor();
             let is_old = |day: Option<&i64>| day.is_some_and(|day| *day < first_day);
             let has_expired_day = floor > current_floor
-                && (is_old(handle.shard.data_days().first())
+                && (is_old(handle.shard.stored_days().first())
                     || self.searched_before_day.insert(id, first_day) != Some(first_day)
                         && is_old(handle.shard.days_in_memory().first()));
             if !has_expired_day && !state.is_floor_too_high(current_floor) {
@@ -173,9 +184,14 @@ impl RetentionTracker {
             }
             let moved = async {
                 if floor < current_floor {
-                    delete_expired(&local.context, &handle, term).await?;
+                    delete_expired_samples(&local.context, &handle, term).await?;
                 }
-                handle.propose(term, handle.shard.plan_retention(floor, local.context.clock.now_ms())).await
+                handle
+                    .propose_maintenance_entry(
+                        term,
+                        handle.shard.plan_retention_floor(floor, local.context.clock.now_ms()),
+                    )
+                    .await
             };
             if let Err(failure) = moved.await {
                 self.searched_before_day.remove(&id);
@@ -185,7 +201,8 @@ impl RetentionTracker {
     }
 }
 
-/// This node's retention rules, if most storage nodes have the same and the data format allows them.
+/// Returns this node's retention rules if a majority of the storage nodes has the same rules and
+/// the data format supports them.
 fn agreed_rules(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
     let rules = context.retention_rules.lock().clone();
     let same = cluster.storage_members().filter(|(_, member)| member.has_retention_rules(&rules)).count();
@@ -193,17 +210,23 @@ fn agreed_rules(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
         .then_some(rules)
 }
 
-/// Moves the series floors of the shards that this node leads to match the retention rules.
+/// Moves the per-series retention floors of the shards that this node leads to match the retention
+/// rules.
 async fn move_series_floors(local: &LocalShards, state: &RetentionState) {
     let context = &local.context;
     let floors = state.series_floors();
     for (id, handle) in local.ready_shards().into_iter().filter(|_| context.has_newest_format()) {
         let Some(term) = handle.group.leader_term() else { continue };
         let moved = async {
-            if handle.shard.may_lower_floors(&floors) {
-                delete_expired(context, &handle, term).await?;
+            if handle.shard.would_lower_retention_floors(&floors) {
+                delete_expired_samples(context, &handle, term).await?;
             }
-            handle.propose(term, handle.shard.plan_series_floors(&floors, context.clock.now_ms())).await
+            handle
+                .propose_maintenance_entry(
+                    term,
+                    handle.shard.plan_series_floors(&floors, context.clock.now_ms()),
+                )
+                .await
         };
         if let Err(failure) = moved.await {
             tracing::warn!(shard = id.0, error = %failure, "failed to apply the retention rules; will retry");
@@ -211,15 +234,18 @@ async fn move_series_floors(local: &LocalShards, state: &RetentionState) {
     }
 }
 
-/// Makes expiry final before a floor is lowered, because some replicas may have removed the samples and others not. A shard's
-/// only replica can reveal those that it still has.
-async fn delete_expired(context: &Context, handle: &ShardHandle, term: u64) -> Result<(), Failure> {
+/// Permanently deletes a shard's expired samples before its floor is lowered, because some replicas
+/// may have removed them already and others not. Does nothing for a shard with a single replica,
+/// which can make its remaining expired samples visible again.
+async fn delete_expired_samples(context: &Context, handle: &ShardHandle, term: u64) -> Result<(), Failure> {
     let shard = &handle.shard;
     if context.cluster_state()?.replicas.get(&shard.id()).is_some_and(|replicas| replicas.len() == 1) {
         return Ok(());
     }
-    for floor in shard.distinct_floors() {
-        handle.propose(term, shard.plan_delete_expired(floor, context.clock.now_ms())).await?;
+    for floor in shard.distinct_retention_floors() {
+        handle
+            .propose_maintenance_entry(term, shard.plan_delete_expired(floor, context.clock.now_ms()))
+            .await?;
     }
     Ok(())
 }
@@ -234,9 +260,9 @@ pub(super) fn has_retention_record(context: &Context) -> bool {
 }
 
 /// Returns the days for which any local shard has data on disk, in ascending order.
-fn data_days(local: &LocalShards) -> Vec<i64> {
+fn days_with_data(local: &LocalShards) -> Vec<i64> {
     let shards = local.ready_shards();
-    let mut days: Vec<i64> = shards.iter().flat_map(|(_, handle)| handle.shard.data_days()).collect();
+    let mut days: Vec<i64> = shards.iter().flat_map(|(_, handle)| handle.shard.stored_days()).collect();
     days.sort_unstable();
     days.dedup();
     days
@@ -254,7 +280,7 @@ pub(super) fn may_drop_expired_files(context: &Context, shard: &Shard) -> bool {
 pub struct RetentionHorizon {
     /// Samples before this time are rejected, in ms; `i64::MIN` = no sample is too old.
     pub floor: i64,
-    /// A lower bound of the time at the cluster's last retention check, at most ten minutes ago, in
-    /// ms; `i64::MIN` = unknown.
+    /// A lower bound of the time in ms of the cluster's last retention check, which was at most ten
+    /// minutes ago; `i64::MIN` = unknown.
     pub now: i64,
 }

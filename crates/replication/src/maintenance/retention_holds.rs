@@ -1,4 +1,5 @@
-//! Retention rules that wait for an aggregation: they expire only the samples before its [`Watermark`].
+//! Retention rules for the input series of aggregations. Such a rule expires only samples before
+//! the aggregation's [`Watermark`], the time up to which it has processed its input.
 
 use std::collections::BTreeMap;
 
@@ -19,20 +20,23 @@ pub(crate) fn without_watermark_keys(selector: &SeriesSelector) -> SeriesSelecto
     SeriesSelector { tenant: selector.tenant.clone(), matchers: matchers.cloned().collect() }
 }
 
-/// A rule with its watermarks applied.
+/// A retention rule that expires only the samples which its aggregations have already processed,
+/// according to their watermarks.
 pub(super) struct HeldRule {
     pub(super) selector: SeriesSelector,
     /// The retention of the rule in ms.
     pub(super) retention_ms: i64,
-    /// Samples from this time on keep the retention `fallback_retention_ms`.
+    /// The lowest watermark of the rule's aggregations, in ms. Samples from this time on are kept
+    /// for `fallback_retention_ms`.
     held_from: i64,
     /// The retention that the series would have without this rule, in ms.
     fallback_retention_ms: i64,
 }
 
 impl HeldRule {
-    /// Returns the floor of this rule. The argument maps a retention to its floor.
-    pub(super) fn floor(&self, floor: impl Fn(i64) -> i64) -> i64 {
+    /// Returns the timestamp before which this rule expires samples. The argument maps a retention
+    /// in ms to its floor.
+    pub(super) fn retention_floor(&self, floor: impl Fn(i64) -> i64) -> i64 {
         floor(self.retention_ms).min(self.held_from.max(floor(self.fallback_retention_ms)))
     }
 }
@@ -74,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inputs_keep_their_usual_retention_until_every_aggregation_is_past_them() {
+    fn input_samples_keep_the_default_retention_until_all_aggregations_processed_them() {
         let shop = Matcher::equal("job", "shop");
         let waiting = [Some(shop), Watermark::matcher_for_key("a"), Watermark::matcher_for_key("b")];
         let inputs = SeriesSelector { tenant: None, matchers: waiting.into_iter().flatten().collect() };
@@ -84,9 +88,11 @@ mod tests {
             let stored = |until: i64| Watermark::decode(&watermark(until).encode()).unwrap();
             let watermarks = until.iter().map(|(key, until)| ((*key).to_owned(), stored(*until))).collect();
             let rules = apply_watermarks(&table, &watermarks).into_iter();
-            let floors = rules.map(|rule| (rule.selector.clone(), rule.floor(|time| 100 - time))).collect();
+            let floors =
+                rules.map(|rule| (rule.selector.clone(), rule.retention_floor(|time| 100 - time))).collect();
             let labels = Labels::from_pairs([(METRIC_NAME, name), ("job", "shop")]).unwrap();
-            SeriesFloors(vec![SelectorTable(floors)]).floor_for_series(&TenantId::anonymous(), &labels)
+            SeriesFloors(vec![SelectorTable(floors)])
+                .retention_floor_for_series(&TenantId::anonymous(), &labels)
         };
 
         assert_eq!(floor("m", &[]), 85);

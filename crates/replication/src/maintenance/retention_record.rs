@@ -7,19 +7,19 @@ use storage::{MetaTable, MetaWrite, StorageError};
 use super::retention_holds;
 use super::retention_state::RetentionState;
 use crate::context::Context;
-use crate::coordination::data_key;
+use crate::coordination::prefixed_data_key;
 use crate::raft::command::Command;
 
 pub(super) const RETENTION_KEY: &[u8] = b"retention";
 
 /// Loads the retention record from the local meta state. Returns its bytes and the decoded state.
 pub(crate) fn load_record(context: &Context) -> Option<(Vec<u8>, RetentionState)> {
-    let bytes = context.store.meta().get(RETENTION_KEY).ok()??;
+    let bytes = context.store.meta_table().get(RETENTION_KEY).ok()??;
     let mut state = RetentionState::decode(&bytes)?;
-    let rules = state.rules.tables().flat_map(|table| &table.0);
-    // A watermark that cannot be read lets nothing expire.
+    let rules = state.rules.rule_tables().flat_map(|table| &table.0);
+    // A watermark that cannot be read is omitted, so its rule expires no samples early.
     let read = |key: &str| {
-        let bytes = context.store.meta().get(&data_key(key.as_bytes())).ok()??;
+        let bytes = context.store.meta_table().get(&prefixed_data_key(key.as_bytes())).ok()??;
         Some((key.to_owned(), Watermark::decode(&bytes)?))
     };
     state.watermarks =
@@ -35,14 +35,14 @@ pub(super) async fn replace_record(
 ) -> Result<bool, Failure> {
     context
         .commit_command(&Command {
-            expect: vec![(RETENTION_KEY.to_vec(), old)],
+            conditions: vec![(RETENTION_KEY.to_vec(), old)],
             writes: vec![to_meta_write(new)],
         })
         .await
 }
 
-/// Returns the write that suspends the size limit of a restored cluster, whose nodes may hold more
-/// data than those the limit was set for.
+/// Returns the meta write that suspends the size limit of a restored cluster, whose nodes may hold
+/// more data than the nodes for which the limit was set.
 pub(crate) fn suspend_size_limit(meta: &MetaTable) -> Result<Option<MetaWrite>, StorageError> {
     let state = meta.get(RETENTION_KEY)?.and_then(|bytes| RetentionState::decode(&bytes));
     Ok(state.map(|mut state| {

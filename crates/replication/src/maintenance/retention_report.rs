@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use storage::SeriesFloors;
 
 use super::retention_record;
-use super::retention_state::{CLOCK_JUMP_DELAY_MS, DAY_MS, RetentionState, day_of, is_longer_retention};
+use super::retention_state::{CLOCK_JUMP_DELAY_MS, DAY_MS, RetentionState, day_number, is_longer_retention};
 use super::size_limit::{SizeStatus, estimate_day_sizes};
 use crate::meta::settings::ClusterSettings;
 use crate::shard::LocalShards;
@@ -17,19 +17,19 @@ type FindDeletion = fn(&LocalShards, &ClusterSettings, &RetentionState) -> Optio
 
 /// The causes of pending deletions, by their label in the metric.
 const CAUSES: [(&str, FindDeletion); 5] = [
-    ("retention", pending_by_retention),
-    ("size", pending_by_size_limit),
-    ("disk", pending_by_disk_shrink),
-    ("clock", pending_by_clock_jump),
-    ("rules", pending_by_rule_change),
+    ("retention", deletion_by_shorter_retention),
+    ("size", deletion_by_lower_size_limit),
+    ("disk", deletion_by_smaller_disk),
+    ("clock", deletion_by_clock_jump),
+    ("rules", deletion_by_rule_change),
 ];
 
-/// A deletion that waits for its delay.
+/// A deletion of samples that takes effect once its safety delay has passed.
 pub(crate) struct PendingDeletion {
     /// The cause and extent of the deletion.
     description: String,
     remaining_ms: i64,
-    /// How to cancel the deletion.
+    /// The instructions with which an operator can cancel the deletion.
     remedy: String,
 }
 
@@ -41,7 +41,7 @@ impl PendingDeletion {
     }
 }
 
-/// The pending deletions that affect this node.
+/// Returns the delayed deletions of samples that are pending and affect this node.
 pub(crate) fn pending_deletions(
     local: &LocalShards,
     settings: &ClusterSettings,
@@ -50,8 +50,9 @@ pub(crate) fn pending_deletions(
     CAUSES.iter().filter_map(|(_, find)| find(local, settings, state)).collect()
 }
 
-/// Updates the metrics and banners, and logs the warnings that are new.
-pub(super) fn publish_status(
+/// Updates the retention metrics and the web UI's banners, and logs the retention warnings that are
+/// new.
+pub(super) fn publish_retention_status(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
@@ -86,7 +87,7 @@ pub(super) fn publish_status(
             format_day_count(days as usize)
         )
     });
-    let size_warning = size_note(settings, state).or(forecast);
+    let size_warning = size_limit_note(settings, state).or(forecast);
     if let Some(warning) = size_warning.as_ref().filter(|warning| !previous.contains(warning)) {
         tracing::warn!("{warning}");
     }
@@ -96,11 +97,11 @@ pub(super) fn publish_status(
     metrics.used_bytes.set(size.used.cast_signed());
     metrics.limit_bytes.set(size.limit.unwrap_or(0).cast_signed());
     metrics.days_until_full.set(size.days_until_full.unwrap_or(0));
-    metrics.suspended.set(is_suspended(settings, state).into());
-    metrics.last_size_deletion.set(state.last_cut_at / 1000);
+    metrics.suspended.set(is_size_limit_suspended(settings, state).into());
+    metrics.last_size_deletion.set(state.last_size_deletion_at / 1000);
 }
 
-/// The notes on retention in the cluster's status.
+/// Returns the messages about retention that the cluster status shows.
 pub(crate) fn status_notes(local: &LocalShards) -> Vec<String> {
     let context = &local.context;
     let Some((cluster, (_, state))) = context.cluster.load_full().zip(retention_record::load_record(context))
@@ -111,7 +112,7 @@ pub(crate) fn status_notes(local: &LocalShards) -> Vec<String> {
         .iter()
         .map(PendingDeletion::describe_with_countdown)
         .collect();
-    notes.extend(size_note(&cluster.settings, &state));
+    notes.extend(size_limit_note(&cluster.settings, &state));
 
     let outdated_nodes = context.members_on_old_format().join(", ");
     if !context.has_newest_format() && !outdated_nodes.is_empty() {
@@ -120,14 +121,14 @@ pub(crate) fn status_notes(local: &LocalShards) -> Vec<String> {
     notes
 }
 
-fn is_suspended(settings: &ClusterSettings, state: &RetentionState) -> bool {
+fn is_size_limit_suspended(settings: &ClusterSettings, state: &RetentionState) -> bool {
     state.is_limit_suspended && settings.size_limit() != state.limit.value
 }
 
 /// Returns a note if the size limit is suspended, or has deleted samples within the last two days,
 /// which is how long its alert fires.
-fn size_note(settings: &ClusterSettings, state: &RetentionState) -> Option<String> {
-    if is_suspended(settings, state) {
+fn size_limit_note(settings: &ClusterSettings, state: &RetentionState) -> Option<String> {
+    if is_size_limit_suspended(settings, state) {
         return Some(format!(
             "retention-size={} is suspended after a restore or an import until every node is within it, so disks can fill up; add disk \
              space or nodes, or raise the limit",
@@ -135,20 +136,21 @@ fn size_note(settings: &ClusterSettings, state: &RetentionState) -> Option<Strin
         ));
     }
     let deleted = state.describe_size_cuts();
-    (!deleted.is_empty() && state.wall_time - state.last_cut_at < 2 * DAY_MS)
+    (!deleted.is_empty() && state.wall_time - state.last_size_deletion_at < 2 * DAY_MS)
         .then(|| format!("retention-size={} has deleted {deleted}", state.limit.value))
 }
 
-fn pending_by_retention(
+fn deletion_by_shorter_retention(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
     let retention = Some(settings.retention_or_default())
         .filter(|retention| is_longer_retention(state.retention.value, *retention))?;
-    let extent = describe_days(local, state, day_of(state.floor_at(state.now, retention)))?;
+    let extent = describe_data_before_day(local, state, day_number(state.floor_at(state.now, retention)))?;
     let old = time::format_duration(state.retention.value);
-    // The record may not have the new value yet.
+    // The retention record may not contain the new retention yet, in which case its delay has not
+    // started.
     let waited = if state.retention.next == retention { state.retention.waited } else { 0 };
 
     Some(PendingDeletion {
@@ -161,7 +163,7 @@ fn pending_by_retention(
     })
 }
 
-fn pending_by_size_limit(
+fn deletion_by_lower_size_limit(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
@@ -169,7 +171,7 @@ fn pending_by_size_limit(
     let old = state.limit.value;
     let limit = Some(settings.size_limit()).filter(|limit| *limit != old && !state.is_limit_suspended)?;
     let extent = if local.context.config.is_storage_node {
-        let used = estimate_day_sizes(local, day_of(state.floor())).1;
+        let used = estimate_day_sizes(local, day_number(state.floor())).1;
         let excess = used.checked_sub(limit.to_bytes(local.context.disk_guard.total_bytes())?)?;
         format!("about {} on this node", format_rounded_size(excess))
     } else {
@@ -186,7 +188,7 @@ fn pending_by_size_limit(
     })
 }
 
-fn pending_by_disk_shrink(
+fn deletion_by_smaller_disk(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
@@ -206,15 +208,17 @@ fn pending_by_disk_shrink(
     })
 }
 
-fn pending_by_clock_jump(
+fn deletion_by_clock_jump(
     local: &LocalShards,
     _: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
-    // A smaller lead, as after a short outage, deletes only the day that is due next.
+    // Ignore wall clocks that are less than a day ahead, as after a short outage: that deletes only
+    // the day that is due to expire next.
     let lead = Some(state.wall_time.saturating_sub(state.now)).filter(|lead| *lead >= DAY_MS)?;
     let shortest = *state.rules.retention_classes(state.retention.value).first()?;
-    let extent = describe_days(local, state, day_of(state.floor_at(state.wall_time, shortest)))?;
+    let extent =
+        describe_data_before_day(local, state, day_number(state.floor_at(state.wall_time, shortest)))?;
     Some(PendingDeletion {
         description: format!(
             "the clocks are {} ahead of the time that this cluster has run: with retention={} that deletes {extent}",
@@ -228,15 +232,16 @@ fn pending_by_clock_jump(
     })
 }
 
-fn pending_by_rule_change(
+fn deletion_by_rule_change(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
     let (shortest, waited) = state.rules.pending_change(state.retention.value)?;
-    let until = day_of(state.floor_at(state.now, shortest));
-    let extent = describe_days(local, state, until)
-        .filter(|_| !local.context.config.is_storage_node || rules_may_delete(local, state, until))?;
+    let until = day_number(state.floor_at(state.now, shortest));
+    let extent = describe_data_before_day(local, state, until).filter(|_| {
+        !local.context.config.is_storage_node || rule_change_may_delete_samples(local, state, until)
+    })?;
     Some(PendingDeletion {
         description: format!(
             "the change of isobar.retention deletes the series whose retention it shortens from {extent}"
@@ -246,16 +251,19 @@ fn pending_by_rule_change(
     })
 }
 
-/// The sealed days from which a pending change of the rules deletes nothing. Finding that out reads each day's index.
+/// A cache of the sealed days from which a pending change of the retention rules deletes nothing.
+/// Checking a day requires reading its index.
 #[derive(Default)]
 pub(crate) struct UnaffectedDays(Mutex<(SeriesFloors, HashSet<SealedDay>)>);
 
-/// Shard, day and size. The size changes when the day is rewritten.
+/// Identifies a sealed day by its shard, its day number and its size in bytes. The size changes
+/// when the day is rewritten.
 type SealedDay = (ShardId, i64, u64);
 
-/// Returns false if the current rules keep all stored series that the replaced rules keep, as after
-/// a mistyped rule was corrected.
-fn rules_may_delete(local: &LocalShards, state: &RetentionState, until: i64) -> bool {
+/// Returns whether a pending change of the retention rules may delete local samples before the day
+/// `until`. Returns false if the current rules keep all stored series that the replaced rules keep,
+/// as after a mistyped rule was corrected.
+fn rule_change_may_delete_samples(local: &LocalShards, state: &RetentionState, until: i64) -> bool {
     let in_force = state.series_floors();
     let mut requested = in_force.clone();
     requested.0.truncate(1);
@@ -282,14 +290,14 @@ fn rules_may_delete(local: &LocalShards, state: &RetentionState, until: i64) -> 
             unaffected.contains(&key)
         };
         shard.days_in_memory().first().is_some_and(|day| *day < until)
-            || !shard.data_days().into_iter().filter(|day| *day < until).all(is_unaffected)
+            || !shard.stored_days().into_iter().filter(|day| *day < until).all(is_unaffected)
     })
 }
 
-/// Describes this node's days before `until`, such as `9 days of samples, …`. Returns `None` if it
-/// has none.
-fn describe_days(local: &LocalShards, state: &RetentionState, until: i64) -> Option<String> {
-    let first = day_of(state.floor());
+/// Describes this node's data before the day `until` for operators, such as `9 days of samples, …`.
+/// Returns `None` if it has no such data.
+fn describe_data_before_day(local: &LocalShards, state: &RetentionState, until: i64) -> Option<String> {
+    let first = day_number(state.floor());
     if !local.context.config.is_storage_node {
         return (first < until).then(|| format!("any samples before {}", format_day(until)));
     }

@@ -19,39 +19,41 @@ pub(crate) struct RetentionRules {
 
 /// Returns the matcher that marks a rule as a minimum retention. No series has this label, so a
 /// version without minimums ignores the rule.
-fn minimum_marker() -> Matcher {
+fn minimum_retention_marker() -> Matcher {
     Matcher::equal("__retention__", "minimum")
 }
 
-/// A rule that keeps the series of `selector` for at least `time` ms and shortens nothing, wherever it is in its table.
+/// Returns a retention rule that keeps the series of `selector` for at least `time` ms and shortens
+/// no retention, whatever its position in the rule table.
 pub fn minimum_retention(mut selector: SeriesSelector, time: i64) -> (SeriesSelector, i64) {
-    selector.matchers.push(minimum_marker());
+    selector.matchers.push(minimum_retention_marker());
     (selector, time)
 }
 
-/// Returns a selector for the series that both a rule and a minimum select, or `None` if they name
-/// different tenants.
+/// Returns a selector for the series that both a retention rule and a minimum retention rule
+/// select, or `None` if they name different tenants.
 fn intersect_selectors(rule: &SeriesSelector, minimum: &SeriesSelector) -> Option<SeriesSelector> {
     if rule.tenant.as_ref().zip(minimum.tenant.as_ref()).is_some_and(|(one, other)| one != other) {
         return None;
     }
-    let marker = minimum_marker();
+    let marker = minimum_retention_marker();
     let matchers = rule.matchers.iter().chain(&minimum.matchers).filter(|matcher| **matcher != marker);
     let tenant = rule.tenant.clone().or_else(|| minimum.tenant.clone());
     Some(SeriesSelector { tenant, matchers: matchers.cloned().collect() })
 }
 
-/// Returns the rules in the order in which they apply, ending with the default. A minimum becomes
-/// an exception before each shorter rule.
-pub(crate) fn expand_rules(rules: &SelectorTable, default: i64) -> Vec<(SeriesSelector, i64)> {
+/// Returns the retention rules in the order in which they apply, ending with the default. Each
+/// minimum retention becomes an exception that precedes every rule with a shorter retention.
+pub(crate) fn expand_retention_rules(rules: &SelectorTable, default: i64) -> Vec<(SeriesSelector, i64)> {
     let default = (SeriesSelector::default(), if default == 0 { i64::MAX } else { default });
-    let marker = minimum_marker();
+    let marker = minimum_retention_marker();
     let (minimums, plain): (Vec<_>, Vec<_>) =
         rules.0.iter().cloned().partition(|(selector, _)| selector.matchers.contains(&marker));
 
     let mut rows = Vec::new();
     for (selector, time) in plain.into_iter().chain([default]) {
-        // A rule that waits for an aggregation already spares the output of rules.
+        // Minimum retentions are not applied to a rule for the inputs of an aggregation, because it
+        // already excludes the output series of recording rules.
         if retention_holds::watermark_keys(&selector).next().is_none() {
             let longer = minimums.iter().filter(|(_, minimum_time)| *minimum_time > time);
             rows.extend(longer.filter_map(|(minimum, minimum_time)| {
@@ -66,11 +68,13 @@ pub(crate) fn expand_rules(rules: &SelectorTable, default: i64) -> Vec<(SeriesSe
 /// Returns the shortest retention that `new` may give a series that `old` keeps for longer, or
 /// `None` if it shortens nothing.
 fn shortest_reduced_retention(old: &SelectorTable, new: &SelectorTable, default: i64) -> Option<i64> {
-    let old = expand_rules(old, default);
-    let new = expand_rules(new, default);
+    let old = expand_retention_rules(old, default);
+    let new = expand_retention_rules(new, default);
     let contains =
         |rows: &[(SeriesSelector, i64)], selector: &SeriesSelector| rows.iter().any(|row| row.0 == *selector);
-    // The first matching rule applies, so a series cannot pass a selector that it matches in the other list.
+    // Whether a series can match rule `from` of the old table and rule `to` of the new one. The
+    // first matching rule applies, so it cannot if either selector comes earlier in the other
+    // table.
     let may_move = |from: usize, to: usize| {
         let tenants = old[from].0.tenant.as_ref().zip(new[to].0.tenant.as_ref());
         tenants.is_none_or(|(a, b)| a == b)
@@ -82,13 +86,13 @@ fn shortest_reduced_retention(old: &SelectorTable, new: &SelectorTable, default:
 }
 
 impl RetentionRules {
-    pub(super) fn tables(&self) -> impl Iterator<Item = &SelectorTable> {
+    pub(super) fn rule_tables(&self) -> impl Iterator<Item = &SelectorTable> {
         [&self.current].into_iter().chain(self.replaced.iter().map(|(rules, _)| rules))
     }
 
     /// Switches to the `requested` rules, if the nodes agree on any, and drops replaced rules whose
     /// delay is over. `elapsed` is the time since the last call in ms.
-    pub(super) fn advance(
+    pub(super) fn advance_to_requested(
         &mut self,
         requested: Option<SelectorTable>,
         default: i64,
@@ -104,8 +108,8 @@ impl RetentionRules {
         });
     }
 
-    /// Returns the shortest retention that a pending change gives any series, and how long the
-    /// oldest change has waited.
+    /// Returns the shortest retention that a pending change of the rules gives any series, and how
+    /// long the oldest change has been pending, both in ms.
     pub(super) fn pending_change(&self, default: i64) -> Option<(i64, i64)> {
         let shortest = self
             .replaced
@@ -115,34 +119,37 @@ impl RetentionRules {
         Some((shortest, self.replaced.first()?.1))
     }
 
-    /// The longest retention of any series.
+    /// Returns the longest retention of any series in ms; 0 = forever.
     pub(super) fn longest_retention(&self, default: i64) -> i64 {
-        let times = self.tables().flat_map(|rules| &rules.0).map(|(_, time)| *time);
+        let times = self.rule_tables().flat_map(|rules| &rules.0).map(|(_, time)| *time);
         if default == 0 { 0 } else { times.fold(default, i64::max) }
     }
 
-    /// The distinct retentions, ascending; `i64::MAX` is forever. Never empty.
+    /// Returns the distinct retentions of all rules in ms, ascending; `i64::MAX` is forever. Never
+    /// empty.
     pub(super) fn retention_classes(&self, default: i64) -> Vec<i64> {
-        let rows = self.tables().flat_map(|rules| expand_rules(rules, default));
+        let rows = self.rule_tables().flat_map(|rules| expand_retention_rules(rules, default));
         Vec::from_iter(rows.map(|(_, time)| time).collect::<BTreeSet<i64>>())
     }
 
-    /// Returns the floors of series. `floor` maps a retention to its floor.
+    /// Returns the per-series retention floors of the current and the replaced rules. `floor` maps
+    /// a retention to its floor.
     pub(super) fn series_floors(&self, default: i64, floor: impl Fn(i64) -> i64) -> SeriesFloors {
-        if self.tables().all(|rules| rules.0.is_empty()) {
+        if self.rule_tables().all(|rules| rules.0.is_empty()) {
             return SeriesFloors::default();
         }
-        let floors =
-            |rules| expand_rules(rules, default).into_iter().map(|(selector, time)| (selector, floor(time)));
-        SeriesFloors(self.tables().map(|rules| SelectorTable(floors(rules).collect())).collect())
+        let floors = |rules| {
+            expand_retention_rules(rules, default).into_iter().map(|(selector, time)| (selector, floor(time)))
+        };
+        SeriesFloors(self.rule_tables().map(|rules| SelectorTable(floors(rules).collect())).collect())
     }
 
     /// Returns the rule tables with the default retention appended and `watermarks` applied.
     pub(super) fn tables_with_watermarks(&self, default: i64, watermarks: &Watermarks) -> Vec<Vec<HeldRule>> {
-        if self.tables().all(|rules| rules.0.is_empty()) {
+        if self.rule_tables().all(|rules| rules.0.is_empty()) {
             return Vec::new();
         }
-        let complete = self.tables().map(|rules| SelectorTable(expand_rules(rules, default)));
+        let complete = self.rule_tables().map(|rules| SelectorTable(expand_retention_rules(rules, default)));
         complete.map(|rules| retention_holds::apply_watermarks(&rules, watermarks)).collect()
     }
 
@@ -156,7 +163,10 @@ impl RetentionRules {
         let hex = |rules: &SelectorTable| {
             rules.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
-        self.tables().zip(waited).map(|(rules, waited)| format!("rules {waited} {}\n", hex(rules))).collect()
+        self.rule_tables()
+            .zip(waited)
+            .map(|(rules, waited)| format!("rules {waited} {}\n", hex(rules)))
+            .collect()
     }
 
     pub(super) fn decode(record: &str) -> Option<Self> {
@@ -180,62 +190,72 @@ mod tests {
     const DEFAULT: i64 = 15 * DAY_MS;
     const NOW: i64 = 20_000 * DAY_MS;
 
-    fn table(days: &[(&str, i64)]) -> SelectorTable {
+    fn rules_by_job(days: &[(&str, i64)]) -> SelectorTable {
         let selector =
             |job: &str| SeriesSelector { tenant: None, matchers: vec![Matcher::equal("job", job)] };
         SelectorTable(days.iter().map(|(job, days)| (selector(job), days * DAY_MS)).collect())
     }
 
-    /// Requests the rules `days` after `hours` have passed, and returns how many days the jobs a, b
-    /// and c keep.
-    fn retained_days(rules: &mut RetentionRules, days: &[(&str, i64)], hours: i64) -> [i64; 3] {
-        rules.advance(Some(table(days)), DEFAULT, DAY_MS, hours * 3_600_000);
+    /// Advances `rules` by `hours` while requesting the per-job retentions `days`, and returns for
+    /// how many days the jobs a, b and c keep their samples.
+    fn advance_and_get_retained_days(
+        rules: &mut RetentionRules,
+        days: &[(&str, i64)],
+        hours: i64,
+    ) -> [i64; 3] {
+        rules.advance_to_requested(Some(rules_by_job(days)), DEFAULT, DAY_MS, hours * 3_600_000);
         assert_eq!(RetentionRules::decode(&rules.encode()).as_ref(), Some(&*rules));
         ["a", "b", "c"].map(|job| {
             let labels = Labels::from_pairs([("job", job)]).unwrap();
             let floor = rules
                 .series_floors(DEFAULT, |time| NOW - time)
-                .floor_for_series(&TenantId::anonymous(), &labels);
+                .retention_floor_for_series(&TenantId::anonymous(), &labels);
             (NOW - floor.max(NOW - rules.longest_retention(DEFAULT))) / DAY_MS
         })
     }
 
     #[test]
-    fn longer_times_apply_at_once_and_shorter_ones_after_the_delay() {
+    fn longer_retentions_apply_at_once_and_shorter_ones_after_the_delay() {
         let mut rules = RetentionRules::default();
-        assert_eq!(retained_days(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
-        assert_eq!(retained_days(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
+        assert_eq!(advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
+        assert_eq!(advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
         assert_eq!(rules.pending_change(DEFAULT), Some((2 * DAY_MS, 23 * 3_600_000)));
-        assert_eq!(retained_days(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
-        assert_eq!(retained_days(&mut rules, &[], 100), [400, 15, 15], "removing a longer rule waits too");
-        assert_eq!(retained_days(&mut rules, &[], 24), [15, 15, 15]);
+        assert_eq!(advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
+        assert_eq!(
+            advance_and_get_retained_days(&mut rules, &[], 100),
+            [400, 15, 15],
+            "removing a longer rule waits too"
+        );
+        assert_eq!(advance_and_get_retained_days(&mut rules, &[], 24), [15, 15, 15]);
         assert_eq!(rules, RetentionRules::default());
     }
 
     #[test]
-    fn each_replaced_list_gets_the_whole_delay_and_an_undone_change_deletes_nothing() {
+    fn each_rule_change_gets_the_full_delay_and_reverting_it_deletes_nothing() {
         let mut rules = RetentionRules::default();
-        retained_days(&mut rules, &[("a", 400), ("b", 2)], 0);
-        retained_days(&mut rules, &[("b", 2)], 23);
-        assert_eq!(retained_days(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
-        assert_eq!(retained_days(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
+        advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 0);
+        advance_and_get_retained_days(&mut rules, &[("b", 2)], 23);
+        assert_eq!(advance_and_get_retained_days(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
+        assert_eq!(advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
         assert_eq!(rules.pending_change(DEFAULT), None);
     }
 
     #[test]
-    fn a_minimum_lengthens_shorter_retentions_at_once_and_shortens_none() {
+    fn minimum_retention_extends_shorter_retentions_and_shortens_none() {
         let slo = SeriesSelector {
             tenant: Some(TenantId::anonymous()),
             matchers: vec![Matcher::equal("slo", "yes")],
         };
-        let plain = table(&[("a", 400), ("b", 2)]);
+        let plain = rules_by_job(&[("a", 400), ("b", 2)]);
         let mut requested = plain.clone();
         requested.0.push(minimum_retention(slo, 31 * DAY_MS));
         let rules = RetentionRules { current: requested.clone(), replaced: Vec::new() };
         let days = |default: i64, tenant: &TenantId, slo: &str| {
             ["a", "b", "c"].map(|job| {
                 let labels = Labels::from_pairs([("job", job), ("slo", slo)]).unwrap();
-                rules.series_floors(default * DAY_MS, |time| time / DAY_MS).floor_for_series(tenant, &labels)
+                rules
+                    .series_floors(default * DAY_MS, |time| time / DAY_MS)
+                    .retention_floor_for_series(tenant, &labels)
             })
         };
 
@@ -251,8 +271,9 @@ mod tests {
 
     #[test]
     fn only_a_change_that_can_shorten_a_retention_is_pending() {
-        let shortened =
-            |old, new| shortest_reduced_retention(&table(old), &table(new), DEFAULT).map(|ms| ms / DAY_MS);
+        let shortened = |old, new| {
+            shortest_reduced_retention(&rules_by_job(old), &rules_by_job(new), DEFAULT).map(|ms| ms / DAY_MS)
+        };
         assert_eq!(shortened(&[("a", 400)], &[("a", 400), ("b", 90)]), None);
         assert_eq!(shortened(&[("a", 2)], &[("a", 3)]), None);
         assert_eq!(shortened(&[("a", 400)], &[("b", 90), ("a", 400)]), Some(90));

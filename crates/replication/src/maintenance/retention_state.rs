@@ -1,4 +1,5 @@
-//! Computes the cluster's retention floor from settings and clock readings. No clock, disk or network access.
+//! Computes the cluster's retention floor, the timestamp before which samples expire, from settings
+//! and clock readings. No clock, disk or network access.
 //!
 //! Retention counts from a time that the cluster agrees on, which by itself advances no faster than monotonic clocks. Wall
 //! clocks that are ahead of it, because they are wrong or because all nodes were down, move it only after being ahead
@@ -26,19 +27,20 @@ pub(super) const DAY_MS: i64 = 86_400_000;
 pub(super) const CLOCK_JUMP_DELAY_MS: i64 = DAY_MS;
 /// How much the wall clocks may gain on monotonic time before that counts as a jump, in ms.
 pub(crate) const JITTER_MS: i64 = 60_000;
-/// How long a restored cluster must be within its size limit before the suspension ends, ms. Its settings are those of the
-/// backup at first, and the nodes' configuration may have a lower limit.
+/// How long a restored cluster must be within its size limit before the suspension of the limit
+/// ends, in ms. The cluster starts with the settings of the backup, and the nodes' configuration
+/// may have a lower limit.
 const RESUME_LIMIT_MS: i64 = 60_000;
 /// How long after an import an exceeded size limit is attributed to the import, in ms. The imported
 /// days are sealed long before that.
 const IMPORT_EFFECT_MS: i64 = DAY_MS;
-/// How often the time of a running import is recorded, ms.
+/// How often the time of a running import is written to the retention record, in ms.
 const IMPORT_RECORD_INTERVAL_MS: i64 = 3_600_000;
 
 /// The cluster's retention state, from which its floors are computed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RetentionState {
-    /// The time that retention counts from, ms.
+    /// The agreed current time from which retention is counted back, in ms.
     pub(crate) now: i64,
     /// The time according to the wall clocks, in ms. It is ahead of `now` while a forward jump
     /// waits for its delay.
@@ -48,36 +50,39 @@ pub(crate) struct RetentionState {
     pub(crate) since_clock_jump: i64,
     /// How long samples are kept, in ms; 0 = forever.
     pub(crate) retention: DelayedSetting<i64>,
-    /// The size that no node's data exceeds.
+    /// The limit on the size of each node's data (`retention-size`).
     pub(crate) limit: DelayedSetting<SizeLimit>,
     /// The size limit has deleted all samples before this time, in ms; 0 = none.
-    pub(crate) size_cut: i64,
+    pub(crate) size_cutoff: i64,
     /// Maps a retention to the time before which the size limit has deleted the samples of series
     /// with at most that retention.
-    class_cuts: BTreeMap<i64, i64>,
+    class_cutoffs: BTreeMap<i64, i64>,
     /// When the size limit last deleted samples, ms; 0 = never.
-    pub(crate) last_cut_at: i64,
-    /// The approximate time of the last import in ms; 0 = never, or the limit has been lowered on
-    /// purpose since.
+    pub(crate) last_size_deletion_at: i64,
+    /// The approximate time of the last import in ms; 0 = there was none, or an operator has
+    /// lowered the size limit since.
     last_import_at: i64,
-    /// After a restore, or an import that exceeded it, no size limit takes effect until every node is within it.
+    /// Whether the size limit is suspended until every node's data is within it. Set after a
+    /// restore, or after an import that exceeded the limit.
     pub(crate) is_limit_suspended: bool,
-    /// How long the data has been within the suspended limit, ms of monotonic time. Not stored.
+    /// How long the data has been within the suspended size limit, in ms of monotonic time. Not
+    /// persisted.
     within_limit_for: i64,
     /// The rules for series whose retention differs from the default.
     pub(crate) rules: RetentionRules,
-    /// The watermarks that the rules wait for. They are stored in separate records.
+    /// The progress of the aggregations whose input series have retention rules. These watermarks
+    /// are stored in separate records.
     pub(super) watermarks: Watermarks,
 }
 
 /// A setting whose changes are delayed if they delete data.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct DelayedSetting<T> {
-    /// The value in force.
+    /// The value of the setting that is currently in force.
     pub(crate) value: T,
     /// The requested value, which takes effect after the delay.
     pub(crate) next: T,
-    /// How long `next` has been requested, in ms of monotonic time.
+    /// How long the requested value `next` has been pending, in ms of monotonic time.
     pub(crate) waited: i64,
 }
 
@@ -86,9 +91,9 @@ impl<T: Copy + PartialEq> DelayedSetting<T> {
         Self { value, next: value, waited: 0 }
     }
 
-    /// Moves towards the `requested` value, `elapsed` ms after the last call. The value takes
-    /// effect after `delay` ms if it `deletes` data, otherwise immediately.
-    fn advance(&mut self, requested: T, deletes: bool, delay: i64, elapsed: i64) {
+    /// Applies the `requested` value of the setting: after `delay` ms if it `deletes` data,
+    /// otherwise immediately. `elapsed` is the time since the last call in ms.
+    fn advance_to_requested(&mut self, requested: T, deletes: bool, delay: i64, elapsed: i64) {
         self.waited = if requested == self.next { self.waited.saturating_add(elapsed) } else { 0 };
         self.next = requested;
         if !deletes || self.waited >= delay || requested == self.value {
@@ -104,17 +109,17 @@ pub(crate) struct RequestedRetention {
     pub(crate) now: i64,
     /// How long samples are to be kept, in ms; 0 = forever.
     pub(crate) retention: i64,
-    /// The size that no node's data may exceed.
+    /// The requested limit on the size of each node's data.
     pub(crate) limit: SizeLimit,
     /// Whether every node's data is within `limit`.
-    pub(crate) fits: bool,
+    pub(crate) is_within_limit: bool,
     /// How long a change that deletes data is delayed, in ms.
     pub(crate) delay: i64,
 }
 
 impl RetentionState {
-    /// Creates the first record of a cluster. `newest` is the time in ms up to which it has data,
-    /// if any; that time has certainly been reached.
+    /// Creates the first retention state of a cluster. `newest` is the time in ms up to which the
+    /// cluster has data, if any; that time has certainly been reached.
     pub(crate) fn new(requested: &RequestedRetention, newest: Option<i64>) -> Self {
         let now = newest.map_or(requested.now, |newest| newest.min(requested.now));
         Self {
@@ -122,10 +127,14 @@ impl RetentionState {
             wall_time: now,
             since_clock_jump: CLOCK_JUMP_DELAY_MS,
             retention: DelayedSetting::new(requested.retention),
-            limit: DelayedSetting::new(if requested.fits { requested.limit } else { SizeLimit::None }),
-            size_cut: 0,
-            class_cuts: BTreeMap::new(),
-            last_cut_at: 0,
+            limit: DelayedSetting::new(if requested.is_within_limit {
+                requested.limit
+            } else {
+                SizeLimit::None
+            }),
+            size_cutoff: 0,
+            class_cutoffs: BTreeMap::new(),
+            last_size_deletion_at: 0,
             last_import_at: 0,
             is_limit_suspended: false,
             within_limit_for: 0,
@@ -142,11 +151,11 @@ impl RetentionState {
         self.now += passed;
     }
 
-    /// Advances the time and moves towards the `requested` settings, `elapsed` ms of monotonic time
-    /// after the last call.
-    pub(crate) fn advance(&mut self, requested: &RequestedRetention, elapsed: i64) {
+    /// Advances the retention time by up to `elapsed` ms of monotonic time, and applies the
+    /// `requested` settings once their delays have passed.
+    pub(crate) fn advance_time_and_settings(&mut self, requested: &RequestedRetention, elapsed: i64) {
         if requested.now > self.wall_time.saturating_add(elapsed + JITTER_MS) {
-            // Each forward jump restarts the delay.
+            // Each forward jump of the wall clocks restarts the delay after which they are trusted.
             (self.wall_time, self.since_clock_jump) = (requested.now, 0);
         } else {
             self.wall_time = requested.now.min(self.wall_time.saturating_add(elapsed));
@@ -160,54 +169,63 @@ impl RetentionState {
 
         let is_shorter = is_longer_retention(self.retention.value, requested.retention);
         let retention = self.retention.value;
-        self.retention.advance(requested.retention, is_shorter, requested.delay, elapsed);
+        self.retention.advance_to_requested(requested.retention, is_shorter, requested.delay, elapsed);
         if self.retention.value != retention {
-            self.class_cuts.clear();
+            self.class_cutoffs.clear();
         }
 
         let limit = self.limit.value;
         if self.is_limit_suspended {
             self.advance_suspended_limit(requested, elapsed);
         } else {
-            self.limit.advance(requested.limit, !requested.fits, requested.delay, elapsed);
-            if self.limit.value != limit && !requested.fits {
+            self.limit.advance_to_requested(
+                requested.limit,
+                !requested.is_within_limit,
+                requested.delay,
+                elapsed,
+            );
+            if self.limit.value != limit && !requested.is_within_limit {
                 self.last_import_at = 0;
             }
         }
         if self.limit.value != limit {
-            // The cuts made for the old limit do not apply to the new one.
-            self.size_cut = 0;
-            self.class_cuts.clear();
+            // The deletion cutoffs that were set for the old size limit do not apply to the new
+            // one.
+            self.size_cutoff = 0;
+            self.class_cutoffs.clear();
         }
     }
 
     fn advance_suspended_limit(&mut self, requested: &RequestedRetention, elapsed: i64) {
-        self.limit = DelayedSetting::new(if requested.fits { requested.limit } else { SizeLimit::None });
+        self.limit =
+            DelayedSetting::new(if requested.is_within_limit { requested.limit } else { SizeLimit::None });
         self.within_limit_for =
-            if requested.fits { self.within_limit_for.saturating_add(elapsed) } else { 0 };
+            if requested.is_within_limit { self.within_limit_for.saturating_add(elapsed) } else { 0 };
         if self.within_limit_for >= RESUME_LIMIT_MS {
             self.is_limit_suspended = false;
             self.within_limit_for = 0;
         }
     }
 
-    /// Moves towards the `requested` rules, `elapsed` ms after the last call.
+    /// Switches to the `requested` retention rules and drops the replaced rules whose `delay` has
+    /// passed. `elapsed` is the time since the last call in ms.
     pub(super) fn advance_rules(&mut self, requested: Option<SelectorTable>, delay: i64, elapsed: i64) {
         let before = self.rules.clone();
-        self.rules.advance(requested, self.retention.value, delay, elapsed);
-        if self.rules.tables().ne(before.tables()) {
-            // The cuts were made for the series that had these retentions before.
-            self.class_cuts.clear();
+        self.rules.advance_to_requested(requested, self.retention.value, delay, elapsed);
+        if self.rules.rule_tables().ne(before.rule_tables()) {
+            // Drop the size limit's per-retention cutoffs: they were set for the series that had
+            // these retentions under the previous rules.
+            self.class_cutoffs.clear();
         }
     }
 
-    /// Lifts the size limit until every node is within it.
+    /// Suspends the size limit until every node's data is within it.
     pub(super) fn suspend_limit(&mut self) {
         self.limit = DelayedSetting::new(SizeLimit::None);
         self.is_limit_suspended = true;
     }
 
-    /// Records that an import is running, and returns whether the record has changed.
+    /// Records that an import is running, and returns whether the retention state has changed.
     pub(super) fn record_import(&mut self) -> bool {
         let is_due = self.now - self.last_import_at >= IMPORT_RECORD_INTERVAL_MS;
         if is_due {
@@ -220,36 +238,38 @@ impl RetentionState {
         self.last_import_at > 0 && self.now - self.last_import_at < IMPORT_EFFECT_MS
     }
 
-    /// Deletes the days before `until` of the series whose retention is at most `class`.
+    /// Records a deletion by the size limit: of the days before `until`, for the series whose
+    /// retention is at most `class` ms.
     pub(super) fn apply_size_cut(&mut self, class: i64, until: i64) {
         let floor = until.saturating_mul(DAY_MS);
         if self.rules.retention_classes(self.retention.value).last() == Some(&class) {
-            self.size_cut = floor;
+            self.size_cutoff = floor;
         } else {
-            self.class_cuts.insert(class, floor);
+            self.class_cutoffs.insert(class, floor);
         }
-        self.last_cut_at = self.wall_time;
+        self.last_size_deletion_at = self.wall_time;
     }
 
     /// Describes the samples that the size limit has deleted within their retention. Empty if there
     /// are none.
     pub(super) fn describe_size_cuts(&self) -> String {
         let longest = self.rules.longest_retention(self.retention.value);
-        let global_cut = (self.size_cut > 0 && (longest == 0 || self.size_cut > self.now - longest))
-            .then(|| format!("all samples before {}", format_day(day_of(self.size_cut))));
+        let global_cut = (self.size_cutoff > 0 && (longest == 0 || self.size_cutoff > self.now - longest))
+            .then(|| format!("all samples before {}", format_day(day_number(self.size_cutoff))));
         let cuts =
-            self.class_cuts.iter().filter(|(class, cut)| **cut > self.size_cut.max(self.now - **class));
+            self.class_cutoffs.iter().filter(|(class, cut)| **cut > self.size_cutoff.max(self.now - **class));
         let class_cuts = cuts.map(|(class, cut)| {
             let retention = format_duration(*class);
             format!(
                 "the samples before {} of series with a retention of up to {retention}",
-                format_day(day_of(*cut))
+                format_day(day_number(*cut))
             )
         });
         global_cut.into_iter().chain(class_cuts).collect::<Vec<_>>().join(", and ")
     }
 
-    /// The lowest floor at `now` of the series with the retention `class`: the beginning of a day, or `i64::MIN`.
+    /// Returns the lowest retention floor at `now` among the series whose retention is `class` ms:
+    /// the beginning of a day, or `i64::MIN`.
     pub(super) fn class_floor(&self, now: i64, class: i64) -> i64 {
         let tables = self.rules.tables_with_watermarks(self.retention.value, &self.watermarks);
         let rule_floors = tables
@@ -257,12 +277,14 @@ impl RetentionState {
             .flatten()
             .filter(|rule| rule.retention_ms == class)
             .map(|rule| self.rule_floor(now, rule));
-        rule_floors.min().unwrap_or_else(|| self.floor_after_cuts(class, age_floor(now, class)))
+        rule_floors
+            .min()
+            .unwrap_or_else(|| self.floor_with_size_cutoffs(class, oldest_retained_day_start(now, class)))
     }
 
-    /// Returns the state for a forecast, assuming that aggregations that are up to date stay so for
-    /// `days` more days.
-    pub(super) fn assuming_progress(&self, days: i64) -> Self {
+    /// Returns a copy of the retention state for a forecast, assuming that aggregations that are up
+    /// to date stay so for `days` more days.
+    pub(super) fn with_advanced_watermarks(&self, days: i64) -> Self {
         let mut later = self.clone();
         for watermark in
             later.watermarks.values_mut().filter(|watermark| watermark.until >= self.now - 2 * DAY_MS)
@@ -273,14 +295,17 @@ impl RetentionState {
     }
 
     fn rule_floor(&self, now: i64, rule: &HeldRule) -> i64 {
-        self.floor_after_cuts(rule.retention_ms, rule.floor(|time| age_floor(now, time)))
+        self.floor_with_size_cutoffs(
+            rule.retention_ms,
+            rule.retention_floor(|time| oldest_retained_day_start(now, time)),
+        )
     }
 
-    fn floor_after_cuts(&self, class: i64, floor: i64) -> i64 {
-        self.class_cuts.range(class..).map(|(_, cut)| *cut).fold(floor, i64::max)
+    fn floor_with_size_cutoffs(&self, class: i64, floor: i64) -> i64 {
+        self.class_cutoffs.range(class..).map(|(_, cut)| *cut).fold(floor, i64::max)
     }
 
-    /// The floors of series that are in force.
+    /// Returns the per-series retention floors that are currently in force.
     pub(super) fn series_floors(&self) -> SeriesFloors {
         let floors = |rules: Vec<HeldRule>| {
             SelectorTable(
@@ -302,10 +327,11 @@ impl RetentionState {
         self.floor_at(self.now, self.rules.longest_retention(self.retention.value))
     }
 
-    /// Returns the floor at the time `now` for a retention of `retention` ms.
+    /// Returns the timestamp before which samples have expired at the time `now`, given a retention
+    /// of `retention` ms and the size limit's cutoff.
     pub(crate) fn floor_at(&self, now: i64, retention: i64) -> i64 {
         let age_cutoff = if retention == 0 { 0 } else { now.saturating_sub(retention) };
-        match age_cutoff.max(self.size_cut) {
+        match age_cutoff.max(self.size_cutoff) {
             ..=0 => i64::MIN,
             floor => floor,
         }
@@ -326,16 +352,16 @@ impl RetentionState {
     pub(crate) fn differs_significantly(&self, stored: &Self) -> bool {
         const HOUR_MS: i64 = 3_600_000;
         let is_far_apart = |a: i64, b: i64| a.abs_diff(b) >= HOUR_MS.unsigned_abs();
-        (self.retention.value, self.retention.next, self.size_cut)
-            != (stored.retention.value, stored.retention.next, stored.size_cut)
+        (self.retention.value, self.retention.next, self.size_cutoff)
+            != (stored.retention.value, stored.retention.next, stored.size_cutoff)
             || (self.limit.value, self.limit.next) != (stored.limit.value, stored.limit.next)
-            || self.rules.tables().ne(stored.rules.tables())
+            || self.rules.rule_tables().ne(stored.rules.rule_tables())
             || self.is_limit_suspended != stored.is_limit_suspended
             || is_far_apart(self.now, stored.now)
             || is_far_apart(self.wall_time, stored.wall_time)
     }
 
-    /// Encodes the record as `key value` lines, starting with the version.
+    /// Encodes the retention record as `key value` lines, starting with the version.
     pub(crate) fn encode(&self) -> Vec<u8> {
         fn encode_setting<T: Display>(key: &str, held: &DelayedSetting<T>) -> String {
             format!("{key} {}\n{key}-next {}\n{key}-waited {}\n", held.value, held.next, held.waited)
@@ -347,9 +373,9 @@ impl RetentionState {
             since_clock_jump: waited,
             retention,
             limit,
-            size_cut: cut,
-            class_cuts,
-            last_cut_at,
+            size_cutoff: cut,
+            class_cutoffs: class_cuts,
+            last_size_deletion_at: last_cut_at,
             last_import_at,
             is_limit_suspended,
             within_limit_for: _,
@@ -394,8 +420,8 @@ impl RetentionState {
             Some((class.parse().ok()?, cut.parse().ok()?))
         });
         Some(Self {
-            class_cuts: class_cuts.collect::<Option<_>>()?,
-            last_cut_at: parse_value(text, "last-cut-at").unwrap_or(0),
+            class_cutoffs: class_cuts.collect::<Option<_>>()?,
+            last_size_deletion_at: parse_value(text, "last-cut-at").unwrap_or(0),
             last_import_at: parse_value(text, "last-import-at").unwrap_or(0),
             is_limit_suspended: parse_value(text, "limit-suspended").unwrap_or(false),
             within_limit_for: 0,
@@ -404,16 +430,17 @@ impl RetentionState {
             since_clock_jump: parse_value(text, "waited")?,
             retention: parse_setting(text, "retention")?,
             limit: parse_setting(text, "limit")?,
-            size_cut: parse_value(text, "cut")?,
+            size_cutoff: parse_value(text, "cut")?,
             rules: RetentionRules::decode(text)?,
             watermarks: Watermarks::new(),
         })
     }
 }
 
-/// The beginning of the oldest day that `retention` keeps at `now`, or `i64::MIN`.
-fn age_floor(now: i64, retention: i64) -> i64 {
-    if retention >= now { i64::MIN } else { day_of(now - retention) * DAY_MS }
+/// Returns the start in ms of the oldest day that `retention` keeps at `now`, or `i64::MIN` if it
+/// keeps all days.
+fn oldest_retained_day_start(now: i64, retention: i64) -> i64 {
+    if retention >= now { i64::MIN } else { day_number(now - retention) * DAY_MS }
 }
 
 /// Returns whether the retention `a` keeps more than `b`; 0 means forever.
@@ -428,8 +455,8 @@ pub(crate) fn time_reached_by_quorum(mut clocks: Vec<i64>, members: usize) -> Op
     clocks.get(members / 2).copied()
 }
 
-/// The day of a time in ms, counted from the epoch in UTC.
-pub(super) fn day_of(ms: i64) -> i64 {
+/// Returns the number of the UTC day that contains the timestamp `ms`, counted from the Unix epoch.
+pub(super) fn day_number(ms: i64) -> i64 {
     ms.div_euclid(DAY_MS)
 }
 
@@ -442,38 +469,40 @@ mod tests {
     const START: i64 = 1_765_000_000_000;
 
     /// A simulated cluster whose clocks can be wrong, with one retention check per minute.
-    struct World {
+    struct SimulatedCluster {
         state: RetentionState,
         requested: RequestedRetention,
-        /// The true time.
+        /// The true simulated time in ms, unaffected by clock skew.
         now: i64,
     }
 
-    impl World {
+    impl SimulatedCluster {
         fn new() -> Self {
             let requested = RequestedRetention {
                 now: START,
                 retention: 15 * DAY_MS,
                 limit: SizeLimit::None,
-                fits: true,
+                is_within_limit: true,
                 delay: DAY_MS,
             };
             Self { state: RetentionState::new(&requested, None), requested, now: START }
         }
 
         /// Simulates `ms` milliseconds with wall clocks that are `skew` ms ahead.
-        fn run(&mut self, ms: i64, skew: i64) {
+        fn run_with_clock_skew(&mut self, ms: i64, skew: i64) {
             for _ in 0..ms / MINUTE {
                 self.now += MINUTE;
                 self.requested.now = self.now + skew;
-                self.state.advance(&self.requested, MINUTE);
+                self.state.advance_time_and_settings(&self.requested, MINUTE);
                 assert!(self.state.now <= self.now.max(self.requested.now));
-                // The next leader resumes from the stored record.
+                // Round-trip the state through its encoding, as when the next leader resumes from
+                // the stored record.
                 self.state = RetentionState::decode(&self.state.encode()).unwrap();
             }
         }
 
-        /// How far the floor is behind the true time.
+        /// Returns the effective retention in ms: how far the retention floor is behind the true
+        /// time.
         fn retained_ms(&self) -> i64 {
             self.now - self.state.floor()
         }
@@ -481,10 +510,10 @@ mod tests {
 
     #[test]
     fn clocks_ahead_for_less_than_a_day_delete_nothing() {
-        let mut world = World::new();
-        world.run(DAY_MS - MINUTE, 40 * DAY_MS);
+        let mut world = SimulatedCluster::new();
+        world.run_with_clock_skew(DAY_MS - MINUTE, 40 * DAY_MS);
         assert_eq!(world.retained_ms(), 15 * DAY_MS);
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
         assert_eq!((world.retained_ms(), world.state.wall_time), (15 * DAY_MS, world.now));
         assert!(world.state.is_floor_too_high(world.now), "a floor that was set by such a clock is lowered");
         assert!(
@@ -492,35 +521,36 @@ mod tests {
                 && !world.state.is_floor_too_high(i64::MIN)
         );
 
-        // Repeated, ever larger jumps: their delays do not add up.
+        // Repeated, ever larger clock jumps delete nothing, because each jump restarts the delay.
         for days in 1..40 {
-            world.run(20 * HOUR, days * DAY_MS);
+            world.run_with_clock_skew(20 * HOUR, days * DAY_MS);
             assert_eq!(world.retained_ms(), 15 * DAY_MS, "{days} days ahead");
         }
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
 
-        // The clocks run ten times too fast.
+        // Wall clocks that run ten times too fast delete nothing early.
         for tick in 1..600 {
-            world.run(MINUTE, tick * 9 * MINUTE);
+            world.run_with_clock_skew(MINUTE, tick * 9 * MINUTE);
             assert_eq!(world.retained_ms(), 15 * DAY_MS);
         }
     }
 
     #[test]
     fn first_start_with_a_clock_ahead_rejects_nothing_once_it_is_corrected() {
-        let mut world = World::new();
+        let mut world = SimulatedCluster::new();
         world.requested.now += 40 * DAY_MS;
         world.state = RetentionState::new(&world.requested, None);
-        world.run(MINUTE, 40 * DAY_MS);
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 40 * DAY_MS);
+        world.run_with_clock_skew(MINUTE, 0);
         assert_eq!(world.retained_ms(), 15 * DAY_MS);
 
-        // With existing data, as from a version without a retention record or from an old copy.
+        // Repeat the first start with a clock that is ahead, now with existing data, as from a
+        // version without a retention record or from an old copy.
         world.requested.now += 40 * DAY_MS;
         world.state = RetentionState::new(&world.requested, Some(world.now));
-        world.run(DAY_MS, 40 * DAY_MS);
+        world.run_with_clock_skew(DAY_MS, 40 * DAY_MS);
         assert_eq!(world.retained_ms(), 15 * DAY_MS);
-        world.run(MINUTE, 40 * DAY_MS);
+        world.run_with_clock_skew(MINUTE, 40 * DAY_MS);
         assert_eq!(
             world.retained_ms(),
             -25 * DAY_MS,
@@ -530,39 +560,39 @@ mod tests {
 
     #[test]
     fn new_leader_resumes_from_the_stored_record() {
-        let mut world = World::new();
-        world.run(20 * HOUR, 40 * DAY_MS);
+        let mut world = SimulatedCluster::new();
+        world.run_with_clock_skew(20 * HOUR, 40 * DAY_MS);
 
-        // The record was stored ten minutes ago.
+        // A new leader resumes from a retention record that was stored ten minutes ago.
         world.now += 10 * MINUTE;
         world.requested.now += 10 * MINUTE;
         world.state.resume_from_record(world.requested.now, 11 * MINUTE);
-        world.run(MINUTE, 40 * DAY_MS);
+        world.run_with_clock_skew(MINUTE, 40 * DAY_MS);
         assert_eq!((world.retained_ms(), world.state.since_clock_jump), (15 * DAY_MS, 20 * HOUR));
 
-        // Clocks that are ahead when the leader resumes advance the time by at most the given
-        // bound.
-        let mut world = World::new();
+        // Wall clocks that are ahead when a new leader resumes advance the retention time by at
+        // most `max_elapsed`.
+        let mut world = SimulatedCluster::new();
         world.state.resume_from_record(world.now + 40 * DAY_MS, 11 * MINUTE);
         assert_eq!(world.retained_ms(), 15 * DAY_MS - 11 * MINUTE);
     }
 
     #[test]
-    fn clocks_that_are_behind_keep_more_for_a_while() {
-        let mut world = World::new();
-        world.run(10 * MINUTE, -30 * DAY_MS);
+    fn clocks_that_are_behind_temporarily_extend_the_retention() {
+        let mut world = SimulatedCluster::new();
+        world.run_with_clock_skew(10 * MINUTE, -30 * DAY_MS);
         assert_eq!(world.retained_ms(), 45 * DAY_MS);
-        world.run(DAY_MS, 0);
+        world.run_with_clock_skew(DAY_MS, 0);
         assert_eq!(world.retained_ms(), 45 * DAY_MS);
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
         assert_eq!(world.retained_ms(), 15 * DAY_MS);
     }
 
     #[test]
     fn shorter_retention_is_delayed_and_can_be_reverted() {
-        let mut world = World::new();
+        let mut world = SimulatedCluster::new();
         world.requested.retention = DAY_MS;
-        world.run(DAY_MS, 0);
+        world.run_with_clock_skew(DAY_MS, 0);
         assert_eq!(
             (world.retained_ms(), world.state.retention.next != world.state.retention.value),
             (15 * DAY_MS, true)
@@ -570,33 +600,33 @@ mod tests {
 
         // An even shorter retention restarts the delay.
         world.requested.retention = HOUR;
-        world.run(DAY_MS, 0);
+        world.run_with_clock_skew(DAY_MS, 0);
         assert_eq!(world.retained_ms(), 15 * DAY_MS);
 
         world.requested.retention = 15 * DAY_MS;
-        world.run(2 * DAY_MS, 0);
+        world.run_with_clock_skew(2 * DAY_MS, 0);
         assert_eq!(
             (world.retained_ms(), world.state.retention.next != world.state.retention.value),
             (15 * DAY_MS, false)
         );
 
-        // A change that is not reverted takes effect after the configured delay.
+        // A shorter retention that is not reverted takes effect after the configured delay.
         (world.requested.retention, world.requested.delay) = (DAY_MS, 10 * MINUTE);
-        world.run(10 * MINUTE, 0);
+        world.run_with_clock_skew(10 * MINUTE, 0);
         assert_eq!(world.retained_ms(), 15 * DAY_MS);
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
         assert_eq!(world.retained_ms(), DAY_MS);
         assert!(!world.state.is_floor_too_high(world.state.floor()));
 
         // A longer retention applies immediately and reveals the samples that are still stored.
         let floor = world.state.floor();
         world.requested.retention = 0;
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
         assert_eq!(world.state.floor(), i64::MIN);
         assert!(world.state.is_floor_too_high(floor));
 
         world.requested.retention = 15 * DAY_MS;
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
         assert!(
             world.state.retention.next != world.state.retention.value,
             "any finite retention is shorter than an unlimited one"
@@ -604,26 +634,26 @@ mod tests {
     }
 
     #[test]
-    fn lower_size_limit_is_delayed_if_it_deletes() {
-        let mut world = World::new();
+    fn lower_size_limit_is_delayed_if_it_would_delete_data() {
+        let mut world = SimulatedCluster::new();
         let limit = |text: &str| text.parse::<SizeLimit>().unwrap();
         world.requested.limit = limit("10GiB");
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
         assert_eq!(world.state.limit.value, limit("10GiB"), "everything fits");
 
-        (world.requested.limit, world.requested.fits) = (limit("1GiB"), false);
-        world.run(DAY_MS, 0);
+        (world.requested.limit, world.requested.is_within_limit) = (limit("1GiB"), false);
+        world.run_with_clock_skew(DAY_MS, 0);
         assert_eq!(world.state.limit.value, limit("10GiB"));
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
         assert_eq!(world.state.limit.value, limit("1GiB"));
 
-        world.state.size_cut = world.now - DAY_MS;
+        world.state.size_cutoff = world.now - DAY_MS;
         assert_eq!(world.retained_ms(), DAY_MS);
-        (world.requested.limit, world.requested.fits) = (SizeLimit::None, true);
-        world.run(MINUTE, 0);
+        (world.requested.limit, world.requested.is_within_limit) = (SizeLimit::None, true);
+        world.run_with_clock_skew(MINUTE, 0);
         assert_eq!((world.state.limit.value, world.retained_ms()), (SizeLimit::None, 15 * DAY_MS));
 
-        (world.requested.limit, world.requested.fits) = (limit("1GiB"), false);
+        (world.requested.limit, world.requested.is_within_limit) = (limit("1GiB"), false);
         assert_eq!(RetentionState::new(&world.requested, None).limit.value, SizeLimit::None);
     }
 
@@ -639,56 +669,63 @@ mod tests {
 
     #[test]
     fn a_suspended_limit_applies_only_once_the_data_fits() {
-        let mut world = World::new();
+        let mut world = SimulatedCluster::new();
         world.requested.limit = SizeLimit::Bytes(1000);
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
 
         world.state.suspend_limit();
-        world.requested.fits = false;
-        world.run(3 * DAY_MS, 0);
+        world.requested.is_within_limit = false;
+        world.run_with_clock_skew(3 * DAY_MS, 0);
         assert_eq!(world.state.limit.value, SizeLimit::None);
 
-        world.requested.fits = true;
-        world.run(MINUTE, 0);
+        world.requested.is_within_limit = true;
+        world.run_with_clock_skew(MINUTE, 0);
         assert_eq!(world.state.limit.value, SizeLimit::Bytes(1000));
     }
 
     #[test]
-    fn a_lower_limit_in_the_configuration_of_a_restored_node_is_suspended_too() {
-        let mut world = World::new();
+    fn lower_size_limit_configured_after_a_restore_is_also_suspended() {
+        let mut world = SimulatedCluster::new();
         world.state.suspend_limit();
-        world.state.advance(&world.requested, 10_000);
+        world.state.advance_time_and_settings(&world.requested, 10_000);
 
         world.requested.limit = SizeLimit::Bytes(1000);
-        world.requested.fits = false;
-        world.run(3 * DAY_MS, 0);
+        world.requested.is_within_limit = false;
+        world.run_with_clock_skew(3 * DAY_MS, 0);
         assert_eq!(world.state.limit.value, SizeLimit::None);
     }
 
     #[test]
-    fn an_import_counts_for_a_day_unless_the_limit_is_lowered_on_purpose() {
-        let mut world = World::new();
+    fn import_stays_recent_for_a_day_or_until_the_size_limit_is_lowered() {
+        let mut world = SimulatedCluster::new();
         assert!(world.state.record_import() && !world.state.record_import());
-        world.run(DAY_MS - MINUTE, 0);
+        world.run_with_clock_skew(DAY_MS - MINUTE, 0);
         assert!(world.state.has_recent_import());
-        world.run(MINUTE, 0);
+        world.run_with_clock_skew(MINUTE, 0);
         assert!(!world.state.has_recent_import());
 
         assert!(world.state.record_import());
-        world.requested =
-            RequestedRetention { limit: SizeLimit::Bytes(1000), fits: false, delay: 0, ..world.requested };
-        world.run(MINUTE, 0);
+        world.requested = RequestedRetention {
+            limit: SizeLimit::Bytes(1000),
+            is_within_limit: false,
+            delay: 0,
+            ..world.requested
+        };
+        world.run_with_clock_skew(MINUTE, 0);
         assert!(!world.state.has_recent_import());
     }
 
     #[test]
     fn records_round_trip_and_corrupt_ones_are_rejected() {
-        let mut state = World::new().state;
+        let mut state = SimulatedCluster::new().state;
         state.limit.next = SizeLimit::Percent(12.5);
         let mut bytes = state.encode();
         bytes.extend_from_slice(b"colour red\n");
         assert_eq!(RetentionState::decode(&bytes), Some(state.clone()));
-        assert!(state.differs_significantly(&World::new().state) && !state.differs_significantly(&state));
+        assert!(
+            state.differs_significantly(&SimulatedCluster::new().state)
+                && !state.differs_significantly(&state)
+        );
         assert_eq!(RetentionState::decode(b"version 2\n"), None);
         assert_eq!(RetentionState::decode(b""), None);
     }

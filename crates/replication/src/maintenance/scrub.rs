@@ -1,9 +1,10 @@
 //! Scrubbing: slowly reads all stored data once per `--storage.scrub-interval`, to find corruption while peers still have
 //! the data.
 //!
-//! Each day of each shard, the data outside the days, and the WAL have a fixed offset in the interval, the same on all
-//! nodes. Replicas of a day are thus read at about the same time and can be compared (`shard::contents`). The only state
-//! kept across a restart is the time up to which the schedule is done.
+//! Each day of each shard, the data outside the days, and the WAL have a fixed offset in the
+//! interval, the same on all nodes. Replicas of a day are thus read at about the same time and can
+//! be compared (`shard::day_digests`). The only state kept across a restart is the time up to which
+//! the schedule is done.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,9 +19,9 @@ use crate::context::Context;
 use crate::raft::target::Target;
 use crate::shard::{LocalShards, day_digests};
 
-/// The longest interval between checks for parts that are due.
+/// The longest interval between checks for data that is due to be scrubbed.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Bytes that are read in one step.
+/// The number of bytes that one step of scrubbing reads.
 const STEP_BYTES: u64 = 1 << 20;
 /// The minimum read rate in bytes per second. The rate is higher if scrubbing would otherwise take
 /// more than half of the interval.
@@ -28,14 +29,14 @@ const MIN_BYTES_PER_SECOND: u64 = 8 << 20;
 
 /// A unit of data that is scrubbed in one pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum ScrubTarget {
     Day(ShardId, i64),
     /// The data of a shard that belongs to no day.
     State(ShardId),
     Log,
 }
 
-impl Part {
+impl ScrubTarget {
     /// Returns the fixed offset in ms at which this part is scrubbed within each interval of
     /// `interval_ms`.
     fn offset_in_interval(self, interval_ms: i64) -> i64 {
@@ -57,13 +58,14 @@ impl Part {
     }
 }
 
-/// Lists all parts of this node's data.
-fn list_parts(local: &LocalShards) -> Vec<Part> {
+/// Lists the units in which this node's data is scrubbed: each day and the remaining state of every
+/// shard, and the WAL.
+fn list_scrub_parts(local: &LocalShards) -> Vec<ScrubTarget> {
     let shard_parts = local.ready_shards().into_iter().flat_map(|(id, handle)| {
-        let days = handle.shard.data_days().into_iter().map(move |day| Part::Day(id, day));
-        days.chain([Part::State(id)])
+        let days = handle.shard.stored_days().into_iter().map(move |day| ScrubTarget::Day(id, day));
+        days.chain([ScrubTarget::State(id)])
     });
-    shard_parts.chain([Part::Log]).collect()
+    shard_parts.chain([ScrubTarget::Log]).collect()
 }
 
 fn nonzero_millis(duration: Duration) -> i64 {
@@ -71,7 +73,7 @@ fn nonzero_millis(duration: Duration) -> i64 {
 }
 
 /// Describes the scrub progress for operators. Empty if this node does not scrub.
-pub(crate) fn describe_progress(local: &LocalShards) -> String {
+pub(crate) fn describe_scrub_progress(local: &LocalShards) -> String {
     let context = &local.context;
     if context.config.scrub_every.is_zero() || !context.config.is_storage_node {
         return String::new();
@@ -79,7 +81,7 @@ pub(crate) fn describe_progress(local: &LocalShards) -> String {
 
     let interval_ms = nonzero_millis(context.config.scrub_every);
     let now = context.clock.now_ms();
-    let parts = list_parts(local);
+    let parts = list_scrub_parts(local);
     let done = parts
         .iter()
         .filter(|part| part.offset_in_interval(interval_ms) <= now.rem_euclid(interval_ms))
@@ -89,15 +91,15 @@ pub(crate) fn describe_progress(local: &LocalShards) -> String {
         parts.len(),
         model::time::format_duration(interval_ms),
         context.metrics.scrubbed_bytes.get().div_ceil(1 << 20),
-        match local.corrupt.list_replicas().len() {
+        match local.corrupt.list_corrupt_replicas().len() {
             0 => "no corruption found".to_owned(),
             count => format!("{count} replicas are corrupt"),
         }
     )
 }
 
-/// Starts the task that scrubs the parts that are due until the node stops.
-pub(crate) fn start(local: &Arc<LocalShards>) {
+/// Starts the task that scrubs each part of the stored data when it is due, until the node stops.
+pub(crate) fn start_scrubbing(local: &Arc<LocalShards>) {
     let interval = local.context.config.scrub_every;
     if interval.is_zero() || !local.context.config.is_storage_node {
         return;
@@ -106,24 +108,26 @@ pub(crate) fn start(local: &Arc<LocalShards>) {
     let local = Arc::clone(local);
     local.context.raft.data_runtime.clone().spawn(async move {
         let progress_file = ProgressFile(local.context.data_dir.dir().join("scrubbed"));
-        let mut last = progress_file.read().unwrap_or_else(|| local.context.clock.now_ms());
-        progress_file.write(last);
+        let mut last = progress_file.read_progress().unwrap_or_else(|| local.context.clock.now_ms());
+        progress_file.write_progress(last);
 
         while !local.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(MAX_POLL_INTERVAL.min(interval / 20)).await;
             let interval_ms = nonzero_millis(interval);
             let now = local.context.clock.now_ms();
-            // The clock may have been ahead, or the node may have been down for more than an
-            // interval.
+            // Clamp the time of the last scrub check, because the clock may have been ahead, or the
+            // node may have been down for more than a scrub interval.
             last = last.clamp(now.saturating_sub(interval_ms), now);
-            for part in list_parts(&local).into_iter().filter(|part| part.is_due(interval_ms, last, now)) {
+            for part in
+                list_scrub_parts(&local).into_iter().filter(|part| part.is_due(interval_ms, last, now))
+            {
                 if let Err(failure) = scrub_part(&local, part).await {
                     tracing::warn!(?part, error = %failure, "failed to scrub part of the stored data");
                 }
             }
 
             last = now;
-            progress_file.write(last);
+            progress_file.write_progress(last);
         }
     });
 }
@@ -132,12 +136,13 @@ pub(crate) fn start(local: &Arc<LocalShards>) {
 struct ProgressFile(PathBuf);
 
 impl ProgressFile {
-    fn read(&self) -> Option<i64> {
+    fn read_progress(&self) -> Option<i64> {
         std::fs::read_to_string(&self.0).ok()?.trim().parse().ok()
     }
 
-    fn write(&self, last: i64) {
-        // If this write is lost, a few parts are scrubbed again.
+    fn write_progress(&self, last: i64) {
+        // The progress file is not synced: if this write is lost, a few parts are merely scrubbed
+        // again.
         if let Err(error) = std::fs::write(&self.0, format!("{last}\n")) {
             tracing::debug!(%error, "failed to record scrub progress");
         }
@@ -154,22 +159,25 @@ async fn throttle_reads(context: &Context, bytes: u64) {
     .await;
 }
 
-async fn scrub_part(local: &Arc<LocalShards>, part: Part) -> Result<(), Failure> {
-    let (Part::Day(id, _) | Part::State(id)) = part else { return scrub_wal_and_meta(local).await };
-    // The replica may have left this node in the meantime.
+async fn scrub_part(local: &Arc<LocalShards>, part: ScrubTarget) -> Result<(), Failure> {
+    let (ScrubTarget::Day(id, _) | ScrubTarget::State(id)) = part else {
+        return scrub_wal_and_meta(local).await;
+    };
+    // The replica may have been moved off this node since the parts to scrub were listed.
     let Some(handle) = local.ready_replica(id) else { return Ok(()) };
     let context = &local.context;
     let shard = &handle.shard;
-    let Part::Day(_, day) = part else { return verify_checksums(context, shard, None).await };
+    let ScrubTarget::Day(_, day) = part else { return verify_checksums(context, shard, None).await };
 
     verify_checksums(context, shard, Some(day)).await?;
     if let Some(digest) = local.digests.get(shard, day).filter(|_| shard.is_fully_in_day_file(day)) {
-        // An unchanged file with valid checksums still has the same samples.
-        local.digests.set(id, day, Some(digest));
+        // Reuse the cached digest: an unchanged day file with valid checksums still has the same
+        // samples.
+        local.digests.set_digest(id, day, Some(digest));
     } else if shard.is_day_over(day) {
         let digest =
             day_digests::compute_digest(context, shard, day, |bytes| throttle_reads(context, bytes)).await?;
-        local.digests.set(id, day, digest);
+        local.digests.set_digest(id, day, digest);
     }
     Ok(())
 }
@@ -194,17 +202,18 @@ async fn verify_checksums(context: &Context, shard: &Arc<Shard>, day: Option<i64
 async fn scrub_wal_and_meta(local: &Arc<LocalShards>) -> Result<(), Failure> {
     let context = &local.context;
     let store = Arc::clone(&context.store);
-    context.raft.pool.run_blocking(move || store.meta().scan(b"").map(drop)).await??;
+    context.raft.pool.run_blocking(move || store.meta_table().scan_by_prefix(b"").map(drop)).await??;
 
     for (group, state, _) in context.log.list_groups() {
         if let Err(error) = verify_group_log(context, group, state.first).await? {
             tracing::error!(%error, "the WAL is corrupt; flushing the applied state and discarding the WAL up to that point");
             flush_and_purge(local, group).await?;
             let Err(error) = verify_group_log(context, group, 0).await? else { continue };
-            let shard = context.groups.read().get(&group.0).and_then(|running| match running.target() {
-                Target::Shard(shard) => Some(shard.id()),
-                Target::Meta(_) => None,
-            });
+            let shard =
+                context.groups.read().get(&group.0).and_then(|running| match running.apply_target() {
+                    Target::Shard(shard) => Some(shard.id()),
+                    Target::Meta(_) => None,
+                });
             if let Some(shard) = shard {
                 local.corrupt.record_corruption(group.0, shard, &error.to_string());
             }
@@ -238,13 +247,13 @@ async fn verify_group_log(
 async fn flush_and_purge(local: &LocalShards, group: GroupId) -> Result<(), Failure> {
     let running = local.context.groups.read().get(&group.0).cloned();
     let Some(running) = running else { return Ok(()) };
-    let target = running.target().clone();
+    let target = running.apply_target().clone();
     let flush = move || match target {
         Target::Shard(shard) => shard.flush().map(drop),
-        Target::Meta(store) => store.meta().flush().map(drop),
+        Target::Meta(store) => store.meta_table().flush().map(drop),
     };
     local.context.raft.pool.run_blocking(flush).await??;
-    running.purge_durable(true).await
+    running.purge_log_to_durable_index(true).await
 }
 
 #[cfg(test)]
@@ -254,9 +263,9 @@ mod tests {
     #[test]
     fn each_part_is_scrubbed_once_per_interval() {
         const INTERVAL_MS: i64 = 7 * 86_400_000;
-        let parts: Vec<Part> = (0..40)
-            .flat_map(|shard| (20_000..20_015).map(move |day| Part::Day(ShardId(shard), day)))
-            .chain([Part::State(ShardId(1)), Part::Log])
+        let parts: Vec<ScrubTarget> = (0..40)
+            .flat_map(|shard| (20_000..20_015).map(move |day| ScrubTarget::Day(ShardId(shard), day)))
+            .chain([ScrubTarget::State(ShardId(1)), ScrubTarget::Log])
             .collect();
         let start = 1_765_000_000_000;
         let mut scrub_counts = vec![0; parts.len()];

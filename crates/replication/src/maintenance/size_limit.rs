@@ -1,5 +1,6 @@
-//! Enforces `retention-size`: measures this node's data, and records the deletion that `size_plan` selects. The record is
-//! shared, so one node above the limit deletes in the whole cluster.
+//! Enforces `retention-size`: measures this node's data, and records the deletion that `size_plan`
+//! selects. The retention record is shared, so one node above the limit causes a deletion in the
+//! whole cluster.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,7 +8,7 @@ use model::{Failure, ShardId, size};
 use storage::{SeriesFloors, Shard};
 
 use super::retention_record;
-use super::retention_state::{RetentionState, day_of};
+use super::retention_state::{RetentionState, day_number};
 use super::size_plan::{DiskUsage, FORECAST_DAYS};
 use crate::shard::LocalShards;
 use crate::shard::day_digests::format_day;
@@ -20,26 +21,28 @@ pub(super) struct SizeStatus {
     pub(super) days_until_full: Option<i64>,
 }
 
-/// Enforces the size limit. Caches the sizes of retention classes, because computing them reads
-/// each day's index.
+/// Enforces the size limit. Caches the size of each retention class (the series with the same
+/// retention), because computing it reads each day's index.
 #[derive(Default)]
 pub(super) struct SizeLimiter {
-    /// For each class but the longest, floors under which it and all shorter ones have expired.
+    /// For each retention class except the longest, series floors that mark the series of that
+    /// class and of all shorter ones as expired. Used to measure the size of each class.
     selections: Vec<SeriesFloors>,
-    /// The bytes of each class, by shard and day. An entry is valid while its sum equals the size
-    /// of the day.
+    /// The bytes of each retention class, by shard and day. An entry is valid while its sum equals
+    /// the size of the day.
     class_bytes: HashMap<(ShardId, i64), Vec<u64>>,
 }
 
 impl SizeLimiter {
-    /// Deletes data if this node exceeds the limit. `record` is `state` as it is stored.
+    /// Records a deletion of the oldest data if this node exceeds the size limit. `record` is the
+    /// stored encoding of `state`.
     pub(super) async fn enforce_limit(
         &mut self,
         local: &LocalShards,
         record: Vec<u8>,
         state: &RetentionState,
     ) -> SizeStatus {
-        let (days, used) = estimate_day_sizes(local, day_of(state.floor()));
+        let (days, used) = estimate_day_sizes(local, day_number(state.floor()));
         let limit = local.disk_size.limit_bytes(local, state.limit.value, used).await;
         let limit = limit.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to determine this node's retention-size; will retry");
@@ -47,15 +50,16 @@ impl SizeLimiter {
         });
         let mut status = SizeStatus { used, limit, days_until_full: None };
 
-        let daily = days.range(day_of(state.now) - 1..).map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        let daily = days.range(day_number(state.now) - 1..).map(|(_, bytes)| *bytes).max().unwrap_or(0);
         let is_near = |limit: &u64| used + daily * FORECAST_DAYS.unsigned_abs() > *limit;
         let Some(limit) = limit.filter(is_near) else { return status };
 
         let usage = self.measure_usage(local, state);
         status.days_until_full = usage.days_until_full(state, limit);
-        let Some(cut) = usage.next_cut(state, limit) else { return status };
+        let Some(cut) = usage.plan_next_deletion(state, limit) else { return status };
 
-        // An import checks an estimate. Its days can grow when they are sealed, because each file repeats their labels.
+        // An import can exceed the limit because it checks only an estimate of its size: its days
+        // can grow when they are sealed, since each day file repeats the labels.
         let is_from_import = state.has_recent_import();
         let mut new = state.clone();
         if is_from_import {
@@ -74,7 +78,8 @@ impl SizeLimiter {
                 local.context.metrics.retention.size_deletions.inc();
                 tracing::warn!(%used, %limit, "this node's data exceeds retention-size; deleting {}", new.describe_size_cuts());
             }
-            // The record has changed; the next check decides again.
+            // The retention record was changed concurrently, so the next retention check decides
+            // again.
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "failed to free space for retention-size; will retry"),
         }
@@ -99,10 +104,10 @@ impl SizeLimiter {
         for (id, handle) in local.ready_shards() {
             let shard = &handle.shard;
             usage.other_bytes += shard.state_bytes();
-            for day in shard.data_days().into_iter().filter(|day| *day >= day_of(state.floor())) {
+            for day in shard.stored_days().into_iter().filter(|day| *day >= day_number(state.floor())) {
                 let cached = previous.remove(&(id, day));
                 let cached = cached.filter(|bytes| bytes.iter().sum::<u64>() == shard.day_bytes(day));
-                let bytes = match cached.map_or_else(|| self.split_by_class(shard, day), Ok) {
+                let bytes = match cached.map_or_else(|| self.day_bytes_by_retention_class(shard, day), Ok) {
                     Ok(bytes) => bytes,
                     Err(error) => {
                         tracing::warn!(shard = id.0, day = format_day(day), %error, "failed to measure a day; it does not count for retention-size");
@@ -117,7 +122,7 @@ impl SizeLimiter {
         usage
     }
 
-    fn split_by_class(&self, shard: &Shard, day: i64) -> Result<Vec<u64>, Failure> {
+    fn day_bytes_by_retention_class(&self, shard: &Shard, day: i64) -> Result<Vec<u64>, Failure> {
         let total = shard.day_bytes(day);
         let mut by_class = Vec::new();
         let mut shorter = 0;
@@ -138,7 +143,7 @@ pub(super) fn estimate_day_sizes(local: &LocalShards, first: i64) -> (BTreeMap<i
     let mut used = 0;
     for (_, handle) in local.ready_shards() {
         used += handle.shard.state_bytes();
-        for day in handle.shard.data_days().into_iter().filter(|day| *day >= first) {
+        for day in handle.shard.stored_days().into_iter().filter(|day| *day >= first) {
             let bytes = handle.shard.day_bytes(day);
             *days.entry(day).or_insert(0) += bytes;
             used += bytes;

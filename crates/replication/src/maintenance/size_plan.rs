@@ -1,48 +1,54 @@
 //! Decides what `retention-size` deletes, and forecasts when it will. No clock, disk or network access.
 //!
-//! A *class* is the set of series with the same retention. Space is taken from the class with the shortest retention, oldest
-//! day first, and from the next one only when that has nothing left to give.
+//! A *class* is the set of series with the same retention. Space is freed in the class with the
+//! shortest retention, oldest day first, and in the next class only when the shorter one has
+//! nothing left to delete.
 
 use std::collections::BTreeMap;
 
-use super::retention_state::{DAY_MS, RetentionState, day_of};
+use super::retention_state::{DAY_MS, RetentionState, day_number};
 
-/// How far ahead a deletion is announced.
+/// How many days in advance a deletion by the size limit is forecast.
 pub(super) const FORECAST_DAYS: i64 = 7;
 
 /// The disk usage of one node.
 #[derive(Debug, Default)]
 pub(super) struct DiskUsage {
-    /// The retention of each class in ms, ascending.
+    /// The distinct retentions in ms, ascending. Each defines a class: the series with that
+    /// retention.
     pub(super) classes: Vec<i64>,
-    /// The bytes of each class, by day.
+    /// For each day, the bytes of each retention class, in the order of `classes`.
     pub(super) days: BTreeMap<i64, Vec<u64>>,
-    /// Bytes that belong to no day.
+    /// The bytes of shard state that belong to no particular day.
     pub(super) other_bytes: u64,
 }
 
-/// Deletes the days before `until` of the series whose retention is at most `class`.
+/// A deletion by the size limit: of the days before `until`, for the series whose retention is at
+/// most `class` ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SizeCut {
     pub(super) class: i64,
     pub(super) until: i64,
 }
 
-/// The bytes of `day` that have not expired.
+/// Returns the bytes of `day` that have not expired, given the first retained day of each retention
+/// class.
 fn unexpired_bytes(first_days: &[i64], day: i64, bytes: &[u64]) -> u64 {
     first_days.iter().zip(bytes).filter(|(first, _)| day >= **first).map(|(_, bytes)| bytes).sum()
 }
 
 impl DiskUsage {
-    /// The oldest day that each class has at `now`.
-    fn first_days(&self, state: &RetentionState, now: i64) -> Vec<i64> {
-        self.classes.iter().map(|class| day_of(state.class_floor(now, *class))).collect()
+    /// Returns the oldest day that each retention class keeps at `now`.
+    fn first_retained_days(&self, state: &RetentionState, now: i64) -> Vec<i64> {
+        self.classes.iter().map(|class| day_number(state.class_floor(now, *class))).collect()
     }
 
-    /// The next deletion needed to stay within `limit`. Today and the newest day are always kept.
-    pub(super) fn next_cut(&self, state: &RetentionState, limit: u64) -> Option<SizeCut> {
-        let first_days = self.first_days(state, state.now);
-        // The size of a class is an estimate. A day that waits for its rewrite counts only afterwards, when its size is known.
+    /// Returns the next deletion that is needed to stay within `limit` bytes. Today and the newest
+    /// day are always kept.
+    pub(super) fn plan_next_deletion(&self, state: &RetentionState, limit: u64) -> Option<SizeCut> {
+        let first_days = self.first_retained_days(state, state.now);
+        // The size of a retention class is only an estimate, so a partly expired day is counted
+        // only after it has been rewritten and its size is known.
         let settled = || {
             let days = self.days.iter();
             days.filter(|(day, bytes)| {
@@ -50,7 +56,7 @@ impl DiskUsage {
             })
         };
         let mut used = self.other_bytes + settled().flat_map(|(_, bytes)| bytes).sum::<u64>();
-        let first_kept = day_of(state.now).min(*self.days.last_key_value()?.0);
+        let first_kept = day_number(state.now).min(*self.days.last_key_value()?.0);
 
         self.classes.iter().enumerate().find_map(|(position, class)| {
             let mut cut = None;
@@ -65,15 +71,17 @@ impl DiskUsage {
         })
     }
 
-    /// In how many days, at most, the data exceeds `limit` if each day brings as much as the larger of today and yesterday.
+    /// Returns within how many days the data will exceed `limit`, if each day adds as much as the
+    /// larger of today and yesterday. Returns `None` if that is beyond [`FORECAST_DAYS`].
     pub(super) fn days_until_full(&self, state: &RetentionState, limit: u64) -> Option<i64> {
-        let today = day_of(state.now);
+        let today = day_number(state.now);
         let recent = self.days.range(today - 1..=today).map(|(_, bytes)| bytes);
         let daily = recent.max_by_key(|bytes| bytes.iter().sum::<u64>())?;
 
         (1..=FORECAST_DAYS).find(|ahead| {
             // Usage peaks at the end of a day, just before the oldest one expires.
-            let first_days = self.first_days(&state.assuming_progress(*ahead), (today + ahead) * DAY_MS - 1);
+            let first_days = self
+                .first_retained_days(&state.with_advanced_watermarks(*ahead), (today + ahead) * DAY_MS - 1);
             let stored = self.days.range(..today).map(|(day, bytes)| (*day, bytes));
             let days = stored.chain((today..today + ahead).map(|day| (day, daily)));
             self.other_bytes + days.map(|(day, bytes)| unexpired_bytes(&first_days, day, bytes)).sum::<u64>()
@@ -92,41 +100,57 @@ mod tests {
     const SHORT: i64 = 15 * DAY_MS;
     const LONG: i64 = 730 * DAY_MS;
 
-    fn state() -> RetentionState {
+    fn long_retention_state() -> RetentionState {
         let now = TODAY * DAY_MS + 1000;
-        let requested =
-            RequestedRetention { now, retention: LONG, limit: SizeLimit::None, fits: true, delay: 0 };
+        let requested = RequestedRetention {
+            now,
+            retention: LONG,
+            limit: SizeLimit::None,
+            is_within_limit: true,
+            delay: 0,
+        };
         RetentionState::new(&requested, None)
     }
 
-    /// One byte a day of the long class for 100 days, and 100 bytes a day of the short one for the last `short_days`.
-    fn usage(short_days: i64) -> DiskUsage {
+    /// Returns a disk usage of one byte a day for 100 days in the long retention class, and 100
+    /// bytes a day for the last `short_days` in the short one.
+    fn two_class_disk_usage(short_days: i64) -> DiskUsage {
         let day = |age| (TODAY - age, vec![if age < short_days { 100 } else { 0 }, 1]);
         DiskUsage { classes: vec![SHORT, LONG], days: (0..100).map(day).collect(), other_bytes: 10 }
     }
 
     #[test]
-    fn the_shortest_retention_loses_its_oldest_days_first() {
-        let cut = |limit| usage(5).next_cut(&state(), limit);
+    fn oldest_days_of_the_shortest_retention_are_deleted_first() {
+        let cut = |limit| two_class_disk_usage(5).plan_next_deletion(&long_retention_state(), limit);
         assert_eq!(cut(610), None);
         assert_eq!(cut(609), Some(SizeCut { class: SHORT, until: TODAY - 3 }));
         assert_eq!(cut(0), Some(SizeCut { class: SHORT, until: TODAY }));
-        assert_eq!(usage(1).next_cut(&state(), 208), Some(SizeCut { class: LONG, until: TODAY - 97 }));
-        assert_eq!(usage(1).next_cut(&state(), 0), Some(SizeCut { class: LONG, until: TODAY }));
+        assert_eq!(
+            two_class_disk_usage(1).plan_next_deletion(&long_retention_state(), 208),
+            Some(SizeCut { class: LONG, until: TODAY - 97 })
+        );
+        assert_eq!(
+            two_class_disk_usage(1).plan_next_deletion(&long_retention_state(), 0),
+            Some(SizeCut { class: LONG, until: TODAY })
+        );
     }
 
     #[test]
-    fn samples_that_wait_for_their_rewrite_cause_no_second_deletion() {
-        let mut state = state();
+    fn expired_samples_still_on_disk_cause_no_second_deletion() {
+        let mut state = long_retention_state();
         state.apply_size_cut(SHORT, TODAY - 3);
         assert_eq!(RetentionState::decode(&state.encode()).as_ref(), Some(&state));
-        assert_eq!(usage(5).next_cut(&state, 510), None);
+        assert_eq!(two_class_disk_usage(5).plan_next_deletion(&state, 510), None);
     }
 
     #[test]
     fn the_forecast_counts_growth_and_expiry() {
-        assert_eq!(usage(5).days_until_full(&state(), 900), Some(4));
-        assert_eq!(usage(5).days_until_full(&state(), 1300), None);
-        assert_eq!(usage(16).days_until_full(&state(), 1720), None, "as much expires as arrives");
+        assert_eq!(two_class_disk_usage(5).days_until_full(&long_retention_state(), 900), Some(4));
+        assert_eq!(two_class_disk_usage(5).days_until_full(&long_retention_state(), 1300), None);
+        assert_eq!(
+            two_class_disk_usage(16).days_until_full(&long_retention_state(), 1720),
+            None,
+            "as much expires as arrives"
+        );
     }
 }

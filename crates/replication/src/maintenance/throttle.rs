@@ -10,15 +10,15 @@ use std::time::Duration;
 use crate::context::Context;
 
 const ADJUST_INTERVAL: Duration = Duration::from_secs(1);
-/// The rate that is always allowed, in bytes per second.
+/// The lowest rate to which snapshot transfers are throttled, in bytes per second.
 const MIN_RATE: u64 = 1 << 20;
 /// The tolerated increase of write latency: up to twice the baseline, and 20 ms more in any case.
 const LATENCY_TOLERANCE: (f64, f64) = (2.0, 0.02);
 
-/// Computes the transfer rate once a second.
+/// Computes the rate limit for outgoing snapshots once a second.
 #[derive(Debug)]
 struct Throttle {
-    /// The configured maximum in bytes per second; 0 = no limit.
+    /// The configured maximum snapshot rate in bytes per second; 0 = no limit.
     limit: u64,
     /// The write latency in seconds while no snapshot is sent.
     baseline_latency: Option<f64>,
@@ -59,7 +59,11 @@ impl Throttle {
 
 /// Starts the task that adjusts the rate of outgoing snapshots until the node stops. `limit` is the
 /// maximum in bytes per second; 0 = no limit.
-pub(crate) fn start(context: &Arc<Context>, rate_limiter: Arc<rpc::RateLimiter>, limit: u64) {
+pub(crate) fn start_snapshot_throttle(
+    context: &Arc<Context>,
+    rate_limiter: Arc<rpc::RateLimiter>,
+    limit: u64,
+) {
     let context = Arc::clone(context);
     context.raft.data_runtime.clone().spawn(async move {
         let mut throttle = Throttle::new(limit);
@@ -81,7 +85,12 @@ mod tests {
 
     /// Simulates a node whose writes take 5 ms, plus 10 ms for each MiB/s of transfers above 20.
     /// Returns the bytes sent and the latency of each second.
-    fn simulate(throttle: &mut Throttle, seconds: usize, has_writes: bool, demand: u64) -> Vec<(u64, f64)> {
+    fn simulate_transfer(
+        throttle: &mut Throttle,
+        seconds: usize,
+        has_writes: bool,
+        demand: u64,
+    ) -> Vec<(u64, f64)> {
         let mut rate = throttle.next_rate(has_writes.then_some(0.005), 0);
         let steps = (0..seconds).map(|_| {
             let sent = if rate == 0 { demand } else { demand.min(rate) };
@@ -96,28 +105,28 @@ mod tests {
     fn rate_settles_where_writes_stay_fast() {
         for limit in [64 * MIB, 0] {
             let mut throttle = Throttle::new(limit);
-            let history = simulate(&mut throttle, 120, true, 64 * MIB);
+            let history = simulate_transfer(&mut throttle, 120, true, 64 * MIB);
             let settled = &history[20..];
             let mean = settled.iter().map(|(_, latency)| latency).sum::<f64>() / settled.len() as f64;
             let sent = settled.iter().map(|(sent, _)| sent).sum::<u64>() / settled.len() as u64;
             assert!(mean < 0.02, "writes take {mean} s");
             assert!(sent > 12 * MIB, "{sent} bytes a second are sent");
 
-            // Without writes, the rate returns to the maximum.
-            let history = simulate(&mut throttle, 60, false, 64 * MIB);
+            // Without writes, the snapshot rate returns to the maximum.
+            let history = simulate_transfer(&mut throttle, 60, false, 64 * MIB);
             assert_eq!(history.last().unwrap().0, 64 * MIB);
         }
     }
 
     #[test]
-    fn unrelated_slow_writes_leave_a_minimum_rate() {
+    fn snapshot_rate_keeps_its_minimum_when_writes_are_slow_for_other_reasons() {
         let mut throttle = Throttle::new(64 * MIB);
         throttle.next_rate(Some(0.005), 0);
         for _ in 0..50 {
             assert!(throttle.next_rate(Some(3.0), 10 * MIB) >= MIB);
         }
 
-        // While nothing is sent, the baseline adapts to the slow writes.
+        // While no snapshot is sent, the baseline latency adapts to the slow writes.
         for _ in 0..100 {
             throttle.next_rate(Some(3.0), 0);
         }

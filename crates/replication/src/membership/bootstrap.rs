@@ -27,11 +27,11 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
         let changed = membership.state_changed.notified();
         let (rejections, errors) = membership.exchange_hellos().await;
         membership.bootstrap.lock().expire_peers(membership.context.clock.monotonic_time());
-        let step = membership.bootstrap.lock().next_step();
+        let step = membership.bootstrap.lock().next_bootstrap_step();
 
-        // If this node agreed during the exchange, the members that it saw already include it, and
-        // a join would replace its own replicas.
-        if membership.context.data_dir.identity().standing != MembershipState::Empty {
+        // Stop if this node accepted a bootstrap agreement during the hello exchange: the members
+        // that it saw then already include it, and a join request would replace its own replicas.
+        if membership.context.data_dir.identity().membership != MembershipState::Empty {
             return Ok(());
         }
 
@@ -47,7 +47,7 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
             ),
             BootstrapStep::Initiate(founders) => {
                 let _guard = membership.state_lock.lock().await;
-                if membership.context.data_dir.identity().standing == MembershipState::Empty {
+                if membership.context.data_dir.identity().membership == MembershipState::Empty {
                     let agreement = BootstrapAgreement { cluster_id: random_id(), initiator: membership.context.node, founders };
                     membership.set_membership_state(MembershipState::Bootstrapping(agreement)).await?;
                 }
@@ -58,7 +58,7 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
                 match membership.context.send_request_to_address(&member.address, &request, COMMIT_RPC_TIMEOUT).await {
                     Ok(Response::Joined { cluster_id, meta_replica, members }) => {
                         let _guard = membership.state_lock.lock().await;
-                        if membership.context.data_dir.identity().standing == MembershipState::Empty {
+                        if membership.context.data_dir.identity().membership == MembershipState::Empty {
                             membership.context.register_peers(&members);
                             tracing::info!(members = members.len(), "joined the cluster");
                             membership.set_waiting_reason("waiting for the cluster state".to_owned());
@@ -66,7 +66,7 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
                         }
                     }
                     Ok(Response::Removed(reason)) => membership.mark_removed(reason),
-                    Ok(Response::Refused(reason)) => {
+                    Ok(Response::Rejected(reason)) => {
                         membership.set_waiting_reason(format!("{} rejects this node: {reason}", member.name))
                     }
                     Ok(other) => tracing::warn!(?other, "unexpected response to a join request"),
@@ -77,18 +77,18 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
             }
         }
 
-        if membership.context.data_dir.identity().standing != MembershipState::Empty
+        if membership.context.data_dir.identity().membership != MembershipState::Empty
             || membership.should_stop()
         {
             return Ok(());
         }
-        // Wakes early when an initiator obtains this node's agreement.
+        // The wait ends early when this node accepts a bootstrap agreement from an initiator.
         let _ = tokio::time::timeout(CHECK_INTERVAL, changed).await;
     }
 }
 
-/// Bootstraps the cluster as the initiator, once all founders have agreed. Abandons the agreement
-/// if one of them rejects it.
+/// Bootstraps the cluster as the initiator, once all founding nodes have accepted the agreement.
+/// Abandons the agreement if one of them rejects it.
 pub(super) async fn bootstrap_cluster(
     membership: &Arc<Membership>,
     agreement: &BootstrapAgreement,
@@ -99,7 +99,8 @@ pub(super) async fn bootstrap_cluster(
     let request = Request::Bootstrap(agreement.clone());
     let mut missing: BTreeSet<NodeId> = others.iter().map(|(node, _)| **node).collect();
 
-    // If an earlier incarnation started the meta group, all founders have already agreed.
+    // If the meta group was started before this node restarted, all founding nodes have already
+    // accepted the agreement.
     let has_started =
         context.log.group_state(GroupId(agreement.founders[&context.node].meta_replica))?.vote.is_some();
     while !missing.is_empty() && !has_started {
@@ -112,7 +113,7 @@ pub(super) async fn bootstrap_cluster(
                 Ok(Response::Done) => {
                     missing.remove(&node);
                 }
-                Ok(Response::Refused(reason)) => {
+                Ok(Response::Rejected(reason)) => {
                     let _guard = membership.state_lock.lock().await;
                     membership.set_membership_state(MembershipState::Empty).await?;
                     let name = &agreement.founders[&node].name;
@@ -153,7 +154,8 @@ pub(super) async fn bootstrap_cluster(
     let mut voters: BTreeMap<u64, Peer> =
         voters.iter().map(|node| (agreement.founders[node].meta_replica, Peer { node: node.0 })).collect();
 
-    // The node that initializes the log must be a voter.
+    // Make this node a voter of the meta group, because the node that initializes the Raft log must
+    // be one.
     let local_replica = agreement.founders[&context.node].meta_replica;
     if !voters.contains_key(&local_replica) {
         voters.pop_last();
@@ -179,7 +181,9 @@ pub(super) async fn bootstrap_cluster(
         shards: context.config.shards.max(1),
     });
 
-    while meta::read_cluster(context.store.meta())?.is_none() && !context.stopping.load(Ordering::Relaxed) {
+    while meta::read_cluster(context.store.meta_table())?.is_none()
+        && !context.stopping.load(Ordering::Relaxed)
+    {
         if let Err(failure) = context.commit_command(&command).await {
             tracing::info!(error = %failure, "the cluster is not bootstrapped yet");
         }
@@ -206,7 +210,7 @@ pub(super) async fn wait_for_bootstrap(
 
     loop {
         let changed = membership.state_changed.notified();
-        if matches!(context.data_dir.identity().standing, MembershipState::Member { .. })
+        if matches!(context.data_dir.identity().membership, MembershipState::Member { .. })
             || context.stopping.load(Ordering::Relaxed)
         {
             return Ok(());
@@ -220,9 +224,10 @@ pub(super) async fn wait_for_bootstrap(
             )
             .await
         {
-            // A response from another node at that address reveals nothing about the initiator.
+            // Only a response from the initiator itself counts; another node may have taken over
+            // its address.
             Ok(Response::Hello(hello)) if hello.from.node == agreement.initiator => {
-                let (Phase::Forming { cluster_id } | Phase::Member { cluster_id }) = hello.phase else {
+                let (Phase::Bootstrapping { cluster_id } | Phase::Member { cluster_id }) = hello.phase else {
                     break;
                 };
                 cluster_id == agreement.cluster_id
@@ -236,7 +241,7 @@ pub(super) async fn wait_for_bootstrap(
     }
 
     let _guard = membership.state_lock.lock().await;
-    if meta::read_cluster(context.store.meta())?.is_some() {
+    if meta::read_cluster(context.store.meta_table())?.is_some() {
         return Ok(());
     }
 
@@ -245,15 +250,15 @@ pub(super) async fn wait_for_bootstrap(
     context.groups.write().remove(&replica);
     meta.stop().await;
 
-    let (done, forgotten) = tokio::sync::oneshot::channel();
+    let (done, removal_result) = tokio::sync::oneshot::channel();
     context.log.remove_group(
         GroupId(replica),
         Box::new(move |result| {
-            // The receiver is gone if the node is stopping.
+            // Sending fails only if the receiver was dropped because the node is stopping.
             let _ = done.send(result);
         }),
     )?;
-    if let Ok(result) = forgotten.await {
+    if let Ok(result) = removal_result.await {
         result?;
     }
 
@@ -264,7 +269,7 @@ pub(super) async fn wait_for_bootstrap(
 async fn wait_until_member(membership: &Arc<Membership>) {
     loop {
         let changed = membership.state_changed.notified();
-        if matches!(membership.context.data_dir.identity().standing, MembershipState::Member { .. })
+        if matches!(membership.context.data_dir.identity().membership, MembershipState::Member { .. })
             || membership.context.stopping.load(Ordering::Relaxed)
         {
             return;

@@ -15,17 +15,17 @@ use crate::data_dir::BootstrapAgreement;
 use crate::messages::{Hello, Phase};
 use crate::meta::members::{Candidate, Member};
 
-/// How long a node counts as seen after its last response.
+/// How long a peer is remembered for bootstrap decisions after its last hello response.
 const SEEN_TTL: Duration = Duration::from_secs(5);
 
-/// The next action of an empty node.
+/// The next action of a node that belongs to no cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum BootstrapStep {
-    /// Wait, for the given reason.
+    /// Neither bootstrap nor join yet. Contains the reason, which is shown to operators.
     Wait(String),
-    /// Request the agreement of these founders. The caller chooses the cluster id.
+    /// Ask these founding nodes to agree to bootstrap a cluster. The caller chooses the cluster id.
     Initiate(BTreeMap<NodeId, Member>),
-    /// Send a join request to this member.
+    /// Send a join request to this member of an existing cluster.
     Join(Candidate),
 }
 
@@ -36,7 +36,8 @@ struct SeenPeer {
     received_at: Duration,
 }
 
-/// An empty node's view of its peers.
+/// The peers that a node without a cluster has discovered, from which it decides whether to
+/// bootstrap, join or wait.
 #[derive(Debug)]
 pub(crate) struct BootstrapState {
     local_node: Candidate,
@@ -53,7 +54,8 @@ impl BootstrapState {
 
     /// Records the hello with which a peer responded at `now`.
     pub(crate) fn record_hello(&mut self, hello: Hello, now: Duration) {
-        // A stateless node cannot be a founder; it waits until there is a cluster.
+        // Ignore stateless nodes that have no cluster yet: they cannot take part in a bootstrap,
+        // and wait until there is a cluster.
         if hello.from.node != self.local_node.node
             && (hello.from.is_storage_node() || hello.phase != Phase::Empty)
         {
@@ -66,25 +68,25 @@ impl BootstrapState {
         self.seen.retain(|_, seen| now.saturating_sub(seen.received_at) < SEEN_TTL);
     }
 
-    /// Returns the empty nodes that this node sees, including itself.
-    pub(crate) fn empty_nodes(&self) -> BTreeSet<NodeId> {
+    /// Returns the discovered nodes that belong to no cluster yet, including this node.
+    pub(crate) fn nodes_without_cluster(&self) -> BTreeSet<NodeId> {
         let empty = self.seen.iter().filter(|(_, seen)| seen.hello.phase == Phase::Empty);
         empty.map(|(node, _)| *node).chain([self.local_node.node]).collect()
     }
 
-    /// Returns the addresses of the peers that this node sees.
+    /// Returns the addresses of the peers that have responded to this node's hello recently.
     pub(crate) fn peer_addresses(&self) -> BTreeSet<String> {
         self.seen.values().map(|seen| seen.hello.from.address.clone()).collect()
     }
 
-    /// Decides whether to join, to initiate a bootstrap or to wait.
-    pub(crate) fn next_step(&self) -> BootstrapStep {
+    /// Decides whether this node joins an existing cluster, initiates a bootstrap or waits.
+    pub(crate) fn next_bootstrap_step(&self) -> BootstrapStep {
         let members = self.seen.values().filter(|seen| matches!(seen.hello.phase, Phase::Member { .. }));
         if let Some(member) = members.min_by_key(|seen| seen.hello.from.node) {
             return BootstrapStep::Join(member.hello.from.clone());
         }
 
-        let view = self.empty_nodes();
+        let view = self.nodes_without_cluster();
         if self.has_join_list && self.expected_nodes == 1 || !self.local_node.is_storage_node() {
             return BootstrapStep::Wait(
                 "waiting for a member of the cluster to respond (--cluster.join)".to_owned(),
@@ -106,7 +108,7 @@ impl BootstrapState {
         }
 
         for seen in self.seen.values().filter(|seen| view.contains(&seen.hello.from.node)) {
-            let Hello { from, expect, view: peer_view, .. } = &seen.hello;
+            let Hello { from, expected_nodes: expect, view: peer_view, .. } = &seen.hello;
             if *expect != self.expected_nodes as u64 {
                 return BootstrapStep::Wait(format!(
                     "{} expects {expect} nodes (--cluster.bootstrap-expect), this one {}",
@@ -144,9 +146,9 @@ impl BootstrapState {
     }
 }
 
-/// Checks whether the node `local_node` may accept the `proposed` agreement, given the one it has
-/// already `agreed` to. The error is the reason for the rejection.
-pub(crate) fn check_agreement(
+/// Checks whether the node `local_node` may accept the `proposed` bootstrap agreement, given the
+/// one it has already `agreed` to. The error is the reason for the rejection.
+pub(crate) fn check_bootstrap_agreement(
     local_node: NodeId,
     expected_nodes: usize,
     agreed: Option<&BootstrapAgreement>,
@@ -179,19 +181,19 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn candidate(n: u64) -> Candidate {
+    fn test_candidate(n: u64) -> Candidate {
         Candidate {
             node: NodeId(n),
             name: format!("n{n}"),
             zone: String::new(),
             address: format!("h:{n}"),
-            own: BTreeMap::new(),
+            node_config: BTreeMap::new(),
         }
     }
 
-    fn hello(n: u64, phase: Phase, expect: u64, view: &[u64]) -> Hello {
+    fn hello_from_node(n: u64, phase: Phase, expect: u64, view: &[u64]) -> Hello {
         let view = view.iter().copied().map(NodeId).collect();
-        Hello { from: candidate(n), phase, expect, view, known: Vec::new() }
+        Hello { from: test_candidate(n), phase, expected_nodes: expect, view, known_addresses: Vec::new() }
     }
 
     const NOW: Duration = Duration::from_secs(100);
@@ -199,87 +201,101 @@ mod tests {
     #[test]
     fn bootstraps_alone_only_without_a_join_list() {
         assert!(
-            matches!(BootstrapState::new(candidate(1), 1, false).next_step(), BootstrapStep::Initiate(f) if f.len() == 1)
+            matches!(BootstrapState::new(test_candidate(1), 1, false).next_bootstrap_step(), BootstrapStep::Initiate(f) if f.len() == 1)
         );
-        assert!(matches!(BootstrapState::new(candidate(1), 1, true).next_step(), BootstrapStep::Wait(_)));
-        assert!(matches!(BootstrapState::new(candidate(1), 3, true).next_step(), BootstrapStep::Wait(_)));
+        assert!(matches!(
+            BootstrapState::new(test_candidate(1), 1, true).next_bootstrap_step(),
+            BootstrapStep::Wait(_)
+        ));
+        assert!(matches!(
+            BootstrapState::new(test_candidate(1), 3, true).next_bootstrap_step(),
+            BootstrapStep::Wait(_)
+        ));
     }
 
     #[test]
-    fn lowest_id_initiates_once_all_nodes_see_each_other() {
-        let mut node1 = BootstrapState::new(candidate(1), 3, true);
-        node1.record_hello(hello(2, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        assert!(matches!(node1.next_step(), BootstrapStep::Wait(_)));
-        node1.record_hello(hello(3, Phase::Empty, 3, &[2, 3]), NOW);
+    fn node_with_lowest_id_initiates_bootstrap_once_all_nodes_see_each_other() {
+        let mut node1 = BootstrapState::new(test_candidate(1), 3, true);
+        node1.record_hello(hello_from_node(2, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        assert!(matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(_)));
+        node1.record_hello(hello_from_node(3, Phase::Empty, 3, &[2, 3]), NOW);
         assert!(
-            matches!(node1.next_step(), BootstrapStep::Wait(reason) if reason.contains("does not see all"))
+            matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("does not see all"))
         );
-        node1.record_hello(hello(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        assert!(matches!(node1.next_step(), BootstrapStep::Initiate(f) if f[&NodeId(3)].meta_replica == 3));
+        node1.record_hello(hello_from_node(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        assert!(
+            matches!(node1.next_bootstrap_step(), BootstrapStep::Initiate(f) if f[&NodeId(3)].meta_replica == 3)
+        );
 
-        let mut node2 = BootstrapState::new(candidate(2), 3, true);
-        node2.record_hello(hello(1, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        node2.record_hello(hello(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        assert!(matches!(node2.next_step(), BootstrapStep::Wait(reason) if reason.contains("lowest ID")));
+        let mut node2 = BootstrapState::new(test_candidate(2), 3, true);
+        node2.record_hello(hello_from_node(1, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        node2.record_hello(hello_from_node(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        assert!(
+            matches!(node2.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("lowest ID"))
+        );
 
-        node1.record_hello(hello(4, Phase::Empty, 3, &[1, 4]), NOW);
-        assert!(matches!(node1.next_step(), BootstrapStep::Wait(reason) if reason.contains("4 empty nodes")));
-        node1.record_hello(hello(3, Phase::Empty, 5, &[1, 2, 3]), NOW);
+        node1.record_hello(hello_from_node(4, Phase::Empty, 3, &[1, 4]), NOW);
+        assert!(
+            matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("4 empty nodes"))
+        );
+        node1.record_hello(hello_from_node(3, Phase::Empty, 5, &[1, 2, 3]), NOW);
         node1.expire_peers(NOW + Duration::from_secs(10));
-        assert_eq!(node1.empty_nodes().len(), 1);
+        assert_eq!(node1.nodes_without_cluster().len(), 1);
     }
 
     #[test]
-    fn mismatches_block_bootstrap_and_existing_members_are_joined() {
-        let mut node1 = BootstrapState::new(candidate(1), 2, true);
-        node1.record_hello(hello(2, Phase::Empty, 3, &[1, 2]), NOW);
+    fn config_mismatch_blocks_bootstrap_and_an_existing_cluster_is_joined() {
+        let mut node1 = BootstrapState::new(test_candidate(1), 2, true);
+        node1.record_hello(hello_from_node(2, Phase::Empty, 3, &[1, 2]), NOW);
         assert!(
-            matches!(node1.next_step(), BootstrapStep::Wait(reason) if reason.contains("expects 3 nodes"))
+            matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("expects 3 nodes"))
         );
 
-        let mut twin = hello(2, Phase::Empty, 2, &[1, 2]);
+        let mut twin = hello_from_node(2, Phase::Empty, 2, &[1, 2]);
         twin.from.name = "n1".into();
         node1.record_hello(twin, NOW);
-        assert!(matches!(node1.next_step(), BootstrapStep::Wait(reason) if reason.contains("--node.name")));
+        assert!(
+            matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("--node.name"))
+        );
 
-        node1.record_hello(hello(7, Phase::Member { cluster_id: 1 }, 3, &[]), NOW);
-        assert_eq!(node1.next_step(), BootstrapStep::Join(candidate(7)));
+        node1.record_hello(hello_from_node(7, Phase::Member { cluster_id: 1 }, 3, &[]), NOW);
+        assert_eq!(node1.next_bootstrap_step(), BootstrapStep::Join(test_candidate(7)));
     }
 
     #[test]
-    fn a_node_agrees_to_one_set_only() {
+    fn node_accepts_only_one_bootstrap_agreement() {
         let founders = |ids: &[u64]| {
             let member = |n: u64| Member { address: format!("h:{n}"), meta_replica: n, ..Member::default() };
             ids.iter().map(|n| (NodeId(*n), member(*n))).collect()
         };
         let a = BootstrapAgreement { cluster_id: 1, initiator: NodeId(1), founders: founders(&[1, 2, 3]) };
         let b = BootstrapAgreement { cluster_id: 2, initiator: NodeId(2), founders: founders(&[2, 3, 4]) };
-        assert_eq!(check_agreement(NodeId(3), 3, None, false, &a), Ok(()));
-        assert_eq!(check_agreement(NodeId(3), 3, Some(&a), false, &a), Ok(()));
-        assert!(check_agreement(NodeId(3), 3, Some(&a), false, &b).unwrap_err().contains("agreed"));
-        assert!(check_agreement(NodeId(3), 3, None, true, &a).is_err());
-        assert!(check_agreement(NodeId(9), 3, None, false, &a).is_err());
-        assert!(check_agreement(NodeId(3), 5, None, false, &a).is_err());
+        assert_eq!(check_bootstrap_agreement(NodeId(3), 3, None, false, &a), Ok(()));
+        assert_eq!(check_bootstrap_agreement(NodeId(3), 3, Some(&a), false, &a), Ok(()));
+        assert!(check_bootstrap_agreement(NodeId(3), 3, Some(&a), false, &b).unwrap_err().contains("agreed"));
+        assert!(check_bootstrap_agreement(NodeId(3), 3, None, true, &a).is_err());
+        assert!(check_bootstrap_agreement(NodeId(9), 3, None, false, &a).is_err());
+        assert!(check_bootstrap_agreement(NodeId(3), 5, None, false, &a).is_err());
     }
 
     proptest! {
-        /// With any views of each other and any order of requests, at most one set of nodes agrees
-        /// unanimously.
+        /// Whichever peers each node has discovered, and in whatever order the requests arrive, at
+        /// most one set of nodes agrees unanimously to bootstrap.
         #[test]
         fn overlapping_sets_never_both_bootstrap(
             links in prop::collection::vec((0u64..5, 0u64..5), 0..60),
             order in prop::collection::vec(0u64..5, 0..30),
         ) {
-            let mut nodes: Vec<BootstrapState> = (0..5).map(|n| BootstrapState::new(candidate(n), 3, true)).collect();
+            let mut nodes: Vec<BootstrapState> = (0..5).map(|n| BootstrapState::new(test_candidate(n), 3, true)).collect();
             let mut agreed: BTreeMap<u64, BootstrapAgreement> = BTreeMap::new();
             for (at, (from, to)) in links.into_iter().enumerate() {
-                let view: Vec<u64> = nodes[from as usize].empty_nodes().iter().map(|n| n.0).collect();
-                nodes[to as usize].record_hello(hello(from, Phase::Empty, 3, &view), NOW);
+                let view: Vec<u64> = nodes[from as usize].nodes_without_cluster().iter().map(|n| n.0).collect();
+                nodes[to as usize].record_hello(hello_from_node(from, Phase::Empty, 3, &view), NOW);
                 let initiator = order.get(at % order.len().max(1)).copied().unwrap_or(0);
-                let BootstrapStep::Initiate(founders) = nodes[initiator as usize].next_step() else { continue };
+                let BootstrapStep::Initiate(founders) = nodes[initiator as usize].next_bootstrap_step() else { continue };
                 let proposed = BootstrapAgreement { cluster_id: at as u64 + 1, initiator: NodeId(initiator), founders };
                 for node in proposed.founders.keys() {
-                    if check_agreement(*node, 3, agreed.get(&node.0), false, &proposed).is_ok() {
+                    if check_bootstrap_agreement(*node, 3, agreed.get(&node.0), false, &proposed).is_ok() {
                         agreed.insert(node.0, proposed.clone());
                     }
                 }

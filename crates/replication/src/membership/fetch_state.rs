@@ -1,4 +1,5 @@
-//! Fetches state for new replicas before they start, where this node still holds the state of replicas that it gave up.
+//! Fetches snapshots for new replicas before they start, if this node still stores the state of the
+//! replicas that they replace.
 
 use std::sync::Arc;
 
@@ -21,8 +22,8 @@ fn is_new_replica(context: &Context, replica: ReplicaId) -> bool {
 /// Fetches a snapshot for a new meta replica if this node still has the state of an older replica.
 pub(super) async fn fetch_meta_state_if_needed(membership: &Arc<Membership>, replica: ReplicaId) {
     let context = &membership.context;
-    if is_new_replica(context, replica) && !context.store.meta().applied_mark().1.is_empty() {
-        fetch_state_with_retry(membership, Subject::Meta, replica, "meta group", || context.peers.nodes())
+    if is_new_replica(context, replica) && !context.store.meta_table().applied_mark().1.is_empty() {
+        fetch_state_with_retry(membership, Subject::Meta, replica, "meta group", || context.peers.peer_ids())
             .await;
     }
 }
@@ -36,7 +37,8 @@ pub(super) async fn fetch_shard_state_if_needed(
 ) {
     let context = &membership.context;
     let adopting = Arc::clone(context);
-    let adopted = context.raft.pool.run_blocking(move || adopt_prefetched(&adopting, shard, replica)).await;
+    let adopted =
+        context.raft.pool.run_blocking(move || adopt_prefetched_snapshot(&adopting, shard, replica)).await;
     if let Err(failure) = adopted.and_then(|adopted| Ok(adopted?)) {
         tracing::warn!(shard = shard.0, error = %failure, "failed to use the state that was fetched for a repair");
     }
@@ -45,8 +47,10 @@ pub(super) async fn fetch_shard_state_if_needed(
         return;
     }
     let store = Arc::clone(&context.store);
-    let opened = context.raft.pool.run_blocking(move || store.shard(shard, replica).map(|_| ())).await;
-    // Corrupt state cannot belong to the new replica either.
+    let opened =
+        context.raft.pool.run_blocking(move || store.get_or_open_shard(shard, replica).map(|_| ())).await;
+    // Fetch a snapshot if the stored state is corrupt too, because such state cannot belong to the
+    // new replica.
     if let Ok(Err(StorageError::Open { .. } | StorageError::Corrupt { .. })) = opened {
         fetch_state_with_retry(membership, Subject::Shard(shard), replica, &format!("shard {shard}"), || {
             membership.local.remote_replica_nodes(shard)
@@ -55,7 +59,8 @@ pub(super) async fn fetch_shard_state_if_needed(
     }
 }
 
-/// Fetches the state for the successor of a corrupt replica from one of the `sources`, reusing the intact local day files.
+/// Fetches a snapshot of the shard from one of the `sources`, for the replica that will replace a
+/// corrupt one. Reuses the intact local day files.
 pub(super) async fn prefetch_shard_state(
     context: &Context,
     shard: ShardId,
@@ -74,8 +79,13 @@ pub(super) async fn prefetch_shard_state(
     Err(reason)
 }
 
-/// Makes a new replica start from prefetched state, and deletes what an interrupted repair has left. Blocks.
-fn adopt_prefetched(context: &Context, shard: ShardId, replica: ReplicaId) -> Result<(), ReplicationError> {
+/// Makes a new replica start from the snapshot that was prefetched for a repair. Deletes that
+/// snapshot if it is unusable, as after an interrupted repair. Blocks.
+fn adopt_prefetched_snapshot(
+    context: &Context,
+    shard: ShardId,
+    replica: ReplicaId,
+) -> Result<(), ReplicationError> {
     let dir = context.data_dir.repair_dir(shard);
     let io_error = |action| ReplicationError::io(dir.display().to_string(), action);
     if !dir.try_exists().map_err(io_error("check existence"))? {
@@ -85,7 +95,7 @@ fn adopt_prefetched(context: &Context, shard: ShardId, replica: ReplicaId) -> Re
     let prefetched = IncomingState::open(&dir, Subject::Shard(shard))?;
     let is_usable = prefetched.is_complete() && is_new_replica(context, replica);
     let Some(position) = install::snapshot_log_id(&prefetched)?.filter(|_| is_usable) else {
-        return Ok(prefetched.remove()?);
+        return Ok(prefetched.remove_staging_dir()?);
     };
 
     let incoming = context.data_dir.incoming_dir(replica.0);
@@ -123,14 +133,15 @@ async fn fetch_state_from(
     name: &str,
     from: NodeId,
 ) -> Result<(), ReplicationError> {
-    let group_error = |reason: &dyn std::fmt::Display| ReplicationError::group(name, reason);
+    let group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(name, reason);
     let fetched =
         catch_up::fetch_snapshot(context, subject, name, &context.data_dir.incoming_dir(replica.0), from)
             .await;
     let position = install::snapshot_log_id(&fetched.map_err(|error| group_error(&error))?)?;
     let position = position.ok_or_else(|| group_error(&"the fetched state is empty"))?;
 
-    // After this step, the replica installs the fetched state at its next start.
+    // Purge the log up to the snapshot, which makes the replica install the fetched state at its
+    // next start.
     let log = Arc::clone(&context.log);
     let result = context
         .raft

@@ -14,7 +14,7 @@ use crate::membership::Membership;
 use crate::messages::Response;
 use crate::meta::{self, Cluster};
 use crate::raft::group::{Group, InitialMembers};
-use crate::raft::state_machine::wait_for_space;
+use crate::raft::state_machine::wait_for_disk_space;
 use crate::raft::target::Target;
 use crate::raft::types::Peer;
 use crate::shard::start::start_shard;
@@ -24,7 +24,7 @@ impl Membership {
     /// Applies a new cluster state: updates the peers and the shard map, and starts or removes
     /// local replicas.
     pub(super) fn apply_cluster_state(self: &Arc<Self>, cluster: Cluster) -> Result<(), ReplicationError> {
-        if let MembershipState::Bootstrapping(agreement) = self.context.data_dir.identity().standing {
+        if let MembershipState::Bootstrapping(agreement) = self.context.data_dir.identity().membership {
             let Some(member) =
                 cluster.members.get(&self.context.node).filter(|_| cluster.id == agreement.cluster_id)
             else {
@@ -152,20 +152,21 @@ impl Membership {
                         }
                         return;
                     }
-                    wait_for_space(replica.0, &error).await;
+                    wait_for_disk_space(replica.0, &error).await;
                 }
             });
         }
     }
 }
 
-/// Returns the initial voters of a shard for its founding replica `replica`.
+/// Returns the initial voters of a shard's Raft group, and whether `replica`, one of them, starts
+/// the first election.
 fn initial_members(cluster: &Cluster, shard: ShardId, replica: u64) -> InitialMembers {
     let founders = cluster.replicas.get(&shard).into_iter().flatten().filter(|(_, placed)| placed.is_initial);
     let voters = founders.map(|(id, placed)| (id.0, Peer { node: placed.node.0 })).collect();
     InitialMembers {
         voters,
-        campaigns_first: cluster.first_leader(shard).is_some_and(|first| first.0 == replica),
+        campaigns_first: cluster.initial_leader_replica(shard).is_some_and(|first| first.0 == replica),
     }
 }
 
@@ -183,7 +184,7 @@ pub(super) async fn start_meta_group(
     let finish =
         move || catch_up::finish_interrupted_install(&context, storage::Subject::Meta, ReplicaId(replica));
     let finished = membership.context.raft.pool.run_blocking(finish).await;
-    finished.map_err(|error| ReplicationError::group("meta group", error))??;
+    finished.map_err(|error| ReplicationError::group_error("meta group", error))??;
 
     let target = Target::Meta(Arc::clone(&membership.context.store));
     let meta =
@@ -215,12 +216,12 @@ pub(crate) async fn follow_meta_state(
     meta: &Arc<Group>,
 ) -> Result<(), ReplicationError> {
     let mut applied = meta.watch_applied();
-    let table = membership.context.store.meta();
+    let table = membership.context.store.meta_table();
     let mut seen_changes = None;
     loop {
         // Read the change counter before the state, so that a concurrent change causes another
         // read.
-        let changes = meta::change_count(table);
+        let changes = meta::cluster_state_change_count(table);
         if seen_changes != Some(changes)
             && let Some(cluster) = meta::read_cluster(table)?
         {

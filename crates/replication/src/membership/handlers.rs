@@ -5,7 +5,7 @@ use std::sync::Arc;
 use model::{Failure, NodeId};
 use rpc::Identity as PeerIdentity;
 
-use super::bootstrap_state::check_agreement;
+use super::bootstrap_state::check_bootstrap_agreement;
 use super::hello::MAX_KNOWN_ADDRESSES;
 use super::{CHECK_INTERVAL, RPC_TIMEOUT, repair, replacement};
 use crate::context::COMMIT_RPC_TIMEOUT;
@@ -17,7 +17,8 @@ use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::meta::{self, Cluster};
 use crate::shard::LocalShards;
 
-/// Returns the response for `node` if it was removed from the cluster.
+/// Returns the `Removed` response to send to `node` if it was removed from the cluster, otherwise
+/// `None`.
 pub(crate) fn removal_response(cluster: Option<&Cluster>, node: NodeId) -> Option<Response> {
     let (cluster, name) = cluster.and_then(|cluster| Some((cluster, cluster.removed.get(&node)?)))?;
     Some(Response::Removed(format!(
@@ -46,7 +47,7 @@ fn stateless_removal_reason(membership: &Membership, hello: &Hello) -> Option<St
 
 pub(crate) fn handle_hello(membership: &Membership, from: &PeerIdentity, hello: &Hello) -> Response {
     if hello.from.node != from.node || !hello.from.has_valid_fields() {
-        return Response::Refused(
+        return Response::Rejected(
             "hello message with another node's name or with control characters".to_owned(),
         );
     }
@@ -73,7 +74,7 @@ pub(crate) async fn handle_bootstrap_agreement(
 ) -> Result<Response, Failure> {
     let context = &membership.context;
     let _guard = membership.state_lock.lock().await;
-    let state = context.data_dir.identity().standing;
+    let state = context.data_dir.identity().membership;
     let agreed = match &state {
         MembershipState::Bootstrapping(agreed) => Some(agreed),
         MembershipState::Empty | MembershipState::Member { .. } => None,
@@ -90,12 +91,12 @@ pub(crate) async fn handle_bootstrap_agreement(
     };
 
     if from.node != proposed.initiator {
-        return Ok(Response::Refused("only the bootstrapping node may request this".to_owned()));
+        return Ok(Response::Rejected("only the bootstrapping node may request this".to_owned()));
     }
     if let Err(reason) =
-        check_agreement(context.node, context.config.bootstrap_expect, agreed, is_member, &proposed)
+        check_bootstrap_agreement(context.node, context.config.bootstrap_expect, agreed, is_member, &proposed)
     {
-        return Ok(Response::Refused(reason));
+        return Ok(Response::Rejected(reason));
     }
 
     if agreed.is_none() {
@@ -109,7 +110,7 @@ pub(crate) async fn handle_bootstrap_agreement(
 fn reject_invalid_candidate(from: &PeerIdentity, candidate: &Candidate) -> Option<Response> {
     let is_valid = candidate.node == from.node && candidate.has_valid_fields();
     let reason = "a request in another node's name, or with control characters";
-    (!is_valid).then(|| Response::Refused(reason.to_owned()))
+    (!is_valid).then(|| Response::Rejected(reason.to_owned()))
 }
 
 pub(crate) async fn handle_join(
@@ -123,9 +124,9 @@ pub(crate) async fn handle_join(
     if let Some(rejection) = reject_invalid_candidate(from, candidate) {
         return Ok(rejection);
     }
-    if context.has_newest_format() && !meta::members::accepts_format(&candidate.own) {
+    if context.has_newest_format() && !meta::members::accepts_newest_format(&candidate.node_config) {
         let format = crate::config::DATA_FORMAT;
-        return Ok(Response::Refused(format!(
+        return Ok(Response::Rejected(format!(
             "the cluster uses data format {format}; upgrade this node, and start it without --storage.format"
         )));
     }
@@ -139,9 +140,9 @@ pub(crate) async fn handle_join(
 
         let same_name = cluster.members.iter().find(|(_, member)| member.name == candidate.name);
         let command = match (cluster.members.get(&candidate.node), same_name) {
-            // This incarnation has already joined, through this member or another, and has made no
-            // promises yet.
-            (Some(member), _) if member.facts.life == facts.life => {
+            // This incarnation has already joined, through this member or another, and has not
+            // voted or acknowledged entries yet, so repeat the response.
+            (Some(member), _) if member.facts.incarnation == facts.incarnation => {
                 let meta_replica = member.meta_replica;
                 let members = cluster.members.clone();
                 return Ok(Response::Joined { cluster_id: cluster.id, meta_replica, members });
@@ -150,13 +151,13 @@ pub(crate) async fn handle_join(
                 .send_request_to_address(&candidate.address, &Request::Incarnation, RPC_TIMEOUT)
                 .await
             {
-                // The request is from an earlier incarnation; the current one may be a member by
-                // now.
-                Ok(Response::Life(incarnation)) if incarnation != facts.life => {
-                    return Ok(Response::Refused("the requesting node has restarted since".to_owned()));
+                // The join request is from an earlier incarnation of the node; the current one may
+                // be a member by now.
+                Ok(Response::Incarnation(incarnation)) if incarnation != facts.incarnation => {
+                    return Ok(Response::Rejected("the requesting node has restarted since".to_owned()));
                 }
-                // The node's data directory is a copy from before it joined, and lacks the promises
-                // that it made later.
+                // The node's data directory is a copy from before it joined, and lacks its later
+                // votes and acknowledged entries, so it gets new replicas.
                 Ok(_) => meta::take_over_replicas(&cluster, candidate.node, candidate, facts),
                 Err(_) => None,
             },
@@ -167,13 +168,15 @@ pub(crate) async fn handle_join(
                     Err(name_taken_message(&cluster.members[lost], ""))
                 };
                 if let Err(reason) = allowed {
-                    return Ok(Response::Refused(reason));
+                    return Ok(Response::Rejected(reason));
                 }
-                if let Err(reason) = replacement::check_quorums(local, &cluster, *lost).await {
-                    return Ok(Response::Refused(reason));
+                if let Err(reason) = replacement::check_shard_quorums(local, &cluster, *lost).await {
+                    return Ok(Response::Rejected(reason));
                 }
-                if let Err(reason) = replacement::check_space(local, &cluster, *lost, candidate).await {
-                    return Ok(Response::Refused(reason));
+                if let Err(reason) =
+                    replacement::check_space_on_replacement(local, &cluster, *lost, candidate).await
+                {
+                    return Ok(Response::Rejected(reason));
                 }
                 tracing::warn!(name = %candidate.name, before = %lost, now = %candidate.node, "a node is replacing a lost node");
                 meta::take_over_replicas(&cluster, *lost, candidate, facts)
@@ -186,7 +189,7 @@ pub(crate) async fn handle_join(
         {
             tracing::info!(name = %candidate.name, address = %candidate.address, "a node is joining the cluster");
         }
-        // The local state may lag slightly behind the commit.
+        // Wait briefly, because the local cluster state may lag slightly behind the commit.
         tokio::time::sleep(CHECK_INTERVAL / 6).await;
     }
 
@@ -209,7 +212,8 @@ async fn check_replacement_allowed(
     let name = &member.name;
     let address = &member.address;
 
-    // A stateless node has no data to lose.
+    // Only a storage node needs an operator's consent to be replaced, because a stateless node has
+    // no data to lose.
     if member.is_storage_node() && !is_requested && !cluster.lost.contains(&lost) {
         let hint = format!(
             "; if it is permanently lost, start this node with --cluster.replace, or run `isobar cluster replace {name}`"
@@ -236,7 +240,7 @@ async fn check_replacement_allowed(
 
 /// Assigns new replicas to a member whose data directory is stale or, if `is_corrupt` is set,
 /// corrupt.
-pub(crate) async fn handle_renew(
+pub(crate) async fn handle_renew_replicas(
     local: &LocalShards,
     from: &PeerIdentity,
     candidate: &Candidate,
@@ -268,7 +272,7 @@ pub(crate) async fn handle_renew(
                 if is_corrupt
                     && let Some(reason) = repair::node_withdrawal_blocker(local, &cluster, from.node).await
                 {
-                    return Ok(Response::Refused(reason));
+                    return Ok(Response::Rejected(reason));
                 }
                 if let Some(command) = meta::take_over_replicas(&cluster, from.node, candidate, facts)
                     && context.commit_command(&command).await?
@@ -276,7 +280,8 @@ pub(crate) async fn handle_renew(
                     tracing::warn!(name = %candidate.name, "a node has lost data or has stale data; rebuilding its replicas with new IDs");
                 }
             }
-            // The local state is older than that of the requesting node.
+            // The local cluster state is older than that of the requesting node, so wait for it to
+            // catch up.
             _ => {}
         }
         tokio::time::sleep(CHECK_INTERVAL / 6).await;
@@ -286,18 +291,19 @@ pub(crate) async fn handle_renew(
 }
 
 /// Marks a node as lost at an operator's request, so that another node may replace it.
-pub(crate) async fn replace_node(local: &Arc<LocalShards>, node: &str) -> Result<(), Failure> {
+pub(crate) async fn mark_node_for_replacement(local: &Arc<LocalShards>, node: &str) -> Result<(), Failure> {
     loop {
         let cluster = local.context.cluster_state()?;
         let lost = cluster.resolve_member(node)?;
         check_replacement_allowed(local, &cluster, lost, true).await.map_err(Failure::invalid)?;
-        replacement::check_quorums(local, &cluster, lost)
+        replacement::check_shard_quorums(local, &cluster, lost)
             .await
             .map_err(|reason| Failure::unavailable(reason, RETRY_AFTER))?;
         if local.context.commit_command(&meta::mark_lost(lost, &cluster.members[&lost])).await? {
             return Ok(());
         }
-        // The member record has changed in the meantime; the local state catches up shortly.
+        // The member record was changed concurrently. Retry once the local cluster state has caught
+        // up.
         tokio::time::sleep(RPC_TIMEOUT / 20).await;
     }
 }

@@ -42,24 +42,26 @@ impl Membership {
     }
 
     pub(super) fn build_hello(&self) -> Hello {
-        let phase = match self.context.data_dir.identity().standing {
+        let phase = match self.context.data_dir.identity().membership {
             MembershipState::Empty => Phase::Empty,
-            MembershipState::Bootstrapping(agreement) => Phase::Forming { cluster_id: agreement.cluster_id },
+            MembershipState::Bootstrapping(agreement) => {
+                Phase::Bootstrapping { cluster_id: agreement.cluster_id }
+            }
             MembershipState::Member { cluster_id, .. } => Phase::Member { cluster_id },
         };
 
         let bootstrap = self.bootstrap.lock();
         let mut addresses = bootstrap.peer_addresses();
-        for node in self.context.peers.nodes() {
-            addresses.extend(self.context.peers.address(node).map(|address| address.to_string()));
+        for node in self.context.peers.peer_ids() {
+            addresses.extend(self.context.peers.peer_address(node).map(|address| address.to_string()));
         }
 
         Hello {
             from: self.context.local_candidate(),
             phase,
-            expect: self.context.config.bootstrap_expect as u64,
-            view: bootstrap.empty_nodes().into_iter().collect(),
-            known: addresses.into_iter().take(MAX_KNOWN_ADDRESSES).collect(),
+            expected_nodes: self.context.config.bootstrap_expect as u64,
+            view: bootstrap.nodes_without_cluster().into_iter().collect(),
+            known_addresses: addresses.into_iter().take(MAX_KNOWN_ADDRESSES).collect(),
         }
     }
 
@@ -70,8 +72,8 @@ impl Membership {
         let mut addresses = self.resolve_join_addresses().await;
         addresses.extend(self.known_addresses.lock().iter().cloned());
         addresses.extend(self.bootstrap.lock().peer_addresses());
-        for node in self.context.peers.nodes() {
-            addresses.extend(self.context.peers.address(node).map(|address| address.to_string()));
+        for node in self.context.peers.peer_ids() {
+            addresses.extend(self.context.peers.peer_address(node).map(|address| address.to_string()));
         }
         addresses.remove(&self.context.local_node.address);
 
@@ -84,7 +86,7 @@ impl Membership {
         for (address, response) in addresses.iter().zip(join_all(requests).await) {
             match response {
                 Ok(Response::Hello(hello)) => self.handle_hello_response(hello, address),
-                Ok(Response::Refused(reason)) => rejections.push(reason),
+                Ok(Response::Rejected(reason)) => rejections.push(reason),
                 Ok(Response::Removed(reason)) => self.handle_removal_report(reason),
                 Ok(other) => tracing::warn!(%address, ?other, "unexpected response to a hello message"),
                 Err(error @ PeerError::Rejected { .. }) => errors.insert(0, error.to_string()),
@@ -111,7 +113,7 @@ impl Membership {
         }
 
         let mut known = self.known_addresses.lock();
-        for other in hello.known.iter().chain([&hello.from.address]) {
+        for other in hello.known_addresses.iter().chain([&hello.from.address]) {
             if known.len() < MAX_KNOWN_ADDRESSES && *other != self.context.local_node.address {
                 known.insert(other.clone());
             }
@@ -126,7 +128,8 @@ impl Membership {
     /// Records the address that a member announces. It applies immediately, because the meta group
     /// may have no quorum without it.
     pub(super) fn record_peer_address(&self, hello: &Hello) {
-        // A load balancer in `--cluster.join` can lead a node to itself.
+        // Ignore this node's own hello, which it can receive through a load balancer listed in
+        // `--cluster.join`.
         if hello.from.node == self.context.node {
             return;
         }
@@ -134,7 +137,7 @@ impl Membership {
         let Some(cluster) = self.context.cluster.load_full() else {
             // A node that joined and stopped before it received the cluster state has no peers, and
             // may need one to fetch that state.
-            if let MembershipState::Member { cluster_id, .. } = self.context.data_dir.identity().standing
+            if let MembershipState::Member { cluster_id, .. } = self.context.data_dir.identity().membership
                 && hello.phase == (Phase::Member { cluster_id })
             {
                 self.context.peers.set_name(hello.from.node, &hello.from.name);

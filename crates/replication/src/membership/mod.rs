@@ -26,14 +26,15 @@ use tokio::sync::Notify;
 use crate::context::Context;
 use crate::data_dir::{DataDirHistory, MembershipState};
 use crate::membership::follow::start_meta_group;
-use crate::raft::state_machine::wait_for_space;
+use crate::raft::state_machine::wait_for_disk_space;
 use crate::shard::LocalShards;
 use crate::{ReplicationError, meta};
 use bootstrap_state::BootstrapState;
 
 pub(crate) use follow::follow_meta_state;
 pub(crate) use handlers::{
-    handle_bootstrap_agreement, handle_hello, handle_join, handle_renew, removal_response, replace_node,
+    handle_bootstrap_agreement, handle_hello, handle_join, handle_renew_replicas, mark_node_for_replacement,
+    removal_response,
 };
 pub(crate) use operator_notes::operator_notes;
 pub(crate) use stale_dir::handle_peer_record_request;
@@ -54,14 +55,15 @@ mod stale_dir;
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout of a membership request.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the age of the data directory is incremented while the node runs. More recent copies
-/// are detected only by the peers' memory of the logs.
+/// How often the age counter of the data directory is incremented while the node runs. A stale copy
+/// that is more recent than this is detected only by what the peers remember of this node's logs.
 const AGE_INCREMENT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Starts the background tasks that run once this node has a replica of the meta group.
 pub(crate) type StartTasks = Box<dyn Fn(&Arc<Membership>) + Send + Sync>;
 
-/// The membership of this node in a cluster, or its search for one.
+/// The state of this node's cluster membership, including the discovery of a cluster before it is a
+/// member.
 pub(crate) struct Membership {
     pub(crate) context: Arc<Context>,
     pub(crate) local: Arc<LocalShards>,
@@ -74,7 +76,7 @@ pub(crate) struct Membership {
     moved_members: Mutex<HashMap<NodeId, (String, String)>>,
     /// Names in `--cluster.join` whose last lookup failed.
     unresolved_names: Mutex<BTreeSet<String>>,
-    /// Held while the membership state changes.
+    /// The lock that serializes changes of this node's membership state.
     state_lock: tokio::sync::Mutex<()>,
     state_changed: Notify,
     announce_now: Notify,
@@ -90,7 +92,7 @@ pub(crate) struct Membership {
     rebuild_reason: Mutex<Option<String>>,
     /// How often this incarnation has rebuilt its replicas because of a stale data directory.
     pub(crate) stale_rebuilds: AtomicU64,
-    /// Whether every data directory is accepted as the latest: a seeded bug that the simulation
+    /// Whether the check for a stale data directory is skipped: a seeded bug that the simulation
     /// must find.
     #[cfg(test)]
     pub(crate) skips_stale_check: AtomicBool,
@@ -141,13 +143,13 @@ impl Membership {
     }
 
     /// Wakes the task that publishes this node's member record.
-    pub(crate) fn announce_again(&self) {
+    pub(crate) fn trigger_announce(&self) {
         self.announce_now.notify_one();
     }
 
     pub(super) fn set_waiting_reason(&self, reason: String) {
         let mut current = self.context.waiting_reason.lock();
-        // A removed node waits for nothing, and keeps showing the reason for its removal.
+        // A removed node keeps showing the reason for its removal instead of a new waiting reason.
         if *current != reason && !self.is_removed.load(Ordering::Relaxed) {
             if !reason.is_empty() {
                 tracing::info!(%reason, "not in a cluster yet");
@@ -166,7 +168,7 @@ impl Membership {
 }
 
 /// Starts the task that bootstraps or joins the cluster and then follows its state.
-pub(crate) fn start(membership: &Arc<Membership>) {
+pub(crate) fn start_membership_task(membership: &Arc<Membership>) {
     let membership = Arc::clone(membership);
     membership.context.raft.data_runtime.clone().spawn(async move {
         if let Err(error) = run_membership(&membership).await {
@@ -180,14 +182,16 @@ pub(crate) fn start(membership: &Arc<Membership>) {
 
 async fn run_membership(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
     let context = &membership.context;
-    // A state that this incarnation creates cannot be stale.
-    let mut is_latest = context.data_dir.identity().standing == MembershipState::Empty;
+    // An empty data directory needs no staleness check: all its state is created by this
+    // incarnation.
+    let mut is_latest = context.data_dir.identity().membership == MembershipState::Empty;
 
     loop {
-        match context.data_dir.identity().standing {
+        match context.data_dir.identity().membership {
             MembershipState::Empty => bootstrap::discover_cluster(membership).await?,
             MembershipState::Bootstrapping(agreement) if !is_latest => {
-                // The other founders may have bootstrapped the cluster long ago.
+                // Check that the data directory is current, because the other bootstrapping nodes
+                // may have created the cluster long ago.
                 let meta_replica =
                     agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
                 stale_dir::verify_data_dir(membership, meta_replica, agreement.founders).await?;
@@ -211,7 +215,7 @@ async fn run_membership(membership: &Arc<Membership>) -> Result<(), ReplicationE
                 context.set_cluster_id(cluster_id);
                 fetch_state::fetch_meta_state_if_needed(membership, ReplicaId(meta_replica)).await;
                 match start_meta_group(membership, meta_replica, None).await {
-                    Err(error) if error.is_disk_full() => wait_for_space(meta_replica, &error).await,
+                    Err(error) if error.is_disk_full() => wait_for_disk_space(meta_replica, &error).await,
                     started => {
                         started?;
                         break;
@@ -257,14 +261,15 @@ async fn run_announce_loop(membership: &Arc<Membership>) {
         let command = cluster.as_ref().and_then(|cluster| {
             meta::update_member(cluster, &context.local_candidate(), context.node_facts())
         });
-        let is_ready = membership.local.progress().is_ready();
+        let is_ready = membership.local.startup_progress().is_ready();
         if is_ready && let Some(cluster) = &cluster {
             stale_dir::clean_up_old_replicas(membership, cluster);
         }
 
         let is_behind = command.is_some() || cluster.is_none() || !is_ready;
         if is_behind {
-            // Peers may still use this node's old address, and this node theirs.
+            // Exchange addresses, because peers may still use this node's old address, and this
+            // node their old addresses.
             for reason in membership.exchange_hellos().await.0 {
                 tracing::error!(%reason, "a member rejects this node");
                 *context.membership_failure.lock() = Some(reason);

@@ -10,15 +10,16 @@ use crate::shard::placement_report;
 
 /// How long before a certificate expires the warnings begin, in seconds.
 const EXPIRY_WARNING_S: i64 = 30 * 86_400;
-/// How many connectivity checks must find a link broken before it is reported. A node that starts
-/// or stops is not a broken link.
+/// How many consecutive connectivity checks must find some broken link between nodes, not
+/// necessarily the same one, before the currently broken links are reported. This keeps a node that
+/// starts or stops from being reported as a broken link.
 const BROKEN_LINK_CHECKS: u32 = 5;
-/// How often the expiry warning is logged.
+/// How often the warning about an expiring peer certificate is logged.
 const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Describes the expiry of a certificate as seen at `now_s`. Both times are in seconds since the
 /// Unix epoch.
-fn describe_expiry(until_s: i64, now_s: i64) -> String {
+fn describe_certificate_expiry(until_s: i64, now_s: i64) -> String {
     let day: String = format_rfc3339(until_s.saturating_mul(1000)).chars().take(10).collect();
     match until_s - now_s {
         left if left < 0 => format!("expired on {day}: other nodes reject it"),
@@ -28,7 +29,8 @@ fn describe_expiry(until_s: i64, now_s: i64) -> String {
     }
 }
 
-/// Returns the notes for operators, which may be none.
+/// Returns the one-sentence messages for operators that are shown with the cluster status. The list
+/// may be empty.
 pub(crate) fn operator_notes(membership: &Membership) -> Vec<String> {
     let context = &membership.context;
     let mut notes: Vec<String> = context.membership_failure.lock().clone().into_iter().collect();
@@ -54,7 +56,7 @@ pub(crate) fn operator_notes(membership: &Membership) -> Vec<String> {
             )
         }));
     }
-    notes.extend(placement_report::placement_notes(&membership.local, &cluster));
+    notes.extend(placement_report::placement_warnings(&membership.local, &cluster));
 
     let factor = cluster.settings.replication_factor();
     let nodes = cluster.placement_sites().len();
@@ -101,7 +103,10 @@ pub(crate) fn operator_notes(membership: &Membership) -> Vec<String> {
         } else {
             ": replace the certificate files"
         };
-        notes.push(format!("the peer certificate of node {name} {}{suffix}", describe_expiry(*until, now_s)));
+        notes.push(format!(
+            "the peer certificate of node {name} {}{suffix}",
+            describe_certificate_expiry(*until, now_s)
+        ));
     }
     notes
 }
@@ -122,7 +127,7 @@ pub(super) fn warn_of_certificate_expiry(context: &Context, last_check: &mut Opt
     if until - now_s < EXPIRY_WARNING_S {
         tracing::warn!(
             "the peer certificate of this node {} (--cluster.tls.cert-file): replace the certificate files",
-            describe_expiry(until, now_s)
+            describe_certificate_expiry(until, now_s)
         );
     }
 }
@@ -132,13 +137,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiry_names_the_date_and_the_remaining_time() {
+    fn certificate_expiry_message_has_the_date_and_the_remaining_time() {
         assert_eq!(
-            describe_expiry(1_700_000_000, 1_700_000_000 - 86_400 * 12 - 5),
+            describe_certificate_expiry(1_700_000_000, 1_700_000_000 - 86_400 * 12 - 5),
             "expires on 2023-11-14, in 12 days"
         );
-        assert!(describe_expiry(1_700_000_000, 1_700_000_000 - 100_000).ends_with("in 27 hours"));
-        assert!(describe_expiry(1_700_000_000, 1_700_000_000 - 599).ends_with("in 9 minutes"));
-        assert!(describe_expiry(1_700_000_000, 1_700_000_001).starts_with("expired on 2023-11-14"));
+        assert!(describe_certificate_expiry(1_700_000_000, 1_700_000_000 - 100_000).ends_with("in 27 hours"));
+        assert!(describe_certificate_expiry(1_700_000_000, 1_700_000_000 - 599).ends_with("in 9 minutes"));
+        assert!(
+            describe_certificate_expiry(1_700_000_000, 1_700_000_001).starts_with("expired on 2023-11-14")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Withdraws corrupt replicas. Their node gets new replicas with new ids, which are rebuilt from peers.
+//! Repairs corrupt replicas by withdrawing them from their groups. Their node gets new replicas
+//! with new ids, which are rebuilt from peers.
 //!
 //! | corrupt | withdrawn |
 //! |---|---|
@@ -39,14 +40,14 @@ const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a leadership transfer may take.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The backoff after a failed transfer, as a multiple of the time that it took.
+/// The backoff after a failed repair attempt, as a multiple of the time that the attempt took.
 const BACKOFF_FACTOR: u32 = 4;
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 type Statuses = BTreeMap<NodeId, NodeStatus>;
 
-/// Returns why the replica of `shard` on `node` cannot be withdrawn now, if it cannot. The other
-/// healthy replicas must be a quorum without it.
+/// Returns the reason why the replica of `shard` on `node` cannot be removed from its group now, or
+/// `None` if it can. The other healthy replicas must be a quorum without it.
 fn replica_withdrawal_blocker(
     cluster: &Cluster,
     statuses: &Statuses,
@@ -58,7 +59,8 @@ fn replica_withdrawal_blocker(
         view.is_some_and(|view| view.ready && view.is_voter && !view.failed)
     };
 
-    let others: Vec<_> = cluster.staying_replicas(shard).filter(|(_, placed)| placed.node != node).collect();
+    let others: Vec<_> =
+        cluster.non_leaving_replicas(shard).filter(|(_, placed)| placed.node != node).collect();
     if others.is_empty() {
         let hint = "`isobar tsdb salvage` recovers the intact data of a stopped node";
         return Some(format!("shard {shard} has no other replica; {hint}, or restore a snapshot"));
@@ -82,8 +84,8 @@ fn replica_withdrawal_blocker(
     })
 }
 
-/// Returns why the replicas of `node` and its vote in the meta group cannot all be withdrawn now,
-/// if they cannot.
+/// Returns the reason why the shard replicas of `node` and its meta group vote cannot all be
+/// removed now, or `None` if they can.
 pub(super) async fn node_withdrawal_blocker(
     local: &LocalShards,
     cluster: &Cluster,
@@ -107,7 +109,7 @@ pub(super) async fn node_withdrawal_blocker(
 /// start.
 pub(super) fn known_peers(cluster: &Cluster, node: NodeId) -> KnownPeers {
     let has_enough_replicas =
-        |shard| cluster.staying_replicas(shard).filter(|(_, placed)| placed.node != node).count() >= 2;
+        |shard| cluster.non_leaving_replicas(shard).filter(|(_, placed)| placed.node != node).count() >= 2;
     let others = cluster.storage_members().filter(|(other, _)| *other != node);
     let addresses: Vec<String> = others.map(|(_, member)| member.address.clone()).collect();
     let have_all_data = addresses.len() >= 2
@@ -116,12 +118,13 @@ pub(super) fn known_peers(cluster: &Cluster, node: NodeId) -> KnownPeers {
 }
 
 /// Starts the task that repairs detected corruption until the node stops.
-pub(crate) fn start(membership: &Arc<Membership>) {
+pub(crate) fn start_repair_task(membership: &Arc<Membership>) {
     let membership = Arc::clone(membership);
     membership.context.raft.data_runtime.clone().spawn(async move {
         while !membership.should_stop() {
             tokio::time::sleep(CORRUPTION_POLL_INTERVAL).await;
-            // Nodes that were declared lost may still form a quorum among themselves, and notice nothing else.
+            // Stop if a peer has reported this node's removal. Nodes that were declared lost may
+            // still form a quorum among themselves, and would not learn of their removal otherwise.
             if let Some(reason) = membership.local.connectivity.removal.get() {
                 return membership.mark_removed(reason.clone());
             }
@@ -132,7 +135,7 @@ pub(crate) fn start(membership: &Arc<Membership>) {
 
             let local = &membership.local;
             if local.context.metrics.corruption_repairs.get() == repairs_before
-                && !local.corrupt.list_replicas().is_empty()
+                && !local.corrupt.list_corrupt_replicas().is_empty()
             {
                 tokio::time::sleep((started.elapsed() * BACKOFF_FACTOR).min(MAX_BACKOFF)).await;
             }
@@ -145,13 +148,13 @@ async fn repair_corruption(membership: &Arc<Membership>) {
     let local = &membership.local;
     let Some(cluster) = context.cluster.load_full() else { return };
     for (_, group) in context.running_shards() {
-        if let Target::Shard(shard) = group.target() {
+        if let Target::Shard(shard) = group.apply_target() {
             repair_day_files(local, group.id.0, shard).await;
         }
     }
 
     local.corrupt.retain(|replica| !cluster.is_replica_removed(ReplicaId(replica)));
-    let corrupt_replicas = local.corrupt.list_replicas();
+    let corrupt_replicas = local.corrupt.list_corrupt_replicas();
     context.metrics.corrupt_replicas.set(i64::try_from(corrupt_replicas.len()).unwrap_or(i64::MAX));
     if let Some(reason) = context.store.first_corruption() {
         return restart_without_database(local, &cluster, &reason).await;
@@ -176,10 +179,11 @@ async fn repair_corruption(membership: &Arc<Membership>) {
     }
 }
 
-/// Records the corruption that a replica has found, and replaces the day files that another replica has intact.
+/// Records the corruption that a local replica has detected, and replaces its corrupt day files
+/// with intact ones from other replicas.
 async fn repair_day_files(local: &LocalShards, replica: u64, shard: &Arc<Shard>) {
     let context = &local.context;
-    if let Some(reason) = shard.corrupt_record() {
+    if let Some(reason) = shard.first_record_corruption() {
         local.corrupt.record_corruption(replica, shard.id(), &reason);
     }
 
@@ -194,7 +198,8 @@ async fn repair_day_files(local: &LocalShards, replica: u64, shard: &Arc<Shard>)
                 tracing::warn!(reason = %file.reason, "replaced a corrupt day file with that of another replica");
                 context.metrics.corruption_repairs.inc();
             }
-            // The whole replica is rebuilt instead, which reports what it waits for.
+            // If the day file cannot be fetched, the whole replica is rebuilt instead, and that
+            // repair reports what blocks it.
             Err(failure) => {
                 tracing::debug!(reason = %file.reason, error = %failure, "failed to fetch a day file")
             }
@@ -206,7 +211,8 @@ async fn repair_day_files(local: &LocalShards, replica: u64, shard: &Arc<Shard>)
     }
 }
 
-/// Requests a restart without the corrupt database, once the other nodes suffice without this one.
+/// Requests a restart of the process without the corrupt database, once the other nodes have a
+/// quorum and all data without this node.
 async fn restart_without_database(local: &LocalShards, cluster: &Cluster, reason: &str) {
     let context = &local.context;
     if context.restart_reason.borrow().is_some() {
@@ -269,7 +275,7 @@ async fn replace_corrupt_replica(
             .map_err(|failure| failure.to_string())?;
     }
 
-    if cluster.staying_replicas(shard).all(|(id, _)| id != replica) {
+    if cluster.non_leaving_replicas(shard).all(|(id, _)| id != replica) {
         return Err("it is leaving this node".to_owned());
     }
     if let Some(reason) = replica_withdrawal_blocker(cluster, statuses, shard, context.node) {
@@ -277,7 +283,8 @@ async fn replace_corrupt_replica(
     }
     fetch_state::prefetch_shard_state(context, shard, intact.into_values().collect()).await?;
 
-    // The transfer may have taken hours.
+    // Check again that the replica can be withdrawn, because the snapshot transfer may have taken
+    // hours.
     let cluster = context.cluster_state().map_err(|failure| failure.to_string())?;
     if let Some(reason) = replica_withdrawal_blocker(
         &cluster,
@@ -297,7 +304,8 @@ async fn replace_corrupt_replica(
     while !context.is_replica_removed(replica) && !membership.should_stop() {
         tokio::time::sleep(STATE_POLL_INTERVAL).await;
     }
-    // If the old replica is open, `leave` closes and deletes it and then starts the new one.
+    // If the old replica is open, `remove_departed_replicas` closes and deletes it and then starts
+    // the new one.
     if !context.store.open_replicas().contains(&(shard, replica)) {
         membership.replace_failed_replica(shard);
     }
@@ -305,7 +313,8 @@ async fn replace_corrupt_replica(
 }
 
 impl Membership {
-    /// Starts the replica that the meta state names, in place of one that failed to start.
+    /// Starts the shard's replica that the meta state assigns to this node, in place of one that
+    /// failed to start.
     fn replace_failed_replica(self: &Arc<Self>, shard: ShardId) {
         {
             let mut shards = self.local.shards.write();
@@ -340,7 +349,7 @@ pub(super) fn detect_node_corruption(
     let mut state = context.log.group_state(group);
     if let (Err(LogError::Corrupt { .. }), Some(durable)) = (&state, durable) {
         // The corrupt entries may be below the durable index, where they can be purged.
-        context.log.purge_wait(group, durable)?;
+        context.log.purge_blocking(group, durable)?;
         state = context.log.group_state(group);
     }
 
@@ -371,7 +380,7 @@ pub(super) async fn renew_corrupt_replicas(
 
     while !membership.should_stop() {
         membership.exchange_hellos().await;
-        for node in context.peers.nodes().into_iter().filter(|node| *node != context.node) {
+        for node in context.peers.peer_ids().into_iter().filter(|node| *node != context.node) {
             match context.send_request(node, &request, COMMIT_RPC_TIMEOUT).await {
                 Ok(Response::Joined { cluster_id, meta_replica, members }) => {
                     context.register_peers(&members);
@@ -382,7 +391,7 @@ pub(super) async fn renew_corrupt_replicas(
                     return context.data_dir.clear_corruption();
                 }
                 Ok(Response::Removed(reason)) => membership.mark_removed(reason),
-                Ok(Response::Refused(reason)) => blocker = reason,
+                Ok(Response::Rejected(reason)) => blocker = reason,
                 Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
                 Err(failure) => tracing::info!(error = %failure, "no new replicas for this node yet"),
             }
@@ -421,7 +430,8 @@ mod tests {
         let node = NodeId(100);
         let shard = cluster.map.all_shards()[0];
         let healthy = |nodes: &[u64]| -> Statuses {
-            let placed = cluster.staying_replicas(shard).filter(|(_, placed)| nodes.contains(&placed.node.0));
+            let placed =
+                cluster.non_leaving_replicas(shard).filter(|(_, placed)| nodes.contains(&placed.node.0));
             let view = ReplicaView { ready: true, is_voter: true, ..ReplicaView::default() };
             let status = |replica: ReplicaId| NodeStatus {
                 replicas: BTreeMap::from([(replica.0, view)]),

@@ -12,18 +12,18 @@ use crate::messages::status::NodeStatus;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::meta::members::Candidate;
-use crate::shard::placement_report::list_shards;
+use crate::shard::placement_report::format_shard_list;
 use crate::shard::{LocalShards, placement};
 
-/// Fails unless every shard of the unreachable node `lost` proves that it has a quorum. Without one it could neither add the
-/// new replica nor get the old one back.
-pub(super) async fn check_quorums(
+/// Fails unless every shard of the unreachable node `lost` confirms that it has a quorum. A shard
+/// without a quorum could neither add the new replica nor get the old one back.
+pub(super) async fn check_shard_quorums(
     local: &Arc<LocalShards>,
     cluster: &Cluster,
     lost: NodeId,
 ) -> Result<(), String> {
     let probes = cluster.replicas_on(lost).into_iter().map(|(shard, ..)| async move {
-        // An election can make a probe fail at once.
+        // Retry until the timeout, because an election can make a quorum probe fail immediately.
         let confirmation = async {
             while local.read_index(shard).await.is_err() {
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -39,13 +39,13 @@ pub(super) async fn check_quorums(
     Err(format!(
         "shards {} have no quorum without node {:?}, and replacing it could make that final: start one of the unreachable \
          nodes with its data, or run `isobar cluster recover --lost=NODE,NODE` if they are permanently lost",
-        list_shards(&unavailable),
+        format_shard_list(&unavailable),
         cluster.display_name(lost)
     ))
 }
 
-/// Fails unless `candidate` has room for the replicas of node `lost`.
-pub(super) async fn check_space(
+/// Fails unless the node `candidate` has enough disk space for the replicas of the node `lost`.
+pub(super) async fn check_space_on_replacement(
     local: &LocalShards,
     cluster: &Cluster,
     lost: NodeId,
@@ -73,13 +73,14 @@ pub(super) async fn check_space(
     }
 
     let others = layout.space.unwrap_or_default();
-    let limit = placement::size_limit(context, cluster, disk).map(|limit| others.replacement_limit(limit));
+    let limit = placement::size_limit(context, cluster, disk)
+        .map(|limit| others.size_limit_for_replacement_node(limit));
     let space = NodeSpace { capacity: disk.free, limit, ..NodeSpace::default() };
     if space.has_space_for(needed) {
         return Ok(());
     }
 
-    local.rejected_replacement.record(context, replicas.iter().map(|(shard, ..)| *shard).collect());
+    local.rejected_replacement.record_rejection(context, replicas.iter().map(|(shard, ..)| *shard).collect());
     Err(format!(
         "the replacement of node {:?} is waiting for space: its replicas need about {}, and do not fit on the new disk or \
          within retention-size; enlarge the disk or raise retention-size",

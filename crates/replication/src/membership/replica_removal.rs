@@ -28,7 +28,7 @@ pub(super) fn remove_departed_replicas(membership: &Arc<Membership>) {
         .filter(|shard| local_replicas.iter().all(|(id, ..)| id != shard));
     // If a new local replica succeeds the old one, it takes over the stored data (see
     // `fetch_state`), unless the old one is still open.
-    let stored = elsewhere.filter_map(|shard| Some((shard, context.store.replica_of(shard).ok()??)));
+    let stored = elsewhere.filter_map(|shard| Some((shard, context.store.local_replica_id(shard).ok()??)));
     let candidates: BTreeMap<ShardId, ReplicaId> =
         context.store.open_replicas().into_iter().chain(stored).collect();
 
@@ -44,13 +44,15 @@ pub(super) fn remove_departed_replicas(membership: &Arc<Membership>) {
             }
             membership.leaving.lock().remove(&shard);
             if let Some(cluster) = membership.context.cluster.load_full() {
-                // The shard may have been placed on this node again.
+                // Start any new replica, because the shard may have been placed on this node again
+                // in the meantime.
                 membership.start_replicas(&cluster);
             }
         });
     }
 
-    // From now on, requests for these shards are forwarded to other nodes.
+    // Drop the shards that no longer have a local replica, so that requests for them are forwarded
+    // to other nodes.
     membership.local.shards.write().retain(|shard, _| local_replicas.iter().any(|(id, ..)| id == shard));
 }
 
@@ -72,7 +74,7 @@ async fn close_and_delete_replica(
     let store = Arc::clone(&context.store);
     let name = context.local_node.name.clone();
     let removed = context.raft.pool.run_blocking(move || {
-        store.meta().flush()?;
+        store.meta_table().flush()?;
         store.remove_replica(
             shard,
             replica,
@@ -85,7 +87,8 @@ async fn close_and_delete_replica(
         .remove_group(GroupId(replica.0), Box::new(|_| {}))
         .map_err(|error| Failure::internal(error.to_string()))?;
 
-    // A successor on this node starts from the state that was fetched for the repair.
+    // Keep the repair directory if a new replica of the shard replaces this one on this node,
+    // because it starts from the state fetched there.
     let has_successor = context.replica_nodes(shard).contains(&context.node);
     let repair_dir = (!has_successor).then(|| context.data_dir.repair_dir(shard));
     for dir in repair_dir.into_iter().chain([context.data_dir.incoming_dir(replica.0)]) {

@@ -45,8 +45,8 @@ struct LocalReplicas {
     replicas: BTreeMap<u64, (u64, u64)>,
     /// The replicas whose shard has no replica on any other node.
     sole_replicas: BTreeSet<u64>,
-    /// How many other members must respond: enough to form a quorum with this node in each of its
-    /// groups.
+    /// How many other members must respond to the staleness check: enough to form a quorum with
+    /// this node in each of its groups.
     required_responses: usize,
     /// Whether this node is the only voter of the meta group, so that no other node can assign it
     /// new replicas.
@@ -54,7 +54,7 @@ struct LocalReplicas {
 }
 
 impl LocalReplicas {
-    fn read(
+    fn read_from_disk(
         context: &Context,
         stored: Option<&Cluster>,
         voters: &BTreeSet<u64>,
@@ -74,8 +74,8 @@ impl LocalReplicas {
         };
         local.record_log_position(context, meta_replica);
 
-        // A cluster state from before this node got its current replicas lists those that it gave
-        // up.
+        // Ignore a cluster state from before this node got its current replicas, because it lists
+        // the replicas that they replaced.
         let record = stored.and_then(|cluster| Some((cluster, cluster.members.get(&context.node)?)));
         let Some((cluster, _)) = record.filter(|(_, member)| member.meta_replica == meta_replica) else {
             return local;
@@ -85,7 +85,7 @@ impl LocalReplicas {
         for (shard, replica, _) in cluster.replicas_on(context.node) {
             local.record_log_position(context, replica.0);
             local.required_responses =
-                local.required_responses.max(cluster.staying_replicas(shard).count() / 2);
+                local.required_responses.max(cluster.non_leaving_replicas(shard).count() / 2);
             if sole_shards.contains(&shard) {
                 local.sole_replicas.insert(replica.0);
             }
@@ -112,7 +112,7 @@ impl LocalReplicas {
         }
 
         record.replicas.iter().find_map(|replica_record| {
-            let ReplicaRecord { replica, leads: leader_term, acknowledged, led: last_led_term } = *replica_record;
+            let ReplicaRecord { replica, leader_term, acknowledged, last_led_term } = *replica_record;
             let (last, term) = *self.replicas.get(&replica)?;
             if last_led_term > term {
                 return Some(format!("replica {replica} led in term {last_led_term}, and it knows terms up to {term}"));
@@ -129,12 +129,12 @@ impl LocalReplicas {
 
     /// Returns whether the leaders of all groups confirm that this node's replicas have every entry
     /// that they acknowledged.
-    fn is_confirmed<'a>(&self, records: &(impl Iterator<Item = &'a PeerRecord> + Clone)) -> bool {
+    fn is_confirmed_by_leaders<'a>(&self, records: &(impl Iterator<Item = &'a PeerRecord> + Clone)) -> bool {
         self.replicas.iter().filter(|(replica, _)| !self.sole_replicas.contains(replica)).all(
             |(replica, (last, term))| {
                 records.clone().flat_map(|record| &record.replicas).any(|remembered| {
                     remembered.replica == *replica
-                        && remembered.leads == *term
+                        && remembered.leader_term == *term
                         && (1..=*last).contains(&remembered.acknowledged)
                 })
             },
@@ -154,7 +154,7 @@ fn read_latest_meta_state(
 
     let log = GroupLog::new(Arc::clone(&context.log), GroupId(meta_replica));
     let mut commands = Vec::new();
-    // A corrupt log is repaired separately.
+    // A corrupt meta log is treated as empty here, because it is repaired separately.
     for payload in log.read_payloads(mark.last.map_or(0, |last| last.index() + 1)).unwrap_or_default() {
         match payload {
             EntryPayload::Membership(membership) => voters = membership.voter_ids().collect(),
@@ -163,7 +163,7 @@ fn read_latest_meta_state(
         }
     }
 
-    Ok((meta::read_cluster_with_commands(context.store.meta(), commands)?, voters))
+    Ok((meta::read_cluster_with_commands(context.store.meta_table(), commands)?, voters))
 }
 
 /// Waits until the data directory is confirmed as current or has been assigned new replicas, so
@@ -180,26 +180,34 @@ pub(super) async fn verify_data_dir(
     }
 
     let (stored, voters) = read_latest_meta_state(&membership.context, meta_replica)?;
-    let local =
-        LocalReplicas::read(&membership.context, stored.as_ref(), &voters, founders.len(), meta_replica);
+    let local = LocalReplicas::read_from_disk(
+        &membership.context,
+        stored.as_ref(),
+        &voters,
+        founders.len(),
+        meta_replica,
+    );
     let history = membership.context.data_dir.history();
     let mut members = stored.map_or(founders, |cluster| cluster.members);
-    // A member restored from a backup has no address before its first start. If it was restored
-    // twice, any member may be the only one with a record of that.
-    let is_new_part = members.get(&membership.context.node).is_some_and(|member| member.address.is_empty());
-    let needs_all = history.copied || is_new_part;
+    // A member restored from a backup has no address before its first start. It needs responses
+    // from all members: if the backup was restored twice, any one of them may be the only one with
+    // a record of that.
+    let is_newly_restored =
+        members.get(&membership.context.node).is_some_and(|member| member.address.is_empty());
+    let needs_all_responses = history.is_copy || is_newly_restored;
 
     if members.len() <= 1 && !membership.context.config.join.is_empty() {
-        // The data directory may predate the joining of other nodes.
+        // Discover peers through `--cluster.join`, because the data directory may be from before
+        // other nodes joined.
         membership.exchange_hellos().await;
     }
 
-    let mut meta_index = membership.context.store.meta().applied_mark().0.0;
+    let mut meta_index = membership.context.store.meta_table().applied_mark().0.0;
     let mut records = BTreeMap::new();
     while !membership.should_stop() {
         match fetch_peer_records(membership, &local, &members, &mut records).await {
-            Some(newest) if newest.at >= meta_index => {
-                meta_index = newest.at;
+            Some(newest) if newest.applied_index >= meta_index => {
+                meta_index = newest.applied_index;
                 members = newest.members;
             }
             _ => {}
@@ -215,42 +223,43 @@ pub(super) async fn verify_data_dir(
             .filter(|(node, _)| **node != membership.context.node && !records.contains_key(node));
         let mut pending: Vec<&str> = pending.map(|(_, member)| member.name.as_str()).collect();
         pending.sort_unstable();
-        if records.len() >= local.required_responses && (!needs_all || pending.is_empty()) {
+        if records.len() >= local.required_responses && (!needs_all_responses || pending.is_empty()) {
             break;
         }
 
         let names = pending.join(", ");
-        membership.set_waiting_reason(if history.copied {
+        membership.set_waiting_reason(if history.is_copy {
             format!(
                 "this data directory was copied: all other nodes must confirm that it is the latest, and {names} did not yet; \
                  if that node is lost, replace it first (isobar cluster replace), or start this node with an empty directory \
                  and --cluster.replace"
             )
-        } else if is_new_part {
+        } else if is_newly_restored {
             format!("this data directory is one part of a restore: waiting for the other parts, {names}")
         } else {
             format!("waiting for a response from {names}: another node must confirm that this data directory is the latest")
         });
 
-        // The peers may have moved, and may still use this node's old address.
+        // Exchange addresses, because the peers' addresses may have changed, and they may still use
+        // this node's old one.
         membership.exchange_hellos().await;
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 
-    if history.copied && !membership.should_stop() {
-        let confirmed_peers = records.values().filter(|record| !record.doubts).count();
-        if !local.is_confirmed(&records.values()) && confirmed_peers > members.len() / 2 {
+    if history.is_copy && !membership.should_stop() {
+        let confirmed_peers = records.values().filter(|record| !record.is_possibly_stale).count();
+        if !local.is_confirmed_by_leaders(&records.values()) && confirmed_peers > members.len() / 2 {
             let reason = "it was copied, and no node can confirm that it is the latest".to_owned();
             return renew_stale_replicas(membership, &local, meta_replica, &members, &records, reason).await;
         }
         tracing::info!("this data directory was copied; no node knows of a newer one");
-        membership.context.data_dir.set_history(DataDirHistory { copied: false, ..history })?;
+        membership.context.data_dir.set_history(DataDirHistory { is_copy: false, ..history })?;
     }
     Ok(())
 }
 
-/// Requests this node's record from the members that have not responded yet, and adds the responses
-/// to `records`. Returns the newest of these responses.
+/// Asks the members that have not responded yet what they have recorded about this node, and adds
+/// the responses to `records`. Returns the response with the newest meta state.
 async fn fetch_peer_records(
     membership: &Membership,
     local: &LocalReplicas,
@@ -260,13 +269,13 @@ async fn fetch_peer_records(
     let context = &membership.context;
     let mut nodes: BTreeSet<NodeId> = members.keys().copied().collect();
     if members.len() <= 1 {
-        nodes.extend(context.peers.nodes());
+        nodes.extend(context.peers.peer_ids());
     }
     nodes.retain(|node| *node != context.node && !records.contains_key(node));
 
     for (node, member) in members.iter().filter(|(node, _)| nodes.contains(node)) {
         context.peers.set_name(*node, &member.name);
-        if context.peers.address(*node).is_none() && !member.address.is_empty() {
+        if context.peers.peer_address(*node).is_none() && !member.address.is_empty() {
             context.peers.set_address(*node, &member.address);
         }
     }
@@ -281,17 +290,18 @@ async fn fetch_peer_records(
     for (node, response) in join_all(requests.collect::<Vec<_>>()).await {
         match response {
             Ok(Response::PeerRecord(record)) => {
-                if newest.as_ref().is_none_or(|newest| newest.at < record.at) {
+                if newest.as_ref().is_none_or(|newest| newest.applied_index < record.applied_index) {
                     newest = Some(record.clone());
                 }
                 records.insert(node, record);
             }
             Ok(Response::Removed(reason)) => membership.mark_removed(reason),
-            // The peer has only just joined, or is still bootstrapping.
-            Ok(Response::Refused(reason)) => {
+            // The peer has no cluster state, because it has only just joined or is still
+            // bootstrapping.
+            Ok(Response::Rejected(reason)) => {
                 let name = members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone());
                 tracing::info!(node = %name, %reason, "a node has no record of this node");
-                records.insert(node, PeerRecord { doubts: true, ..PeerRecord::default() });
+                records.insert(node, PeerRecord { is_possibly_stale: true, ..PeerRecord::default() });
             }
             Ok(other) => tracing::warn!(?other, "unexpected response to a request for this node's record"),
             Err(failure) => {
@@ -315,7 +325,7 @@ async fn renew_stale_replicas(
     let history = context.data_dir.history();
     if local.is_sole_meta_voter {
         tracing::error!(error = %evidence, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
-        return context.data_dir.set_history(DataDirHistory { copied: false, ..history });
+        return context.data_dir.set_history(DataDirHistory { is_copy: false, ..history });
     }
 
     tracing::error!(
@@ -327,7 +337,8 @@ async fn renew_stale_replicas(
         Some(format!("the data directory of this node was stale: {evidence}"));
     membership.stale_rebuilds.fetch_add(1, Ordering::Relaxed);
 
-    // Raise the age above any that a peer has seen, so that the next restored copy is detected too.
+    // Raise the data directory's age counter above any value that a peer has seen, so that the next
+    // restored copy is detected too.
     let max_seen_age = records.values().map(|record| record.age).max().unwrap_or(0);
     context.data_dir.set_history(DataDirHistory { age: history.age.max(max_seen_age + 1), ..history })?;
 
@@ -347,7 +358,7 @@ async fn renew_stale_replicas(
                         .await?;
                     return context
                         .data_dir
-                        .set_history(DataDirHistory { copied: false, ..context.data_dir.history() });
+                        .set_history(DataDirHistory { is_copy: false, ..context.data_dir.history() });
                 }
                 Ok(Response::Removed(reason)) => membership.mark_removed(reason),
                 Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
@@ -367,8 +378,8 @@ async fn renew_stale_replicas(
     Ok(())
 }
 
-/// Responds with this node's record of the node `from` and its `replicas`. Works even before the
-/// local groups have started.
+/// Responds with what this node has recorded about the node `from` and its `replicas`, which `from`
+/// uses to detect a stale data directory. Works even before the local groups have started.
 pub(crate) fn handle_peer_record_request(
     context: &Context,
     from: NodeId,
@@ -376,19 +387,20 @@ pub(crate) fn handle_peer_record_request(
 ) -> Result<Response, Failure> {
     let committed = match context.cluster.load_full() {
         Some(cluster) => Some(cluster),
-        None => meta::read_cluster(context.store.meta())?.map(Arc::new),
+        None => meta::read_cluster(context.store.meta_table())?.map(Arc::new),
     };
     if let Some(removed) = handlers::removal_response(committed.as_deref(), from) {
         return Ok(removed);
     }
 
-    // An announced age is valid whether or not it was committed.
+    // Include unapplied log entries: the data directory age that a peer has announced is valid
+    // whether or not it was committed.
     let cluster = match context.data_dir.identity().meta_replica() {
         Some(meta_replica) => read_latest_meta_state(context, meta_replica)?.0,
         None => None,
     };
     let Some(cluster) = cluster else {
-        return Ok(Response::Refused("this node does not know the cluster state yet".to_owned()));
+        return Ok(Response::Rejected("this node does not know the cluster state yet".to_owned()));
     };
 
     let replica_record = |replica: &u64| {
@@ -398,20 +410,20 @@ pub(crate) fn handle_peer_record_request(
         };
         let vote = context.log.group_state(GroupId(local_replica.0)).ok().and_then(|state| state.vote);
         if let Some(vote) = vote.filter(|vote| vote.committed && vote.voted_for == *replica) {
-            record.led = vote.term;
+            record.last_led_term = vote.term;
         }
         let group = context.groups.read().get(&local_replica.0).cloned();
         if let Some((term, group)) = group.and_then(|group| Some((group.leader_term()?, group))) {
-            record.leads = term;
+            record.leader_term = term;
             record.acknowledged = group.matched_indexes().0.get(replica).copied().unwrap_or(0);
         }
         record
     };
 
     Ok(Response::PeerRecord(PeerRecord {
-        at: context.store.meta().applied_mark().0.0,
+        applied_index: context.store.meta_table().applied_mark().0.0,
         age: cluster.members.get(&from).map_or(0, |member| member.facts.age),
-        doubts: context.data_dir.history().copied,
+        is_possibly_stale: context.data_dir.history().is_copy,
         members: cluster.members.clone(),
         replicas: replicas.iter().map(replica_record).collect(),
     }))
@@ -427,8 +439,8 @@ fn sibling_replica_on(cluster: &Cluster, node: NodeId, replica: ReplicaId) -> Op
     shard_replicas.iter().find(|(_, placed)| placed.node == node).map(|(id, _)| *id)
 }
 
-/// Drops the WAL entries of replicas that this node gave up, and deletes corrupt data. Called once
-/// all local replicas are ready.
+/// Drops the WAL entries of replicas that were removed from this node, and deletes corrupt data.
+/// Called once all local replicas are ready.
 pub(super) fn clean_up_old_replicas(membership: &Membership, cluster: &Cluster) {
     let context = &membership.context;
     let meta_replica = context.data_dir.identity().meta_replica();
@@ -443,7 +455,7 @@ pub(super) fn clean_up_old_replicas(membership: &Membership, cluster: &Cluster) 
             && cluster.is_replica_removed(ReplicaId(group.0))
             && !running.contains(&group.0)
         {
-            // A failure is retried at the next call.
+            // If removing the group from the WAL fails, the next cleanup retries.
             let _ = context.log.remove_group(group, Box::new(|_| {}));
         }
     }
@@ -458,7 +470,7 @@ pub(super) fn clean_up_old_replicas(membership: &Membership, cluster: &Cluster) 
 mod tests {
     use super::*;
 
-    fn local_replicas() -> LocalReplicas {
+    fn test_local_replicas() -> LocalReplicas {
         let replicas = BTreeMap::from([(7, (100, 3)), (8, (50, 2)), (9, (10, 1))]);
         LocalReplicas {
             replicas,
@@ -468,36 +480,37 @@ mod tests {
         }
     }
 
-    fn peer_record(age: u64, replicas: &[(u64, u64, u64, u64)]) -> PeerRecord {
+    fn test_peer_record(age: u64, replicas: &[(u64, u64, u64, u64)]) -> PeerRecord {
         let replica_record = |&(replica, leader_term, acknowledged, last_led_term): &_| ReplicaRecord {
             replica,
-            leads: leader_term,
+            leader_term,
             acknowledged,
-            led: last_led_term,
+            last_led_term,
         };
         PeerRecord { age, replicas: replicas.iter().map(replica_record).collect(), ..PeerRecord::default() }
     }
 
     #[test]
     fn peer_records_reveal_a_stale_data_dir() {
-        let history = DataDirHistory { age: 5, copied: false };
-        let stale_evidence = |record: PeerRecord| local_replicas().find_stale_evidence(history, &record);
+        let history = DataDirHistory { age: 5, is_copy: false };
+        let stale_evidence = |record: PeerRecord| test_local_replicas().find_stale_evidence(history, &record);
 
-        // Records as after a normal start.
+        // The records that peers have after a normal restart show no sign of a stale data
+        // directory.
         for record in [
-            peer_record(4, &[(7, 3, 100, 0), (8, 2, 49, 2)]),
-            peer_record(0, &[(7, 0, 0, 3), (1, 9, 9, 9)]),
+            test_peer_record(4, &[(7, 3, 100, 0), (8, 2, 49, 2)]),
+            test_peer_record(0, &[(7, 0, 0, 3), (1, 9, 9, 9)]),
             // A deposed leader of an older term remembers entries that were truncated since.
-            peer_record(4, &[(7, 2, 120, 1)]),
+            test_peer_record(4, &[(7, 2, 120, 1)]),
         ] {
             assert_eq!(stale_evidence(record), None);
         }
 
         for (record, expected) in [
-            (peer_record(5, &[]), "seen it at age 5"),
-            (peer_record(4, &[(7, 3, 101, 0)]), "had acknowledged entry 101"),
-            (peer_record(4, &[(7, 4, 1, 0)]), "in term 4"),
-            (peer_record(4, &[(8, 0, 0, 3)]), "led in term 3"),
+            (test_peer_record(5, &[]), "seen it at age 5"),
+            (test_peer_record(4, &[(7, 3, 101, 0)]), "had acknowledged entry 101"),
+            (test_peer_record(4, &[(7, 4, 1, 0)]), "in term 4"),
+            (test_peer_record(4, &[(8, 0, 0, 3)]), "led in term 3"),
         ] {
             assert!(
                 stale_evidence(record.clone()).is_some_and(|reason| reason.contains(expected)),
@@ -507,11 +520,15 @@ mod tests {
     }
 
     #[test]
-    fn copy_is_current_if_all_leaders_confirm_it() {
-        let confirmed = |records: &[PeerRecord]| local_replicas().is_confirmed(&records.iter());
-        assert!(confirmed(&[peer_record(4, &[(7, 3, 100, 0)]), peer_record(4, &[(8, 2, 50, 0)])]));
-        assert!(!confirmed(&[peer_record(4, &[(7, 3, 100, 0)])]), "the other group has no leader");
-        assert!(!confirmed(&[peer_record(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]), "another term");
+    fn copied_data_dir_is_current_if_all_leaders_confirm_it() {
+        let confirmed =
+            |records: &[PeerRecord]| test_local_replicas().is_confirmed_by_leaders(&records.iter());
+        assert!(confirmed(&[test_peer_record(4, &[(7, 3, 100, 0)]), test_peer_record(4, &[(8, 2, 50, 0)])]));
+        assert!(!confirmed(&[test_peer_record(4, &[(7, 3, 100, 0)])]), "the other group has no leader");
+        assert!(
+            !confirmed(&[test_peer_record(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]),
+            "the leader's term differs"
+        );
         assert!(!confirmed(&[]));
     }
 }

@@ -19,8 +19,8 @@ impl Writer {
         for text in [&candidate.name, &candidate.zone, &candidate.address] {
             self.write_str(text);
         }
-        self.write_u64(candidate.own.len() as u64);
-        for (key, value) in &candidate.own {
+        self.write_u64(candidate.node_config.len() as u64);
+        for (key, value) in &candidate.node_config {
             self.write_str(key);
             self.write_str(value);
         }
@@ -36,18 +36,17 @@ impl Writer {
 
     pub(super) fn write_node_facts(&mut self, facts: NodeFacts) {
         self.write_u64(facts.age);
-        self.write_u64(facts.life);
+        self.write_u64(facts.incarnation);
         self.write_u64(facts.certificate_until.cast_unsigned());
     }
 
-    pub(super) fn write_peer_record(&mut self, known: &PeerRecord) {
-        self.write_u64(known.at);
-        self.write_u64(known.age);
-        self.write_u8(u8::from(known.doubts));
-        self.write_members(&known.members);
-        self.write_u64(known.replicas.len() as u64);
-        for ReplicaRecord { replica, leads: leader_term, acknowledged, led: last_led_term } in &known.replicas
-        {
+    pub(super) fn write_peer_record(&mut self, record: &PeerRecord) {
+        self.write_u64(record.applied_index);
+        self.write_u64(record.age);
+        self.write_u8(u8::from(record.is_possibly_stale));
+        self.write_members(&record.members);
+        self.write_u64(record.replicas.len() as u64);
+        for ReplicaRecord { replica, leader_term, acknowledged, last_led_term } in &record.replicas {
             [replica, leader_term, acknowledged, last_led_term]
                 .into_iter()
                 .for_each(|number| self.write_u64(*number));
@@ -88,20 +87,20 @@ impl Writer {
         self.write_candidate(&hello.from);
         let (phase, cluster_id) = match hello.phase {
             Phase::Empty => (0, 0),
-            Phase::Forming { cluster_id } => (1, cluster_id),
+            Phase::Bootstrapping { cluster_id } => (1, cluster_id),
             Phase::Member { cluster_id } => (2, cluster_id),
         };
         self.write_u8(phase);
         self.write_u64(cluster_id);
-        self.write_u64(hello.expect);
+        self.write_u64(hello.expected_nodes);
 
         self.write_u64(hello.view.len() as u64);
         for node in &hello.view {
             self.write_u64(node.0);
         }
 
-        self.write_u64(hello.known.len() as u64);
-        for address in &hello.known {
+        self.write_u64(hello.known_addresses.len() as u64);
+        for address in &hello.known_addresses {
             self.write_str(address);
         }
     }
@@ -125,7 +124,7 @@ impl Reader<'_> {
         for _ in 0..self.read_u64()? {
             settings.insert(self.read_string()?, self.read_string()?);
         }
-        Some(Candidate { node, name, zone, address, own: settings })
+        Some(Candidate { node, name, zone, address, node_config: settings })
     }
 
     pub(super) fn read_members(&mut self) -> Option<BTreeMap<NodeId, Member>> {
@@ -139,7 +138,7 @@ impl Reader<'_> {
     pub(super) fn read_node_facts(&mut self) -> Option<NodeFacts> {
         let age = self.read_u64()?;
         let incarnation = self.read_u64()?;
-        Some(NodeFacts { age, life: incarnation, certificate_until: self.read_u64()?.cast_signed() })
+        Some(NodeFacts { age, incarnation, certificate_until: self.read_u64()?.cast_signed() })
     }
 
     pub(super) fn read_peer_record(&mut self) -> Option<PeerRecord> {
@@ -153,12 +152,18 @@ impl Reader<'_> {
             let leader_term = self.read_u64()?;
             replicas.push(ReplicaRecord {
                 replica,
-                leads: leader_term,
+                leader_term,
                 acknowledged: self.read_u64()?,
-                led: self.read_u64()?,
+                last_led_term: self.read_u64()?,
             });
         }
-        Some(PeerRecord { at: meta_index, age, doubts: is_unconfirmed, members, replicas })
+        Some(PeerRecord {
+            applied_index: meta_index,
+            age,
+            is_possibly_stale: is_unconfirmed,
+            members,
+            replicas,
+        })
     }
 
     pub(super) fn read_hello(&mut self) -> Option<Hello> {
@@ -167,7 +172,7 @@ impl Reader<'_> {
         let cluster_id = self.read_u64()?;
         let phase = match phase {
             0 => Phase::Empty,
-            1 => Phase::Forming { cluster_id },
+            1 => Phase::Bootstrapping { cluster_id },
             2 => Phase::Member { cluster_id },
             _ => return None,
         };
@@ -182,7 +187,7 @@ impl Reader<'_> {
         for _ in 0..self.read_u64()? {
             known_addresses.push(self.read_string()?);
         }
-        Some(Hello { from, phase, expect: expected_nodes, view, known: known_addresses })
+        Some(Hello { from, phase, expected_nodes, view, known_addresses })
     }
 
     pub(super) fn read_shard_id(&mut self) -> Option<ShardId> {

@@ -28,7 +28,7 @@ pub(crate) const VERSIONS: std::ops::RangeInclusive<u8> = 1..=2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Empty,
-    Forming { cluster_id: u64 },
+    Bootstrapping { cluster_id: u64 },
     Member { cluster_id: u64 },
 }
 
@@ -38,48 +38,48 @@ pub(crate) struct Hello {
     pub(crate) from: Candidate,
     pub(crate) phase: Phase,
     /// How many nodes the sender expects to bootstrap the cluster.
-    pub(crate) expect: u64,
-    /// The empty nodes that have responded to the sender, including itself.
+    pub(crate) expected_nodes: u64,
+    /// The nodes without a cluster that have responded to the sender, and the sender itself.
     pub(crate) view: Vec<NodeId>,
     /// The addresses of the nodes that the sender has discovered.
-    pub(crate) known: Vec<String>,
+    pub(crate) known_addresses: Vec<String>,
 }
 
-/// A node's memory of a peer's replica in a group that they share. A number is 0 if the node has no
-/// such memory.
+/// What a node has recorded about a peer's replica in a Raft group that they share. A field is 0 if
+/// the node has no such record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicaRecord {
     /// The id of the peer's replica.
     pub(crate) replica: u64,
-    /// The term in which the responding node leads the group.
-    pub(crate) leads: u64,
-    /// The last log index that the peer has acknowledged in `leader_term`.
+    /// The term in which the responding node is the group's leader; 0 if it is not the leader.
+    pub(crate) leader_term: u64,
+    /// The last log index that the peer has acknowledged in the term `leads`.
     pub(crate) acknowledged: u64,
     /// The last term in which the peer was the leader, according to the responding node's vote.
-    pub(crate) led: u64,
+    pub(crate) last_led_term: u64,
 }
 
 /// A member's record of a peer, which the peer uses to detect that its data directory is stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerRecord {
     /// The index up to which the responding node has applied the meta group's log.
-    pub(crate) at: u64,
-    /// The last announced age of the peer's data directory.
+    pub(crate) applied_index: u64,
+    /// The age counter of the peer's data directory, as the peer last announced it.
     pub(crate) age: u64,
     /// Whether the responding node is unsure that its own data directory is the latest.
-    pub(crate) doubts: bool,
-    /// The members of the cluster.
+    pub(crate) is_possibly_stale: bool,
+    /// The members of the cluster, according to the responding node.
     pub(crate) members: BTreeMap<NodeId, Member>,
-    /// The responding node's memory of the requested replicas.
+    /// What the responding node has recorded about each of the requested replicas.
     pub(crate) replicas: Vec<ReplicaRecord>,
 }
 
 /// A request for the state hash of a replica at a log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ComparisonRequest {
-    /// The id of the replica.
+    /// The id of the replica whose state hash is requested.
     pub(crate) replica: u64,
-    /// A log index that the requesting node has applied.
+    /// The log index at which the state is hashed. The requesting node has applied it.
     pub(crate) index: u64,
 }
 
@@ -96,9 +96,9 @@ pub(crate) struct ComparisonResult {
 /// The outcome of comparing the states of a group's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// All states are equal.
-    Alike,
-    /// The states differ, and no quorum has the same hash.
+    /// All replicas have the same state hash.
+    Identical,
+    /// The replicas' states differ, and no quorum has the same hash.
     Undecided,
     /// A quorum of the voters has `hash`. The `healthy` replicas have it; the others have diverged.
     Majority { hash: u64, healthy: Vec<u64> },
@@ -107,13 +107,14 @@ pub(crate) enum Verdict {
 /// A cluster management request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Introduces the sender and requests the receiver's hello.
+    /// Introduces the sender and requests the receiver's hello message in return.
     Hello(Hello),
-    /// Proposes to bootstrap a cluster with the given founders.
+    /// Proposes to bootstrap a cluster with the given founding nodes.
     Bootstrap(BootstrapAgreement),
     /// Requests membership. If `replaces` is set, the sender may replace a member of the same name.
     Join { candidate: Candidate, facts: NodeFacts, replaces: bool },
-    /// Requests the receiver's record of the sender and of the sender's replicas with these ids.
+    /// Requests what the receiver has recorded about the sender and about the sender's replicas
+    /// with these ids, to detect a stale data directory.
     PeerRecord(Vec<u64>),
     /// Requests new replicas for a stale data directory, in place of those that the sender had
     /// together with `meta_replica`. If `is_corrupt` is set, they are granted only if other nodes
@@ -129,10 +130,10 @@ pub(crate) enum Request {
     Delete { shard: ShardId, deletion: Deletion },
     /// Deletes samples that are about to be rewritten. The receiver must be the shard's leader.
     BeginReplacement { shard: ShardId, replacement: Replacement },
-    /// Reports that the samples of a replacement have been rewritten.
+    /// Reports that all new samples of the sample replacement `id` have been written.
     EndReplacement { shard: ShardId, id: u64 },
-    /// Adds a fence, so that the shard rejects scrapes of its buckets from older epochs. The
-    /// receiver must be the shard's leader.
+    /// Adds a fence to a shard, which then rejects scraped samples of the fence's buckets that were
+    /// written under an older epoch. The receiver must be the shard's leader.
     Fence { shard: ShardId, fence: Fence },
     /// Requests consent to hibernate these idle groups, which the sender leads.
     Hibernate(Vec<HibernationRequest>),
@@ -140,7 +141,8 @@ pub(crate) enum Request {
     Compare(Vec<ComparisonRequest>),
     /// Delivers the results of comparing the receiver's replicas with the others.
     ComparisonResults(Vec<ComparisonResult>),
-    /// Requests the digests of days, by replica of the receiver and day.
+    /// Requests the digests of the samples of whole days. Each pair is the id of a replica on the
+    /// receiver and a day.
     Digests(Vec<(u64, i64)>),
     /// Reports that a quorum has `hash` for the samples of `day`, and that the receiver's `replica`
     /// has differed since the log index `from`.
@@ -151,9 +153,9 @@ pub(crate) enum Request {
     Loads,
     /// Requests the receiver's wall clock time.
     Clock,
-    /// Requests the receiver's incarnation.
+    /// Requests the receiver's incarnation, the id of its current process run.
     Incarnation,
-    /// A step of the recovery from lost nodes.
+    /// Requests a step of the recovery of groups that lost their quorum to permanently lost nodes.
     Recovery(recovery::RecoveryRequest),
 }
 
@@ -181,12 +183,12 @@ pub(crate) enum Response {
     /// The request succeeded and has no result.
     Done,
     /// The request was rejected for the given reason.
-    Refused(String),
+    Rejected(String),
     /// The requesting node was permanently removed from the cluster. Contains the reason for
     /// operators.
     Removed(String),
     PeerRecord(PeerRecord),
-    /// The requesting node is now a member.
+    /// The requesting node is now a member of the cluster.
     Joined {
         cluster_id: u64,
         meta_replica: u64,
@@ -194,15 +196,16 @@ pub(crate) enum Response {
     },
     /// The responding node is not the leader. Contains the probable leader, if known.
     NotLeader(Option<NodeId>),
-    /// The command was committed. Contains whether its conditions held.
-    Held(bool),
+    /// The meta command was committed. Contains whether its preconditions held, so that its writes
+    /// were applied.
+    CommandResult(bool),
     /// An encoded node status; see the `status` module.
     Status(Vec<u8>),
-    /// The responding node's replicas whose groups hibernate.
+    /// The ids of the responding node's replicas that agree to hibernate.
     Hibernate(Vec<u64>),
     /// The requested replicas that are available, each with the hash of its state.
     Compared(Vec<(u64, u64)>),
-    /// The known digests, by replica and day.
+    /// The digests of days that the responding node has computed, as (replica id, day, digest).
     Digests(Vec<(u64, i64, Digest)>),
     /// The approximate size of the requested replicas in bytes.
     Size(u64),
@@ -211,7 +214,7 @@ pub(crate) enum Response {
     /// The responding node's wall clock time in ms.
     Clock(i64),
     /// The responding node's incarnation, as in [`NodeFacts`].
-    Life(u64),
-    /// The Raft logs of a node.
+    Incarnation(u64),
+    /// The state of the Raft log of each replica on the responding node.
     Logs(Vec<recovery::ReplicaLog>),
 }

@@ -16,22 +16,24 @@ pub(crate) struct ReplicaLog {
     pub(crate) replica: u64,
     /// The last entry of the log; term and index are 0 if it is empty.
     pub(crate) last: LogId,
-    /// The newest membership in the log.
+    /// The newest Raft membership configuration in the replica's log.
     pub(crate) membership: Membership,
 }
 
-/// A request to a surviving node.
+/// A request to a surviving node during the recovery from permanently lost nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RecoveryRequest {
-    /// Report the logs of all replicas, provided that these nodes are known to be removed.
+    /// Requests the log state of all the receiver's replicas. The receiver must already know that
+    /// the nodes in `removed` were removed.
     Logs { removed: Vec<NodeId> },
-    /// Make this replica the only voter of its group, provided that its log is unchanged.
+    /// Requests that this replica become the only voter of its group, provided that its log is
+    /// unchanged.
     Promote(ReplicaLog),
 }
 
 impl Writer {
     pub(super) fn write_replica_log(&mut self, log: &ReplicaLog) {
-        for number in [log.node.0, log.group.number(), log.replica, log.last.term, log.last.index] {
+        for number in [log.node.0, log.group.group_number(), log.replica, log.last.term, log.last.index] {
             self.write_u64(number);
         }
         self.write_bytes(&encode_membership(&log.membership));
@@ -55,7 +57,7 @@ impl Reader<'_> {
     pub(super) fn read_replica_log(&mut self) -> Option<ReplicaLog> {
         Some(ReplicaLog {
             node: NodeId(self.read_u64()?),
-            group: Subject::from_number(self.read_u64()?)?,
+            group: Subject::from_group_number(self.read_u64()?)?,
             replica: self.read_u64()?,
             last: LogId { term: self.read_u64()?, index: self.read_u64()? },
             membership: decode_membership(self.read_bytes()?)?,

@@ -1,4 +1,4 @@
-//! Encoding of requests.
+//! The binary encoding of cluster management requests.
 
 use model::seam::Fence;
 use model::{NodeId, ShardId};
@@ -69,8 +69,8 @@ impl Request {
                 out.write_u8(12);
                 out.write_u64_list(replicas);
             }
-            Self::Renew { candidate, facts, meta_replica, is_corrupt: damaged } => {
-                out.write_u8(if *damaged { 18 } else { 13 });
+            Self::Renew { candidate, facts, meta_replica, is_corrupt } => {
+                out.write_u8(if *is_corrupt { 18 } else { 13 });
                 out.write_candidate(candidate);
                 out.write_node_facts(*facts);
                 out.write_u64(*meta_replica);
@@ -85,15 +85,15 @@ impl Request {
                 out.write_u64(u64::from(shard.0));
                 out.write_u64(to.0);
             }
-            Self::Delete { shard, deletion: what } => {
+            Self::Delete { shard, deletion } => {
                 out.write_u8(7);
                 out.write_u64(u64::from(shard.0));
-                out.write_deletion(what);
+                out.write_deletion(deletion);
             }
-            Self::BeginReplacement { shard, replacement: what } => {
+            Self::BeginReplacement { shard, replacement } => {
                 out.write_u8(22);
                 out.write_u64(u64::from(shard.0));
-                out.write_replacement(what);
+                out.write_replacement(replacement);
             }
             Self::EndReplacement { shard, id } => {
                 out.write_u8(23);
@@ -151,7 +151,7 @@ impl Request {
                     out.write_u64(*replica);
                     out.write_u64(*index);
                     match verdict {
-                        Verdict::Alike => out.write_u8(0),
+                        Verdict::Identical => out.write_u8(0),
                         Verdict::Undecided => out.write_u8(1),
                         Verdict::Majority { hash, healthy } => {
                             out.write_u8(2);
@@ -230,7 +230,7 @@ impl Request {
                         let replica = input.read_u64()?;
                         let index = input.read_u64()?;
                         let verdict = match input.read_u8()? {
-                            0 => Verdict::Alike,
+                            0 => Verdict::Identical,
                             1 => Verdict::Undecided,
                             2 => {
                                 Verdict::Majority { hash: input.read_u64()?, healthy: input.read_u64_list()? }

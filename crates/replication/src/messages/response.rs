@@ -1,4 +1,4 @@
-//! Encoding of responses.
+//! The binary encoding of responses to cluster management requests.
 
 use model::LogIndex;
 use storage::Digest;
@@ -12,10 +12,10 @@ impl Response {
         match self {
             Self::Hello(_)
             | Self::Done
-            | Self::Refused(_)
+            | Self::Rejected(_)
             | Self::Joined { .. }
             | Self::NotLeader(_)
-            | Self::Held(_)
+            | Self::CommandResult(_)
             | Self::Status(_)
             | Self::Hibernate(_)
             | Self::Compared(_)
@@ -26,7 +26,7 @@ impl Response {
             | Self::Loads(_)
             | Self::Clock(_)
             | Self::Logs(_)
-            | Self::Life(_) => 2,
+            | Self::Incarnation(_) => 2,
         }
     }
 
@@ -44,11 +44,11 @@ impl Response {
                 out.write_u64(logs.len() as u64);
                 logs.iter().for_each(|log| out.write_replica_log(log));
             }
-            Self::Refused(reason) => {
+            Self::Rejected(reason) => {
                 out.write_u8(3);
                 out.write_str(reason);
             }
-            Self::Life(incarnation) => {
+            Self::Incarnation(incarnation) => {
                 out.write_u8(14);
                 out.write_u64(*incarnation);
             }
@@ -83,7 +83,7 @@ impl Response {
                 out.write_u8(5);
                 out.write_u64(node.map_or(0, |node| node.0));
             }
-            Self::Held(conditions_held) => {
+            Self::CommandResult(conditions_held) => {
                 out.write_u8(6);
                 out.write_u8(u8::from(*conditions_held));
             }
@@ -130,14 +130,14 @@ impl Response {
         let response = match input.read_u8()? {
             1 => Self::Hello(input.read_hello()?),
             2 => Self::Done,
-            3 => Self::Refused(input.read_string()?),
+            3 => Self::Rejected(input.read_string()?),
             4 => Self::Joined {
                 cluster_id: input.read_u64()?,
                 meta_replica: input.read_u64()?,
                 members: input.read_members()?,
             },
             5 => Self::NotLeader(input.read_optional_node_id()?),
-            6 => Self::Held(input.read_u8()? != 0),
+            6 => Self::CommandResult(input.read_u8()? != 0),
             7 => Self::Status(input.read_bytes()?.to_vec()),
             8 => Self::Hibernate(input.read_u64_list()?),
             9 => {
@@ -149,7 +149,7 @@ impl Response {
             }
             10 => Self::Size(input.read_u64()?),
             13 => Self::Clock(input.read_u64()?.cast_signed()),
-            14 => Self::Life(input.read_u64()?),
+            14 => Self::Incarnation(input.read_u64()?),
             15 => {
                 let mut loads = Vec::new();
                 for _ in 0..input.read_u64()? {

@@ -14,20 +14,21 @@ const VERSION: u8 = 1;
 const FAILED: u8 = 1 << 2;
 const REACHABLE_NODE: u8 = 1 << 6 | FAILED;
 const POORLY_CONNECTED: u8 = 1 << 7 | FAILED;
-/// Flags of the row for an incoming snapshot: shard, bytes received, total bytes. The next row
-/// holds the remaining seconds.
+/// The flags that mark a status row as the progress of an incoming snapshot. Its three numbers are
+/// the shard, the bytes received and the total bytes. The next row holds the remaining seconds.
 const SNAPSHOT_PROGRESS: u8 = 1 << 6 | 1 << 7 | FAILED;
 const SNAPSHOT_SECONDS_LEFT: u8 = SNAPSHOT_PROGRESS | 1;
-/// Flags of the row for the node's disk: 0, total bytes, free bytes.
+/// The flags that mark a status row as the node's disk space. Its three numbers are 0, the total
+/// bytes and the free bytes.
 const DISK: u8 = SNAPSHOT_PROGRESS | 2;
-/// Flags of the row for a corrupt replica: 0, shard, 0.
+/// The flags that mark a status row as a corrupt replica. Its three numbers are 0, the shard and 0.
 const CORRUPT: u8 = SNAPSHOT_PROGRESS | 3;
 
 /// The size and free space of a data directory's file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskSpace {
     pub(crate) total: u64,
-    /// The free space in excess of `--storage.min-free`.
+    /// The free disk space in bytes beyond the minimum of `--storage.min-free`.
     pub(crate) free: u64,
 }
 
@@ -38,7 +39,8 @@ pub(crate) struct NodeStatus {
     pub(crate) replicas: BTreeMap<u64, ReplicaView>,
     /// The peers that respond to this node. `None` if the node does not report them.
     pub(crate) reachable_peers: Option<BTreeSet<NodeId>>,
-    /// Whether other nodes reach more of the cluster than this one, and should therefore lead.
+    /// Whether other nodes can reach more of the cluster's nodes than this node can, and should
+    /// therefore be the leaders.
     pub(crate) poorly_connected: bool,
     /// The snapshots that the node is receiving, by shard.
     pub(crate) incoming_snapshots: BTreeMap<ShardId, IncomingSnapshot>,
@@ -74,10 +76,11 @@ impl NodeStatus {
             }
             out.write_u8(flags);
         };
-        if let Some(reached) = &self.reachable_peers {
-            // A row with node id 0 marks the presence of the list, which may be empty.
+        if let Some(reachable) = &self.reachable_peers {
+            // A row with node id 0 marks that the list of reachable peers is present, even if it is
+            // empty.
             write_row(0, REACHABLE_NODE);
-            reached.iter().for_each(|node| write_row(node.0, REACHABLE_NODE));
+            reachable.iter().for_each(|node| write_row(node.0, REACHABLE_NODE));
         }
         if self.poorly_connected {
             write_row(0, POORLY_CONNECTED);
@@ -99,8 +102,8 @@ impl NodeStatus {
         self.replicas.values().any(|view| view.disk_full)
     }
 
-    /// Whether the node reports that others reach more of the cluster than it does, so that it
-    /// should not lead.
+    /// Returns whether the node reports that other nodes can reach more of the cluster than it can,
+    /// so that it should not be a leader.
     pub(crate) fn is_poorly_connected(&self) -> bool {
         self.poorly_connected
     }
@@ -147,17 +150,17 @@ impl NodeStatus {
                 continue;
             }
 
-            let [leads, ready, failed, votes, full, quarantined] =
+            let [is_leader, ready, failed, is_voter, disk_full, quarantined] =
                 [0, 1, 2, 3, 4, 5].map(|bit| flags >> bit & 1 == 1);
             let view = ReplicaView {
                 applied,
                 committed,
-                is_leader: leads,
+                is_leader,
                 ready,
                 failed,
                 quarantined,
-                is_voter: votes,
-                disk_full: full,
+                is_voter,
+                disk_full,
             };
             status.replicas.insert(replica, view);
         }

@@ -7,16 +7,16 @@ use crate::codec::Writer;
 
 fn test_candidate() -> Candidate {
     let node_config = BTreeMap::from([("retention".into(), "15d".into())]);
-    Candidate { node: NodeId(9), name: "a".into(), zone: "z".into(), address: "h:1".into(), own: node_config }
+    Candidate { node: NodeId(9), name: "a".into(), zone: "z".into(), address: "h:1".into(), node_config }
 }
 
 fn test_hello() -> Hello {
     Hello {
         from: test_candidate(),
-        phase: Phase::Forming { cluster_id: 5 },
-        expect: 3,
+        phase: Phase::Bootstrapping { cluster_id: 5 },
+        expected_nodes: 3,
         view: vec![NodeId(9), NodeId(10)],
-        known: vec!["h:2".into()],
+        known_addresses: vec!["h:2".into()],
     }
 }
 
@@ -38,7 +38,7 @@ fn messages_round_trip_and_truncated_ones_are_rejected() {
         Request::PeerRecord(vec![300, 1]),
         Request::Renew {
             candidate: test_candidate(),
-            facts: NodeFacts { age: 300, life: u64::MAX, certificate_until: -1 },
+            facts: NodeFacts { age: 300, incarnation: u64::MAX, certificate_until: -1 },
             meta_replica: 2,
             is_corrupt: false,
         },
@@ -82,7 +82,7 @@ fn messages_round_trip_and_truncated_ones_are_rejected() {
         Request::Compare(vec![ComparisonRequest { replica: 300, index: 2 }]),
         Request::Size(vec![ShardId(300), ShardId(1)]),
         Request::ComparisonResults(vec![
-            ComparisonResult { replica: 300, index: 2, verdict: Verdict::Alike },
+            ComparisonResult { replica: 300, index: 2, verdict: Verdict::Identical },
             ComparisonResult { replica: 3, index: 2, verdict: Verdict::Undecided },
             ComparisonResult {
                 replica: 1,
@@ -103,22 +103,22 @@ fn messages_round_trip_and_truncated_ones_are_rejected() {
     let responses = [
         Response::Hello(test_hello()),
         Response::Done,
-        Response::Refused("no".into()),
+        Response::Rejected("no".into()),
         Response::Removed("gone".into()),
         Response::Clock(-5),
-        Response::Life(u64::MAX),
+        Response::Incarnation(u64::MAX),
         Response::Loads(vec![(ShardId(300), 1 << 40, 2), (ShardId(1), 0, 0)]),
         Response::PeerRecord(PeerRecord {
-            at: 300,
+            applied_index: 300,
             age: 4,
-            doubts: true,
+            is_possibly_stale: true,
             members: members.clone(),
-            replicas: vec![ReplicaRecord { replica: 300, leads: 2, acknowledged: 3, led: 4 }],
+            replicas: vec![ReplicaRecord { replica: 300, leader_term: 2, acknowledged: 3, last_led_term: 4 }],
         }),
         Response::Joined { cluster_id: 1, meta_replica: 2, members },
         Response::NotLeader(None),
         Response::NotLeader(Some(NodeId(4))),
-        Response::Held(true),
+        Response::CommandResult(true),
         Response::Status(vec![9]),
         Response::Hibernate(vec![300]),
         Response::Compared(vec![(300, u64::MAX), (1, 2)]),

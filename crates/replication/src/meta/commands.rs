@@ -6,7 +6,7 @@ use model::{NodeId, ReplicaId, ShardId};
 use storage::MetaWrite;
 use topology::ShardMap;
 use topology::moves::ReplicaChange;
-use topology::replicas::{Site, missing_replicas};
+use topology::replicas::{Site, place_missing_replicas};
 
 use super::{
     CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, drained_key, encode_placed_replica,
@@ -21,7 +21,7 @@ use crate::raft::command::Command;
 pub(crate) struct BootstrapSpec<'a> {
     pub(crate) cluster_id: u64,
     pub(crate) name: &'a str,
-    /// The founding members, with their replicas of the meta group.
+    /// The nodes that bootstrap the cluster, each with the id of its meta group replica.
     pub(crate) members: &'a BTreeMap<NodeId, Member>,
     /// The initial settings, including `replication-factor` and `shards`.
     pub(crate) settings: &'a ClusterSettings,
@@ -31,7 +31,7 @@ pub(crate) struct BootstrapSpec<'a> {
 /// Builds the command that bootstraps a cluster. It applies only once, because it expects that no
 /// cluster exists.
 pub(crate) fn bootstrap_cluster(spec: &BootstrapSpec<'_>) -> Command {
-    let map = ShardMap::initial(spec.shards);
+    let map = ShardMap::new_initial(spec.shards);
     let mut writes = Vec::new();
     let mut put = |key: Vec<u8>, value: Vec<u8>| writes.push(MetaWrite::Put { key, value });
     put(CLUSTER.to_vec(), format!("{:016x} {}", spec.cluster_id, spec.name).into_bytes());
@@ -44,7 +44,7 @@ pub(crate) fn bootstrap_cluster(spec: &BootstrapSpec<'_>) -> Command {
     let no_replicas: BTreeMap<ShardId, Vec<NodeId>> =
         map.all_shards().into_iter().map(|shard| (shard, Vec::new())).collect();
     let mut next_replica = spec.members.values().map(|m| m.meta_replica).max().unwrap_or(0) + 1;
-    for (shard, node) in missing_replicas(&sites, &no_replicas, spec.settings.replication_factor()) {
+    for (shard, node) in place_missing_replicas(&sites, &no_replicas, spec.settings.replication_factor()) {
         put(
             replica_key(shard, ReplicaId(next_replica)),
             encode_placed_replica(PlacedReplica { node, is_initial: true, leaving: false }),
@@ -55,19 +55,19 @@ pub(crate) fn bootstrap_cluster(spec: &BootstrapSpec<'_>) -> Command {
     put(NEXT_REPLICA.to_vec(), next_replica.to_le_bytes().to_vec());
     put(MAP.to_vec(), topology::encoding::encode(&map));
     put(SETTINGS.to_vec(), spec.settings.encode());
-    Command { expect: vec![(CLUSTER.to_vec(), None)], writes }
+    Command { conditions: vec![(CLUSTER.to_vec(), None)], writes }
 }
 
 /// Builds the command that adds a member, with the next replica id as its replica of the meta
 /// group.
 ///
-/// The third storage node raises a replication factor of 1 to 3, unless a flag pins it. Only this step does, so that a factor that
-/// an operator has lowered stays.
+/// Adding the third storage node raises a replication factor of 1 to 3, unless a flag pins the
+/// factor. No other change raises it, so a factor that an operator has lowered stays.
 pub(crate) fn add_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -> (Command, Member) {
     let member = Member { facts, ..candidate.clone().into_member(cluster.next_replica) };
     let next = cluster.next_replica + 1;
     let mut command = Command {
-        expect: vec![
+        conditions: vec![
             (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec())),
             (member_key(candidate.node), None),
             (removed_key(candidate.node), None),
@@ -88,7 +88,7 @@ pub(crate) fn add_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFa
         settings.version += 1;
         settings.values.insert("replication-factor".to_owned(), "3".to_owned());
         let raise = set_settings(&cluster.settings, &settings);
-        command.expect.extend(raise.expect);
+        command.conditions.extend(raise.conditions);
         command.writes.extend(raise.writes);
     }
 
@@ -130,7 +130,8 @@ pub(crate) fn take_over_replicas(
     {
         writes.push(MetaWrite::Delete { key: replica_key(shard, replica) });
         if placed.leaving {
-            // A leaving replica already has a replacement.
+            // A leaving replica is not recreated, because its replacement already exists on another
+            // node.
             continue;
         }
         let placed = PlacedReplica { node: to.node, is_initial: false, leaving: false };
@@ -142,7 +143,7 @@ pub(crate) fn take_over_replicas(
     }
 
     writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
-    Some(Command { expect, writes })
+    Some(Command { conditions: expect, writes })
 }
 
 /// Builds the command that replaces a replica with a new one on the same node, so that the
@@ -155,7 +156,10 @@ pub(crate) fn renew_replica(cluster: &Cluster, shard: ShardId, replica: ReplicaI
     let new_record =
         encode_placed_replica(PlacedReplica { node: placed.node, is_initial: false, leaving: false });
     Some(Command {
-        expect: vec![expect_no_new_replicas(cluster), (old_key.clone(), Some(encode_placed_replica(placed)))],
+        conditions: vec![
+            expect_no_new_replicas(cluster),
+            (old_key.clone(), Some(encode_placed_replica(placed))),
+        ],
         writes: vec![
             MetaWrite::Delete { key: old_key },
             MetaWrite::Put { key: replica_key(shard, ReplicaId(next_replica)), value: new_record },
@@ -174,7 +178,7 @@ fn tombstone_write(node: NodeId, member: &Member) -> Option<MetaWrite> {
 /// Builds the command that marks `node` as lost, so that another node may replace it.
 pub(crate) fn mark_lost(node: NodeId, member: &Member) -> Command {
     Command {
-        expect: vec![(member_key(node), Some(member.encode()))],
+        conditions: vec![(member_key(node), Some(member.encode()))],
         writes: vec![MetaWrite::Put { key: lost_key(node), value: member.name.clone().into_bytes() }],
     }
 }
@@ -191,7 +195,7 @@ pub(crate) fn update_member(cluster: &Cluster, candidate: &Candidate, facts: Nod
     }
 
     let mut command = Command {
-        expect: vec![(member_key(candidate.node), Some(old.encode()))],
+        conditions: vec![(member_key(candidate.node), Some(old.encode()))],
         writes: vec![MetaWrite::Put { key: member_key(candidate.node), value: new.encode() }],
     };
     if is_lost {
@@ -204,35 +208,37 @@ pub(crate) fn update_member(cluster: &Cluster, candidate: &Candidate, facts: Nod
     }
 
     let changed_keys: Vec<String> = new
-        .own
+        .node_config
         .iter()
         .filter(|(key, value)| {
-            old.own.get(*key) != Some(value) && KEYS.iter().any(|(setting, _)| setting == key)
+            old.node_config.get(*key) != Some(value) && KEYS.iter().any(|(setting, _)| setting == key)
         })
         .map(|(key, _)| key.clone())
         .collect();
     let others: Vec<_> = cluster.storage_members().filter(|(node, _)| *node != candidate.node).collect();
     if !changed_keys.is_empty() {
-        // Two nodes that change concurrently must see each other's change, or neither would find
-        // that enough nodes agree.
+        // Require that the other members' records are unchanged: two nodes that change a flag
+        // concurrently must see each other's change, or neither would find that enough nodes agree.
         let unchanged = others.iter().map(|(node, member)| (member_key(*node), Some(member.encode())));
-        command.expect.extend(unchanged);
+        command.conditions.extend(unchanged);
     }
 
-    let node_configs: Vec<_> = others.iter().map(|(_, member)| &member.own).chain([&new.own]).collect();
+    let node_configs: Vec<_> =
+        others.iter().map(|(_, member)| &member.node_config).chain([&new.node_config]).collect();
     let requested = cluster.settings.changes_requested_by_majority(&node_configs, &changed_keys);
-    // A value that cannot be set is reported as drift.
+    // A requested value that fails validation is not applied, and is reported as drift instead.
     if !requested.is_empty()
         && let Ok(settings) = cluster.settings.with_changes(&requested)
     {
         let settings_update = set_settings(&cluster.settings, &settings);
-        command.expect.extend(settings_update.expect);
+        command.conditions.extend(settings_update.conditions);
         command.writes.extend(settings_update.writes);
     }
     Some(command)
 }
 
-/// Builds the command that places the `missing` replicas. Returns `None` if there are none.
+/// Builds the command that creates the `missing` replicas, each given as a shard and its node.
+/// Returns `None` if there are none.
 pub(crate) fn add_replicas(cluster: &Cluster, missing: &[(ShardId, NodeId)]) -> Option<Command> {
     if missing.is_empty() {
         return None;
@@ -251,14 +257,14 @@ pub(crate) fn add_replicas(cluster: &Cluster, missing: &[(ShardId, NodeId)]) -> 
         vec![expect_no_new_replicas(cluster), (SETTINGS.to_vec(), Some(cluster.settings.encode()))];
     let targets: BTreeSet<NodeId> = missing.iter().map(|(_, node)| *node).collect();
     expect.extend(targets.into_iter().map(|node| (removed_key(node), None)));
-    Some(Command { expect, writes })
+    Some(Command { conditions: expect, writes })
 }
 
 /// Builds the command that permanently removes a member that has no shard replicas.
 pub(crate) fn remove_member(node: NodeId, member: &Member) -> Command {
     let deletes = [member_key(node), lost_key(node), drained_key(node)].map(|key| MetaWrite::Delete { key });
     Command {
-        expect: vec![(member_key(node), Some(member.encode()))],
+        conditions: vec![(member_key(node), Some(member.encode()))],
         writes: deletes.into_iter().chain(tombstone_write(node, member)).collect(),
     }
 }
@@ -267,7 +273,7 @@ pub(crate) fn remove_member(node: NodeId, member: &Member) -> Command {
 /// was placed meanwhile, because that replica could be on this node.
 pub(crate) fn remove_empty_member(cluster: &Cluster, node: NodeId, member: &Member) -> Command {
     let mut command = remove_member(node, member);
-    command.expect.push(expect_no_new_replicas(cluster));
+    command.conditions.push(expect_no_new_replicas(cluster));
     command
 }
 
@@ -278,7 +284,7 @@ pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[S
     let mut writes = Vec::new();
     for (node, member) in cluster.members.iter().filter(|(node, _)| lost.contains(node)) {
         let removal = remove_member(*node, member);
-        expect.extend(removal.expect);
+        expect.extend(removal.conditions);
         writes.extend(removal.writes);
     }
 
@@ -291,7 +297,8 @@ pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[S
             let key = replica_key(*shard, *replica);
             expect.push((key.clone(), Some(encode_placed_replica(*placed))));
 
-            // A replica that was leaving may now be the only one with data.
+            // Clear the `leaving` mark of the surviving replicas, because one that was leaving may
+            // now be the only one with data.
             let value =
                 encode_placed_replica(PlacedReplica { node: placed.node, is_initial: false, leaving: false });
             writes.push(if is_dropped(placed) {
@@ -311,10 +318,10 @@ pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[S
         next_replica += 1;
     }
     writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
-    Command { expect, writes }
+    Command { conditions: expect, writes }
 }
 
-/// Returns the condition that no replica id was issued since `cluster` was read.
+/// Returns the command precondition that no replica id was issued since `cluster` was read.
 fn expect_no_new_replicas(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
     (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec()))
 }
@@ -334,8 +341,8 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
             let is_requested = |endpoint: fn(&ReplicaChange) -> Option<NodeId>| {
                 changes.iter().any(|change| change.shard == shard && endpoint(change) == Some(placed.node))
             };
-            // A leaving replica may stay after all: its node keeps the log until the record is
-            // deleted.
+            // A move back to the node of a leaving replica cancels its removal. That is possible
+            // because its node keeps the log until the record is deleted.
             let leaving =
                 is_requested(|change| change.from) || placed.leaving && !is_requested(|change| change.to);
 
@@ -350,7 +357,8 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
 
     let mut next_replica = cluster.next_replica;
     for ReplicaChange { shard, from, to } in changes {
-        let stays = |node: NodeId| cluster.staying_replicas(*shard).any(|(_, placed)| placed.node == node);
+        let stays =
+            |node: NodeId| cluster.non_leaving_replicas(*shard).any(|(_, placed)| placed.node == node);
         if from.is_some_and(|from| !stays(from)) || to.is_some_and(stays) {
             return None;
         }
@@ -367,7 +375,7 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
     }
 
     writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
-    Some(Command { expect, writes })
+    Some(Command { conditions: expect, writes })
 }
 
 /// Builds the command that deletes the record of a replica that its group has dropped. Only then
@@ -375,7 +383,7 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
 pub(crate) fn delete_replica_record(shard: ShardId, replica: ReplicaId, placed: PlacedReplica) -> Command {
     let key = replica_key(shard, replica);
     Command {
-        expect: vec![(key.clone(), Some(encode_placed_replica(placed)))],
+        conditions: vec![(key.clone(), Some(encode_placed_replica(placed)))],
         writes: vec![MetaWrite::Delete { key }],
     }
 }
@@ -384,7 +392,7 @@ pub(crate) fn delete_replica_record(shard: ShardId, replica: ReplicaId, placed: 
 pub(crate) fn set_drained(node: NodeId, member: &Member, drained: bool) -> Command {
     let key = drained_key(node);
     Command {
-        expect: vec![(member_key(node), Some(member.encode()))],
+        conditions: vec![(member_key(node), Some(member.encode()))],
         writes: vec![if drained {
             MetaWrite::Put { key, value: member.name.clone().into_bytes() }
         } else {
@@ -433,7 +441,7 @@ pub(crate) fn single_node_cluster_writes(
 /// Builds the command that replaces the settings `old` with `new`.
 pub(crate) fn set_settings(old: &ClusterSettings, new: &ClusterSettings) -> Command {
     Command {
-        expect: vec![(SETTINGS.to_vec(), Some(old.encode()))],
+        conditions: vec![(SETTINGS.to_vec(), Some(old.encode()))],
         writes: vec![MetaWrite::Put { key: SETTINGS.to_vec(), value: new.encode() }],
     }
 }

@@ -18,35 +18,38 @@ pub struct NodeFacts {
     /// lower age is stale. 0 = not published yet.
     pub age: u64,
     /// The unique id of the process run that published these facts.
-    pub life: u64,
+    pub incarnation: u64,
     /// The expiry of the node's peer certificate, in Unix seconds. 0 = no certificate.
     pub certificate_until: i64,
 }
 
-/// The key in a node's published configuration that is set to [`STORELESS`] on a stateless node.
-const ROLE: &str = "role";
-const STORELESS: &str = "storeless";
+/// The key in a node's published configuration that is set to [`STATELESS_ROLE`] on a stateless
+/// node.
+const ROLE_KEY: &str = "role";
+const STATELESS_ROLE: &str = "storeless";
 /// The key in a node's published configuration for the meta state features that it supports. Older
 /// versions preserve the entry when they rewrite the record.
-const FEATURES: &str = "knows";
+const FEATURES_KEY: &str = "knows";
 const FEATURE_MOVES: &str = "moves";
-/// The key that is present on a node whose flags do not pin the replication factor to 1.
-const REPLICATES: &str = "replicates";
-/// The key for the newest data format that the node accepts. Versions before format 3 do not
-/// publish it.
-const FORMAT: &str = "format";
-/// The key for the fingerprint of the node's retention rules, if it has any.
-const RETENTION_RULES: &str = "retention-rules";
+/// The key in a node's published configuration that is present unless its flags pin the replication
+/// factor to 1.
+const ALLOWS_REPLICATION_KEY: &str = "replicates";
+/// The key in a node's published configuration for the newest data format that it accepts. Versions
+/// before format 3 do not publish it.
+const FORMAT_KEY: &str = "format";
+/// The key in a node's published configuration for the fingerprint of its retention rules, if it
+/// has any.
+const RETENTION_RULES_KEY: &str = "retention-rules";
 
 /// Returns the entry that publishes retention rules in a node's configuration, or `None` without
 /// rules.
 pub(crate) fn retention_rules_entry(rules: &SelectorTable) -> Option<(String, String)> {
-    (!rules.0.is_empty()).then(|| (RETENTION_RULES.to_owned(), format!("{:016x}", rules.fingerprint())))
+    (!rules.0.is_empty()).then(|| (RETENTION_RULES_KEY.to_owned(), format!("{:016x}", rules.fingerprint())))
 }
 
 /// Whether a node with this published configuration accepts the newest data format.
-pub(crate) fn accepts_format(node_config: &BTreeMap<String, String>) -> bool {
-    node_config.get(FORMAT).and_then(|format| format.parse().ok()) >= Some(DATA_FORMAT)
+pub(crate) fn accepts_newest_format(node_config: &BTreeMap<String, String>) -> bool {
+    node_config.get(FORMAT_KEY).and_then(|format| format.parse().ok()) >= Some(DATA_FORMAT)
 }
 
 /// Returns the configuration that a node publishes: the settings that its flags request, its role
@@ -55,19 +58,21 @@ pub(crate) fn published_node_config(
     config: &ReplicationConfig,
     mut entries: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    entries.insert(FEATURES.to_owned(), FEATURE_MOVES.to_owned());
-    entries.insert(FORMAT.to_owned(), config.format.to_string());
-    entries.extend((!config.is_storage_node).then(|| (ROLE.to_owned(), STORELESS.to_owned())));
-    entries
-        .extend((config.replication_factor != Some(1)).then(|| (REPLICATES.to_owned(), "true".to_owned())));
+    entries.insert(FEATURES_KEY.to_owned(), FEATURE_MOVES.to_owned());
+    entries.insert(FORMAT_KEY.to_owned(), config.format.to_string());
+    entries.extend((!config.is_storage_node).then(|| (ROLE_KEY.to_owned(), STATELESS_ROLE.to_owned())));
+    entries.extend(
+        (config.replication_factor != Some(1))
+            .then(|| (ALLOWS_REPLICATION_KEY.to_owned(), "true".to_owned())),
+    );
     entries
 }
 
 fn has_store_role(node_config: &BTreeMap<String, String>) -> bool {
-    node_config.get(ROLE).is_none_or(|role| role != STORELESS)
+    node_config.get(ROLE_KEY).is_none_or(|role| role != STATELESS_ROLE)
 }
 
-/// A node of the cluster.
+/// The record of a cluster member in the meta state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// The human-readable name of the node.
@@ -80,7 +85,7 @@ pub struct Member {
     pub meta_replica: u64,
     /// The node's published configuration: the cluster settings that its flags request, and whether
     /// it is stateless.
-    pub own: BTreeMap<String, String>,
+    pub node_config: BTreeMap<String, String>,
     /// The runtime information that the node has published.
     pub facts: NodeFacts,
 }
@@ -89,29 +94,30 @@ impl Member {
     /// Whether the node may hold shard replicas. A stateless node neither votes nor counts toward
     /// quorums.
     pub fn is_storage_node(&self) -> bool {
-        has_store_role(&self.own)
+        has_store_role(&self.node_config)
     }
 
     /// Whether the node's version supports replica moves.
-    pub(crate) fn supports_moves(&self) -> bool {
-        self.own.get(FEATURES).is_some_and(|features| features == FEATURE_MOVES)
+    pub(crate) fn supports_replica_moves(&self) -> bool {
+        self.node_config.get(FEATURES_KEY).is_some_and(|features| features == FEATURE_MOVES)
     }
 
-    /// Whether the node's configuration has these retention rules.
+    /// Returns whether the fingerprint of the retention rules that the node has published matches
+    /// `rules`.
     pub(crate) fn has_retention_rules(&self, rules: &SelectorTable) -> bool {
-        self.own.get(RETENTION_RULES).cloned()
+        self.node_config.get(RETENTION_RULES_KEY).cloned()
             == retention_rules_entry(rules).map(|(_, fingerprint)| fingerprint)
     }
 
     /// Whether the node's flags allow raising the replication factor. False for versions that do
     /// not publish this.
     pub(crate) fn allows_replication(&self) -> bool {
-        self.own.contains_key(REPLICATES)
+        self.node_config.contains_key(ALLOWS_REPLICATION_KEY)
     }
 
-    /// Encodes the record as `key value` lines.
+    /// Encodes the member record as `key value` lines.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Self { name, zone, address, meta_replica, own: node_config, facts } = self;
+        let Self { name, zone, address, meta_replica, node_config, facts } = self;
         let mut text = format!("name {name}\nzone {zone}\naddress {address}\nmeta-replica {meta_replica}\n");
         for (key, value) in node_config {
             text += &format!("own {key} {value}\n");
@@ -121,7 +127,7 @@ impl Member {
         // only if they are set.
         let facts = [
             ("age", facts.age.to_string()),
-            ("life", facts.life.to_string()),
+            ("life", facts.incarnation.to_string()),
             ("certificate-until", facts.certificate_until.to_string()),
         ];
         for (key, value) in facts.into_iter().filter(|(_, value)| value != "0") {
@@ -130,7 +136,7 @@ impl Member {
         text.into_bytes()
     }
 
-    /// Decodes a record. Returns `None` if it is corrupt.
+    /// Decodes a member record. Returns `None` if it is corrupt.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(bytes).ok()?;
         let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
@@ -139,14 +145,14 @@ impl Member {
             zone: value("zone")?.to_owned(),
             address: value("address")?.to_owned(),
             meta_replica: value("meta-replica")?.parse().ok()?,
-            own: text
+            node_config: text
                 .lines()
                 .filter_map(|line| line.strip_prefix("own ")?.split_once(' '))
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .collect(),
             facts: NodeFacts {
                 age: value("age").map_or(Some(0), |text| text.parse().ok())?,
-                life: value("life").map_or(Some(0), |text| text.parse().ok())?,
+                incarnation: value("life").map_or(Some(0), |text| text.parse().ok())?,
                 certificate_until: value("certificate-until").map_or(Some(0), |text| text.parse().ok())?,
             },
         })
@@ -160,34 +166,36 @@ pub(crate) struct Candidate {
     pub(crate) name: String,
     pub(crate) zone: String,
     pub(crate) address: String,
-    pub(crate) own: BTreeMap<String, String>,
+    pub(crate) node_config: BTreeMap<String, String>,
 }
 
 impl Candidate {
     /// Whether the node may hold shard replicas; see [`Member::is_storage_node`].
     pub(crate) fn is_storage_node(&self) -> bool {
-        has_store_role(&self.own)
+        has_store_role(&self.node_config)
     }
 
-    /// Converts the candidate into a member record.
+    /// Converts this description of a joining node into a member record with the given meta group
+    /// replica.
     pub(crate) fn into_member(self, meta_replica: u64) -> Member {
-        let Self { node: _, name, zone, address, own: node_config } = self;
-        Member { name, zone, address, meta_replica, own: node_config, facts: NodeFacts::default() }
+        let Self { node: _, name, zone, address, node_config } = self;
+        Member { name, zone, address, meta_replica, node_config, facts: NodeFacts::default() }
     }
 
-    /// Whether all fields of the candidate can be stored in a member record.
+    /// Returns whether the node's name, zone, address and configuration can all be stored in a
+    /// member record.
     pub(crate) fn has_valid_fields(&self) -> bool {
-        let config_texts = self.own.iter().flat_map(|(key, value)| [key, value]);
+        let config_texts = self.node_config.iter().flat_map(|(key, value)| [key, value]);
         [&self.name, &self.zone, &self.address]
             .into_iter()
             .chain(config_texts)
-            .all(|text| is_valid_field(text))
+            .all(|text| is_valid_record_field(text))
     }
 }
 
 /// Whether `text` can be stored in a member record. Names, zones and addresses come from flags and
 /// from peers.
-fn is_valid_field(text: &str) -> bool {
+fn is_valid_record_field(text: &str) -> bool {
     text.len() <= 255 && !text.chars().any(char::is_control)
 }
 
@@ -202,7 +210,7 @@ mod tests {
             zone: String::new(),
             address: "[::1]:9095".into(),
             meta_replica: 7,
-            own: BTreeMap::from([("retention".into(), "15d".into())]),
+            node_config: BTreeMap::from([("retention".into(), "15d".into())]),
             facts: NodeFacts::default(),
         };
         let legacy_record = "name a b\nzone \naddress [::1]:9095\nmeta-replica 7\nown retention 15d\n";
@@ -210,7 +218,7 @@ mod tests {
         assert_eq!(Member::decode(&member.encode()), Some(member.clone()));
 
         let member = Member {
-            facts: NodeFacts { age: 3, life: u64::MAX, certificate_until: 1_800_000_000 },
+            facts: NodeFacts { age: 3, incarnation: u64::MAX, certificate_until: 1_800_000_000 },
             ..member
         };
         assert_eq!(Member::decode(&member.encode()), Some(member.clone()));
@@ -221,6 +229,6 @@ mod tests {
 
         assert_eq!(Member::decode(b"name x\n"), None);
         assert_eq!(Member::decode(&[0xff]), None);
-        assert!(is_valid_field("zone-1") && !is_valid_field("a\nb"));
+        assert!(is_valid_record_field("zone-1") && !is_valid_record_field("a\nb"));
     }
 }

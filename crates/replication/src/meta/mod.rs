@@ -107,7 +107,7 @@ impl Cluster {
     }
 
     /// Returns the replicas of a shard that are not leaving.
-    pub(crate) fn staying_replicas(
+    pub(crate) fn non_leaving_replicas(
         &self,
         shard: ShardId,
     ) -> impl Iterator<Item = (ReplicaId, PlacedReplica)> {
@@ -122,8 +122,8 @@ impl Cluster {
 
     /// Whether all members support replica moves. Older versions fail on the record of a leaving
     /// replica.
-    pub(crate) fn supports_moves(&self) -> bool {
-        self.members.values().all(Member::supports_moves)
+    pub(crate) fn supports_replica_moves(&self) -> bool {
+        self.members.values().all(Member::supports_replica_moves)
     }
 
     /// Returns the node that holds `replica`, which may belong to a shard or to the meta group.
@@ -154,7 +154,10 @@ impl Cluster {
     /// leaving replica may have no data yet.
     pub(crate) fn shards_stored_only_on(&self, node: NodeId) -> Vec<ShardId> {
         let replicas = self.replicas_on(node).into_iter();
-        replicas.map(|(shard, ..)| shard).filter(|shard| self.staying_replicas(*shard).count() < 2).collect()
+        replicas
+            .map(|(shard, ..)| shard)
+            .filter(|shard| self.non_leaving_replicas(*shard).count() < 2)
+            .collect()
     }
 
     /// Returns the settings with `changes` applied. Rejects a new replication factor for which
@@ -172,9 +175,9 @@ impl Cluster {
         Ok(new)
     }
 
-    /// Returns the replica of `shard` that campaigns first, so that leaders are balanced from the
-    /// start.
-    pub(crate) fn first_leader(&self, shard: ShardId) -> Option<ReplicaId> {
+    /// Returns the replica of `shard` that starts the first election, chosen so that leaders are
+    /// balanced from the start.
+    pub(crate) fn initial_leader_replica(&self, shard: ShardId) -> Option<ReplicaId> {
         let shard_replicas = self.replicas.get(&shard)?;
         shard_replicas.keys().nth(shard.0 as usize % shard_replicas.len().max(1)).copied()
     }
@@ -214,8 +217,8 @@ fn decode_replica_key(key: &[u8]) -> Option<(ShardId, ReplicaId)> {
 fn encode_placed_replica(placed: PlacedReplica) -> Vec<u8> {
     let mut bytes = placed.node.0.to_le_bytes().to_vec();
     bytes.push(u8::from(placed.is_initial));
-    // Versions without replica moves fail on this extra byte, instead of treating a leaving replica
-    // as one that stays.
+    // A leaving replica gets an extra byte. Versions without replica moves fail to decode it,
+    // instead of treating the replica as one that stays.
     bytes.extend(placed.leaving.then_some(1));
     bytes
 }
@@ -230,9 +233,9 @@ fn decode_placed_replica(bytes: &[u8]) -> Option<PlacedReplica> {
     Some(PlacedReplica { node: NodeId(u64::from_le_bytes(*node)), is_initial, leaving })
 }
 
-/// Counts the changes of the cluster state; equal counts mean an equal state. Ignores the
-/// coordination store, which writes to the same table all the time.
-pub(crate) fn change_count(table: &MetaTable) -> u64 {
+/// Returns a counter of the changes to the cluster state; equal counts mean an equal state. Ignores
+/// the coordination store, which writes to the same table all the time.
+pub(crate) fn cluster_state_change_count(table: &MetaTable) -> u64 {
     CLUSTER_STATE_PREFIXES.iter().map(|prefix| table.change_count(prefix)).sum()
 }
 
@@ -248,10 +251,10 @@ pub(crate) fn read_cluster_with_commands(
 ) -> Result<Option<Cluster>, ReplicationError> {
     let mut pairs: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
     for prefix in CLUSTER_STATE_PREFIXES {
-        pairs.extend(table.scan(prefix)?);
+        pairs.extend(table.scan_by_prefix(prefix)?);
     }
 
-    for Command { expect, writes } in commands {
+    for Command { conditions: expect, writes } in commands {
         if !expect.iter().all(|(key, value)| pairs.get(key) == value.as_ref()) {
             continue;
         }

@@ -12,17 +12,18 @@ use super::{
     single_node_cluster_writes,
 };
 
-/// Returns the key for the id under which a cluster that was restored in parts owns its backups.
-/// The value is empty until the first backup. The cluster id cannot be used: it is derived from the
-/// backup, so all such restores of one backup share it.
+/// Returns the meta state key for the id under which a cluster owns its backups, if it was restored
+/// in several parts, one per node. The value is empty until the first backup. The cluster id cannot
+/// be used: it is derived from the backup, so all such restores of one backup share it.
 pub(crate) fn backup_owner_key(cluster_id: u64) -> Vec<u8> {
     format!("backup-owner/{cluster_id:016x}").into_bytes()
 }
 
-/// A new cluster with the data of another one, and one replica of each shard.
+/// A new cluster that is restored from the data of another cluster, with one replica of each shard.
 pub(crate) struct RestoredCluster {
     pub(crate) id: u64,
-    /// The members, one per restore part. Never empty.
+    /// The members of the restored cluster, one for each part into which the restore is split.
+    /// Never empty.
     pub(crate) members: Vec<(NodeId, Member)>,
     pub(crate) replicas: BTreeMap<ShardId, (ReplicaId, NodeId)>,
     pub(crate) next_replica: u64,
@@ -50,7 +51,8 @@ impl RestoredCluster {
             );
         }
 
-        // With enough nodes, the missing replicas are then added automatically.
+        // Keep the original replication factor as far as the number of nodes allows. The missing
+        // replicas are then added automatically.
         let factor = match self.members.len() {
             _ if self.mode == RestoreMode::Drill => 1,
             ..3 => 1,

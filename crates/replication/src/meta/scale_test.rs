@@ -35,8 +35,8 @@ fn test_members(count: u64) -> BTreeMap<NodeId, Member> {
         zone: format!("zone-{}", n % 3),
         address: format!("isobar-{n}.isobar-peers.monitoring.svc:9095"),
         meta_replica: n,
-        own: BTreeMap::from([("knows".into(), "moves".into()), ("retention".into(), "15d".into())]),
-        facts: NodeFacts { age: 9, life: u64::MAX - n, certificate_until: 1_800_000_000 },
+        node_config: BTreeMap::from([("knows".into(), "moves".into()), ("retention".into(), "15d".into())]),
+        facts: NodeFacts { age: 9, incarnation: u64::MAX - n, certificate_until: 1_800_000_000 },
     };
     (1..=count).map(|n| (NodeId(n.wrapping_mul(0x9e37_79b9_7f4a_7c15)), member(n))).collect()
 }
@@ -46,7 +46,7 @@ fn layout_of_cluster(cluster: &Cluster) -> Layout {
         .storage_members()
         .map(|(node, member)| (node, (Site { node, zone: member.zone.clone() }, NodeCapacity::Open)));
     let replica_nodes =
-        |shard: &ShardId| cluster.staying_replicas(*shard).map(|(_, placed)| placed.node).collect();
+        |shard: &ShardId| cluster.non_leaving_replicas(*shard).map(|(_, placed)| placed.node).collect();
     let mut layout = Layout {
         nodes: nodes.collect(),
         shards: cluster
@@ -71,7 +71,7 @@ fn max_percent_of_mean(loads: impl Iterator<Item = f64>) -> u64 {
 }
 
 /// Returns the shard of each target, and the number of series in each bucket.
-fn place_targets(cluster: &Cluster) -> (Vec<ShardId>, Vec<u64>) {
+fn assign_targets_to_shards(cluster: &Cluster) -> (Vec<ShardId>, Vec<u64>) {
     let tenant = TenantId::anonymous();
     let mut buckets = vec![0; topology::buckets::BUCKETS];
     let shards = (0..TARGETS).map(|n| {
@@ -80,7 +80,7 @@ fn place_targets(cluster: &Cluster) -> (Vec<ShardId>, Vec<u64>) {
         let labels = Labels::from_pairs([("instance", instance.as_str()), ("job", job.as_str())]).unwrap();
         let key = topology::placement::placement_key(&tenant, &labels);
         buckets[usize::from(topology::buckets::bucket_of_key(key))] += SERIES_PER_TARGET;
-        cluster.map.route(key, 0)
+        cluster.map.route_sample(key, 0)
     });
     (shards.collect(), buckets)
 }
@@ -104,7 +104,7 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let mut index = 0;
     let mut apply_command = |command: &Command| {
         index += 1;
-        assert!(apply_command(store.meta(), LogIndex(index), &command.encode(), b"mark").unwrap());
+        assert!(apply_command(store.meta_table(), LogIndex(index), &command.encode(), b"mark").unwrap());
     };
 
     let values = BTreeMap::from([("replication-factor".to_owned(), "3".to_owned())]);
@@ -120,35 +120,41 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let bootstrap = bootstrap_cluster(&spec);
     apply_command(&bootstrap);
 
-    let cluster = read_cluster(store.meta()).unwrap().unwrap();
-    let state_bytes: usize =
-        store.meta().scan(b"").unwrap().iter().map(|(key, value)| key.len() + value.len()).sum();
+    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+    let state_bytes: usize = store
+        .meta_table()
+        .scan_by_prefix(b"")
+        .unwrap()
+        .iter()
+        .map(|(key, value)| key.len() + value.len())
+        .sum();
     let mut rows = vec![("meta state", format_kib(state_bytes))];
     rows.push((
         "a node reads it after a change",
-        format_ms(measure(&mut || drop(read_cluster(store.meta()).unwrap()))),
+        format_ms(measure(&mut || drop(read_cluster(store.meta_table()).unwrap()))),
     ));
 
     let balanced = layout_of_cluster(&cluster);
     let replica_imbalance = |layout: &Layout| max_percent_of_mean(layout.node_loads().into_values());
-    rows.push(("most copies on a node, of the mean", format!("{} %", replica_imbalance(&balanced))));
+    rows.push(("most replicas on a node, of the mean", format!("{} %", replica_imbalance(&balanced))));
     assert!(replica_imbalance(&balanced) <= 110);
 
-    // Add a node.
+    // Measure the rebalancing after one node is added.
     let mut joined = balanced.clone();
     joined.nodes.insert(NodeId(1), (Site { node: NodeId(1), zone: "zone-1".into() }, NodeCapacity::Open));
     let mut planned = Vec::new();
     let mut started = Vec::new();
     rows.push((
         "one more node: first moves are found in",
-        format_ms(measure(&mut || started = joined.clone().start_changes(true))),
+        format_ms(measure(&mut || started = joined.clone().start_replica_changes(true))),
     ));
     rows.push(("… all of them in", format_ms(measure(&mut || planned = joined.clone().plan_all_changes()))));
     let share = planned.len() as f64 / f64::from(size.shards * 3) * size.nodes as f64;
-    rows.push(("… copies that move, in shares of 1/N", format!("{share:.2}")));
+    rows.push(("… replicas that move, in shares of 1/N", format!("{share:.2}")));
     assert!(!started.is_empty() && share <= 1.2, "{share} shares move");
 
-    // Lose one node, then a zone with a third of the nodes.
+    // Measure the repair planning after the loss of one node, and of a zone with a third of the
+    // nodes.
     let layout_after_loss = |zone: Option<&str>| {
         let mut lost = balanced.clone();
         let lost_nodes: BTreeSet<NodeId> = match zone {
@@ -169,12 +175,12 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
         ("a zone is lost: repairs begin after", Some("zone-1")),
     ] {
         let mut changes: Vec<ReplicaChange> = Vec::new();
-        let elapsed = measure(&mut || changes = layout_after_loss(zone).start_changes(false));
+        let elapsed = measure(&mut || changes = layout_after_loss(zone).start_replica_changes(false));
         let command = start_replica_changes(&cluster, &changes).unwrap().encode();
         rows.push((
             label,
             format!(
-                "{}, {} copies, an entry of {}",
+                "{}, {} replicas, an entry of {}",
                 format_ms(elapsed),
                 changes.len(),
                 format_kib(command.len())
@@ -183,8 +189,8 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
         assert!(!changes.is_empty() && command.len() < storage::log::Wal::MAX_ENTRY);
     }
 
-    // Scraping and queries.
-    let (target_shards, buckets) = place_targets(&cluster);
+    // Measure the balance of scrape targets and the fan-out of queries.
+    let (target_shards, buckets) = assign_targets_to_shards(&cluster);
     let nodes: Vec<NodeId> = members.keys().copied().collect();
     let mut owners = Vec::new();
     rows.push((
@@ -216,7 +222,7 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
 
     let leader = |shard: &ShardId| cluster.replicas[shard].values().nth(shard.0 as usize % 3).unwrap().node;
     for (label, count) in [
-        ("a query about one target asks", 1),
+        ("a query about one target reaches", 1),
         ("… about a job of 10 targets", 10),
         ("… about a job of 1,000 targets", 1000),
         ("… about all", TARGETS as usize),

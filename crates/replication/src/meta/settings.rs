@@ -15,8 +15,8 @@ use crate::ReplicationError;
 /// The retention of a new cluster for which none is configured, in ms: 15 days.
 pub const DEFAULT_RETENTION_MS: i64 = 15 * 86_400_000;
 
-/// The default delay of retention deletions that are not caused by the mere passing of time, in ms:
-/// one day.
+/// The default of `retention-delay` in ms, one day: how long deletions that are caused by a changed
+/// setting or disk, rather than by the passing of time, are delayed.
 pub const RETENTION_DELAY_MS: i64 = 86_400_000;
 
 /// The settings document: text lines `key value`, the version first.
@@ -54,14 +54,15 @@ pub enum SettingError {
     /// The value is invalid for the setting.
     #[error("setting {key}: {value:?} is not {expected}")]
     InvalidValue {
-        /// The key of the setting.
+        /// The key of the setting whose value was rejected.
         key: String,
         /// The rejected value.
         value: String,
         /// A description of the valid values.
         expected: &'static str,
     },
-    /// The restore mode of a drill cannot be changed, because a drill must never act as production.
+    /// The restore mode of a cluster that was restored as a drill (a test restore) cannot be
+    /// changed, because it must never act as production.
     #[error("setting restore-mode: a drill stays a drill; restore the backup again without --drill")]
     Drill,
     /// The cluster has too few nodes for the replication factor.
@@ -80,10 +81,12 @@ pub enum SettingError {
 /// The restrictions on a cluster that was restored from a backup or snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RestoreMode {
-    /// The cluster holds each tenant's notifications until the tenant's samples arrive again.
+    /// The restored cluster withholds each tenant's notifications until the tenant's samples arrive
+    /// again.
     #[default]
     Hold,
-    /// The cluster never sends notifications, forwards samples or makes backups.
+    /// The restored cluster is only a test: it never sends notifications, forwards samples or makes
+    /// backups.
     Drill,
 }
 
@@ -102,12 +105,12 @@ impl RestoreMode {
 /// The limit on the size of the data that a node keeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum SizeLimit {
-    /// No size limit.
+    /// The size of a node's data is not limited.
     #[default]
     None,
-    /// A limit in bytes.
+    /// A node's data is limited to this many bytes.
     Bytes(u64),
-    /// A percentage of the data directory's file system.
+    /// A node's data is limited to this percentage of the data directory's file system.
     Percent(f64),
 }
 
@@ -178,8 +181,8 @@ impl ClusterSettings {
         self.values.get("retention-size").and_then(|text| text.parse().ok()).unwrap_or_default()
     }
 
-    /// Returns the delay, in ms, of retention deletions that are not caused by the mere passing of
-    /// time.
+    /// Returns `retention-delay` in ms: how long deletions that are caused by a changed setting or
+    /// disk, rather than by the passing of time, are delayed.
     pub fn retention_delay_ms(&self) -> i64 {
         let configured = self.values.get("retention-delay").and_then(|text| time::parse_duration(text).ok());
         configured.unwrap_or(RETENTION_DELAY_MS)
@@ -191,7 +194,8 @@ impl ClusterSettings {
         self.values.get("maintenance-until").and_then(|text| time::parse_rfc3339(text)).unwrap_or(0)
     }
 
-    /// Returns the restrictions that remain from a restore.
+    /// Returns the restore mode that still restricts this cluster since its restore from a backup,
+    /// if any.
     pub fn restore_mode(&self) -> Option<RestoreMode> {
         let value = self.values.get(RestoreMode::SETTING)?;
         [RestoreMode::Hold, RestoreMode::Drill].into_iter().find(|mode| mode.as_str() == value)
@@ -202,7 +206,7 @@ impl ClusterSettings {
         format_retention(self.retention_ms().unwrap_or(0), self.size_limit())
     }
 
-    /// Returns the next version of the document, with `changes` validated and applied.
+    /// Returns the next version of the cluster settings, with `changes` validated and applied.
     pub fn with_changes(&self, changes: &[(String, String)]) -> Result<Self, SettingError> {
         let mut new = self.clone();
         new.version += 1;
@@ -284,7 +288,10 @@ impl ClusterSettings {
 
     /// Returns the settings in which a node differs from the cluster, as (key, node's value,
     /// cluster's value).
-    pub fn find_drift(&self, node_config: &BTreeMap<String, String>) -> Vec<(String, String, String)> {
+    pub fn find_settings_drift(
+        &self,
+        node_config: &BTreeMap<String, String>,
+    ) -> Vec<(String, String, String)> {
         let differs = node_config.iter().filter_map(|(key, node_value)| {
             let cluster_value = self.values.get(key)?;
             (node_value != cluster_value).then(|| (key.clone(), node_value.clone(), cluster_value.clone()))
@@ -397,7 +404,7 @@ mod tests {
         let mut cluster = Cluster {
             id: 7,
             name: "eu".into(),
-            map: topology::ShardMap::initial(1),
+            map: topology::ShardMap::new_initial(1),
             members: (1..=3).map(member).collect(),
             removed: BTreeMap::new(),
             lost: BTreeSet::new(),
@@ -415,8 +422,8 @@ mod tests {
         assert!(error.to_string().contains("need 5 nodes, and the cluster has 3"), "{error}");
         assert_eq!(set_factor(&cluster, "3").unwrap().replication_factor(), 3);
 
-        // An older version may have stored too high a factor. Other settings can still change, and
-        // the factor can be lowered.
+        // An older version may have stored a replication factor that exceeds the number of nodes.
+        // Other settings can still change, and the factor can be lowered.
         cluster.settings.values.insert("replication-factor".into(), "5".into());
         cluster.settings_with_changes(&[("retention".into(), "30d".into())]).unwrap();
         assert_eq!(set_factor(&cluster, "1").unwrap().replication_factor(), 1);
@@ -440,13 +447,13 @@ mod tests {
         let node_config =
             BTreeMap::from([("retention".to_owned(), "30d".to_owned()), ("shards".into(), "8".into())]);
         assert_eq!(
-            settings.find_drift(&node_config),
+            settings.find_settings_drift(&node_config),
             [("retention".to_owned(), "30d".to_owned(), "15d".to_owned())]
         );
     }
 
     #[test]
-    fn flags_change_a_setting_once_most_nodes_have_them() {
+    fn setting_changes_once_a_majority_of_nodes_requests_it() {
         let with_retention = |value: &str| BTreeMap::from([("retention".to_owned(), value.to_owned())]);
         let (old, new, unset) = (with_retention("15d"), with_retention("30d"), BTreeMap::new());
         let changed = ["retention".to_owned()];

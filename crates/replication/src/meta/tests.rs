@@ -14,7 +14,7 @@ fn founding_members(count: u64) -> BTreeMap<NodeId, Member> {
         zone: String::new(),
         address: format!("127.0.0.1:{}", 9000 + n),
         meta_replica: n,
-        own: BTreeMap::from([("retention".to_owned(), "15d".to_owned())]),
+        node_config: BTreeMap::from([("retention".to_owned(), "15d".to_owned())]),
         facts: NodeFacts::default(),
     };
     (1..=count).map(|n| (NodeId(n * 100), member(n))).collect()
@@ -39,7 +39,7 @@ fn open_meta_table() -> (tempfile::TempDir, std::sync::Arc<storage::Store>, impl
     let mut index = 0;
     let run = move |command: &Command| {
         index += 1;
-        apply_command(target.meta(), LogIndex(index), &command.encode(), b"mark").unwrap()
+        apply_command(target.meta_table(), LogIndex(index), &command.encode(), b"mark").unwrap()
     };
     (dir, store, run)
 }
@@ -48,7 +48,7 @@ fn open_meta_table() -> (tempfile::TempDir, std::sync::Arc<storage::Store>, impl
 pub(crate) fn test_cluster(nodes: u64, factor: u32) -> Cluster {
     let (_dir, store, mut run) = open_meta_table();
     assert!(run(&bootstrap_command(&founding_members(nodes), &settings_with_factor(&factor.to_string()))));
-    read_cluster(store.meta()).unwrap().unwrap()
+    read_cluster(store.meta_table()).unwrap().unwrap()
 }
 
 fn place_missing_replicas(cluster: &Cluster) -> Option<Command> {
@@ -62,10 +62,10 @@ fn entry_of_a_newer_version_is_neither_skipped_nor_treated_as_corruption() {
     let mut entry = Command::default().encode();
     entry[0] = 9;
 
-    let error = apply_command(store.meta(), LogIndex(2), &entry, b"later").unwrap_err();
+    let error = apply_command(store.meta_table(), LogIndex(2), &entry, b"later").unwrap_err();
     assert!(matches!(error, storage::StorageError::Version { found: 9, .. }), "{error}");
     assert!(error.to_string().contains("log entry 2 of the meta group has format version 9"), "{error}");
-    assert_eq!(store.meta().applied_mark(), (LogIndex(1), b"mark".to_vec()));
+    assert_eq!(store.meta_table().applied_mark(), (LogIndex(1), b"mark".to_vec()));
     assert!(!ReplicationError::from(error).is_corruption());
 }
 
@@ -73,13 +73,13 @@ fn entry_of_a_newer_version_is_neither_skipped_nor_treated_as_corruption() {
 fn corrupt_replica_is_replaced_once_on_the_same_node() {
     let (_dir, store, mut run) = open_meta_table();
     run(&bootstrap_command(&founding_members(3), &settings_with_factor("3")));
-    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
     let (shard, old, placed) = cluster.replicas_on(NodeId(200))[0];
 
     let command = renew_replica(&cluster, shard, old).unwrap();
     assert!(run(&command) && !run(&command), "built from a stale state");
 
-    let after = read_cluster(store.meta()).unwrap().unwrap();
+    let after = read_cluster(store.meta_table()).unwrap().unwrap();
     assert!(after.is_replica_removed(old) && after.replicas[&shard].len() == 3);
     let new = after.replicas[&shard][&ReplicaId(cluster.next_replica)];
     assert_eq!(new, PlacedReplica { is_initial: false, ..placed });
@@ -90,7 +90,7 @@ fn corrupt_replica_is_replaced_once_on_the_same_node() {
 fn commands_round_trip_and_malformed_ones_are_rejected() {
     let mut command = bootstrap_command(&founding_members(3), &settings_with_factor("3"));
     command.writes.push(MetaWrite::Delete { key: b"x".to_vec() });
-    command.expect.push((b"y".to_vec(), Some(b"z".to_vec())));
+    command.conditions.push((b"y".to_vec(), Some(b"z".to_vec())));
     let bytes = command.encode();
     assert_eq!(Command::decode(&bytes), Some(command));
 
@@ -107,13 +107,13 @@ fn commands_round_trip_and_malformed_ones_are_rejected() {
 #[test]
 fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
     let (_dir, store, mut run) = open_meta_table();
-    assert_eq!(read_cluster(store.meta()).unwrap(), None);
+    assert_eq!(read_cluster(store.meta_table()).unwrap(), None);
     assert!(run(&bootstrap_command(&founding_members(1), &settings_with_factor("1"))));
     assert!(
         !run(&bootstrap_command(&founding_members(3), &settings_with_factor("3"))),
         "a second bootstrap changes nothing"
     );
-    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
     assert_eq!((cluster.id, cluster.name.as_str(), cluster.members.len()), (7, "eu", 1));
     assert_eq!(cluster.replicas_on(NodeId(100)).len(), 4);
     assert_eq!(cluster.next_replica, 6);
@@ -123,25 +123,25 @@ fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
         name: "late".into(),
         zone: String::new(),
         address: "h:1".into(),
-        own: BTreeMap::new(),
+        node_config: BTreeMap::new(),
     };
     let (command, member) = add_member(&cluster, &candidate(1), NodeFacts::default());
     assert!(run(&command) && member.meta_replica == 6);
     assert!(!run(&add_member(&cluster, &candidate(2), NodeFacts::default()).0), "built from a stale state");
     let (command, _) =
-        add_member(&read_cluster(store.meta()).unwrap().unwrap(), &candidate(2), NodeFacts::default());
+        add_member(&read_cluster(store.meta_table()).unwrap().unwrap(), &candidate(2), NodeFacts::default());
     assert!(run(&command));
 
-    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
     assert_eq!(place_missing_replicas(&cluster), None);
     let raised = cluster.settings.with_changes(&[("replication-factor".into(), "3".into())]).unwrap();
     assert!(run(&set_settings(&cluster.settings, &raised)));
 
-    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
     assert!(run(&place_missing_replicas(&cluster).unwrap()));
     assert!(!run(&place_missing_replicas(&cluster).unwrap()), "placing twice would issue ids twice");
 
-    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
     assert!(cluster.replicas.values().all(|replicas| replicas.len() == 3));
     let ids: BTreeSet<u64> = cluster.replicas.values().flatten().map(|(id, _)| id.0).collect();
     assert_eq!(ids.len(), 12);
@@ -152,11 +152,11 @@ fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
 fn removed_node_cannot_rejoin() {
     let (_dir, store, mut run) = open_meta_table();
     assert!(run(&bootstrap_command(&founding_members(3), &settings_with_factor("1"))));
-    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
 
     let removed = NodeId(300);
     assert!(run(&remove_member(removed, &cluster.members[&removed])));
-    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
     assert!(cluster.removed.contains_key(&removed) && !cluster.members.contains_key(&removed));
     assert_eq!(
         (cluster.display_name(removed), cluster.display_name(NodeId(100))),
@@ -169,7 +169,7 @@ fn removed_node_cannot_rejoin() {
         name: "x".into(),
         zone: String::new(),
         address: "h:1".into(),
-        own: BTreeMap::new(),
+        node_config: BTreeMap::new(),
     };
     assert!(!run(&add_member(&cluster, &candidate, NodeFacts::default()).0));
 }
@@ -178,27 +178,28 @@ fn removed_node_cannot_rejoin() {
 fn replacement_node_gets_new_ids_for_replicated_shards() {
     let (_dir, store, mut run) = open_meta_table();
     assert!(run(&bootstrap_command(&founding_members(3), &settings_with_factor("3"))));
-    let before = read_cluster(store.meta()).unwrap().unwrap();
+    let before = read_cluster(store.meta_table()).unwrap().unwrap();
     let lost = NodeId(300);
     let candidate = |node| Candidate {
         node: NodeId(node),
         name: "n3".into(),
         zone: String::new(),
         address: "h:1".into(),
-        own: BTreeMap::new(),
+        node_config: BTreeMap::new(),
     };
 
     assert!(run(&mark_lost(lost, &before.members[&lost])));
-    assert!(read_cluster(store.meta()).unwrap().unwrap().lost.contains(&lost));
+    assert!(read_cluster(store.meta_table()).unwrap().unwrap().lost.contains(&lost));
 
-    // First the same node with a stale data directory, then another node that replaces it.
+    // Reassign the replicas first to the same node, as for a stale data directory, and then to
+    // another node that replaces it.
     let facts = NodeFacts { age: 7, ..NodeFacts::default() };
     let mut first_new_id = before.next_replica;
     for (from, to) in [(300, 300), (300, 400)] {
-        let cluster = read_cluster(store.meta()).unwrap().unwrap();
+        let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
         let command = take_over_replicas(&cluster, NodeId(from), &candidate(to), facts).unwrap();
         assert!(run(&command) && !run(&command), "the command applies only once");
-        let after = read_cluster(store.meta()).unwrap().unwrap();
+        let after = read_cluster(store.meta_table()).unwrap().unwrap();
         assert_eq!((after.members.len(), after.members[&NodeId(to)].facts), (3, facts));
         assert!(after.lost.is_empty() && after.removed.contains_key(&lost) == (to == 400));
         let ids: Vec<u64> = after.replicas_on(NodeId(to)).iter().map(|(_, id, _)| id.0).collect();
@@ -208,18 +209,18 @@ fn replacement_node_gets_new_ids_for_replicated_shards() {
     }
 
     assert!(
-        !run(&add_member(&read_cluster(store.meta()).unwrap().unwrap(), &candidate(300), facts).0),
+        !run(&add_member(&read_cluster(store.meta_table()).unwrap().unwrap(), &candidate(300), facts).0),
         "a replaced node can never rejoin"
     );
-    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
     assert_eq!(take_over_replicas(&cluster, lost, &candidate(500), facts), None);
 }
 
 #[test]
-fn takeover_keeps_the_only_replica_of_a_shard() {
+fn reassigning_replicas_keeps_the_only_replica_of_a_shard() {
     let (_dir, store, mut run) = open_meta_table();
     assert!(run(&bootstrap_command(&founding_members(2), &settings_with_factor("1"))));
-    let before = read_cluster(store.meta()).unwrap().unwrap();
+    let before = read_cluster(store.meta_table()).unwrap().unwrap();
     let node = NodeId(100);
     assert_eq!(before.shards_stored_only_on(node).len(), 2);
 
@@ -228,31 +229,31 @@ fn takeover_keeps_the_only_replica_of_a_shard() {
         name: "n1".into(),
         zone: String::new(),
         address: "h:1".into(),
-        own: BTreeMap::new(),
+        node_config: BTreeMap::new(),
     };
     assert!(run(&take_over_replicas(&before, node, &candidate, NodeFacts::default()).unwrap()));
 
-    let after = read_cluster(store.meta()).unwrap().unwrap();
+    let after = read_cluster(store.meta_table()).unwrap().unwrap();
     assert_eq!(after.replicas, before.replicas);
     assert_eq!(after.members[&node].meta_replica, before.next_replica);
 }
 
 #[test]
-fn member_update_changes_address_and_shared_flags_become_the_setting() {
+fn member_update_changes_the_address_and_applies_majority_settings() {
     let (_dir, store, mut run) = open_meta_table();
     assert!(run(&bootstrap_command(&founding_members(2), &settings_with_factor("1"))));
     for (node, retention, expected) in [(100, "30d", None), (200, "30d", Some("30d"))] {
-        let cluster = read_cluster(store.meta()).unwrap().unwrap();
+        let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
         let candidate = Candidate {
             node: NodeId(node),
             name: "moved".into(),
             zone: String::new(),
             address: "elsewhere:1".into(),
-            own: BTreeMap::from([("retention".to_owned(), retention.to_owned())]),
+            node_config: BTreeMap::from([("retention".to_owned(), retention.to_owned())]),
         };
         assert!(run(&update_member(&cluster, &candidate, NodeFacts::default()).unwrap()));
 
-        let cluster = read_cluster(store.meta()).unwrap().unwrap();
+        let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
         assert_eq!(cluster.members[&NodeId(node)].address, "elsewhere:1");
         assert_eq!(cluster.settings.values.get("retention").map(String::as_str), expected);
         assert_eq!(update_member(&cluster, &candidate, NodeFacts::default()), None);
@@ -260,7 +261,7 @@ fn member_update_changes_address_and_shared_flags_become_the_setting() {
 }
 
 #[test]
-fn replicas_move_and_removed_ones_never_return() {
+fn replica_moves_can_be_reverted_and_removal_is_final() {
     let change = |from: u64, to: Option<u64>| ReplicaChange {
         shard: ShardId(1),
         from: Some(NodeId(from)),
@@ -270,15 +271,16 @@ fn replicas_move_and_removed_ones_never_return() {
     let (_dir, store, mut run) = open_meta_table();
     let mut founders = founding_members(4);
     founders.values_mut().for_each(|member| {
-        member.own = members::published_node_config(&crate::ReplicationConfig::default(), BTreeMap::new())
+        member.node_config =
+            members::published_node_config(&crate::ReplicationConfig::default(), BTreeMap::new())
     });
     assert!(run(&bootstrap_command(&founders, &settings_with_factor("3"))));
 
-    let read_state = || read_cluster(store.meta()).unwrap().unwrap();
+    let read_state = || read_cluster(store.meta_table()).unwrap().unwrap();
     let before = read_state();
-    assert!(before.supports_moves());
+    assert!(before.supports_replica_moves());
     let staying_nodes = |cluster: &Cluster| {
-        cluster.staying_replicas(ShardId(1)).map(|(_, placed)| placed.node.0).collect::<Vec<_>>()
+        cluster.non_leaving_replicas(ShardId(1)).map(|(_, placed)| placed.node.0).collect::<Vec<_>>()
     };
     assert_eq!(staying_nodes(&before), [100, 200, 300]);
 
@@ -289,7 +291,7 @@ fn replicas_move_and_removed_ones_never_return() {
     let (old, placed) = moving.replicas[&ShardId(1)].iter().find(|(_, placed)| placed.leaving).unwrap();
     assert!(placed.node.0 == 200 && !moving.is_replica_removed(*old));
 
-    // Older versions fail on the longer record of a leaving replica.
+    // The record of a leaving replica is one byte longer, so that older versions fail to decode it.
     assert_eq!(encode_placed_replica(*placed).len(), 10);
     // A leaving replica does not count as missing, so no replacement is placed.
     assert_eq!(place_missing_replicas(&moving), None);
@@ -304,7 +306,7 @@ fn replicas_move_and_removed_ones_never_return() {
         "the target already has a replica"
     );
 
-    // A leaving replica may stay after all, and keeps its id.
+    // A move can be reverted: the leaving replica then stays and keeps its id.
     assert!(run(&start_replica_changes(&moving, &[change(400, Some(200))]).unwrap()));
     let back = read_state();
     assert!(staying_nodes(&back) == [100, 200, 300] && back.next_replica == moving.next_replica);
@@ -332,9 +334,9 @@ fn replicas_move_and_removed_ones_never_return() {
 
 #[test]
 fn only_the_third_storage_node_raises_an_unpinned_replication_factor() {
-    let node_config = |stores, replication_factor| {
+    let node_config = |is_storage_node, replication_factor| {
         members::published_node_config(
-            &crate::ReplicationConfig { is_storage_node: stores, replication_factor, ..Default::default() },
+            &crate::ReplicationConfig { is_storage_node, replication_factor, ..Default::default() },
             BTreeMap::new(),
         )
     };
@@ -354,20 +356,20 @@ fn only_the_third_storage_node_raises_an_unpinned_replication_factor() {
     ] {
         let (_dir, store, mut run) = open_meta_table();
         let mut members = founding_members(count);
-        members.values_mut().for_each(|member| member.own = existing.clone());
+        members.values_mut().for_each(|member| member.node_config = existing.clone());
         assert!(run(&bootstrap_command(&members, &settings_with_factor("1"))));
 
         let name = "new".into();
         let zone = String::new();
         let address = "h:1".into();
-        let candidate = Candidate { node: NodeId(1), name, zone, address, own: joining.clone() };
+        let candidate = Candidate { node: NodeId(1), name, zone, address, node_config: joining.clone() };
         assert!(run(&add_member(
-            &read_cluster(store.meta()).unwrap().unwrap(),
+            &read_cluster(store.meta_table()).unwrap().unwrap(),
             &candidate,
             NodeFacts::default()
         )
         .0));
-        let factor = read_cluster(store.meta()).unwrap().unwrap().settings.replication_factor();
+        let factor = read_cluster(store.meta_table()).unwrap().unwrap().settings.replication_factor();
         assert_eq!(factor, expected, "{count} of {existing:?} joined by {joining:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Metrics of retention.
+//! The Prometheus metrics on retention: pending deletions and the size limit.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

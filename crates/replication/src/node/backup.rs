@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::data_dir::random_id;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::retention_holds::without_watermark_keys;
-use crate::maintenance::retention_rules::expand_rules;
+use crate::maintenance::retention_rules::expand_retention_rules;
 use crate::meta::Cluster;
 use crate::meta::restored::backup_owner_key;
 use crate::raft::command::Command;
@@ -22,15 +22,16 @@ use crate::shard::{LocalShards, catch_up};
 
 /// The number of exported pieces of a shard that may wait for the consumer.
 const SHARD_QUEUE_CAPACITY: usize = 4;
-/// The meta group applies nothing while it is exported, so it must not wait for the consumer.
+/// The number of exported pieces of the meta group that may wait for the consumer. It is large
+/// because the meta group applies nothing while it is exported, so its export must not block.
 const META_QUEUE_CAPACITY: usize = 1 << 16;
 
-/// The trigger of a backup.
+/// How a backup was started: manually or by the schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupTrigger {
-    /// The command `isobar tsdb backup`.
+    /// The backup was started with the command `isobar tsdb backup`.
     Manual,
-    /// The schedule configured in `isobar.backup`.
+    /// The backup was started by the schedule configured in `isobar.backup`.
     Schedule,
 }
 
@@ -57,14 +58,15 @@ impl Replication {
         Ok(stored.and_then(|bytes| Some(i64::from_le_bytes(bytes.try_into().ok()?))))
     }
 
-    /// Returns the destination that the time of the last scheduled backup refers to. Earlier
-    /// versions recorded none.
+    /// Returns the recorded destination of scheduled backups, to which the time of the last
+    /// scheduled backup refers. Returns `None` if none is recorded, as by earlier versions.
     pub fn backup_destination(&self) -> Result<Option<String>, Failure> {
         let stored = self.coordinator().get(&self.backup_key("destination")?)?;
         Ok(stored.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    /// Records the destination of scheduled backups, with the time of the last one there (ms; 0 if there is none).
+    /// Records the destination of scheduled backups, with the time in ms of the last backup at that
+    /// destination (0 if there is none).
     pub async fn record_backup_destination(
         &self,
         destination: &str,
@@ -87,7 +89,7 @@ impl Replication {
         let floor = |time: i64| if time >= now { i64::MIN } else { (now - time) / DAY_MS * DAY_MS };
 
         let default = cluster.settings.retention_ms().unwrap_or(0);
-        let rules = expand_rules(&self.parts.context.retention_rules.lock(), default);
+        let rules = expand_retention_rules(&self.parts.context.retention_rules.lock(), default);
         SelectorTable(
             rules.into_iter().map(|(series, time)| (without_watermark_keys(&series), floor(time))).collect(),
         )
@@ -122,7 +124,7 @@ impl BackupSource for Replication {
     ) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
             let exists = groups_to_back_up(&*self.parts.context.cluster_state()?).contains(&group);
-            let subject = Subject::from_number(group).filter(|_| exists);
+            let subject = Subject::from_group_number(group).filter(|_| exists);
             let subject =
                 subject.ok_or_else(|| Failure::invalid(format!("the cluster has no group {group}")))?;
 
@@ -143,7 +145,8 @@ impl BackupSource for Replication {
                 )
                 .await
                 {
-                    // The consumer may have dropped the stream.
+                    // Sending fails only if the consumer has dropped the stream, and is then
+                    // ignored.
                     let _ = sender.send(Err(failure)).await;
                 }
             });
@@ -160,13 +163,13 @@ impl BackupSource for Replication {
 /// behind those of the shards.
 fn groups_to_back_up(cluster: &Cluster) -> Vec<u64> {
     let subjects = cluster.map.all_shards().into_iter().map(Subject::Shard).chain([Subject::Meta]);
-    subjects.map(Subject::number).collect()
+    subjects.map(Subject::group_number).collect()
 }
 
 /// Returns the id that distinguishes this cluster's backups from those of any other.
 async fn backup_owner_id(context: &Context, cluster_id: u64) -> Result<String, Failure> {
     let key = backup_owner_key(cluster_id);
-    let Some(stored) = context.store.meta().get(&key)? else { return Ok(format!("{cluster_id:016x}")) };
+    let Some(stored) = context.store.meta_table().get(&key)? else { return Ok(format!("{cluster_id:016x}")) };
     if !stored.is_empty() {
         return Ok(String::from_utf8_lossy(&stored).into_owned());
     }
@@ -174,7 +177,7 @@ async fn backup_owner_id(context: &Context, cluster_id: u64) -> Result<String, F
     let id = format!("{:016x}", random_id());
     let expect = vec![(key.clone(), Some(stored))];
     let writes = vec![MetaWrite::Put { key, value: id.clone().into_bytes() }];
-    if context.commit_command(&Command { expect, writes }).await? {
+    if context.commit_command(&Command { conditions: expect, writes }).await? {
         return Ok(id);
     }
     Err(Failure::unavailable("another backup is starting at the same time; try again", RETRY_AFTER))
@@ -186,13 +189,15 @@ async fn find_export_source(
     subject: Subject,
 ) -> Result<(NodeId, LogIndex), Failure> {
     let context = &local.context;
-    let no_leader = || Failure::unavailable(format!("group {} has no leader", subject.number()), RETRY_AFTER);
+    let no_leader =
+        || Failure::unavailable(format!("group {} has no leader", subject.group_number()), RETRY_AFTER);
     let Subject::Shard(shard) = subject else {
-        // The leader that commits this empty command has applied every acknowledged write.
-        context.commit_command(&Command { expect: Vec::new(), writes: Vec::new() }).await?;
+        // Commit an empty command as a barrier: the leader that commits it has applied every
+        // acknowledged write.
+        context.commit_command(&Command { conditions: Vec::new(), writes: Vec::new() }).await?;
         return Ok((
             context.meta_group()?.known_leader().ok_or_else(no_leader)?.1,
-            context.store.meta().applied_mark().0,
+            context.store.meta_table().applied_mark().0,
         ));
     };
 

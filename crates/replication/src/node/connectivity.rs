@@ -40,7 +40,7 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
     local.context.raft.control_runtime.spawn(async move {
         while !prober.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(timeouts.probe_interval).await;
-            for node in prober.peers.nodes().into_iter().filter(|node| *node != prober.node) {
+            for node in prober.peers.peer_ids().into_iter().filter(|node| *node != prober.node) {
                 let since_response = prober.peers.time_since_last_response(node);
                 if since_response >= timeouts.probe_interval {
                     let context = Arc::clone(&prober);
@@ -115,7 +115,8 @@ impl ReachabilityGraph {
         Self(others.chain([(node, Some(reached))]).collect())
     }
 
-    /// Whether two nodes reach each other, meaning that neither reports otherwise.
+    /// Returns whether two nodes can reach each other, meaning that neither reports the other as
+    /// unreachable.
     fn are_connected(&self, a: NodeId, b: NodeId) -> bool {
         let reports_unreachable = |from: NodeId, to: NodeId| {
             self.0.get(&from).and_then(Option::as_ref).is_some_and(|reached| !reached.contains(&to))
@@ -146,7 +147,8 @@ impl ReachabilityGraph {
 }
 
 impl Context {
-    /// Transfers this node's leaderships to those of `replicas` that are caught up.
+    /// Transfers the leadership of each group that this node leads to a caught-up replica among
+    /// `replicas`.
     async fn transfer_leaderships_to(&self, replicas: &BTreeSet<u64>) {
         let groups: Vec<Arc<Group>> = self.groups.read().values().cloned().collect();
         for group in groups {
@@ -180,43 +182,44 @@ impl LocalShards {
 mod tests {
     use super::*;
 
-    fn graph_of(reports: &[(u64, Option<&[u64]>)]) -> ReachabilityGraph {
+    fn graph_from_reports(reports: &[(u64, Option<&[u64]>)]) -> ReachabilityGraph {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
         ReachabilityGraph(reports.iter().map(|(node, reached)| (NodeId(*node), reached.map(nodes))).collect())
     }
 
-    fn best_node_ids(links: &ReachabilityGraph) -> Vec<u64> {
+    fn best_connected_node_ids(links: &ReachabilityGraph) -> Vec<u64> {
         links.best_connected_nodes().iter().map(|node| node.0).collect()
     }
 
     #[test]
     fn best_connected_nodes_are_preferred_as_leaders() {
-        let healthy = graph_of(&[(1, Some(&[2, 3])), (2, Some(&[1, 3])), (3, Some(&[1, 2]))]);
+        let healthy = graph_from_reports(&[(1, Some(&[2, 3])), (2, Some(&[1, 3])), (3, Some(&[1, 2]))]);
         assert_eq!(healthy.broken_links(), []);
-        assert_eq!(best_node_ids(&healthy), [1, 2, 3]);
+        assert_eq!(best_connected_node_ids(&healthy), [1, 2, 3]);
 
         // The link between nodes 1 and 2 is down, so node 1 has no status from node 2.
-        let cut = graph_of(&[(1, Some(&[3])), (3, Some(&[1, 2]))]);
+        let cut = graph_from_reports(&[(1, Some(&[3])), (3, Some(&[1, 2]))]);
         assert_eq!(cut.broken_links(), [(NodeId(1), NodeId(2))]);
-        assert_eq!(best_node_ids(&cut), [3]);
+        assert_eq!(best_connected_node_ids(&cut), [3]);
 
         // Node 1 reaches node 2, but not the other way round.
-        let one_way = graph_of(&[(1, Some(&[2, 3])), (2, Some(&[3])), (3, Some(&[1, 2]))]);
-        assert_eq!(best_node_ids(&one_way), [3]);
+        let one_way = graph_from_reports(&[(1, Some(&[2, 3])), (2, Some(&[3])), (3, Some(&[1, 2]))]);
+        assert_eq!(best_connected_node_ids(&one_way), [3]);
 
         // Node 1 responds on existing connections but rejects new ones.
-        let rejecting = graph_of(&[(1, Some(&[])), (2, Some(&[3])), (3, Some(&[2]))]);
+        let rejecting = graph_from_reports(&[(1, Some(&[])), (2, Some(&[3])), (3, Some(&[2]))]);
         assert_eq!(rejecting.broken_links(), [(NodeId(1), NodeId(2)), (NodeId(1), NodeId(3))]);
-        assert_eq!(best_node_ids(&rejecting), [2, 3]);
+        assert_eq!(best_connected_node_ids(&rejecting), [2, 3]);
 
         // Node 2 is dead, so the other nodes are equally well connected.
-        let dead = graph_of(&[(1, Some(&[3])), (3, Some(&[1]))]);
+        let dead = graph_from_reports(&[(1, Some(&[3])), (3, Some(&[1]))]);
         assert_eq!(dead.broken_links(), []);
-        assert_eq!(best_node_ids(&dead), [1, 3]);
+        assert_eq!(best_connected_node_ids(&dead), [1, 3]);
 
-        // A single node, and a node whose peers do not report their connectivity.
-        assert_eq!(best_node_ids(&graph_of(&[(1, Some(&[]))])), [1]);
-        let old = graph_of(&[(1, Some(&[2, 3])), (2, None), (3, None)]);
-        assert_eq!(best_node_ids(&old), [1, 2, 3]);
+        // No node is worse connected than another in a single-node cluster, or if the peers do not
+        // report their connectivity.
+        assert_eq!(best_connected_node_ids(&graph_from_reports(&[(1, Some(&[]))])), [1]);
+        let old = graph_from_reports(&[(1, Some(&[2, 3])), (2, None), (3, None)]);
+        assert_eq!(best_connected_node_ids(&old), [1, 2, 3]);
     }
 }

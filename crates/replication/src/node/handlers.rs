@@ -11,8 +11,8 @@ use crate::messages::{Request, Response};
 use crate::node::recover_online::survivor;
 use crate::node::{NodeParts, hibernate, snapshot};
 use crate::raft::command::Command;
-use crate::raft::group::LeadError;
-use crate::shard::leader::execute_as_leader;
+use crate::raft::group::LeaderError;
+use crate::shard::leader::handle_leader_request;
 use crate::shard::{LocalShards, day_digests, placement, state_comparison, status};
 
 /// Handles a cluster management request from the node `from`, and returns the encoded response.
@@ -24,12 +24,12 @@ pub(crate) async fn handle_cluster_request(
     let NodeParts { context, local, membership, .. } = parts;
     #[cfg(test)]
     if context.config.is_previous_version && body.first().is_some_and(|version| *version > 1) {
-        return Ok(Response::Refused("cluster messages of version 2 are not known".to_owned()).encode());
+        return Ok(Response::Rejected("cluster messages of version 2 are not known".to_owned()).encode());
     }
 
     let request = match Request::decode(body) {
         Ok(request) => request,
-        Err(reason) => return Ok(Response::Refused(reason).encode()),
+        Err(reason) => return Ok(Response::Rejected(reason).encode()),
     };
     if matches!(request, Request::Status | Request::Hibernate(_))
         && let Some(removed) = membership::removal_response(context.cluster.load().as_deref(), from.node)
@@ -48,11 +48,12 @@ pub(crate) async fn handle_cluster_request(
         Request::PeerRecord(replicas) => {
             membership::handle_peer_record_request(context, from.node, &replicas)?
         }
-        Request::Renew { candidate, facts, meta_replica, is_corrupt: damaged } => {
-            membership::handle_renew(local, from, &candidate, facts, (meta_replica, damaged)).await?
+        Request::Renew { candidate, facts, meta_replica, is_corrupt } => {
+            membership::handle_renew_replicas(local, from, &candidate, facts, (meta_replica, is_corrupt))
+                .await?
         }
         Request::Clock => Response::Clock(context.clock.now_ms()),
-        Request::Incarnation => Response::Life(context.incarnation),
+        Request::Incarnation => Response::Incarnation(context.incarnation),
         Request::Recovery(request) => {
             context.check_peer_admission(from.node, AdmissionKind::Data)?;
             survivor::handle_recovery_request(membership, request).await?
@@ -75,9 +76,9 @@ async fn handle_member_request(
                 return Err(Failure::invalid("failed to decode a command for the meta group"));
             }
             match local.context.propose_command_as_leader(command).await {
-                Ok(conditions_held) => Response::Held(conditions_held),
-                Err(LeadError::NotLeader(node)) => Response::NotLeader(node),
-                Err(LeadError::Failed(failure)) => return Err(failure),
+                Ok(conditions_held) => Response::CommandResult(conditions_held),
+                Err(LeaderError::NotLeader(node)) => Response::NotLeader(node),
+                Err(LeaderError::Failed(failure)) => return Err(failure),
             }
         }
         Request::Status => Response::Status(status::local_status(local).encode()),
@@ -85,8 +86,8 @@ async fn handle_member_request(
         | Request::Delete { .. }
         | Request::Fence { .. }
         | Request::BeginReplacement { .. }
-        | Request::EndReplacement { .. }) => execute_as_leader(local, &request).await?,
-        Request::Loads => Response::Loads(placement::local_loads(&local.context).await),
+        | Request::EndReplacement { .. }) => handle_leader_request(local, &request).await?,
+        Request::Loads => Response::Loads(placement::measure_local_replicas(&local.context).await),
         Request::Compare(replicas) => state_comparison::report_state_hashes(&local.context, &replicas).await,
         Request::Digests(days) => day_digests::report_digests(local, &days),
         Request::DayMismatch { replica, day, hash, from } => {

@@ -1,4 +1,5 @@
-//! Hibernation: an idle group costs nothing.
+//! Hibernation: stops the heartbeats and election timers of idle Raft groups, so that they cost
+//! nothing.
 //!
 //! A group that has had no write for some seconds, and whose members have every entry, needs neither heartbeats nor election
 //! timers. Once per heartbeat interval, the leaders' node sends each peer one message that lists the hibernating groups and
@@ -39,7 +40,8 @@ pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
     context.raft.control_runtime.spawn(async move {
         while !wake_context.stopping.load(Ordering::Relaxed) {
             let now = Instant::now();
-            // A hibernation that begins meanwhile lasts longer than one heartbeat interval.
+            // Checking once per heartbeat interval is enough, because a hibernation that begins in
+            // between lasts longer than that.
             let mut hibernating = 0;
             let mut next_check = now + wake_context.raft.timeouts.heartbeat;
             for until in wake_context.groups.read().values().filter_map(|group| group.wake_if_expired(now)) {
@@ -51,7 +53,8 @@ pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
     });
 }
 
-/// The position of each group at the last heartbeat, and the time since which it is unchanged.
+/// For each group, its Raft log position at the last heartbeat and the time since which that
+/// position is unchanged.
 type IdleSince = HashMap<u64, (Position, Instant)>;
 
 /// Sends each peer the idle groups that this node leads, and hibernates those for which all members
@@ -71,11 +74,11 @@ async fn hibernate_idle_groups(context: &Context, idle_since: &mut IdleSince) {
             continue;
         }
 
-        let settled = group.idle_position();
-        let Some((position, members)) = settled else {
+        let idle_position = group.position_and_peers_if_idle();
+        let Some((position, members)) = idle_position else {
             idle_since.remove(&group.id.0);
             if group.leader_term().is_some() {
-                group.wake();
+                group.wake_from_hibernation();
             }
             continue;
         };
@@ -87,7 +90,7 @@ async fn hibernate_idle_groups(context: &Context, idle_since: &mut IdleSince) {
         if now.duration_since(last_seen.1) >= context.config.hibernate_after {
             idle_groups.push((group, position, members));
         } else {
-            group.wake();
+            group.wake_from_hibernation();
         }
     }
 
@@ -105,21 +108,24 @@ async fn hibernate_idle_groups(context: &Context, idle_since: &mut IdleSince) {
             .await
         {
             Ok(Response::Hibernate(agreed)) => agreed,
-            // No response counts as disagreement. The error is reported where it matters.
+            // A peer that does not respond counts as refusing to hibernate. Its unreachability is
+            // reported elsewhere.
             Ok(_) | Err(_) => Vec::new(),
         }
     });
     let agreed: HashSet<u64> = join_all(responses).await.into_iter().flatten().collect();
 
     for (group, position, members) in idle_groups {
-        let unchanged = group.idle_position().is_some_and(|(current, _)| current == position);
+        let unchanged = group.position_and_peers_if_idle().is_some_and(|(current, _)| current == position);
         if unchanged && members.iter().all(|(replica, _)| agreed.contains(replica)) {
-            // Hibernate for as long as a leader relies on a quorum's acknowledgement anyway.
+            // Hibernate for the longest election timeout, which is how long a leader relies on a
+            // quorum's acknowledgement anyway.
             group.hibernate_until(Instant::now() + context.raft.timeouts.election.1);
         } else {
-            // Retry once the group has been idle for another period.
+            // A member did not agree or the log has advanced, so retry once the group has been idle
+            // for another `hibernate_after`.
             idle_since.insert(group.id.0, (position, Instant::now()));
-            group.wake();
+            group.wake_from_hibernation();
         }
     }
 }
@@ -147,7 +153,7 @@ pub(crate) fn handle_hibernate_request(
             );
             agreed.push(request.replica);
         } else {
-            group.wake();
+            group.wake_from_hibernation();
         }
     }
     agreed

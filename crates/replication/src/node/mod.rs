@@ -5,7 +5,7 @@
 //! the shard map has epoch 0, under which nothing is written or read.
 //!
 //! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`] (for operators);
-//! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate`],
+//! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile_leases`], [`moves`], [`hibernate`],
 //! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover_offline`] (data directories derived from others);
 //! [`recover_online`] (lost quorums); [`shutdown`].
 
@@ -27,7 +27,7 @@ use topology::ShardMap;
 
 use crate::cluster_time::{self, AgreedClock};
 use crate::config::{Peering, ReplicationConfig};
-use crate::context::{Context, Setup};
+use crate::context::{Context, ContextSetup};
 use crate::data_dir::corruption::DataDirPart;
 use crate::data_dir::{DataDir, Identity, MembershipState, secret};
 use crate::maintenance::cluster_size::ImportBudget;
@@ -78,33 +78,34 @@ pub use crate::shard::Progress;
 /// One line of the report of `Replication::salvage`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SalvageLine {
-    /// The name of the group: a shard or the meta group.
+    /// The name of the salvaged Raft group: a shard or the meta group.
     pub group: String,
     /// A human-readable description of the corruption and of how it was handled.
     pub text: String,
 }
 
-/// The components of a node.
+/// The components of a node that its background tasks and request handlers share.
 pub(crate) struct NodeParts {
     pub(crate) context: Arc<Context>,
     pub(crate) local: Arc<LocalShards>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) coordinator: Arc<coordination::CoordinatorInner>,
     pub(crate) agreed_clock: Arc<AgreedClock>,
-    /// Held while a snapshot is being taken.
+    /// The lock that is held while a snapshot of the data is being taken, so that only one is taken
+    /// at a time.
     pub(crate) snapshot_lock: tokio::sync::Mutex<()>,
     import_budget: tokio::sync::Mutex<ImportBudget>,
 }
 
 impl NodeParts {
     /// Creates the components of a node without starting any task.
-    pub(crate) fn new(setup: Setup) -> Result<Arc<Self>, ReplicationError> {
+    pub(crate) fn new(setup: ContextSetup) -> Result<Arc<Self>, ReplicationError> {
         let context = Context::new(setup)?;
         let local = LocalShards::new(&context)?;
         let agreed_clock = Arc::new(AgreedClock::new(Arc::clone(&context.clock)));
         let coordinator =
             coordination::CoordinatorInner::new(Arc::clone(&context), Arc::clone(&agreed_clock));
-        crate::shard::tsdb_status::register_status_handler(
+        crate::shard::tsdb_status::register_tsdb_status_handler(
             &local,
             &coordination::Coordinator(Arc::downgrade(&coordinator)),
         );
@@ -118,10 +119,10 @@ impl NodeParts {
             connectivity::spawn_connectivity_checks(local);
             restart::spawn_replica_supervisor(membership);
             state_comparison::spawn_comparison_loop(local);
-            scrub::start(local);
-            repair::start(membership);
-            cluster_time::start(context, &task_clock);
-            coordination::start(&task_coordinator);
+            scrub::start_scrubbing(local);
+            repair::start_repair_task(membership);
+            cluster_time::start_clock_sync(context, &task_clock);
+            coordination::start_coordination_task(&task_coordinator);
         };
 
         let membership = Membership::new(&local, Box::new(start_tasks));
@@ -174,10 +175,11 @@ impl Replication {
         };
         data_dir.move_corrupt_parts_aside()?;
 
-        // If the size of the file system is unknown, the disk guard reports that.
+        // An error is ignored here: if the size of the file system cannot be read, the disk guard
+        // logs it.
         let disk_bytes = rustix::fs::statvfs(data_dir.dir())
             .map_or(u64::MAX, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
-        config.log.segment_bytes = crate::disk_guard::segment_bytes(config.log.segment_bytes, disk_bytes);
+        config.log.segment_bytes = crate::disk_guard::wal_segment_bytes(config.log.segment_bytes, disk_bytes);
         if config.log_follows_disk {
             config.log_bytes =
                 config.log_bytes.min((disk_bytes / 20).max(ReplicationConfig::default().log_bytes));
@@ -199,7 +201,7 @@ impl Replication {
 
         let stored_identity = data_dir.identity();
         let node = stored_identity.node;
-        let cluster_id = match stored_identity.standing {
+        let cluster_id = match stored_identity.membership {
             MembershipState::Member { cluster_id, .. } => cluster_id,
             MembershipState::Empty | MembershipState::Bootstrapping(_) => 0,
         };
@@ -235,14 +237,21 @@ impl Replication {
             timeouts,
         };
         let address = peering.advertise.clone();
-        let parts =
-            NodeParts::new(Setup { config, data_dir, store, clock, raft: group_context, identity, address })?;
+        let parts = NodeParts::new(ContextSetup {
+            config,
+            data_dir,
+            store,
+            clock,
+            raft: group_context,
+            identity,
+            address,
+        })?;
         if peering.replace {
             parts.membership.allow_replacing_lost_node();
         }
 
         let fragment_runner = Arc::new(SharedFragmentRunner::default());
-        let peer_server = rpc::serve(
+        let peer_server = rpc::serve_peers(
             peering.listener,
             Arc::new(PeerHandler::new(&parts, Arc::clone(&fragment_runner))),
             Arc::clone(&parts.context.identity),
@@ -255,12 +264,12 @@ impl Replication {
             rpc_metrics,
         );
 
-        throttle::start(
+        throttle::start_snapshot_throttle(
             &parts.context,
             peer_server.snapshot_rate_limiter(),
             peering.snapshot_bytes_per_second,
         );
-        membership::start(&parts.membership);
+        membership::start_membership_task(&parts.membership);
         let maintenance = MaintenanceTasks::start(&parts.local, data_runtime.handle())?;
         Ok(Arc::new(Self {
             parts,
@@ -362,14 +371,15 @@ impl Replication {
             }
         };
 
-        // The check below covers both a timeout and a failure.
+        // The result of the wait is ignored: `is_caught_up` returns false after both a timeout and
+        // a failure.
         let _ = tokio::time::timeout(timeout, wait).await;
         self.is_caught_up()
     }
 
     /// Returns the startup progress of this node's replicas.
     pub fn startup_progress(&self) -> Progress {
-        self.parts.local.progress()
+        self.parts.local.startup_progress()
     }
 
     /// Sets how many exemplars the shards of this node keep in memory.
@@ -377,18 +387,21 @@ impl Replication {
         self.parts.context.store.set_max_exemplars(max);
     }
 
-    /// Sets the out-of-order time window, ms, of the shards that this node leads; `None` = no limit.
+    /// Sets the out-of-order time window in ms for the shards that this node leads; `None` = no
+    /// limit.
     pub fn set_out_of_order_window(&self, window_ms: Option<i64>) {
         self.parts.context.store.set_out_of_order_window(window_ms);
     }
 
-    /// Returns the HA pairs that wrote to the shards that this node leads or has led.
+    /// Returns the status of the high-availability (HA) sender pairs that wrote to the shards that
+    /// this node leads or has led.
     pub fn ha_pairs(&self) -> Vec<model::seam::HaPairStatus> {
-        self.parts.context.store.ha_pairs(self.parts.context.clock.now_ms())
+        self.parts.context.store.ha_pair_statuses(self.parts.context.clock.now_ms())
     }
 
-    /// Deletes the samples in `range` of series of `tenant` that match one of `selectors`, in all shards, wherever their
-    /// leaders are. After a failure some shards may have deleted; a retry is harmless.
+    /// Deletes the samples in `range` of the series of `tenant` that match one of `selectors`, in
+    /// all shards, wherever their leaders are. After a failure the deletion may have been applied
+    /// to some shards; a retry is harmless.
     pub async fn delete_series(
         &self,
         tenant: &TenantId,
@@ -407,8 +420,9 @@ impl Replication {
         Ok(())
     }
 
-    /// Fences buckets of scrape targets for a new owner. On return, every shard rejects writes from
-    /// their former owners. After a failure only some shards may be fenced; a retry is harmless.
+    /// Fences buckets of scrape targets when they pass to a new owner node. On return, every shard
+    /// rejects scraped samples from the buckets' former owners. After a failure only some shards
+    /// may be fenced; a retry is harmless.
     pub async fn fence_buckets(&self, fence: &Fence) -> Result<(), Failure> {
         leader::fence_all_shards(&self.parts.local, fence).await
     }
@@ -418,11 +432,11 @@ impl Replication {
     pub async fn clean_deleted(&self) -> Result<(), Failure> {
         let local = Arc::clone(&self.parts.local);
         let cleaned = tokio::task::spawn_blocking(move || {
-            local.flush_all()?;
+            local.flush_all_shards()?;
             for (id, handle) in local.ready_shards() {
                 let outcome = handle
                     .shard
-                    .clean_deleted()
+                    .purge_deleted_samples()
                     .map_err(|error| local.context.prefer_storage_failure(error.into()))?;
                 if outcome.skipped_pages > 0 {
                     let message =
@@ -438,7 +452,7 @@ impl Replication {
     /// Flushes all shards and the meta group to the database, and purges the WAL.
     pub async fn flush(&self) -> Result<(), Failure> {
         let local = Arc::clone(&self.parts.local);
-        let flushed = tokio::task::spawn_blocking(move || local.flush_all());
+        let flushed = tokio::task::spawn_blocking(move || local.flush_all_shards());
         flushed.await.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
     }
 

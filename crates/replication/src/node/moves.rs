@@ -1,9 +1,10 @@
 //! Schedules replica moves, automatically or on an operator's request.
 //!
-//! The meta group's leader rebuilds the replicas of lost nodes, empties drained nodes, removes surplus replicas and balances
-//! load, a few moves at a time ([`Mover`]). Operators can move replicas, drain nodes and start rebalancing. Either way a
-//! move is only a change of the meta state, which the shard leaders carry out (`reconcile`), so it continues whichever node
-//! stops. `topology::moves` decides the placement.
+//! The meta group's leader rebuilds the replicas of lost nodes, empties drained nodes, removes
+//! surplus replicas and balances load, a few moves at a time ([`MoveScheduler`]). Operators can
+//! move replicas, drain nodes and start rebalancing. Either way a move is only a change of the meta
+//! state, which the shard leaders carry out (`reconcile`), so it continues whichever node stops.
+//! `topology::moves` decides the placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::shard::{LocalShards, placement_report};
 
 /// The interval between two checks of the replica placement.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of attempts for a change that conflicts with concurrent changes.
+/// The number of attempts to commit a placement change that conflicts with concurrent changes of
+/// the cluster state.
 const MAX_ATTEMPTS: usize = 10;
 
 /// The inputs of balancing: the nodes that may hold replicas, and the replication factor.
@@ -29,15 +31,16 @@ type BalanceInputs = (BTreeSet<NodeId>, usize);
 
 /// The state that the meta group's leader keeps between two checks of the replica placement.
 #[derive(Debug, Default)]
-pub(super) struct Mover {
+pub(super) struct MoveScheduler {
     last_check: Option<Duration>,
-    /// The current inputs of balancing, and the time since which they are unchanged.
+    /// The current set of eligible nodes and replication factor, and the monotonic time since which
+    /// they are unchanged.
     stable_since: Option<(BalanceInputs, Duration)>,
     /// The last time at which the cluster was found to be balanced.
     last_balanced: Option<Duration>,
 }
 
-impl Mover {
+impl MoveScheduler {
     /// Places missing replicas and starts the replica moves that are due.
     pub(super) async fn schedule_moves(
         &mut self,
@@ -51,19 +54,23 @@ impl Mover {
         }
         self.last_check = Some(now);
 
-        let may_balance = cluster.supports_moves() && self.is_ready_to_balance(context, cluster, now);
-        if !may_balance && !layout_from_meta(cluster).needs_changes() {
+        let may_balance = cluster.supports_replica_moves() && self.is_ready_to_balance(context, cluster, now);
+        if !may_balance && !layout_from_meta(cluster).needs_replica_changes() {
             return placement_report::publish_waiting_shards(context, &[]).await;
         }
 
         let mut layout = collect_layout(local, cluster).await.0;
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded::distort_layout(&context.log, &mut layout);
+        crate::raft::seeded::hide_sizes_or_zones(&context.log, &mut layout);
         if let Some(command) = meta::add_replicas(cluster, &layout.add_missing_replicas()) {
             return context.commit_command(&command).await.map(|_| ());
         }
 
-        let changes = if cluster.supports_moves() { layout.start_changes(may_balance) } else { Vec::new() };
+        let changes = if cluster.supports_replica_moves() {
+            layout.start_replica_changes(may_balance)
+        } else {
+            Vec::new()
+        };
         placement_report::publish_waiting_shards(context, &layout.shards_waiting_for_space()).await?;
         if changes.is_empty() {
             let has_moves = layout.shards.values().any(ShardReplicas::is_moving);
@@ -110,9 +117,9 @@ impl Mover {
         }
 
         let statuses = local.request_all_statuses().await;
-        let stores =
+        let is_storage_node =
             |node: &NodeId| cluster.members.get(node).is_some_and(meta::members::Member::is_storage_node);
-        let responding = statuses.keys().filter(|node| stores(node)).count();
+        let responding = statuses.keys().filter(|node| is_storage_node(node)).count();
         let is_reached = statuses
             .values()
             .any(|status| status.reachable_peers.as_ref().is_some_and(|reached| reached.contains(&node)));
@@ -147,7 +154,7 @@ pub(super) fn moves_in_progress(
     for (shard, shard_replicas) in &cluster.replicas {
         let mut leaving: Vec<_> = shard_replicas.iter().filter(|(_, placed)| placed.leaving).collect();
         let newest_leaving = leaving.last().map(|(replica, _)| **replica);
-        for (replica, placed) in cluster.staying_replicas(*shard) {
+        for (replica, placed) in cluster.non_leaving_replicas(*shard) {
             // A new replica that already votes still counts as moving until the replica that it
             // replaces has left.
             let is_voter = status_of(placed.node)
@@ -183,7 +190,8 @@ pub(super) fn moves_in_progress(
     moves
 }
 
-/// Starts the replica `changes`. Returns false if the cluster state has changed meanwhile.
+/// Commits the start of the replica moves in `changes`. Returns false if the cluster state has
+/// changed meanwhile.
 async fn start_moves(
     context: &Context,
     cluster: &Cluster,
@@ -206,7 +214,7 @@ fn concurrent_change_error() -> Failure {
 /// Returns the cluster state. Fails unless all nodes support replica moves.
 fn cluster_supporting_moves(context: &Context) -> Result<std::sync::Arc<Cluster>, Failure> {
     let cluster = context.cluster_state()?;
-    let outdated = cluster.members.values().find(|member| !member.supports_moves());
+    let outdated = cluster.members.values().find(|member| !member.supports_replica_moves());
     match outdated {
         Some(member) => Err(Failure::invalid(format!(
             "replicas can move only once all nodes run this version, and node {} does not yet",
@@ -259,8 +267,8 @@ pub(crate) async fn move_replica(
             return Err(Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY_AFTER));
         }
 
-        // The operator has chosen this node, so only the space limit itself applies, without
-        // headroom.
+        // The operator has chosen the target node, so it only has to stay within its space limit,
+        // without the usual headroom.
         if let Some(target) = layout.space.as_mut().and_then(|space| space.nodes.get_mut(&nodes.1)) {
             target.headroom = 0.0;
         }
@@ -313,11 +321,14 @@ pub(crate) async fn set_node_drained(
 
 /// Starts rebalancing and returns the moves that start now. With `dry_run`, changes nothing and
 /// returns all moves that balancing needs.
-pub(crate) async fn rebalance(local: &LocalShards, dry_run: bool) -> Result<Vec<PlannedMove>, Failure> {
+pub(crate) async fn rebalance_replicas(
+    local: &LocalShards,
+    dry_run: bool,
+) -> Result<Vec<PlannedMove>, Failure> {
     for _ in 0..MAX_ATTEMPTS {
         let cluster = cluster_supporting_moves(&local.context)?;
         let (mut layout, loads) = collect_layout(local, &cluster).await;
-        let changes = if dry_run { layout.plan_all_changes() } else { layout.start_changes(true) };
+        let changes = if dry_run { layout.plan_all_changes() } else { layout.start_replica_changes(true) };
 
         let name = |node: Option<NodeId>| node.map(|node| cluster.display_name(node)).unwrap_or_default();
         let moves = changes.iter().map(|ReplicaChange { shard, from, to }| PlannedMove {
@@ -347,13 +358,13 @@ mod tests {
     #[test]
     fn move_is_reported_until_the_old_replica_is_removed() {
         let mut cluster = test_cluster(4, 3);
-        let statuses = |votes: bool, cluster: &Cluster| -> BTreeMap<NodeId, Option<NodeStatus>> {
+        let statuses = |is_voter: bool, cluster: &Cluster| -> BTreeMap<NodeId, Option<NodeStatus>> {
             let status_of = |node: NodeId| {
                 let mut status = NodeStatus::default();
                 for (_, replica, placed) in cluster.replicas_on(node) {
                     status.replicas.insert(
                         replica.0,
-                        ReplicaView { is_voter: votes || placed.is_initial, ..ReplicaView::default() },
+                        ReplicaView { is_voter: is_voter || placed.is_initial, ..ReplicaView::default() },
                     );
                 }
                 status
@@ -368,7 +379,7 @@ mod tests {
 
         let shard = ShardId(1);
         let replica_nodes: Vec<NodeId> =
-            cluster.staying_replicas(shard).map(|(_, placed)| placed.node).collect();
+            cluster.non_leaving_replicas(shard).map(|(_, placed)| placed.node).collect();
         let target = *cluster.members.keys().find(|node| !replica_nodes.contains(node)).unwrap();
         let shard_replicas = cluster.replicas.get_mut(&shard).unwrap();
         shard_replicas.values_mut().next().unwrap().leaving = true;
@@ -383,9 +394,9 @@ mod tests {
             total: 10,
             seconds_left: Some(7),
         };
-        for votes in [false, true] {
+        for is_voter in [false, true] {
             assert_eq!(
-                moves_in_progress(&cluster, &statuses(votes, &cluster)),
+                moves_in_progress(&cluster, &statuses(is_voter, &cluster)),
                 std::slice::from_ref(&expected)
             );
         }
@@ -393,7 +404,7 @@ mod tests {
         cluster.replicas.get_mut(&shard).unwrap().retain(|_, placed| !placed.leaving);
         assert_eq!(moves_in_progress(&cluster, &statuses(true, &cluster)), []);
 
-        // A replica that is removed without a replacement has no target.
+        // The move status of a replica that is removed without a replacement has no target node.
         cluster.replicas.get_mut(&shard).unwrap().get_mut(&ReplicaId(999)).unwrap().leaving = true;
         let moves = moves_in_progress(&cluster, &statuses(true, &cluster));
         assert_eq!((moves.len(), moves[0].to.as_str()), (1, ""));

@@ -15,7 +15,7 @@ use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogConfig, LogId, Vote, Wal};
 use storage::{IncomingState, Store, Subject};
 
-use super::recover_offline::mark_with_voters;
+use super::recover_offline::applied_mark_with_voters;
 use crate::ReplicationError;
 use crate::data_dir::{MembershipState, random_id};
 use crate::maintenance::retention_record::suspend_size_limit;
@@ -30,11 +30,11 @@ use crate::raft::target::Target;
 const SEGMENT_BYTES: u64 = 1 << 20;
 const MAX_PARTS: u32 = 1000;
 
-/// The location of a shard's state.
+/// Where the state of a shard of the new node comes from.
 pub(super) enum ShardLocation {
-    /// In the local database, stored under this replica id.
+    /// The shard's state is already in the local database, stored under this replica id.
     Local(ReplicaId),
-    /// Fetched from another node.
+    /// The shard's state was fetched from another node and must still be installed.
     Fetched(IncomingState),
 }
 
@@ -46,7 +46,7 @@ pub struct RestorePart {
 }
 
 impl RestorePart {
-    /// Creates part `number` of `count`, counted from 1.
+    /// Creates the restore part `number` of `count`. Numbers start at 1.
     pub fn new(number: u32, count: u32) -> Result<Self, String> {
         if !(1..=count).contains(&number) || count > MAX_PARTS {
             return Err(format!("expected K/N with 1 <= K <= N <= {MAX_PARTS}, such as 2/6"));
@@ -54,12 +54,13 @@ impl RestorePart {
         Ok(Self { index: number - 1, count })
     }
 
-    /// Returns the number of parts of the restore.
-    pub fn count(self) -> u32 {
+    /// Returns the number of data directories over which the restore is spread.
+    pub fn part_count(self) -> u32 {
         self.count
     }
 
-    /// Whether this part holds the state of a group.
+    /// Returns whether the data directory of this restore part holds the state of the group
+    /// `subject`.
     pub fn includes_group(self, subject: Subject) -> bool {
         match subject {
             Subject::Meta => true,
@@ -90,14 +91,14 @@ impl FromStr for RestorePart {
     }
 }
 
-/// The description of a node to create from copied state.
+/// The description of a node whose data directory is created from a snapshot or backup.
 pub(super) struct NewNode<'a> {
     pub(super) original: &'a Cluster,
-    /// The record of each member until its first start.
+    /// The template for each member's record, which applies until that member's first start.
     pub(super) member: Member,
     pub(super) part: RestorePart,
     pub(super) mode: RestoreMode,
-    /// The shards of this part.
+    /// The shards that this node's part of the restore holds, each with the source of its state.
     pub(super) shards: BTreeMap<ShardId, ShardLocation>,
 }
 
@@ -109,14 +110,14 @@ impl NewNode<'_> {
         dir: &Path,
         store: Arc<Store>,
     ) -> Result<(NodeId, MembershipState), ReplicationError> {
-        let cluster = self.plan_cluster(store.meta().applied_mark().0);
+        let cluster = self.plan_restored_cluster(store.meta_table().applied_mark().0);
         let (node, member) = &cluster.members[self.part.index as usize];
 
         let voters = cluster.members.iter().map(|(node, member)| (ReplicaId(member.meta_replica), *node));
-        let (start, mark) = mark_with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
+        let (start, mark) = applied_mark_with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
         let mut writes = cluster.meta_writes(self.original);
-        writes.extend(suspend_size_limit(store.meta())?);
-        store.meta().apply(LogIndex(start.index), &writes, &mark)?;
+        writes.extend(suspend_size_limit(store.meta_table())?);
+        store.meta_table().apply_writes(LogIndex(start.index), &writes, &mark)?;
         let mut logs = vec![(ReplicaId(member.meta_replica), start)];
 
         let mut shards = Vec::new();
@@ -125,9 +126,10 @@ impl NewNode<'_> {
             if let ShardLocation::Fetched(incoming) = location {
                 store.install_snapshot(Subject::Shard(id), replica, &incoming)?;
             }
-            let shard = store.shard(id, replica)?;
-            let (start, mark) = mark_with_voters(&Target::Shard(Arc::clone(&shard)), [(replica, *node)])?;
-            shard.set_mark(LogIndex(start.index), &mark);
+            let shard = store.get_or_open_shard(id, replica)?;
+            let (start, mark) =
+                applied_mark_with_voters(&Target::Shard(Arc::clone(&shard)), [(replica, *node)])?;
+            shard.advance_applied_mark(LogIndex(start.index), &mark);
             logs.push((replica, start));
             shards.push(shard);
         }
@@ -138,12 +140,13 @@ impl NewNode<'_> {
         Ok((*node, MembershipState::Member { cluster_id: cluster.id, meta_replica: member.meta_replica }))
     }
 
-    fn plan_cluster(&self, meta_index: LogIndex) -> RestoredCluster {
+    fn plan_restored_cluster(&self, meta_index: LogIndex) -> RestoredCluster {
         let count = u64::from(self.part.count);
-        // Parts of another backup, or with other options, belong to another cluster and are rejected as peers.
+        // Derive the cluster id from the backup and the options, so that parts of another backup,
+        // or with other options, belong to another cluster and are rejected as peers.
         let id = match count {
             1 => random_id(),
-            _ => derive_id(&[self.original.id, meta_index.0, count, self.mode as u64]),
+            _ => hash_to_nonzero_id(&[self.original.id, meta_index.0, count, self.mode as u64]),
         };
 
         let first_replica = self.original.next_replica;
@@ -158,7 +161,7 @@ impl NewNode<'_> {
                 member.zone.clear();
                 member.address.clear();
             }
-            (NodeId(derive_id(&[id, index])), member)
+            (NodeId(hash_to_nonzero_id(&[id, index])), member)
         };
         let members: Vec<_> = (0..count).map(member).collect();
 
@@ -176,7 +179,7 @@ impl NewNode<'_> {
     }
 }
 
-fn derive_id(inputs: &[u64]) -> u64 {
+fn hash_to_nonzero_id(inputs: &[u64]) -> u64 {
     let mut hasher = DefaultHasher::new();
     inputs.iter().for_each(|input| hasher.write_u64(*input));
     hasher.finish().max(1)
@@ -190,7 +193,8 @@ fn create_wal(dir: &Path, logs: &[(ReplicaId, LogId)]) -> Result<(), Replication
     let wal = Wal::open(Arc::new(files), config, Arc::new(SystemClock::new()), &mut Registry::default())?;
     for (replica, start) in logs {
         let vote = Vote { term: start.term, voted_for: replica.0, committed: false };
-        // Closing the WAL reports a failure of these writes.
+        // The callbacks ignore the results, because closing the WAL reports a failure of these
+        // writes.
         wal.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;
         wal.purge(GroupId(replica.0), *start, Box::new(|_| {}))?;
     }

@@ -24,8 +24,8 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(6);
 pub struct Operator(pub Arc<Replication>);
 
 impl Operator {
-    /// The name of the request for a description of a node's unsent remote write data. The response
-    /// is empty if the queue is.
+    /// The name of the coordination request that asks a node to describe its unsent remote write
+    /// data. The response is empty if the node's queue is empty.
     pub const UNSENT_DATA_REQUEST: &str = "remote-write-unsent";
 
     /// Fails while `node` has queued samples that no other node would send. Succeeds if the node
@@ -64,7 +64,8 @@ impl Operator {
             {
                 return Ok(());
             }
-            // The local state may lag slightly behind the committed one.
+            // Wait before retrying, because the local cluster state may lag slightly behind the
+            // committed one.
             tokio::time::sleep(delay).await;
         }
         Err(Failure::unavailable("the settings are being changed concurrently; try again", RETRY_AFTER))
@@ -72,8 +73,8 @@ impl Operator {
 }
 
 impl ClusterView for Operator {
-    fn status(&self) -> BoxFuture<'_, ClusterStatus> {
-        ClusterView::status(&*self.0)
+    fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus> {
+        ClusterView::cluster_status(&*self.0)
     }
 
     fn change_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
@@ -118,10 +119,10 @@ impl ClusterView for Operator {
         &self,
         node: String,
         drained: bool,
-        fewer_zones: bool,
+        allow_fewer_zones: bool,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            self.0.set_drained(node.clone(), drained, fewer_zones).await?;
+            self.0.set_drained(node.clone(), drained, allow_fewer_zones).await?;
             if drained {
                 self.check_remote_write_drained(
                     &node,
@@ -133,7 +134,7 @@ impl ClusterView for Operator {
         })
     }
 
-    fn rebalance(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
-        self.0.rebalance(dry_run)
+    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+        self.0.rebalance_replicas(dry_run)
     }
 }

@@ -20,7 +20,7 @@ use super::handlers;
 use crate::coordination;
 use crate::error::RETRY_AFTER;
 use crate::node::NodeParts;
-use crate::raft::group::LeadError;
+use crate::raft::group::LeaderError;
 use crate::raft::types::RaftLogId;
 use crate::raft::wire::{Message, RaftResponse};
 use crate::shard::file_repair::FileRequest;
@@ -37,7 +37,8 @@ pub(crate) struct PeerHandler {
 
 impl PeerHandler {
     pub(crate) fn new(parts: &Arc<NodeParts>, fragment_runner: Arc<SharedFragmentRunner>) -> Self {
-        // Weak: connections that are being served must not keep the node's files open.
+        // Hold only a weak reference, so that connections that are being served do not keep the
+        // node's files open.
         Self { parts: Arc::downgrade(parts), fragment_runner }
     }
 
@@ -64,32 +65,36 @@ impl LocalShards {
             Message::Append(mut request) => {
                 let committed = request.leader_commit.as_ref().map_or(0, RaftLogId::index);
                 if !request.entries.is_empty() {
-                    group.wake();
-                    if self.context.disk_guard.rejects_entries(|| self.context.log.available_bytes()) {
+                    group.wake_from_hibernation();
+                    if self
+                        .context
+                        .disk_guard
+                        .rejects_replicated_entries(|| self.context.log.available_bytes())
+                    {
                         return Ok(RaftResponse::NoSpace);
                     }
                 }
 
                 let is_deferred = group.lazy_commit.defer_commit(&mut request);
                 let response = raft.append_entries(request).await.map_err(|error| failed(&error))?;
-                // Stale reads wait for the recorded commit index, even if the leader is never heard
-                // from again.
+                // Do not record a deferred commit index: bounded-staleness reads wait for the
+                // recorded index to be applied, even if the leader is never heard from again.
                 if !is_deferred && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                     self.context.last_contact.record_contact(replica, LogIndex(committed));
                 }
                 Ok(RaftResponse::Append(response))
             }
             Message::Vote(request) => {
-                group.wake();
+                group.wake_from_hibernation();
                 raft.vote(request).await.map(RaftResponse::Vote).map_err(|error| failed(&error))
             }
             Message::PreVote(request) => {
-                group.wake();
+                group.wake_from_hibernation();
                 raft.pre_vote(request).await.map(RaftResponse::Vote).map_err(|error| failed(&error))
             }
             Message::Transfer(request) => {
-                group.wake();
-                if let Some(reason) = self.quarantine.reason(replica) {
+                group.wake_from_hibernation();
+                if let Some(reason) = self.quarantine.quarantine_reason(replica) {
                     return Err(failed(&reason));
                 }
                 let response = raft.handle_transfer_leader(request).await;
@@ -98,7 +103,7 @@ impl LocalShards {
             // Ignore the snapshot's metadata: the fetched state carries its own position, which may
             // be newer.
             Message::Snapshot { vote, meta: _ } => {
-                group.wake();
+                group.wake_from_hibernation();
                 catch_up::fetch_and_install_snapshot(self, &group, from, vote)
                     .await
                     .map(RaftResponse::Snapshot)
@@ -108,10 +113,10 @@ impl LocalShards {
 }
 
 /// Converts a leader's error into the rejection that is sent to peers.
-fn to_read_rejection(error: LeadError) -> ReadRejection {
+fn to_read_rejection(error: LeaderError) -> ReadRejection {
     match error {
-        LeadError::NotLeader(leader) => ReadRejection::NotLeader(leader),
-        LeadError::Failed(failure) => ReadRejection::Failed(failure),
+        LeaderError::NotLeader(leader) => ReadRejection::NotLeader(leader),
+        LeaderError::Failed(failure) => ReadRejection::Failed(failure),
     }
 }
 
@@ -181,14 +186,15 @@ impl PeerService for PeerHandler {
                     parts.local.wait_until_fresh(shard, &handle, age).await?
                 }
             }
-            Ok(handle.shard.reader())
+            Ok(handle.shard.series_reader())
         })
     }
 
     fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
         match &*self.fragment_runner.read() {
-            Some(runner) => runner.read_budget(tenant, limits),
-            // The node is starting or stopping.
+            Some(runner) => runner.budget_for_remote_read(tenant, limits),
+            // There is no fragment runner while the node is starting or stopping, so use a
+            // standalone budget.
             None => QueryBudget::new(limits.memory_bytes),
         }
     }

@@ -1,10 +1,12 @@
 //! Reconciles the members, voters and leaders of the groups that this node leads with the meta state.
 //!
-//! Level-triggered: every half second a group's leader compares and makes one change. The meta group's leader also places
-//! missing replicas and schedules moves (`moves`). A shard's voters change once, when all its new replicas have caught up; a
-//! leaving leader hands over first. Leaderships are balanced: a node that leads more groups than another could transfers one
-//! at a time, infrequently. A node that is stopping or whose WAL has failed transfers all of them. A node with a full disk
-//! transfers those for which another node has space, and receives none until it has space again.
+//! Level-triggered: every half second a group's leader compares the group with the meta state and
+//! makes one change. The meta group's leader also places missing replicas and schedules moves
+//! (`moves`). A shard's voters change once, when all its new replicas have caught up; a leader that
+//! is being removed transfers its leadership first. Leaderships are balanced: a node that leads
+//! more groups than another eligible node transfers one at a time, infrequently. A node that is
+//! stopping or whose WAL has failed transfers all of them. A node with a full disk transfers those
+//! for which another node has space, and receives none until it has space again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::messages::Response;
 use crate::meta::{self, Cluster, PlacedReplica};
-use crate::node::moves::Mover;
+use crate::node::moves::MoveScheduler;
 use crate::raft::group::Group;
 use crate::raft::types::Peer;
 use crate::shard::LocalShards;
@@ -42,7 +44,7 @@ pub(crate) fn spawn_reconciler(local: &Arc<LocalShards>) {
     local.context.raft.data_runtime.clone().spawn(async move {
         let mut last_balanced = local.context.clock.monotonic_time();
         let mut unreachable_rounds = BTreeMap::new();
-        let mut mover = Mover::default();
+        let mut mover = MoveScheduler::default();
         while !local.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if local.context.log.fatal_error().is_some() {
@@ -85,7 +87,8 @@ fn count_unreachable_rounds(
     previous: &BTreeMap<NodeId, u32>,
 ) -> BTreeMap<NodeId, u32> {
     let config = &context.config;
-    let timeout = |stores| if stores { config.repair_after } else { config.stateless_lease };
+    let timeout =
+        |is_storage_node| if is_storage_node { config.repair_after } else { config.stateless_lease };
     let members = cluster.members.iter().filter(|(node, _)| **node != context.node);
     members
         .filter(|(node, member)| {
@@ -99,7 +102,7 @@ async fn reconcile_led_groups(
     local: &LocalShards,
     cluster: &Cluster,
     unreachable_rounds: &BTreeMap<NodeId, u32>,
-    mover: &mut Mover,
+    mover: &mut MoveScheduler,
 ) -> Result<(), Failure> {
     let context = &local.context;
     let meta = context.meta_group()?;
@@ -134,7 +137,7 @@ async fn reconcile_led_groups(
     let reconciled = context.running_shards().into_iter().filter_map(|(shard, group)| {
         group.leader_term()?;
         let replicas: BTreeMap<u64, Peer> = cluster
-            .staying_replicas(shard)
+            .non_leaving_replicas(shard)
             .map(|(id, placed)| (id.0, Peer { node: placed.node.0 }))
             .collect();
         Some(async move {
@@ -233,8 +236,8 @@ async fn step_down(
     voters: &BTreeSet<u64>,
 ) -> Result<(), Failure> {
     if voters.is_disjoint(current_voters) {
-        // No remaining replica can lead yet, so the new voters and this replica vote together for a
-        // moment.
+        // None of the new voters has a vote yet, so none can become the leader. First make them
+        // voters alongside this replica.
         return group.change_voters(voters | &BTreeSet::from([group.id.0])).await;
     }
     let eligible = local.replicas_eligible_to_lead(true).await;
@@ -245,7 +248,8 @@ async fn step_down(
     }
 }
 
-/// Transfers one leadership if this node leads more shards than another node that could take it.
+/// Transfers the leadership of one shard if this node leads more shards than another node that
+/// could lead it.
 async fn balance_leadership(local: &LocalShards) -> Result<(), Failure> {
     let context = &local.context;
     if local.connectivity.is_poorly_connected() {
@@ -260,7 +264,7 @@ async fn balance_leadership(local: &LocalShards) -> Result<(), Failure> {
         let Some((_, leader)) = group.known_leader() else { return Ok(()) };
         *load.entry(leader).or_insert(0) += 1;
         if group.leader_term().is_some() {
-            // A follower that does not respond receives no leadership.
+            // Only followers that respond are candidates for the leadership.
             let membership = group.membership();
             let others =
                 membership.voter_ids().filter(|id| *id != group.id.0 && group.is_follower_responsive(*id));
@@ -296,7 +300,7 @@ async fn balance_leadership(local: &LocalShards) -> Result<(), Failure> {
     let Some((shard, to)) = next_leadership_transfer(context.node, &led, &load) else { return Ok(()) };
     tracing::info!(shard = shard.0, to = context.node_name(to), "transferring leadership for balance");
     match transfer_leadership(local, shard, to).await? {
-        Response::Refused(reason) => Err(Failure::unavailable(reason, RETRY_AFTER)),
+        Response::Rejected(reason) => Err(Failure::unavailable(reason, RETRY_AFTER)),
         _ => Ok(()),
     }
 }

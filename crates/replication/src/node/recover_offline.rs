@@ -36,7 +36,7 @@ impl Replication {
         let data_dir = DataDir::open_to_recover(&config.data_dir)?;
         let reject = |reason: &str| data_dir.rejection_error(reason);
         let identity = data_dir.identity();
-        let MembershipState::Member { meta_replica, .. } = identity.standing else {
+        let MembershipState::Member { meta_replica, .. } = identity.membership else {
             return Err(reject("it belongs to no cluster; there is nothing to recover"));
         };
 
@@ -51,7 +51,7 @@ impl Replication {
         let pool = ApplyPool::start(1)?;
         let meta = Target::Meta(Arc::clone(&store));
         replay_log(&log, &pool, &meta, meta_replica, "the meta group")?;
-        let cluster = meta::read_cluster(store.meta())?
+        let cluster = meta::read_cluster(store.meta_table())?
             .ok_or_else(|| reject("it holds no cluster state: this node had only just joined"))?;
         if cluster.members.len() == 1 && !data_dir.is_recovering()? {
             return Err(reject("its node is already the only member of its cluster: start it"));
@@ -124,7 +124,7 @@ fn replay_shards(
     for shard in cluster.map.all_shards() {
         let mut survivor = RecoveredShard { shard, replica: None };
         if let Some(replica) = local_replicas.get(&shard) {
-            let target = Target::Shard(store.shard(shard, *replica)?);
+            let target = Target::Shard(store.get_or_open_shard(shard, *replica)?);
             let uncommitted = replay_log(log, pool, &target, replica.0, &format!("shard {shard}"))?;
             if target.applied_mark()?.last.is_some() {
                 survivor.replica = Some(*replica);
@@ -146,8 +146,8 @@ fn replay_shards(
     Ok((report, survivors))
 }
 
-/// Applies the log entries beyond the state of `target`. Returns how many of them were not known to
-/// be committed.
+/// Applies the log entries that `target` has not applied yet. Returns how many of them were not
+/// known to be committed.
 fn replay_log(
     log: &Arc<Wal>,
     pool: &ApplyPool,
@@ -155,7 +155,7 @@ fn replay_log(
     replica: u64,
     name: &str,
 ) -> Result<u64, ReplicationError> {
-    let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(name, reason);
+    let failed = |reason: &dyn std::fmt::Display| ReplicationError::group_error(name, reason);
     let state = log.group_state(GroupId(replica)).map_err(|error| {
         failed(&format!("{error}; run `isobar tsdb salvage` on the directory, then try again"))
     })?;
@@ -172,7 +172,7 @@ fn replay_log(
     }
 
     while next_index <= last && state.last.is_some() {
-        let read = log.read(GroupId(replica), next_index, last + 1, READ_BYTES)?;
+        let read = log.read_entries(GroupId(replica), next_index, last + 1, READ_BYTES)?;
         let entries = read.into_iter().map(|entry| Ok((from_wal_entry(entry)?, None)));
         let entries: VecDeque<_> = entries.collect::<std::io::Result<_>>().map_err(|error| failed(&error))?;
         if entries.is_empty() {
@@ -181,7 +181,7 @@ fn replay_log(
 
         next_index += entries.len() as u64;
         let (done, wait) = tokio::sync::oneshot::channel();
-        pool.submit(replica, ApplyJob { target: target.clone(), mark, entries, done });
+        pool.submit_job(replica, ApplyJob { target: target.clone(), mark, entries, done });
         let applied = wait.blocking_recv().map_err(|error| failed(&error))?;
         mark = applied.map_err(|unapplied| failed(&unapplied.error))?;
     }
@@ -213,56 +213,58 @@ fn create_single_node_cluster(
         };
 
         replicas.insert(shard, replica);
-        let handle = store.shard(shard, replica)?;
-        let (log_id, mark) = mark_with_sole_voter(&Target::Shard(Arc::clone(&handle)), replica, node)?;
-        handle.set_mark(LogIndex(log_id.index), &mark);
+        let handle = store.get_or_open_shard(shard, replica)?;
+        let (log_id, mark) =
+            applied_mark_with_sole_voter(&Target::Shard(Arc::clone(&handle)), replica, node)?;
+        handle.advance_applied_mark(LogIndex(log_id.index), &mark);
         log_starts.push((replica, log_id));
         shards.push(handle);
     }
 
     let (log_id, mark) =
-        mark_with_sole_voter(&Target::Meta(Arc::clone(store)), ReplicaId(meta_replica), node)?;
+        applied_mark_with_sole_voter(&Target::Meta(Arc::clone(store)), ReplicaId(meta_replica), node)?;
     log_starts.push((ReplicaId(meta_replica), log_id));
     let mut member = cluster.members.get(&identity.node).cloned().unwrap_or_default();
     member.facts = NodeFacts::default();
     let writes =
         meta::single_node_cluster_writes(cluster, cluster_id, node, &member, &replicas, next_replica);
-    store.meta().apply(LogIndex(log_id.index), &writes, &mark)?;
+    store.meta_table().apply_writes(LogIndex(log_id.index), &writes, &mark)?;
     store.flush(&shards)?;
 
     for (replica, log_id) in &log_starts {
         let vote = Vote { term: log_id.term, voted_for: replica.0, committed: false };
         log.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;
-        log.purge_wait(GroupId(replica.0), *log_id)?;
+        log.purge_blocking(GroupId(replica.0), *log_id)?;
     }
 
     let membership_state = MembershipState::Member { cluster_id, meta_replica };
-    data_dir.set_identity(Identity { node, standing: membership_state, ..identity.clone() })
+    data_dir.set_identity(Identity { node, membership: membership_state, ..identity.clone() })
 }
 
 /// Builds the membership entry that follows the last applied entry of `target` and makes `replica`
-/// the only voter. Returns its log id and the mark that results from applying it.
-fn mark_with_sole_voter(
+/// the only voter. Returns its log id and the encoded [`AppliedMark`] that results from applying
+/// it.
+fn applied_mark_with_sole_voter(
     target: &Target,
     replica: ReplicaId,
     node: NodeId,
 ) -> Result<(LogId, Vec<u8>), ReplicationError> {
-    mark_with_voters(target, [(replica, node)])
+    applied_mark_with_voters(target, [(replica, node)])
 }
 
 /// Builds the membership entry that follows the last applied entry of `target` and sets its
-/// `voters`. Returns its log id and the mark that results from applying it.
-pub(super) fn mark_with_voters(
+/// `voters`. Returns its log id and the encoded [`AppliedMark`] that results from applying it.
+pub(super) fn applied_mark_with_voters(
     target: &Target,
     voters: impl IntoIterator<Item = (ReplicaId, NodeId)>,
 ) -> Result<(LogId, Vec<u8>), ReplicationError> {
     let peers: BTreeMap<u64, Peer> =
         voters.into_iter().map(|(replica, node)| (replica.0, Peer { node: node.0 })).collect();
     let last = target.applied_mark()?.last;
-    let last = last.ok_or_else(|| ReplicationError::group("a group", "it has applied nothing yet"))?;
+    let last = last.ok_or_else(|| ReplicationError::group_error("a group", "it has applied nothing yet"))?;
     let log_id = LogId { index: last.index() + 1, ..to_wal_log_id(&last) };
     let membership = Membership::new(vec![peers.keys().copied().collect()], peers)
-        .map_err(|error| ReplicationError::group("a group", error))?;
+        .map_err(|error| ReplicationError::group_error("a group", error))?;
     let membership = StoredMembership::new(Some(to_raft_log_id(log_id)), membership);
     Ok((log_id, AppliedMark { last: Some(to_raft_log_id(log_id)), membership }.encode()))
 }

@@ -25,25 +25,27 @@ use crate::messages::recovery::{RecoveryRequest, ReplicaLog};
 use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
 use crate::node::Replication;
-use crate::shard::placement_report::list_shards;
-use assess::{Assessment, assess_group, log_position};
+use crate::shard::placement_report::format_shard_list;
+use assess::{Assessment, assess_group_for_recovery, log_position};
 
 /// How long a recovery retries steps that fail for a transient reason.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The operator's request for a recovery.
+/// The options of an operator's request to recover the cluster from permanently lost nodes.
 #[derive(Clone, Debug, Default)]
 pub struct RecoveryOptions {
     /// The names or ids of the lost nodes.
     pub lost: Vec<String>,
-    /// Whether to proceed. If false, the recovery fails with a description of what it would do.
+    /// Whether the operator accepts that the recovery may lose data. If false, the recovery changes
+    /// nothing and fails with a description of what it would do.
     pub accept_data_loss: bool,
     /// Whether shards without a surviving replica start again without data.
     pub allow_empty_shards: bool,
 }
 
 impl Replication {
-    /// Removes lost nodes, and recovers the groups that have no quorum without them. Returns a line for each step.
+    /// Removes lost nodes, and recovers the groups that have no quorum without them. Returns a
+    /// report with one line for each step taken.
     pub fn recover_online(
         &self,
         options: RecoveryOptions,
@@ -60,13 +62,13 @@ pub(crate) async fn recover_lost_nodes(
     let lost = resolve_lost_nodes(&membership, &cluster, &options.lost).await?;
     let mut recovery = Recovery { membership, options, lost, report: Vec::new() };
 
-    let logs = recovery.collect_logs(&cluster).await?;
+    let logs = recovery.collect_survivor_logs(&cluster).await?;
     if !recovery.options.accept_data_loss {
         return Err(Failure::invalid(recovery.describe_plan(&cluster, &logs)));
     }
 
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    while let Err(mut failure) = recovery.run_remaining_steps().await {
+    while let Err(mut failure) = recovery.run_remaining_recovery_steps().await {
         if failure.code == Code::Invalid {
             return Err(failure);
         }
@@ -105,7 +107,8 @@ async fn resolve_lost_nodes(
     }
 
     let statuses = membership.local.request_all_statuses().await;
-    // A recovered replica restarts, which needs space.
+    // Reject the recovery if a surviving node's disk is full, because a recovered replica restarts,
+    // which needs disk space.
     if let Some((node, _)) =
         statuses.iter().find(|(node, status)| status.is_disk_full() && !lost.contains(node))
     {
@@ -154,7 +157,7 @@ impl Recovery {
             [Subject::Meta].into_iter().chain(cluster.map.all_shards().into_iter().map(Subject::Shard))
         {
             let name = group_name(group);
-            match assess_group(logs, group) {
+            match assess_group_for_recovery(logs, group) {
                 Assessment::HasQuorum => {}
                 Assessment::RecoverFrom(log) => lines.push(format!(
                     "{name} would continue from node {}, without the writes that it has not received",
@@ -168,25 +171,27 @@ impl Recovery {
         lines.join("\n")
     }
 
-    /// Runs the recovery steps that are still necessary. Succeeds once every shard has proved its
-    /// quorum.
-    async fn run_remaining_steps(&mut self) -> Result<(), Failure> {
+    /// Runs the recovery steps that are still necessary. Succeeds once every shard has confirmed
+    /// that it has a quorum.
+    async fn run_remaining_recovery_steps(&mut self) -> Result<(), Failure> {
         let local = Arc::clone(&self.membership.local);
         let cluster = local.context.cluster_state()?;
-        let logs = self.collect_logs(&cluster).await?;
+        let logs = self.collect_survivor_logs(&cluster).await?;
         let shards = cluster.map.all_shards();
 
         let mut empty = shards.clone();
-        empty.retain(|shard| assess_group(&logs, Subject::Shard(*shard)) == Assessment::NoSurvivor);
+        empty.retain(|shard| {
+            assess_group_for_recovery(&logs, Subject::Shard(*shard)) == Assessment::NoSurvivor
+        });
         if !empty.is_empty() && !self.options.allow_empty_shards {
             return Err(Failure::invalid(format!(
                 "shards {} have no surviving replica: bring a node back, restore a backup, or add --allow-empty-shards to \
                  continue without all their data",
-                list_shards(&empty)
+                format_shard_list(&empty)
             )));
         }
 
-        if let Assessment::RecoverFrom(best) = assess_group(&logs, Subject::Meta) {
+        if let Assessment::RecoverFrom(best) = assess_group_for_recovery(&logs, Subject::Meta) {
             self.check_stateless_nodes(&cluster, best).await?;
             self.report.push(self.promote_replica(best).await?);
             return Err(Failure::unavailable("waiting for a leader of the meta group", RETRY_AFTER));
@@ -196,11 +201,12 @@ impl Recovery {
             return Err(Failure::unavailable("waiting for the removal of the lost nodes", RETRY_AFTER));
         }
 
-        let promotions =
-            shards.iter().filter_map(|shard| match assess_group(&logs, Subject::Shard(*shard)) {
+        let promotions = shards.iter().filter_map(|shard| {
+            match assess_group_for_recovery(&logs, Subject::Shard(*shard)) {
                 Assessment::RecoverFrom(best) => Some(self.promote_replica(best)),
                 Assessment::HasQuorum | Assessment::NoSurvivor => None,
-            });
+            }
+        });
         let promotions = join_all(promotions.collect::<Vec<_>>()).await;
         self.report.extend(promotions.iter().flatten().cloned());
         promotions.into_iter().try_for_each(|promotion| promotion.map(|_| ()))?;
@@ -213,7 +219,7 @@ impl Recovery {
         let context = &self.membership.context;
         if context.commit_command(&meta::remove_lost_members(cluster, &self.lost, empty)).await? {
             let nodes = self.options.lost.join(", ");
-            tracing::warn!(%nodes, empty_shards = list_shards(empty), "removed lost nodes on an operator's request");
+            tracing::warn!(%nodes, empty_shards = format_shard_list(empty), "removed lost nodes on an operator's request");
             self.report.push(format!("removed {nodes}; they can rejoin only with empty data directories"));
             self.report.extend(
                 empty.iter().map(|shard| format!("shard {shard} has lost all its data and starts empty")),
@@ -232,13 +238,18 @@ impl Recovery {
         ))
     }
 
-    /// Fails if a stateless node has a newer meta log than `best`. It cannot lead the meta group,
-    /// and must not keep entries that the recovery discards.
+    /// Fails if a stateless node has a newer meta log than `best`, the log chosen for the recovery.
+    /// Such a node cannot lead the meta group, and must not keep entries that the recovery
+    /// discards.
     async fn check_stateless_nodes(&self, cluster: &Cluster, best: &ReplicaLog) -> Result<(), Failure> {
         for (node, member) in cluster.members.iter().filter(|(_, member)| !member.is_storage_node()) {
             // A stopped stateless node does not matter: it is a new member at its next start.
             if self.membership.local.request_status(*node).await.is_some()
-                && self.fetch_logs(*node, &[]).await?.iter().any(|log| log_position(log) > log_position(best))
+                && self
+                    .fetch_replica_logs(*node, &[])
+                    .await?
+                    .iter()
+                    .any(|log| log_position(log) > log_position(best))
             {
                 return Err(Failure::invalid(format!(
                     "stateless node {} has newer cluster state than the storage nodes: stop it during the recovery",
@@ -251,11 +262,11 @@ impl Recovery {
 
     /// Collects the logs of all surviving storage nodes. Each node must respond, because it may
     /// have the longest log.
-    async fn collect_logs(&self, cluster: &Cluster) -> Result<Vec<ReplicaLog>, Failure> {
+    async fn collect_survivor_logs(&self, cluster: &Cluster) -> Result<Vec<ReplicaLog>, Failure> {
         let removed: Vec<NodeId> = cluster.removed.keys().copied().collect();
         let survivors =
             cluster.storage_members().map(|(node, _)| node).filter(|node| !self.lost.contains(node));
-        let requests: Vec<_> = survivors.map(|node| self.fetch_logs(node, &removed)).collect();
+        let requests: Vec<_> = survivors.map(|node| self.fetch_replica_logs(node, &removed)).collect();
         if requests.is_empty() {
             return Err(Failure::invalid("no storage node is left: restore a backup"));
         }
@@ -263,7 +274,7 @@ impl Recovery {
         Ok(join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    async fn fetch_logs(&self, node: NodeId, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
+    async fn fetch_replica_logs(&self, node: NodeId, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
         match self.send_request(node, RecoveryRequest::Logs { removed: removed.to_vec() }).await? {
             Response::Logs(logs) => Ok(logs),
             _ => Err(Failure::internal("unexpected response to a request for Raft logs")),
@@ -279,7 +290,7 @@ impl Recovery {
         };
 
         let reason = match response {
-            Ok(Response::Refused(reason)) => format!("{reason}; upgrade it"),
+            Ok(Response::Rejected(reason)) => format!("{reason}; upgrade it"),
             Ok(response) => return Ok(response),
             Err(failure) => failure.message,
         };

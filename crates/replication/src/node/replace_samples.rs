@@ -1,4 +1,5 @@
-//! Brackets a write that replaces stored samples; `storage/src/shard/replacement.rs` describes the entries.
+//! Replaces stored samples by enclosing a write in a begin and an end log entry;
+//! `storage/src/shard/replacement.rs` describes these entries.
 
 use model::{Failure, Labels, ShardId, TenantId, TimeRange};
 
@@ -10,11 +11,12 @@ use crate::shard::leader::execute_on_leader;
 impl Replication {
     /// Returns the shard that stores a series at `timestamp`.
     pub fn shard_for_series(&self, tenant: &TenantId, labels: &Labels, timestamp: i64) -> ShardId {
-        self.parts.context.shard_map.load().route(topology::placement_key(tenant, labels), timestamp)
+        self.parts.context.shard_map.load().route_sample(topology::placement_key(tenant, labels), timestamp)
     }
 
-    /// Deletes the samples of `series` in `range` from `shard`, and then runs `write`. Queries see the old samples or the
-    /// new ones. After a failure both may be missing, so the caller must repeat it.
+    /// Deletes the samples of `series` in `range` from `shard`, and then runs `write`. Queries see
+    /// the old samples or the new ones. After a failure both may be missing, so the caller must
+    /// repeat the replacement.
     pub async fn replace_samples<T>(
         &self,
         shard: ShardId,

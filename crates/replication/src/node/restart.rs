@@ -27,13 +27,14 @@ use crate::shard::{LocalShards, ShardState, catch_up};
 
 /// The interval between two checks for stopped replicas.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a stopped replica leaves the leadership to other replicas, in heartbeat intervals.
+/// How long a stopped replica stays out of elections so that another replica becomes the leader, in
+/// heartbeat intervals.
 const ELECTION_BACKOFF_HEARTBEATS: u32 = 25;
 
 /// Spawns the task that restarts stopped replicas until the node stops. Only the first call on a
 /// node has an effect.
 pub(crate) fn spawn_replica_supervisor(membership: &Arc<Membership>) {
-    if !membership.local.restarts.claim_monitor() {
+    if !membership.local.restarts.try_claim_monitor_task() {
         return;
     }
     let membership = Arc::clone(membership);
@@ -91,12 +92,12 @@ fn restart_failed_replicas(membership: &Arc<Membership>) {
 
 impl Context {
     /// Returns the commit index of a local leader that has uncommitted entries although a quorum
-    /// responds. Returns `None` if no other leader could do better.
+    /// responds. Returns `None` otherwise, or if another leader could not commit them either.
     fn stalled_commit_index(&self, group: &Group) -> Option<u64> {
         let committed = group.commit_index_if_pending()?;
         let is_sole_voter = group.membership().voter_ids().count() < 2;
         // If the members lack disk space, no other leader could commit either.
-        let lacks_space = match group.target() {
+        let lacks_space = match group.apply_target() {
             Target::Shard(shard) => self.disk_full_error(shard.id(), group).is_some(),
             Target::Meta(_) => false,
         };
@@ -116,13 +117,14 @@ async fn restart_with_backoff(
     let name = &group.name;
     let mut backoff = restart_backoff(attempts);
     if group.membership().voter_ids().count() > 1 {
-        // A replica that returned sooner would resume the leadership recorded in its saved vote.
+        // Wait long enough for another leader to be elected: a replica that restarted sooner would
+        // resume the leadership recorded in its saved vote.
         backoff = backoff.max(context.raft.timeouts.heartbeat * ELECTION_BACKOFF_HEARTBEATS);
     }
 
     tracing::error!(group = %name, %reason, again_in = ?backoff, "a replica has stopped; other replicas lead, and it restarts automatically");
     let message = format!("the local replica of {name} has stopped: {reason}");
-    let shard = match group.target() {
+    let shard = match group.apply_target() {
         Target::Shard(shard) => Some(shard.id()),
         Target::Meta(_) => None,
     };
@@ -132,7 +134,8 @@ async fn restart_with_backoff(
     }
 
     if delay_election {
-        // A stalled leader is still running, and no other replica can lead until it stops.
+        // Stop a stalled leader now: it is still running, and no other replica can lead until it
+        // stops.
         context.groups.write().remove(&group.id.0);
         group.stop_and_drain(&context.raft.pool).await;
     }
@@ -171,14 +174,14 @@ pub(super) async fn restart_replica(
     while_stopped: impl Future<Output = ()>,
 ) -> Result<(), ReplicationError> {
     let group_id = old.id;
-    let failed = |failure: Failure| ReplicationError::group(old.name.clone(), failure);
+    let failed = |failure: Failure| ReplicationError::group_error(old.name.clone(), failure);
 
     // Wait for any snapshot fetch of this replica to finish first.
     let _guard = old.catch_up_lock().lock().await;
     {
         let mut groups = membership.context.groups.write();
         if groups.get(&group_id.0).is_some_and(|current| !Arc::ptr_eq(current, old)) {
-            // Quarantine has already restarted the replica.
+            // The replica has already been restarted by the repair of a quarantined replica.
             return Ok(());
         }
         groups.remove(&group_id.0);
@@ -187,7 +190,7 @@ pub(super) async fn restart_replica(
     old.stop_and_drain(&membership.context.raft.pool).await;
     while_stopped.await;
 
-    match old.target().clone() {
+    match old.apply_target().clone() {
         Target::Shard(shard) => {
             let id = shard.id();
             let replica = ReplicaId(group_id.0);
@@ -195,14 +198,16 @@ pub(super) async fn restart_replica(
             reloaded.map_err(failed)??;
             let (group, opened) = start_replica(&membership.local, id, replica, None).await?;
             if membership.local.quarantine.contains(group_id.0) {
-                // The repair of a quarantined replica continues with the restarted one.
+                // A quarantined replica must not serve yet; its repair continues with the restarted
+                // group.
                 return Ok(());
             }
 
             suspend_campaigning(&membership.context, &group, delay_election);
             membership.local.set_state(id, ShardState::Starting);
             let local = Arc::clone(&membership.local);
-            // The replica serves once it has caught up, which may depend on other nodes.
+            // Wait for the catch-up in the background, because it may depend on other nodes. The
+            // replica serves once it has caught up.
             membership.context.raft.data_runtime.spawn(async move {
                 if let Err(error) = serve_when_caught_up(&local, id, group, opened).await {
                     tracing::warn!(shard = id.0, %error, "a replica stopped before it had caught up");
@@ -224,12 +229,13 @@ pub(super) async fn restart_replica(
             membership.context.meta.store(Some(Arc::clone(&group)));
 
             let task_membership = Arc::clone(membership);
-            // The task that followed the meta state ended with the old group.
+            // Start a new task to follow the meta state, because the previous one ended with the
+            // old group.
             membership
                 .context
                 .raft
                 .data_runtime
-                .spawn(async move { follow_meta_state(&task_membership, &group).await });
+                .spawn(async move { follow_meta_state_with_retry(&task_membership, &group).await });
         }
     }
 
@@ -238,7 +244,7 @@ pub(super) async fn restart_replica(
 }
 
 /// Follows the meta state for as long as its group runs, retrying after errors.
-async fn follow_meta_state(membership: &Arc<Membership>, meta: &Arc<Group>) {
+async fn follow_meta_state_with_retry(membership: &Arc<Membership>, meta: &Arc<Group>) {
     let mut attempts = 0;
     while let Err(error) = membership::follow_meta_state(membership, meta).await {
         if meta.has_stopped() {
@@ -250,7 +256,8 @@ async fn follow_meta_state(membership: &Arc<Membership>, meta: &Arc<Group>) {
     }
 }
 
-/// Keeps a replica from campaigning for a while, if `delay_election` is set.
+/// Keeps a restarted replica from starting elections for [`ELECTION_BACKOFF_HEARTBEATS`] heartbeat
+/// intervals, if `delay_election` is set.
 fn suspend_campaigning(context: &Context, group: &Arc<Group>, delay_election: bool) {
     if !delay_election {
         return;

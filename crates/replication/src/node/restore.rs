@@ -53,16 +53,17 @@ impl RestoreDir {
 
     /// Opens the staging area into which the state of a group is downloaded.
     pub fn open_incoming_state(&self, subject: Subject) -> Result<IncomingState, StorageError> {
-        IncomingState::open(&self.dir.join(RESTORING).join(subject.number().to_string()), subject)
+        IncomingState::open(&self.dir.join(RESTORING).join(subject.group_number().to_string()), subject)
     }
 
-    /// Builds the directory from the states of the groups of `part`. Blocks.
+    /// Completes the restore: builds the data directory from the downloaded states of the groups of
+    /// `part`. Blocks.
     pub fn finish(self, part: RestorePart, mode: RestoreMode) -> Result<(), ReplicationError> {
         let dir = &self.dir;
         let failed = || ReplicationError::io(dir.display().to_string(), "restore");
         let complete_state = |subject| match self.open_incoming_state(subject)? {
             incoming if incoming.is_complete() => Ok(incoming),
-            _ => Err(rejection_error(dir, format!("the backup lacks group {}", subject.number()))),
+            _ => Err(rejection_error(dir, format!("the backup lacks group {}", subject.group_number()))),
         };
 
         for leftover in ["db", "log"].map(|name| dir.join(name)).iter().filter(|path| path.is_dir()) {
@@ -72,7 +73,7 @@ impl RestoreDir {
         let store = Store::open(&dir.join("db"), StoreConfig::default(), &mut Registry::default())?;
         store.install_snapshot(Subject::Meta, ReplicaId(0), &complete_state(Subject::Meta)?)?;
         let no_cluster = || rejection_error(dir, "the backup holds no cluster");
-        let cluster = meta::read_cluster(store.meta())?.ok_or_else(no_cluster)?;
+        let cluster = meta::read_cluster(store.meta_table())?.ok_or_else(no_cluster)?;
         let member = cluster.storage_members().next().ok_or_else(no_cluster)?.1.clone();
 
         let mut shards = BTreeMap::new();
@@ -86,7 +87,12 @@ impl RestoreDir {
             NewNode { original: &cluster, member, part, mode, shards }.create_data_dir(dir, store)?;
         write_identity(
             dir,
-            &Identity { cluster_name: cluster.name, name_chosen: false, node, standing: membership_state },
+            &Identity {
+                cluster_name: cluster.name,
+                has_configured_name: false,
+                node,
+                membership: membership_state,
+            },
             DATA_FORMAT,
         )?;
         fs::remove_dir_all(dir.join(RESTORING)).and_then(|()| File::open(dir)?.sync_all()).map_err(failed())
@@ -94,15 +100,15 @@ impl RestoreDir {
 }
 
 impl Replication {
-    /// Returns the restrictions that remain from a restore. Works before the meta group has
-    /// started.
+    /// Returns the restore mode that still restricts this cluster since its restore from a backup,
+    /// if any. Works before the meta group has started.
     pub fn restore_mode(&self) -> Option<RestoreMode> {
         let context = &self.parts.context;
         if let Some(cluster) = context.cluster.load().as_ref() {
             return cluster.settings.restore_mode();
         }
 
-        match read_settings(&context.store) {
+        match read_stored_cluster_settings(&context.store) {
             Ok(settings) => settings?.restore_mode(),
             Err(error) => {
                 // Log only once: every write calls this until the cluster state is repaired.
@@ -116,7 +122,7 @@ impl Replication {
     }
 }
 
-fn read_settings(store: &Store) -> Result<Option<ClusterSettings>, String> {
-    let stored = store.meta().get(meta::SETTINGS).map_err(|error| error.to_string())?;
+fn read_stored_cluster_settings(store: &Store) -> Result<Option<ClusterSettings>, String> {
+    let stored = store.meta_table().get(meta::SETTINGS).map_err(|error| error.to_string())?;
     stored.map(|bytes| ClusterSettings::decode(&bytes).map_err(|error| error.to_string())).transpose()
 }

@@ -1,4 +1,5 @@
-//! The retention in force, for writers and operators, and the retention that this node's flags request.
+//! Reports the retention in force to writers and operators, and records the retention that this
+//! node's flags request.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ impl Replication {
         if *current != requested {
             *current = requested;
             drop(current);
-            self.parts.membership.announce_again();
+            self.parts.membership.trigger_announce();
         }
     }
 

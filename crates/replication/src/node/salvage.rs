@@ -1,7 +1,8 @@
 //! Makes a data directory with a corrupt WAL usable again, on an operator's request.
 //!
-//! Data that storage holds durably needs no log. Above it, each group keeps its entries up to the first corrupt one.
-//! Everything discarded is reported by group and entry index, and the corrupt files are set aside.
+//! Entries whose data the database holds durably need no log. Beyond them, each group keeps its
+//! entries up to the first corrupt one. Everything discarded is reported by group and entry index,
+//! and the corrupt files are set aside.
 
 use std::sync::Arc;
 
@@ -31,7 +32,7 @@ pub(super) fn durable_log_ids(
         marks.push((GroupId(replica), Target::Meta(Arc::clone(store)).durable_mark()?));
     }
     for (shard, replica, _) in cluster.map(|cluster| cluster.replicas_on(identity.node)).unwrap_or_default() {
-        let shard = store.shard(shard, replica)?;
+        let shard = store.get_or_open_shard(shard, replica)?;
         marks.push((GroupId(replica.0), Target::Shard(shard).durable_mark()?));
     }
     Ok(marks.iter().filter_map(|(group, mark)| Some((*group, to_wal_log_id(mark.last.as_ref()?)))).collect())
@@ -45,7 +46,7 @@ fn salvage_store(data_dir: &DataDir) -> Result<Vec<SalvageLine>, ReplicationErro
         return Ok(Vec::new());
     }
 
-    let report = storage::salvage::salvage(&dir, true)?;
+    let report = storage::salvage::salvage_database(&dir, true)?;
     let unreadable = report.unreadable.iter().map(|item| format!("unreadable and discarded: {item}"));
     let corrupt = report.corrupt.iter().map(|record| {
         let outcome = if record.moved {
@@ -64,7 +65,7 @@ fn salvage_store(data_dir: &DataDir) -> Result<Vec<SalvageLine>, ReplicationErro
 
 pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, ReplicationError> {
     let dir = &config.data_dir;
-    // Check first, because opening the directory would create the NODE file.
+    // Check for the NODE file before opening the directory, because opening would create it.
     if !dir.join("NODE").is_file() {
         let reason = "it holds no node data; specify the directory given as --storage.tsdb.path".to_owned();
         return Err(ReplicationError::Rejected { dir: dir.display().to_string(), reason });
@@ -80,7 +81,7 @@ pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<Salvage
     let mut registry = Registry::default();
     let store = Store::open(&data_dir.store_dir(), config.store.clone(), &mut registry)?;
     let identity = data_dir.identity();
-    let cluster = meta::read_cluster(store.meta())?;
+    let cluster = meta::read_cluster(store.meta_table())?;
     let meta_replica = identity.meta_replica();
     let names = group_names(cluster.as_ref(), identity.node, meta_replica);
 

@@ -1,4 +1,5 @@
-//! The seams through which other crates write, read and administer a node's replicas. Each method only delegates.
+//! Implements the traits of `model::seam` through which other crates write, read and administer a
+//! node's replicas. Each method only delegates.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ impl ShardWriter for Replication {
 }
 
 impl ShardReader for Replication {
-    fn shards(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
+    fn shards_for_selector(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
         self.parts.context.shard_map.load().candidate_shards(tenant, matchers, range)
     }
 
@@ -58,7 +59,7 @@ impl ShardReader for Replication {
 }
 
 impl StorageView for Replication {
-    fn status<'a>(
+    fn storage_status<'a>(
         &'a self,
         tenant: &'a TenantId,
         limit: usize,
@@ -68,8 +69,8 @@ impl StorageView for Replication {
         })
     }
 
-    fn order_warnings(&self) -> Vec<OrderWarning> {
-        self.parts.context.store.order_warnings()
+    fn out_of_order_warnings(&self) -> Vec<OrderWarning> {
+        self.parts.context.store.out_of_order_warnings()
     }
 
     fn delete_series<'a>(
@@ -81,7 +82,7 @@ impl StorageView for Replication {
         Box::pin(Self::delete_series(self, tenant, selectors, range))
     }
 
-    fn clean_deleted(&self) -> BoxFuture<'_, Result<(), Failure>> {
+    fn purge_deleted_samples(&self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(Self::clean_deleted(self))
     }
 

@@ -71,11 +71,12 @@ impl Replication {
         begin_step: impl Fn(&'static str),
     ) -> Result<(), Failure> {
         begin_step("completing writes");
-        // Writes that are stuck fail when their group stops.
+        // A timeout is ignored: writes that are still stuck fail when their group stops.
         let _ = timeout(step_timeout, self.parts.local.pending_bytes.wait_until_drained()).await;
 
         begin_step("transferring leadership");
-        // If no replica can take over, the others elect a leader once this node is unreachable.
+        // A timeout is ignored: if no replica can take over now, the others elect a leader once
+        // this node is unreachable.
         let _ = timeout(step_timeout, transfer_all_leaderships(&self.parts.local)).await;
 
         if !self.parts.context.config.is_storage_node {
@@ -88,7 +89,8 @@ impl Replication {
         self.stop_groups().await;
 
         begin_step("a maintenance thread");
-        // Stopping the groups has resolved all proposals that maintenance was waiting for.
+        // Maintenance can stop now, because stopping the groups has resolved all proposals that it
+        // was waiting for.
         self.stop_maintenance().await;
 
         begin_step("flushing to the database");
@@ -114,7 +116,8 @@ impl Replication {
 
     async fn stop_maintenance(&self) {
         let maintenance = Arc::clone(&self.maintenance);
-        // Joins threads that may be in the middle of a flush. Their panics are logged by `stop`.
+        // `stop` blocks while it joins threads that may be in the middle of a flush. It logs their
+        // panics itself.
         let _ = spawn_blocking(move || maintenance.stop()).await;
     }
 
@@ -122,7 +125,8 @@ impl Replication {
     /// killed.
     async fn stop_groups(&self) {
         drop(self.peer_server.lock().take());
-        // The fragment runner references this node and would keep it alive forever.
+        // Drop the query fragment runner, because it references this node and would keep it alive
+        // forever.
         drop(self.fragment_runner.write().take());
         self.parts.coordinator.shutdown();
         let groups: Vec<Arc<Group>> =
@@ -153,7 +157,7 @@ impl Replication {
     /// Stops without flushing or closing anything, as a kill would. For tests.
     pub async fn simulate_kill(&self) {
         self.parts.context.stopping.store(true, Ordering::SeqCst);
-        self.parts.context.log.abandon();
+        self.parts.context.log.stop_without_flushing();
         self.stop_groups().await;
         self.stop_maintenance().await;
         self.stop_threads().await;

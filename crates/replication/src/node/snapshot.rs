@@ -59,7 +59,7 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
         return Err(Failure::unavailable(reason, RETRY_AFTER * 2));
     }
 
-    // Named as in Prometheus: a timestamp and a unique number.
+    // Name the snapshot as Prometheus does: a timestamp and a unique number.
     let now: String = time::format_rfc3339(context.clock.now_ms()).chars().take(19).collect();
     let name = format!("{}Z-{:016x}", now.replace(['-', ':'], ""), random_id());
     let snapshots_dir = context.data_dir.snapshots_dir();
@@ -101,7 +101,7 @@ async fn build_snapshot(
 
         match caught_up {
             Some(handle) => {
-                if let Target::Shard(replica) = handle.group.target()
+                if let Target::Shard(replica) = handle.group.apply_target()
                     && let Some(corruption) = replica.first_corruption()
                 {
                     return Err(Failure::unavailable(
@@ -126,7 +126,7 @@ async fn build_snapshot(
     let task_local = Arc::clone(local);
     let dir = partial_dir.to_path_buf();
     let copied = local.context.raft.pool.run_blocking(move || {
-        task_local.flush_all()?;
+        task_local.flush_all_shards()?;
         write_snapshot_dir(&task_local.context, &cluster, locations, &dir)?;
         Ok::<_, Failure>(())
     });
@@ -144,7 +144,8 @@ async fn estimate_remote_size(local: &LocalShards, shards: &[(ShardId, LogIndex)
     }
 
     let requests = by_node.into_iter().map(|(node, shards)| async move {
-        // An unknown size counts as 0; disk space is checked again as the data arrives.
+        // A node that does not report its size counts as 0 bytes; disk space is checked again as
+        // the data arrives.
         match local.context.send_request(node, &Request::Size(shards), SIZE_REQUEST_TIMEOUT).await {
             Ok(Response::Size(bytes)) => bytes,
             _ => 0,
@@ -180,7 +181,9 @@ async fn fetch_shard_state(
         )
         .await;
         match fetched {
-            Ok(incoming) if incoming.mark().is_some_and(|(mark, _)| *mark >= index) => return Ok(incoming),
+            Ok(incoming) if incoming.snapshot_mark().is_some_and(|(mark, _)| *mark >= index) => {
+                return Ok(incoming);
+            }
             Ok(_) => {
                 let reason = format!("node {:016x} has not applied entry {index} of shard {shard}", node.0);
                 last_failure = Failure::unavailable(reason, RETRY_AFTER);
@@ -199,7 +202,7 @@ fn write_snapshot_dir(
 ) -> Result<(), ReplicationError> {
     let failed = |action: &'static str| ReplicationError::io(dir.display().to_string(), action);
     std::fs::create_dir_all(dir).map_err(failed("create"))?;
-    context.store.checkpoint(&dir.join("db"))?;
+    context.store.create_checkpoint(&dir.join("db"))?;
     let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
     check_day_files(&store, &locations)?;
 
@@ -214,8 +217,8 @@ fn write_snapshot_dir(
     .create_data_dir(dir, store)?;
     write_identity(
         dir,
-        &Identity { node, standing: membership_state, ..context.data_dir.identity() },
-        context.data_dir.format(),
+        &Identity { node, membership: membership_state, ..context.data_dir.identity() },
+        context.data_dir.data_format(),
     )?;
 
     let incoming = dir.join("incoming");
@@ -225,15 +228,16 @@ fn write_snapshot_dir(
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync"))
 }
 
-/// Fails if the copied `store` lacks a day file of a local shard. A checkpoint links whatever files there are.
+/// Fails if the copied `store` lacks a day file of a local shard. The database checkpoint does not
+/// detect that, because it links whichever files exist.
 fn check_day_files(
     store: &Arc<Store>,
     locations: &BTreeMap<ShardId, ShardLocation>,
 ) -> Result<(), ReplicationError> {
     for (id, location) in locations {
         let ShardLocation::Local(replica) = location else { continue };
-        let shard = store.shard(*id, *replica)?;
-        for day in shard.data_days() {
+        let shard = store.get_or_open_shard(*id, *replica)?;
+        for day in shard.stored_days() {
             shard.verify_checksums(Some(day), Some(CheckedUpTo::File(0)), 1)?;
         }
     }

@@ -21,11 +21,12 @@ use crate::shard::LocalShards;
 use crate::shard::leader::execute_on_leader;
 use crate::{membership, meta};
 
-/// The number of attempts for a change that conflicts with concurrent changes.
+/// The number of attempts to commit a change of settings or members that conflicts with concurrent
+/// changes.
 const MAX_ATTEMPTS: usize = 5;
 
 impl ClusterView for Replication {
-    fn status(&self) -> BoxFuture<'_, ClusterStatus> {
+    fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus> {
         Box::pin(gather_cluster_status(&self.parts.local))
     }
 
@@ -41,8 +42,8 @@ impl ClusterView for Replication {
                 }
 
                 let is_set = context.commit_command(&meta::set_settings(&cluster.settings, &new)).await?;
-                // Wait for the local state, so that the next request to this node sees the new
-                // settings.
+                // Wait until the local cluster state has changed, so that the next request to this
+                // node sees the new settings.
                 context.wait_for_cluster_change(&cluster).await;
                 if is_set {
                     return Ok(());
@@ -105,13 +106,15 @@ impl ClusterView for Replication {
         &self,
         node: String,
         drained: bool,
-        fewer_zones: bool,
+        allow_fewer_zones: bool,
     ) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { moves::set_node_drained(&self.parts.local, &node, drained, fewer_zones).await })
+        Box::pin(async move {
+            moves::set_node_drained(&self.parts.local, &node, drained, allow_fewer_zones).await
+        })
     }
 
-    fn rebalance(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
-        Box::pin(async move { moves::rebalance(&self.parts.local, dry_run).await })
+    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+        Box::pin(async move { moves::rebalance_replicas(&self.parts.local, dry_run).await })
     }
 
     fn operator_notices(&self) -> Vec<String> {
@@ -129,7 +132,7 @@ impl ClusterView for Replication {
     }
 
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { membership::replace_node(&self.parts.local, &node).await })
+        Box::pin(async move { membership::mark_node_for_replacement(&self.parts.local, &node).await })
     }
 }
 
@@ -177,7 +180,8 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
                     .iter()
                     .find(|(_, _, view)| view.is_some_and(|v| v.is_leader))
                     .map(|(_, node, _)| *node),
-                // Leaving replicas count until their replacements are ready.
+                // Replicas that are leaving still count as ready voters until their replacements
+                // are ready.
                 missing: factor.saturating_sub(ready_voters),
                 replicas: replicas
                     .into_iter()
@@ -185,7 +189,8 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
                         // For an unreachable replica, use the last applied index that it reported
                         // to this node.
                         let applied = view.map(|view| view.applied);
-                        let applied = applied.or_else(|| local.connectivity.last_applied(node, replica.0));
+                        let applied = applied
+                            .or_else(|| local.connectivity.last_reported_applied_index(node, replica.0));
                         let lag = committed.saturating_sub(applied.unwrap_or(0));
                         let leaving = cluster.replicas[&shard].get(&replica).is_some_and(|p| p.leaving);
                         ReplicaStatus { replica, node, view, lag, leaving }
@@ -216,7 +221,7 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
             is_storage_node: member.is_storage_node(),
             drained: cluster.drained.contains(node),
             disk_full: statuses.get(node).and_then(Option::as_ref).is_some_and(NodeStatus::is_disk_full),
-            drift: context.settings_drift(&cluster, *node, &member.own),
+            drift: context.settings_drift(&cluster, *node, &member.node_config),
         })
         .collect();
 
@@ -230,6 +235,6 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
         shards,
         settings_version: cluster.settings.version,
         settings: cluster.settings.values.clone(),
-        scrub: scrub::describe_progress(local),
+        scrub: scrub::describe_scrub_progress(local),
     }
 }

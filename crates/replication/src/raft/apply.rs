@@ -36,8 +36,8 @@ pub(crate) struct ApplyJob {
 /// The error that stopped a job before all its entries were applied.
 pub(crate) struct ApplyFailure {
     pub(crate) error: io::Error,
-    /// The mark and the unapplied entries if the disk was full. They can be applied once there is
-    /// space.
+    /// If the disk was full, the applied mark and the unapplied entries, so that the job can resume
+    /// once there is space.
     pub(crate) remaining: Option<(AppliedMark, Entries)>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct ApplyFailure {
 pub(crate) struct ApplyPool {
     senders: Mutex<Vec<Sender<ApplyJob>>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Whether jobs run on the calling thread.
+    /// Whether apply jobs run on the calling thread instead of a pool thread.
     runs_inline: bool,
 }
 
@@ -53,10 +53,10 @@ impl ApplyPool {
     pub(crate) fn start(threads: usize) -> Result<Arc<Self>, ReplicationError> {
         let mut senders = Vec::new();
         let mut handles = Vec::new();
-        for number in 0..threads.max(1) {
+        for thread_index in 0..threads.max(1) {
             let (sender, receiver) = channel();
             let thread = std::thread::Builder::new()
-                .name(format!("apply-{number}"))
+                .name(format!("apply-{thread_index}"))
                 .spawn(move || run_apply_thread(&receiver))
                 .map_err(ReplicationError::io("apply", "start thread"))?;
             senders.push(sender);
@@ -84,7 +84,7 @@ impl ApplyPool {
 
     /// Submits a job to the thread of group `group_id`. After `stop`, the job is dropped, which
     /// closes its `done` channel.
-    pub(crate) fn submit(&self, group_id: u64, job: ApplyJob) {
+    pub(crate) fn submit_job(&self, group_id: u64, job: ApplyJob) {
         if self.runs_inline {
             return run_job(job);
         }
@@ -100,20 +100,20 @@ impl ApplyPool {
 
     /// Waits until all jobs that were submitted for group `group_id` have finished.
     pub(crate) async fn wait_drained(&self, group_id: u64, target: Target) {
-        let (done, wait) = tokio::sync::oneshot::channel();
-        self.submit(
+        let (done, finished) = tokio::sync::oneshot::channel();
+        self.submit_job(
             group_id,
             ApplyJob { target, mark: AppliedMark::default(), entries: Entries::new(), done },
         );
-        // An error means that the pool has stopped, so no job is pending either.
-        let _ = wait.await;
+        // A closed channel means that the pool has stopped, so no job is pending either.
+        let _ = finished.await;
     }
 
     /// Stops the threads after they have finished their queued jobs.
     pub(crate) fn stop(&self) {
         self.senders.lock().clear();
         for thread in self.threads.lock().drain(..) {
-            // The threads catch panics themselves.
+            // Joining cannot fail, because the apply threads catch their own panics.
             let _ = thread.join();
         }
     }
@@ -142,7 +142,7 @@ fn run_job(job: ApplyJob) {
         }
     };
 
-    // The group may have been stopped meanwhile.
+    // Sending the result fails if the Raft group has been stopped meanwhile, which is harmless.
     let _ = done.send(result);
 }
 
@@ -160,7 +160,7 @@ fn apply_entries(target: &Target, mark: &mut AppliedMark, entries: &mut Entries)
                 previous_membership = Some(std::mem::replace(&mut mark.membership, new));
                 target.skip_entry(id.index(), &mark.encode()).map(|()| Applied::Nothing)
             }
-            EntryPayload::Normal(Proposal(bytes)) => target.apply(id.index(), bytes, &mark.encode()),
+            EntryPayload::Normal(Proposal(bytes)) => target.apply_entry(id.index(), bytes, &mark.encode()),
         };
 
         match applied {

@@ -12,8 +12,8 @@ const VERSION: u8 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Command {
     /// The conditions: each key must have this value, or be absent if it is `None`.
-    pub(crate) expect: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    /// The writes that are applied if all conditions hold.
+    pub(crate) conditions: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// The writes that the command makes if all its conditions hold.
     pub(crate) writes: Vec<MetaWrite>,
 }
 
@@ -28,8 +28,8 @@ impl Command {
         }
 
         let mut out = vec![VERSION];
-        out.extend_from_slice(&(self.expect.len() as u32).to_le_bytes());
-        for (key, value) in &self.expect {
+        out.extend_from_slice(&(self.conditions.len() as u32).to_le_bytes());
+        for (key, value) in &self.conditions {
             write_optional_bytes(&mut out, Some(key));
             write_optional_bytes(&mut out, value.as_deref());
         }
@@ -73,7 +73,7 @@ impl Command {
 
         let mut command = Self::default();
         for _ in 0..read_u32(&mut rest)? {
-            command.expect.push((read_optional_bytes(&mut rest)??, read_optional_bytes(&mut rest)?));
+            command.conditions.push((read_optional_bytes(&mut rest)??, read_optional_bytes(&mut rest)?));
         }
         while !rest.is_empty() {
             let key = read_optional_bytes(&mut rest)??;
@@ -105,9 +105,9 @@ pub(crate) fn apply_command(
     })?;
 
     let mut conditions_hold = true;
-    for (key, value) in &command.expect {
+    for (key, value) in &command.conditions {
         conditions_hold &= table.get(key)? == *value;
     }
-    table.apply(index, if conditions_hold { &command.writes } else { &[] }, mark)?;
+    table.apply_writes(index, if conditions_hold { &command.writes } else { &[] }, mark)?;
     Ok(conditions_hold)
 }

@@ -11,7 +11,7 @@ use crate::raft::types::{Membership, Peer, RaftLogId, StoredMembership};
 const VERSION: u8 = 1;
 
 impl Writer {
-    fn log_id(&mut self, id: Option<&RaftLogId>) {
+    fn write_optional_log_id(&mut self, id: Option<&RaftLogId>) {
         self.0.push(u8::from(id.is_some()));
         self.write_u64(id.map_or(0, term_of));
         self.write_u64(id.map_or(0, RaftLogId::index));
@@ -37,11 +37,11 @@ impl Writer {
 }
 
 impl Reader<'_> {
-    fn log_id(&mut self) -> Option<Option<RaftLogId>> {
+    fn read_optional_log_id(&mut self) -> Option<Option<RaftLogId>> {
         let is_present = self.read_u8()? != 0;
         let term = self.read_u64()?;
         let index = self.read_u64()?;
-        Some(is_present.then(|| log_id(term, index)))
+        Some(is_present.then(|| new_log_id(term, index)))
     }
 
     fn read_membership(&mut self) -> Option<Membership> {
@@ -72,7 +72,7 @@ pub(crate) fn term_of(id: &RaftLogId) -> u64 {
 }
 
 /// Creates an openraft log id from a term and an index.
-pub(crate) fn log_id(term: u64, index: u64) -> RaftLogId {
+pub(crate) fn new_log_id(term: u64, index: u64) -> RaftLogId {
     RaftLogId::new_term_index(term, index)
 }
 
@@ -102,16 +102,17 @@ pub(crate) struct AppliedMark {
 }
 
 impl AppliedMark {
-    /// Encodes the mark for storage with the state machine.
+    /// Encodes the applied mark, which is stored together with the state machine.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer(vec![VERSION]);
-        out.log_id(self.last.as_ref());
-        out.log_id(self.membership.log_id().as_ref());
+        out.write_optional_log_id(self.last.as_ref());
+        out.write_optional_log_id(self.membership.log_id().as_ref());
         out.write_membership(self.membership.membership());
         out.0
     }
 
-    /// Decodes a mark. Empty input is the mark of a state machine that has applied nothing.
+    /// Decodes an applied mark. Empty input yields the mark of a state machine that has applied
+    /// nothing.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() {
             return Some(Self::default());
@@ -120,8 +121,8 @@ impl AppliedMark {
         if bytes.read_u8()? != VERSION {
             return None;
         }
-        let last = bytes.log_id()?;
-        let membership_log_id = bytes.log_id()?;
+        let last = bytes.read_optional_log_id()?;
+        let membership_log_id = bytes.read_optional_log_id()?;
         Some(Self { last, membership: StoredMembership::new(membership_log_id, bytes.read_membership()?) })
     }
 }
@@ -138,16 +139,16 @@ mod tests {
         assert_eq!(decode_membership(&encode_membership(&membership)), Some(membership.clone()));
 
         let mark = AppliedMark {
-            last: Some(log_id(3, 17)),
-            membership: StoredMembership::new(Some(log_id(2, 9)), membership),
+            last: Some(new_log_id(3, 17)),
+            membership: StoredMembership::new(Some(new_log_id(2, 9)), membership),
         };
         let bytes = mark.encode();
         assert_eq!(AppliedMark::decode(&bytes), Some(mark));
         assert_eq!(AppliedMark::decode(&AppliedMark::default().encode()), Some(AppliedMark::default()));
         assert_eq!(AppliedMark::decode(&[]), Some(AppliedMark::default()));
 
-        for cut in 1..bytes.len() {
-            assert_eq!(AppliedMark::decode(&bytes[..cut]), None, "cut at {cut}");
+        for len in 1..bytes.len() {
+            assert_eq!(AppliedMark::decode(&bytes[..len]), None, "truncated to {len}");
         }
     }
 }

@@ -26,8 +26,8 @@ impl FullDisks {
         self.has_reports.store(true, Ordering::Relaxed);
     }
 
-    /// Clears the report of a member that has accepted entries.
-    pub(crate) fn clear(&self, replica: u64) {
+    /// Clears the full-disk report of a member that has accepted entries again.
+    pub(crate) fn clear_report(&self, replica: u64) {
         if self.has_reports.load(Ordering::Relaxed) {
             let mut reported_at = self.reported_at.lock();
             reported_at.remove(&replica);
@@ -35,8 +35,8 @@ impl FullDisks {
         }
     }
 
-    /// Whether any member may have a full disk. Expired reports count too.
-    pub(crate) fn any_may_be_full(&self) -> bool {
+    /// Whether any member may have a full disk. Expired full-disk reports count too.
+    pub(crate) fn any_disk_may_be_full(&self) -> bool {
         self.has_reports.load(Ordering::Relaxed)
     }
 
@@ -54,8 +54,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_disk_reports_expire_and_can_be_cleared() {
         let full_disks = FullDisks::default();
-        full_disks.clear(3);
+        full_disks.clear_report(3);
         assert!(!full_disks.is_reported_full(3));
+
         full_disks.record_full(3);
         full_disks.record_full(4);
         assert!(
@@ -63,7 +64,8 @@ mod tests {
                 && full_disks.is_reported_full(4)
                 && !full_disks.is_reported_full(5)
         );
-        full_disks.clear(4);
+
+        full_disks.clear_report(4);
         assert!(!full_disks.is_reported_full(4));
         tokio::time::advance(REPORT_TTL).await;
         assert!(!full_disks.is_reported_full(3));

@@ -40,33 +40,33 @@ pub(super) const READ_QUEUE_CAPACITY: usize = 4096;
 pub(super) const MAX_LAG_ENTRIES: u64 = 64;
 
 /// The channel on which a linearizable read receives its read index.
-pub(super) type ReadIndexResponse = oneshot::Sender<Result<LogIndex, LeadError>>;
+pub(super) type ReadIndexResponse = oneshot::Sender<Result<LogIndex, LeaderError>>;
 
 /// The error of an operation that only a leader can perform.
 #[derive(Clone, Debug)]
-pub(crate) enum LeadError {
+pub(crate) enum LeaderError {
     /// The replica is not the leader, and nothing was proposed or read. Holds the leader's node, if
     /// known.
     NotLeader(Option<NodeId>),
-    /// The replica was the leader, but the operation failed.
+    /// The replica was the leader, but the proposal or read failed.
     Failed(Failure),
 }
 
-impl From<LeadError> for Failure {
-    fn from(error: LeadError) -> Self {
+impl From<LeaderError> for Failure {
+    fn from(error: LeaderError) -> Self {
         match error {
-            LeadError::NotLeader(Some(_)) => Self::unavailable("another node is the leader", RETRY_AFTER),
-            LeadError::NotLeader(None) => Self::unavailable("there is currently no leader", RETRY_AFTER),
-            LeadError::Failed(failure) => failure,
+            LeaderError::NotLeader(Some(_)) => Self::unavailable("another node is the leader", RETRY_AFTER),
+            LeaderError::NotLeader(None) => Self::unavailable("there is currently no leader", RETRY_AFTER),
+            LeaderError::Failed(failure) => failure,
         }
     }
 }
 
-impl From<LeadError> for ShardWriteError {
-    fn from(error: LeadError) -> Self {
+impl From<LeaderError> for ShardWriteError {
+    fn from(error: LeaderError) -> Self {
         match error {
-            LeadError::NotLeader(leader) => Self::NotLeader { leader },
-            LeadError::Failed(failure) => Self::Failed(failure),
+            LeaderError::NotLeader(leader) => Self::NotLeader { leader },
+            LeaderError::Failed(failure) => Self::Failed(failure),
         }
     }
 }
@@ -78,9 +78,9 @@ pub(crate) struct GroupContext {
     pub(crate) pool: Arc<ApplyPool>,
     pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) full_disks: Arc<FullDisks>,
-    /// The runtime of openraft's own tasks.
+    /// The Tokio runtime that runs openraft's own tasks.
     pub(crate) control_runtime: Handle,
-    /// The runtime of proposers and probes.
+    /// The Tokio runtime that runs the proposer tasks and the leadership probes of reads.
     pub(crate) data_runtime: Handle,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) timeouts: Timeouts,
@@ -94,14 +94,14 @@ pub(crate) struct Group {
     pub(crate) log: Arc<Wal>,
     target: Target,
     pub(super) timeouts: Timeouts,
-    /// The log entries that are purged although members still lack them.
+    /// Tracks log purges that remove entries which some members still lack.
     pub(crate) forced_purges: Arc<ForcedPurges>,
     /// Held while a snapshot is fetched or the replica is restarted.
     catch_up_lock: tokio::sync::Mutex<()>,
     pub(super) applied: watch::Receiver<Option<RaftLogId>>,
     pub(super) reads: mpsc::Sender<ReadIndexResponse>,
     pub(crate) lazy_commit: LazyCommit,
-    /// Whether the group's timers are stopped.
+    /// Whether the group is hibernating, which means that its Raft timers are stopped.
     pub(crate) hibernation: Hibernation,
     /// The term in which this leader began a leadership transfer; 0 = none. It proposes nothing
     /// more in that term, whether or not the successor received the request.
@@ -122,22 +122,24 @@ pub(crate) fn raft_config(name: &str, timeouts: &Timeouts) -> Result<Arc<Config>
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
         enable_pre_vote: Some(true),
-        // Use a new term after each start, so that the refs of an incarnation are never issued
-        // twice.
+        // A leader uses a new term after each start, so that the series refs of an incarnation are
+        // never issued twice.
         enable_leader_restore: Some(false),
-        // This buffer serves statistics that are not compiled in.
+        // Keep openraft's log stage buffer minimal: it only serves statistics that are not compiled
+        // in.
         log_stage_capacity: Some(1),
         ..Config::default()
     };
-    config.validate().map(Arc::new).map_err(|error| ReplicationError::group(name, error))
+    config.validate().map(Arc::new).map_err(|error| ReplicationError::group_error(name, error))
 }
 
-/// The replicas that a group begins with.
+/// The initial membership of a new Raft group.
 #[derive(Clone, Debug)]
 pub(crate) struct InitialMembers {
     /// The initial voters. All initial replicas must use the same set.
     pub(crate) voters: BTreeMap<u64, Peer>,
-    /// Whether this replica campaigns immediately. The others wait a moment for it.
+    /// Whether this replica starts an election immediately. The other initial replicas wait a
+    /// moment, so that it can win.
     pub(crate) campaigns_first: bool,
 }
 
@@ -169,7 +171,7 @@ impl Group {
             from: id.0,
         };
 
-        let failed = |error: &dyn std::fmt::Display| ReplicationError::group(&name, error);
+        let to_group_error = |error: &dyn std::fmt::Display| ReplicationError::group_error(&name, error);
         // openraft spawns its tasks on the calling runtime, so start it on the control runtime.
         let start = context.control_runtime.spawn(async move {
             let raft =
@@ -186,7 +188,8 @@ impl Group {
             }
             Ok::<_, String>(raft)
         });
-        let raft = start.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+        let raft =
+            start.await.map_err(|error| to_group_error(&error))?.map_err(|error| to_group_error(&error))?;
 
         let (reads, queue) = mpsc::channel(READ_QUEUE_CAPACITY);
         let log = Arc::clone(&context.log);
@@ -214,7 +217,7 @@ impl Group {
     }
 
     /// Returns the state machine to which entries are applied.
-    pub(crate) fn target(&self) -> &Target {
+    pub(crate) fn apply_target(&self) -> &Target {
         &self.target
     }
 
@@ -244,7 +247,8 @@ impl Group {
     /// local Raft core has stopped.
     pub(crate) fn known_leader(&self) -> Option<(ReplicaId, NodeId)> {
         if self.has_stopped() {
-            // A stopped core would report its last leader forever, possibly itself.
+            // A stopped Raft core would report its last known leader forever, possibly this replica
+            // itself.
             return None;
         }
         let metrics = self.raft.server_metrics();
@@ -283,8 +287,8 @@ impl Group {
     }
 
     /// Whether this replica lags by more than [`MAX_LAG_ENTRIES`] behind the known commit index.
-    pub(crate) fn is_behind(&self) -> bool {
-        let (applied, committed) = self.applied_and_committed();
+    pub(crate) fn lags_behind_commit(&self) -> bool {
+        let (applied, committed) = self.applied_and_commit_indexes();
         applied + MAX_LAG_ENTRIES < committed
     }
 
@@ -295,18 +299,18 @@ impl Group {
 
     /// Waits up to `timeout` until this replica leads, and returns its term. Fails immediately if
     /// another replica is known to lead.
-    pub(crate) async fn wait_for_leadership(&self, timeout: Duration) -> Result<u64, LeadError> {
+    pub(crate) async fn wait_for_leadership(&self, timeout: Duration) -> Result<u64, LeaderError> {
         let check = || match self.leader_term() {
             Some(term) => Some(Ok(term)),
             None => self
                 .known_leader()
                 .filter(|(replica, _)| replica.0 != self.id.0)
-                .map(|(_, node)| Err(LeadError::NotLeader(Some(node)))),
+                .map(|(_, node)| Err(LeaderError::NotLeader(Some(node)))),
         };
         match tokio::time::timeout(timeout, self.wait_until(check)).await {
             Ok(Ok(result)) => result,
-            Ok(Err(failure)) => Err(LeadError::Failed(failure)),
-            Err(_) => Err(LeadError::NotLeader(None)),
+            Ok(Err(failure)) => Err(LeaderError::Failed(failure)),
+            Err(_) => Err(LeaderError::NotLeader(None)),
         }
     }
 
@@ -368,7 +372,7 @@ impl Group {
     }
 
     /// Returns the last applied index of this replica, and the last known commit index.
-    pub(crate) fn applied_and_committed(&self) -> (u64, u64) {
+    pub(crate) fn applied_and_commit_indexes(&self) -> (u64, u64) {
         let applied = self.applied.borrow().as_ref().map_or(0, RaftLogId::index);
         let data = self.raft.data_metrics();
         let data = data.borrow_watched();
@@ -403,18 +407,18 @@ impl Group {
         }
     }
 
-    /// Stops Raft and waits, without a timeout, until no task of this run can modify the state
-    /// machine.
+    /// Stops Raft and waits, without a timeout, until no task of this Raft instance can modify the
+    /// state machine any more.
     pub(crate) async fn stop_and_drain(&self, pool: &ApplyPool) {
         self.stop().await;
-        // The channel closes when the state machine is dropped. Then wait for the entries that it
-        // had submitted.
+        // The `applied` channel closes when the state machine is dropped. After that, wait for the
+        // entries that the state machine had submitted to the apply pool.
         let mut applied = self.applied.clone();
         while applied.changed().await.is_ok() {}
         pool.wait_drained(self.id.0, self.target.clone()).await;
     }
 
-    /// Stops Raft, and keeps the log and the state.
+    /// Stops this replica's Raft instance without deleting its log or its state.
     pub(crate) async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(group = %self.name, %error, "a Raft group did not stop cleanly");
@@ -440,7 +444,7 @@ fn check_log_covers_state(
         Err(LogError::Corrupt { .. }) => {
             // The corruption may lie below the durable state, in which case purging it loses
             // nothing.
-            log.purge_wait(id, to_wal_log_id(&durable))?;
+            log.purge_blocking(id, to_wal_log_id(&durable))?;
             log.group_state(id)?
         }
         Err(error) => return Err(error.into()),

@@ -18,11 +18,11 @@ pub(crate) struct Hibernation(Mutex<Option<Instant>>);
 /// A leader's request that one member of its group hibernates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HibernationRequest {
-    /// The replica id of the member.
+    /// The replica id of the member that is to hibernate.
     pub(crate) replica: u64,
-    /// The leader's term.
+    /// The Raft term of the leader that requests hibernation.
     pub(crate) term: u64,
-    /// The index of the last entry, which all members have applied.
+    /// The index of the group's last log entry, which all members have applied.
     pub(crate) last_index: u64,
 }
 
@@ -35,7 +35,7 @@ impl Group {
     }
 
     /// Restarts the group's timers. Returns whether they were stopped.
-    pub(crate) fn wake(&self) -> bool {
+    pub(crate) fn wake_from_hibernation(&self) -> bool {
         let was_hibernating = self.hibernation.0.lock().take().is_some();
         if was_hibernating {
             self.raft().runtime_config().tick(true);
@@ -43,14 +43,14 @@ impl Group {
         was_hibernating
     }
 
-    /// Whether the group's timers are stopped, which implies that all members recently agreed to
-    /// that.
+    /// Whether the group's Raft timers are stopped, which implies that all members recently agreed
+    /// to hibernate.
     pub(crate) fn is_hibernating(&self) -> bool {
         self.hibernation.0.lock().is_some_and(|until| until > Instant::now())
     }
 
-    /// Restarts the timers if the hibernation has expired at `now`. Otherwise returns when it
-    /// expires.
+    /// Restarts the group's Raft timers if the hibernation has expired at `now`. Returns the expiry
+    /// time if the group still hibernates.
     pub(crate) fn wake_if_expired(&self, now: Instant) -> Option<Instant> {
         let mut until = self.hibernation.0.lock();
         if until.is_some_and(|until| until <= now) {
@@ -74,6 +74,6 @@ impl Group {
         has_same_position
             && self.is_caught_up()
             && self.known_leader().is_some_and(|(replica, node)| node == from && replica.0 != self.id.0)
-            && self.applied_and_committed().0 == request.last_index
+            && self.applied_and_commit_indexes().0 == request.last_index
     }
 }

@@ -30,7 +30,7 @@ impl std::fmt::Debug for FetchedSnapshot {
 
 /// Returns the applied mark of a fetched snapshot.
 pub(crate) fn snapshot_mark(incoming: &IncomingState) -> Result<Option<AppliedMark>, StorageError> {
-    let Some((index, bytes)) = incoming.mark() else { return Ok(None) };
+    let Some((index, bytes)) = incoming.snapshot_mark() else { return Ok(None) };
     let mark = AppliedMark::decode(bytes);
     mark.map(Some)
         .ok_or_else(|| StorageError::corrupt("the mark of fetched state", format!("of log index {index}")))
@@ -39,13 +39,13 @@ pub(crate) fn snapshot_mark(incoming: &IncomingState) -> Result<Option<AppliedMa
 impl FetchedSnapshot {
     /// Replaces the log and the state with the snapshot, and blocks until that is durable. Can be
     /// retried after a failure for lack of disk space.
-    pub(crate) fn install(&self) -> Result<(), ReplicationError> {
+    pub(crate) fn install_snapshot(&self) -> Result<(), ReplicationError> {
         let group = GroupId(self.replica.0);
         if let Some(log_id) = snapshot_log_id(&self.incoming)? {
             purge_log_for_snapshot(&self.log, group, log_id)?;
         }
         self.store.install_snapshot(self.subject, self.replica, &self.incoming)?;
-        self.incoming.remove()?;
+        self.incoming.remove_staging_dir()?;
         Ok(())
     }
 }
@@ -65,8 +65,8 @@ pub(crate) fn purge_log_for_snapshot(
     if log.log_id_at(group, snapshot_id.index).is_some_and(|local_id| local_id != snapshot_id) {
         // The local log diverges from the cluster's, so the entries from this index on were never
         // committed.
-        log.truncate_wait(group, snapshot_id.index)?;
+        log.truncate_blocking(group, snapshot_id.index)?;
     }
-    log.purge_wait(group, snapshot_id)?;
+    log.purge_blocking(group, snapshot_id)?;
     Ok(())
 }

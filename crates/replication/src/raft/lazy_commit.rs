@@ -36,7 +36,7 @@ impl LazyCommit {
         is_deferred
     }
 
-    /// Lets the next commit notification through, because a reader waits for it.
+    /// Prevents the next commit notification from being deferred, because a read is waiting for it.
     pub(crate) fn expedite_next_commit(&self) {
         *self.0.lock() = None;
     }

@@ -15,21 +15,22 @@ use crate::raft::types::RaftLogId;
 /// The delay between the acknowledgement of a follower that was not needed for the commit and its
 /// next append.
 const APPEND_DELAY: Duration = Duration::from_millis(30);
-/// The number of entries, or of bytes, from which an append is worth its cost and causes no delay:
-/// the follower may be catching up.
-const FULL_APPEND: (usize, usize) = (32, 128 << 10);
+/// The entry count and the size in bytes from which an append is worth its fixed cost. A follower
+/// is not delayed after such an append, because it may be catching up.
+const LARGE_APPEND_THRESHOLD: (usize, usize) = (32, 128 << 10);
 
 /// Tracks which follower is delayed in a group that this node leads.
 #[derive(Debug)]
 pub(crate) struct LazyReplication {
     applied: watch::Receiver<Option<RaftLogId>>,
-    /// The delayed replica, and the end of its delay.
+    /// The id of the follower whose appends are delayed, and the time at which the delay ends.
     delayed: Mutex<Option<(u64, Instant)>>,
     cancel_signal: Notify,
 }
 
 impl LazyReplication {
-    /// Creates the tracker. `applied` watches the leader's last applied entry.
+    /// Creates a tracker with no delayed follower. `applied` watches the leader's last applied
+    /// entry.
     pub(crate) fn new(applied: watch::Receiver<Option<RaftLogId>>) -> Self {
         Self { applied, delayed: Mutex::default(), cancel_signal: Notify::new() }
     }
@@ -41,20 +42,22 @@ impl LazyReplication {
         let mut delayed = self.delayed.lock();
         let now = Instant::now();
         if delayed.is_none_or(|(other, until)| other == replica || until <= now) {
-            *delayed = (!was_needed && entries < FULL_APPEND.0 && bytes < FULL_APPEND.1)
-                .then_some((replica, now + APPEND_DELAY));
+            *delayed =
+                (!was_needed && entries < LARGE_APPEND_THRESHOLD.0 && bytes < LARGE_APPEND_THRESHOLD.1)
+                    .then_some((replica, now + APPEND_DELAY));
         }
     }
 
     /// Waits until `replica` may receive more entries.
     pub(crate) async fn wait_for_delay(&self, replica: u64) {
         let Some((_, until)) = self.delayed.lock().filter(|(delayed, _)| *delayed == replica) else { return };
-        // Both the timeout and a cancellation end the delay.
+        // The follower's append delay ends at its deadline or when it is cancelled, so ignore the
+        // result.
         let _ = tokio::time::timeout_at(until, self.cancel_signal.notified()).await;
     }
 
-    /// Ends the current delay, or else the next one, because a read may be waiting at the delayed
-    /// follower.
+    /// Ends the current append delay, or else the next one, because a read may be waiting at the
+    /// delayed follower.
     pub(crate) fn cancel_delay(&self) {
         self.cancel_signal.notify_one();
     }
@@ -63,11 +66,11 @@ impl LazyReplication {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::encoding::log_id;
+    use crate::raft::encoding::new_log_id;
 
     #[tokio::test(start_paused = true)]
     async fn only_one_follower_is_delayed_and_only_while_it_is_not_needed() {
-        let lazy_replication = LazyReplication::new(watch::channel(Some(log_id(1, 10))).1);
+        let lazy_replication = LazyReplication::new(watch::channel(Some(new_log_id(1, 10))).1);
         let measure_delay = async |replica, first, entries, bytes| {
             let start = Instant::now();
             lazy_replication.record_append(replica, first, entries, bytes);
@@ -76,11 +79,15 @@ mod tests {
         };
 
         assert_eq!(measure_delay(2, 10, 1, 100).await, APPEND_DELAY);
-        assert_eq!(measure_delay(2, 11, 1, 100).await, Duration::ZERO, "needed");
+        assert_eq!(
+            measure_delay(2, 11, 1, 100).await,
+            Duration::ZERO,
+            "the follower was needed for the commit"
+        );
         assert_eq!(
             measure_delay(2, 1, 300, 100).await + measure_delay(2, 1, 1, 1 << 20).await,
             Duration::ZERO,
-            "catches up"
+            "the follower is catching up"
         );
         assert_eq!(
             tokio::join!(biased; measure_delay(2, 9, 1, 100), measure_delay(3, 10, 1, 100)),

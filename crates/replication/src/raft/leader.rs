@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
-use crate::raft::group::{Group, LeadError, MAX_LAG_ENTRIES, READ_QUEUE_CAPACITY, ReadIndexResponse};
+use crate::raft::group::{Group, LeaderError, MAX_LAG_ENTRIES, READ_QUEUE_CAPACITY, ReadIndexResponse};
 use crate::raft::hibernate::Position;
 use crate::raft::state_machine::Raft;
 use crate::raft::types::{Applied, Peer, Proposal, RaftLogId};
@@ -35,7 +35,7 @@ impl Group {
     ///
     /// If no quorum has responded recently, as after hibernation, probes one first. For entries
     /// that depend on earlier proposals, use [`Group::propose_in_order`].
-    pub(crate) async fn propose(&self, entry: Bytes, term: u64) -> Result<Applied, LeadError> {
+    pub(crate) async fn propose_entry(&self, entry: Bytes, term: u64) -> Result<Applied, LeaderError> {
         self.wake_and_confirm_quorum().await?;
         match self.try_propose(entry.clone(), term).await? {
             ProposalOutcome::Applied(applied) => Ok(applied),
@@ -46,30 +46,30 @@ impl Group {
         }
     }
 
-    /// Like [`Group::propose`], for an entry that must follow the earlier proposals: it is proposed
-    /// immediately or not at all.
-    pub(crate) async fn propose_in_order(&self, entry: Bytes, term: u64) -> Result<Applied, LeadError> {
+    /// Like [`Group::propose_entry`], for an entry that must follow the earlier proposals: it is
+    /// proposed immediately or not at all.
+    pub(crate) async fn propose_in_order(&self, entry: Bytes, term: u64) -> Result<Applied, LeaderError> {
         match self.try_propose(entry, term).await? {
             ProposalOutcome::Applied(applied) => Ok(applied),
-            ProposalOutcome::LeaseExpired => Err(LeadError::NotLeader(None)),
+            ProposalOutcome::LeaseExpired => Err(LeaderError::NotLeader(None)),
         }
     }
 
-    async fn try_propose(&self, entry: Bytes, term: u64) -> Result<ProposalOutcome, LeadError> {
+    async fn try_propose(&self, entry: Bytes, term: u64) -> Result<ProposalOutcome, LeaderError> {
         if entry.len() > MAX_ENTRY_BYTES {
             let reason = format!(
                 "{}: the request makes a log entry of {} bytes, the limit is {MAX_ENTRY_BYTES}; split it into smaller requests",
                 self.name,
                 entry.len()
             );
-            return Err(LeadError::Failed(Failure::invalid(reason)));
+            return Err(LeaderError::Failed(Failure::invalid(reason)));
         }
 
         self.wake_to_propose();
         let (responder, outcome) = ProgressResponder::complete_only();
         let sent = self.raft.write(Proposal(entry)).with_leader(term).responder(responder).await;
         if sent.is_err() {
-            return Err(LeadError::Failed(self.stopped_error()));
+            return Err(LeaderError::Failed(self.stopped_error()));
         }
 
         match outcome.await {
@@ -78,12 +78,12 @@ impl Group {
                 Ok(ProposalOutcome::LeaseExpired)
             }
             Ok(Err(ClientWriteError::ForwardToLeader(to))) => {
-                Err(LeadError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))))
+                Err(LeaderError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))))
             }
             Ok(Err(error)) => {
-                Err(LeadError::Failed(Failure::unavailable(format!("{}: {error}", self.name), RETRY_AFTER)))
+                Err(LeaderError::Failed(Failure::unavailable(format!("{}: {error}", self.name), RETRY_AFTER)))
             }
-            Err(_) => Err(LeadError::Failed(self.stopped_error())),
+            Err(_) => Err(LeaderError::Failed(self.stopped_error())),
         }
     }
 
@@ -97,12 +97,12 @@ impl Group {
     /// Wakes a hibernating group whose other members must receive an entry. Returns whether it woke
     /// the group.
     fn wake_to_propose(&self) -> bool {
-        !self.is_only_member() && self.wake()
+        !self.is_only_member() && self.wake_from_hibernation()
     }
 
     /// Wakes the group and, on the leader, probes a quorum. After hibernation the leader has no
     /// recent acknowledgements and would append nothing.
-    pub(crate) async fn wake_and_confirm_quorum(&self) -> Result<(), LeadError> {
+    pub(crate) async fn wake_and_confirm_quorum(&self) -> Result<(), LeaderError> {
         if self.wake_to_propose() && self.raft.is_leader() {
             self.read_index().await?;
         }
@@ -112,9 +112,9 @@ impl Group {
     /// On the leader, returns the log index that a replica must have applied to see every write
     /// that was acknowledged before the call. This replica has applied it. Concurrent calls share
     /// one quorum probe.
-    pub(crate) async fn read_index(&self) -> Result<LogIndex, LeadError> {
+    pub(crate) async fn read_index(&self) -> Result<LogIndex, LeaderError> {
         let (sender, receiver) = oneshot::channel();
-        let stopped = || LeadError::Failed(self.stopped_error());
+        let stopped = || LeaderError::Failed(self.stopped_error());
         self.reads.send(sender).await.map_err(|_| stopped())?;
         receiver.await.unwrap_or_else(|_| Err(stopped()))
     }
@@ -150,7 +150,7 @@ impl Group {
     /// Also returns `None` during a membership change and once a leadership transfer has begun. The
     /// followers' timers must then run, or a lost transfer request would leave the group without a
     /// leader.
-    pub(crate) fn idle_position(&self) -> Option<(Position, Vec<(u64, NodeId)>)> {
+    pub(crate) fn position_and_peers_if_idle(&self) -> Option<(Position, Vec<(u64, NodeId)>)> {
         let term = self.leader_term().filter(|term| self.transfer_term.load(Ordering::Relaxed) != *term)?;
         let applied = self.applied.borrow().as_ref().map(RaftLogId::index)?;
         let metrics = self.raft.metrics();
@@ -163,10 +163,10 @@ impl Group {
         let matched = metrics.replication.as_ref()?;
         let others = membership.nodes().filter(|(id, _)| **id != self.id.0);
         let others: Vec<_> = others.map(|(id, peer)| (*id, NodeId(peer.node))).collect();
-        let has_all = |id: &u64| {
+        let has_all_entries = |id: &u64| {
             matched.get(id).and_then(Option::as_ref).is_some_and(|matched| matched.index() == applied)
         };
-        others.iter().all(|(id, _)| has_all(id)).then_some(((term, applied), others))
+        others.iter().all(|(id, _)| has_all_entries(id)).then_some(((term, applied), others))
     }
 
     /// On the leader, whether `replica` has responded recently.
@@ -195,7 +195,7 @@ impl Group {
     pub(crate) async fn add_learner(&self, replica: u64, peer: Peer) -> Result<(), Failure> {
         self.wake_and_confirm_quorum().await?;
         let added = self.raft.add_learner(replica, peer, false).await;
-        self.wake();
+        self.wake_from_hibernation();
         added.map(|_| ()).map_err(|error| self.membership_change_error(&error))
     }
 
@@ -220,7 +220,7 @@ impl Group {
     /// Transfers leadership to `replica`, and waits up to `timeout` until this replica has stepped
     /// down.
     pub(crate) async fn transfer_leadership(&self, replica: u64, timeout: Duration) -> Result<(), Failure> {
-        self.wake();
+        self.wake_from_hibernation();
         if let Some(term) = self.leader_term() {
             self.transfer_term.store(term, Ordering::Relaxed);
         }
@@ -286,16 +286,16 @@ pub(super) async fn serve_read_index_requests(
         let result = match raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read_log_id) => Ok(LogIndex(read_log_id.log_id().index())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
-                Err(LeadError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))))
+                Err(LeaderError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))))
             }
-            Err(error) => Err(LeadError::Failed(Failure::unavailable(
+            Err(error) => Err(LeaderError::Failed(Failure::unavailable(
                 format!("linearizable read failed: {error}"),
                 RETRY_AFTER,
             ))),
         };
 
         for reader in waiting.drain(..) {
-            // The reader may have been cancelled.
+            // Sending the read index fails if the read was cancelled, which is harmless.
             let _ = reader.send(result.clone());
         }
     }

@@ -21,16 +21,17 @@ enum Phase {
 
 /// The catch-up phase of each member, by replica id.
 #[derive(Debug, Default)]
-pub(crate) struct CatchingUp(Mutex<BTreeMap<u64, Phase>>);
+pub(crate) struct CatchUpTracker(Mutex<BTreeMap<u64, Phase>>);
 
-/// A snapshot that a member is fetching. Dropping it counts as a failure.
+/// Represents a member's snapshot transfer. The transfer counts as failed if the guard is dropped
+/// before `is_installed` is set.
 pub(super) struct SnapshotGuard<'a> {
-    members: &'a CatchingUp,
+    members: &'a CatchUpTracker,
     replica: u64,
     pub(super) is_installed: bool,
 }
 
-impl CatchingUp {
+impl CatchUpTracker {
     pub(super) fn begin_snapshot(&self, replica: u64) -> SnapshotGuard<'_> {
         self.0.lock().entry(replica).and_modify(|phase| *phase = Phase::SecondSnapshot);
         SnapshotGuard { members: self, replica, is_installed: false }
@@ -70,8 +71,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_log_is_kept_from_the_first_installation_on_while_the_member_makes_progress() {
-        let members = CatchingUp::default();
+    async fn log_is_retained_after_first_snapshot_while_member_lag_shrinks() {
+        let members = CatchUpTracker::default();
         let is_kept = |lag| members.needs_log_retained(|_| Some(lag));
         let mut first = members.begin_snapshot(7);
         assert!(!is_kept(100));

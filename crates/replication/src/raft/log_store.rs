@@ -18,13 +18,13 @@ use storage::log::{FlushCallback, GroupId, LogEntry, LogError, LogId, Vote, Wal}
 use super::encoding::{self, decode_membership, encode_membership, term_of};
 use crate::raft::types::{Peer, Proposal, RaftEntry, RaftLogId, RaftVote, Types};
 
-/// The tags of entries in the WAL.
+/// The tags that identify the payload type of a Raft entry in the WAL.
 const BLANK: u8 = 0;
 const DATA: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// The number of bytes of entries that are read from the WAL in one batch.
-const READ_BYTES: usize = 1 << 20;
+/// The maximum total size, in bytes, of the entries that are read from the WAL in one batch.
+const READ_BATCH_BYTES: usize = 1 << 20;
 
 /// The Raft log of one group.
 #[derive(Clone, Debug)]
@@ -39,9 +39,11 @@ impl GroupLog {
     }
 
     fn read_entries(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
-        // The log may begin after the start of the range.
+        // The log may begin after the start of the requested range, so clamp the range to the first
+        // entry.
         let first = self.log.group_state(self.group).map_err(to_io_error)?.first;
-        let entries = self.log.read(self.group, from.max(first), to, max_bytes).map_err(to_io_error)?;
+        let entries =
+            self.log.read_entries(self.group, from.max(first), to, max_bytes).map_err(to_io_error)?;
         entries.into_iter().map(from_wal_entry).collect()
     }
 
@@ -49,7 +51,7 @@ impl GroupLog {
     pub(crate) fn read_payloads(&self, mut from: u64) -> io::Result<Vec<EntryPayload<Proposal, u64, Peer>>> {
         let mut payloads = Vec::new();
         loop {
-            let entries = self.read_entries(from, u64::MAX, READ_BYTES)?;
+            let entries = self.read_entries(from, u64::MAX, READ_BATCH_BYTES)?;
             let Some(last) = entries.last() else { return Ok(payloads) };
             from = last.log_id().index() + 1;
             payloads.extend(entries.into_iter().map(|entry| entry.payload));
@@ -62,7 +64,7 @@ pub(crate) fn to_wal_log_id(id: &RaftLogId) -> LogId {
 }
 
 pub(crate) fn to_raft_log_id(id: LogId) -> RaftLogId {
-    encoding::log_id(id.term, id.index)
+    encoding::new_log_id(id.term, id.index)
 }
 
 fn to_io_error(error: LogError) -> io::Error {
@@ -113,11 +115,11 @@ fn half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
-/// Returns a WAL flush callback and the future that it completes.
-pub(crate) fn flush_callback() -> (FlushCallback, impl Future<Output = io::Result<()>>) {
+/// Returns a WAL flush callback and a future that completes when the callback is called.
+pub(crate) fn new_flush_callback() -> (FlushCallback, impl Future<Output = io::Result<()>>) {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let callback: FlushCallback = Box::new(move |result| {
-        // The receiver is gone if the group has stopped.
+        // Sending the flush result fails if the Raft group has stopped, which is harmless.
         let _ = sender.send(result);
     });
     let wait = async move { receiver.await.unwrap_or(Err(LogError::Closed)).map_err(to_io_error) };
@@ -145,7 +147,7 @@ impl RaftLogReader<Types> for GroupLog {
                 return None;
             }
 
-            match log.read_entries(next_index, to, READ_BYTES) {
+            match log.read_entries(next_index, to, READ_BATCH_BYTES) {
                 Ok(entries) => {
                     next_index = entries.last()?.log_id().index() + 1;
                     buffered = entries.into_iter();
@@ -177,7 +179,7 @@ impl RaftLogReader<Types> for GroupLog {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
-        self.read_entries(start, end, READ_BYTES)
+        self.read_entries(start, end, READ_BATCH_BYTES)
     }
 }
 
@@ -199,7 +201,7 @@ impl RaftLogStorage<Types> for GroupLog {
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
         let leader = vote.leader_id();
         let vote = Vote { term: leader.term, voted_for: leader.voted_for, committed: vote.is_committed() };
-        let (callback, wait) = flush_callback();
+        let (callback, wait) = new_flush_callback();
         self.log.save_vote(self.group, vote, callback).map_err(to_io_error)?;
         wait.await
     }
@@ -233,7 +235,7 @@ impl RaftLogStorage<Types> for GroupLog {
     }
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> Result<(), io::Error> {
-        let (callback, wait) = flush_callback();
+        let (callback, wait) = new_flush_callback();
         self.log
             .truncate(self.group, last.map_or(0, |last| last.index() + 1), callback)
             .map_err(to_io_error)?;
@@ -241,7 +243,8 @@ impl RaftLogStorage<Types> for GroupLog {
     }
 
     async fn purge(&mut self, upto: RaftLogId) -> Result<(), io::Error> {
-        // Later WAL records follow this one on disk, so there is no need to wait for it.
+        // Later WAL records follow the purge record on disk, so there is no need to wait until it
+        // is flushed.
         self.log.purge(self.group, to_wal_log_id(&upto), Box::new(|_| {})).map_err(to_io_error)
     }
 }

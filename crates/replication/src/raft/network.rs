@@ -47,7 +47,7 @@ const MAX_CONTROL_LANE_BYTES: usize = 32 << 10;
 /// The maximum time by which a periodic heartbeat may be early.
 const HEARTBEAT_TOLERANCE: Duration = Duration::from_millis(5);
 
-/// The result of one append in a stream.
+/// The result of one `AppendEntries` request in a replication stream.
 type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
 /// How long an append that only announces a commit waits for an append with entries to supersede
@@ -62,7 +62,7 @@ pub(crate) struct Network {
     pub(crate) forced_purges: Arc<ForcedPurges>,
     pub(crate) lazy_replication: Arc<LazyReplication>,
     pub(crate) timeouts: Timeouts,
-    /// The id of the local replica.
+    /// The id of the local replica, which sends the Raft messages.
     pub(crate) from: u64,
 }
 
@@ -111,8 +111,8 @@ impl Connection {
         self.unreachable_error(&"unexpected response type")
     }
 
-    /// Records a heartbeat, and returns whether it is a periodic one, judging by the time since the
-    /// previous one.
+    /// Records that a heartbeat is being sent. Returns whether it is a periodic heartbeat, judging
+    /// by the time since the previous one.
     fn is_periodic_heartbeat(&mut self) -> bool {
         let now = Instant::now();
         let previous = self.last_heartbeat.replace(now);
@@ -146,7 +146,8 @@ where
         }
         Some((request, input))
     };
-    // Fuse the input, because it is polled once more after its end has released a waiting request.
+    // Fuse the input stream: when it ends, the empty append that was held back is returned, and the
+    // stream is then polled once more.
     Box::pin(futures::stream::unfold(input.fuse(), next))
 }
 
@@ -163,8 +164,8 @@ impl RaftNetworkV2<Types> for Connection {
     {
         let lazy_replication = Arc::clone(&self.network.lazy_replication);
         let to = self.to;
-        // The request that is pulled after the delay holds all entries that arrived meanwhile.
-        // Heartbeats use separate streams.
+        // Delay the next append to a lazily replicated follower. The request that is pulled after
+        // the delay holds all entries that arrived meanwhile. Heartbeats use separate streams.
         let paced = futures::stream::unfold(
             (input, lazy_replication, false),
             move |(mut input, lazy_replication, had_entries)| async move {
@@ -201,7 +202,8 @@ impl RaftNetworkV2<Types> for Connection {
         let entries = request.entries.len();
         let bytes = request.entries.iter().map(wire::estimate_entry_size).sum::<usize>();
         if !has_entries {
-            // A linearizable read begins with heartbeats.
+            // This heartbeat may begin a linearizable read, which must not wait for a delayed
+            // follower.
             self.network.lazy_replication.cancel_delay();
         }
 
@@ -221,7 +223,7 @@ impl RaftNetworkV2<Types> for Connection {
             }
             RaftResponse::Append(response) => {
                 if has_entries {
-                    self.network.full_disks.clear(self.to);
+                    self.network.full_disks.clear_report(self.to);
                     self.network.lazy_replication.record_append(self.to, first_index, entries, bytes);
                 }
                 Ok(response)
@@ -258,8 +260,8 @@ impl RaftNetworkV2<Types> for Connection {
         }
     }
 
-    /// Requests that the peer fetches the state from this node. The peer responds once it has the
-    /// state.
+    /// Requests that the peer fetch a snapshot from this node. The peer responds once it has the
+    /// snapshot.
     async fn full_snapshot(
         &mut self,
         vote: RaftVote,
@@ -305,17 +307,17 @@ pub(super) mod tests {
     use openraft::entry::RaftEntry as _;
 
     use super::*;
-    use crate::raft::encoding::log_id;
+    use crate::raft::encoding::new_log_id;
     use crate::raft::types::{RaftEntry, RaftLogId};
 
     /// Builds an append of `entries` blank entries after index `prev`, with the commit index
     /// `committed`.
     pub(crate) fn append_request(prev: u64, entries: u64, committed: u64) -> AppendEntriesRequest<Types> {
         let entries =
-            (1..=entries).map(|n| RaftEntry::new(log_id(1, prev + n), EntryPayload::Blank)).collect();
+            (1..=entries).map(|n| RaftEntry::new(new_log_id(1, prev + n), EntryPayload::Blank)).collect();
         let vote = RaftVote::new_committed(1, 1);
-        let prev_log_id = Some(log_id(1, prev));
-        let leader_commit = Some(log_id(1, committed));
+        let prev_log_id = Some(new_log_id(1, prev));
+        let leader_commit = Some(new_log_id(1, committed));
         AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }
     }
 
@@ -328,7 +330,8 @@ pub(super) mod tests {
     #[tokio::test(start_paused = true)]
     async fn commit_is_announced_with_entries_or_after_a_short_wait() {
         let (sender, input): (_, UnboundedReceiver<_>) = unbounded();
-        // Like openraft's stream, this one must not be polled again after it has ended.
+        // Like openraft's request stream, this test stream must not be polled again after it has
+        // ended.
         let input = futures::stream::unfold(input, |mut input| async { Some((input.next().await?, input)) });
         let mut output = skip_superseded_appends(Box::pin(input));
         let start = Instant::now();
@@ -352,7 +355,7 @@ pub(super) mod tests {
         assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((10, 0, 10)));
         assert_eq!(start.elapsed(), COMMIT_WAIT);
 
-        // The last append of the input is sent without waiting.
+        // An empty append at the end of the input stream is sent without waiting.
         send(append_request(10, 0, 11));
         drop(sender);
         assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((10, 0, 11)));

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::error::RETRY_AFTER;
 use crate::raft::group::Group;
-use crate::raft::log_retention::CatchingUp;
+use crate::raft::log_retention::CatchUpTracker;
 use crate::raft::types::RaftLogId;
 
 /// How long openraft may take to record a snapshot.
@@ -27,14 +27,15 @@ const FORCED_PURGE_TTL: Duration = Duration::from_secs(5);
 /// Tracks the purge of a group's log past entries that some members still lack.
 #[derive(Debug, Default)]
 pub(crate) struct ForcedPurges {
-    /// The last index to purge, and when the forced purge expires.
+    /// The last log index that the forced purge removes, and the time at which the forced purge
+    /// expires.
     active: Mutex<Option<(u64, Instant)>>,
     /// The members that postpone a forced purge because they are catching up.
-    pub(super) catching_up: CatchingUp,
+    pub(super) catching_up: CatchUpTracker,
 }
 
 impl ForcedPurges {
-    fn force_up_to(&self, upto: u64) {
+    fn force_purge_up_to(&self, upto: u64) {
         *self.active.lock() = Some((upto, Instant::now() + FORCED_PURGE_TTL));
     }
 
@@ -50,11 +51,11 @@ impl Group {
     /// A leader keeps the entries that a member still lacks, and a follower keeps all entries
     /// because it may lead soon. With `force`, neither applies, and lagging members will get a
     /// snapshot.
-    pub(crate) async fn purge_durable(&self, force: bool) -> Result<(), Failure> {
+    pub(crate) async fn purge_log_to_durable_index(&self, force: bool) -> Result<(), Failure> {
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded::purge_applied(&self.log, self.id, self.target());
+        crate::raft::seeded::purge_applied_entries(&self.log, self.id, self.apply_target());
 
-        let durable = self.target().durable_mark()?;
+        let durable = self.apply_target().durable_mark()?;
         let Some(durable) = durable.last else { return Ok(()) };
         let upto = match self.min_matched_index() {
             _ if force => durable.index(),
@@ -66,7 +67,7 @@ impl Group {
         }
 
         self.raft().trigger().snapshot().await.map_err(|_| self.stopped_error())?;
-        // openraft purges what a snapshot covers, and building one takes a moment.
+        // openraft only purges entries that a snapshot covers, so wait until the snapshot is built.
         let snapshot_covers_purge = || {
             let data = self.raft().data_metrics();
             let snapshot = data.borrow_watched().snapshot.as_ref().map(RaftLogId::index);
@@ -79,7 +80,7 @@ impl Group {
             .unwrap_or_else(timed_out)?;
 
         if self.min_matched_index().is_some_and(|matched| matched < upto) {
-            self.forced_purges.force_up_to(upto);
+            self.forced_purges.force_purge_up_to(upto);
         }
         self.raft().trigger().purge_log(upto).await.map_err(|_| self.stopped_error())
     }
@@ -113,7 +114,7 @@ mod tests {
     async fn forced_purge_blocks_only_purged_entries_and_expires() {
         let purges = ForcedPurges::default();
         assert!(!purges.blocks_entries_after(0));
-        purges.force_up_to(100);
+        purges.force_purge_up_to(100);
         assert!(
             purges.blocks_entries_after(0)
                 && purges.blocks_entries_after(99)

@@ -14,8 +14,8 @@ use crate::raft::log_store::to_wal_log_id;
 use crate::raft::state_machine::Raft;
 use crate::raft::target::Target;
 
-/// `UnprovenReads`: returns the applied index of a replica that believes it is the leader, without
-/// confirming its leadership.
+/// Implements the seeded bug `UnprovenReads`: returns the applied index of a replica that considers
+/// itself the leader, without confirming its leadership.
 pub(crate) fn unconfirmed_read_index(log: &Wal, raft: &Raft) -> Option<LogIndex> {
     if log.seeded_bug() != Some(SeededBug::UnprovenReads) || !raft.is_leader() {
         return None;
@@ -25,13 +25,15 @@ pub(crate) fn unconfirmed_read_index(log: &Wal, raft: &Raft) -> Option<LogIndex>
     data.last_applied.as_ref().map(|applied| LogIndex(applied.index()))
 }
 
-/// `PartialAnswers`: returns an empty source in place of a shard that cannot be read.
-pub(crate) fn empty_source(log: &Wal) -> Option<Arc<dyn SeriesSource>> {
+/// Implements the seeded bug `PartialAnswers`: returns an empty series source in place of a shard
+/// that cannot be read.
+pub(crate) fn empty_source_for_unreadable_shard(log: &Wal) -> Option<Arc<dyn SeriesSource>> {
     (log.seeded_bug() == Some(SeededBug::PartialAnswers)).then(|| Arc::new(MemorySource::new()) as _)
 }
 
-/// `EarlyPurge`: purges all applied entries, whether or not they are durable.
-pub(crate) fn purge_applied(log: &Wal, group: storage::log::GroupId, target: &Target) {
+/// Implements the seeded bug `EarlyPurge`: purges all applied log entries, whether or not they are
+/// durable.
+pub(crate) fn purge_applied_entries(log: &Wal, group: storage::log::GroupId, target: &Target) {
     if log.seeded_bug() == Some(SeededBug::EarlyPurge)
         && let Ok(mark) = target.applied_mark()
         && let Some(applied) = mark.last
@@ -41,14 +43,16 @@ pub(crate) fn purge_applied(log: &Wal, group: storage::log::GroupId, target: &Ta
     }
 }
 
-/// `RepairIgnoresSizeLimit` and `ThrottleOverridesZones`: hides sizes or zones from placement.
-pub(crate) fn distort_layout(log: &Wal, layout: &mut Layout) {
+/// Implements the seeded bugs `RepairIgnoresSizeLimit` and `ThrottleOverridesZones`: hides sizes or
+/// zones from replica placement.
+pub(crate) fn hide_sizes_or_zones(log: &Wal, layout: &mut Layout) {
     match log.seeded_bug() {
         Some(SeededBug::RepairIgnoresSizeLimit) => layout.space = None,
         Some(SeededBug::ThrottleOverridesZones) => {
-            // The first transfers occupy the best zone; the following ones take any open node.
+            // While transfers to the best zone are throttled, erase the zones, so that further
+            // replicas go to any open node.
             let mut throttled = layout.clone();
-            throttled.start_changes(false);
+            throttled.start_replica_changes(false);
             throttled.max_incoming_transfers = usize::MAX;
             if !throttled.next_required_changes().is_empty() {
                 let open = layout.nodes.values_mut().filter(|(_, capacity)| *capacity == NodeCapacity::Open);

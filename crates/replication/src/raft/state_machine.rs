@@ -19,7 +19,7 @@ use super::encoding::{AppliedMark, term_of};
 use crate::ReplicationError;
 use crate::raft::apply::{ApplyFailure, ApplyJob, ApplyPool};
 use crate::raft::install::FetchedSnapshot;
-use crate::raft::log_store::flush_callback;
+use crate::raft::log_store::new_flush_callback;
 use crate::raft::target::Target;
 use crate::raft::types::{RaftLogId, SnapshotMeta, StoredMembership, Types};
 
@@ -31,7 +31,7 @@ const DISK_FULL_BACKOFF: Duration = Duration::from_secs(1);
 /// The openraft handle of a group.
 pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 
-/// One group's state machine.
+/// The openraft state machine of one Raft group.
 pub(crate) struct StateMachine {
     group_id: u64,
     target: Target,
@@ -64,7 +64,7 @@ impl StateMachine {
 
 /// Logs that the disk is full and sleeps before a retry. Committed entries and fetched snapshots
 /// are applied once there is space, so the group keeps running.
-pub(crate) async fn wait_for_space(group_id: u64, error: &(dyn std::error::Error + Sync)) {
+pub(crate) async fn wait_for_disk_space(group_id: u64, error: &(dyn std::error::Error + Sync)) {
     tracing::error!(group = group_id, %error, "the disk is full: nothing is applied until there is space");
     tokio::time::sleep(DISK_FULL_BACKOFF).await;
 }
@@ -97,7 +97,7 @@ impl RaftStateMachine<Types> for StateMachine {
             if matches!(self.target, Target::Meta(_)) {
                 // A flush of any shard may persist the meta table at any moment, so its entries
                 // must be durable in the WAL first. Shards wait for the WAL when they are flushed.
-                let (callback, logged) = flush_callback();
+                let (callback, logged) = new_flush_callback();
                 self.log.flush_barrier(callback).map_err(io::Error::other)?;
                 logged.await?;
             }
@@ -106,12 +106,12 @@ impl RaftStateMachine<Types> for StateMachine {
                 let (done, wait) = tokio::sync::oneshot::channel();
                 let entries = std::mem::take(&mut chunk);
                 let job = ApplyJob { target: self.target.clone(), mark: self.mark.clone(), entries, done };
-                self.pool.submit(self.group_id, job);
+                self.pool.submit_job(self.group_id, job);
                 match wait.await.map_err(|_| io::Error::other("the apply threads have stopped"))? {
                     Ok(mark) => self.mark = mark,
                     Err(ApplyFailure { error, remaining: Some((mark, remaining)) }) => {
                         (self.mark, chunk) = (mark, remaining);
-                        wait_for_space(self.group_id, &error).await;
+                        wait_for_disk_space(self.group_id, &error).await;
                     }
                     Err(ApplyFailure { error, remaining: None }) => return Err(error),
                 }
@@ -138,10 +138,11 @@ impl RaftStateMachine<Types> for StateMachine {
             return Err(io::Error::other(message));
         };
 
-        // Installing reads and writes files and the database, so it runs on a blocking thread.
+        // Installing a snapshot reads and writes files and the database, so it runs on a blocking
+        // thread.
         loop {
             let install = move || {
-                let installed = fetched.install();
+                let installed = fetched.install_snapshot();
                 (fetched, installed)
             };
             let (snapshot, installed) = self.pool.run_blocking(install).await.map_err(io::Error::other)?;
@@ -149,7 +150,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 Ok(()) => break,
                 Err(ReplicationError::Storage(error)) if error.is_disk_full() => {
                     fetched = snapshot;
-                    wait_for_space(self.group_id, &error).await;
+                    wait_for_disk_space(self.group_id, &error).await;
                 }
                 Err(error) => return Err(io::Error::other(error)),
             }
@@ -168,12 +169,13 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 }
 
-/// A snapshot without data: the receiver fetches the state itself. Holds the fetched state once
-/// that is done.
+/// A Raft snapshot that carries no data, because the receiver fetches the state itself. On the
+/// receiver, it holds the fetched state.
 #[derive(Debug)]
 pub(crate) struct VirtualSnapshot(pub(crate) Option<FetchedSnapshot>);
 
-/// Builds virtual snapshots.
+/// Builds data-less Raft snapshots that name only the state machine's last durable log entry and
+/// membership.
 pub(crate) struct VirtualSnapshotBuilder(Target);
 
 impl RaftSnapshotBuilder<Types> for VirtualSnapshotBuilder {

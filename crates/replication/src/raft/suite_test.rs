@@ -87,9 +87,9 @@ impl RaftStateMachine<Types> for MemoryMachine {
     }
 }
 
-struct Builder;
+struct TestStoreBuilder;
 
-impl StoreBuilder<Types, GroupLog, MemoryMachine, ()> for Builder {
+impl StoreBuilder<Types, GroupLog, MemoryMachine, ()> for TestStoreBuilder {
     async fn build(&self) -> Result<((), GroupLog, MemoryMachine), StorageError<Types>> {
         let files = Arc::new(FaultyFiles::new());
         let config = LogConfig { segment_bytes: 64 << 10, cache_bytes: 256, ..LogConfig::default() };
@@ -101,5 +101,5 @@ impl StoreBuilder<Types, GroupLog, MemoryMachine, ()> for Builder {
 #[test]
 fn openraft_storage_suite_passes_on_the_wal() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(Suite::test_all(Builder)).unwrap();
+    runtime.block_on(Suite::test_all(TestStoreBuilder)).unwrap();
 }

@@ -14,45 +14,47 @@ use crate::raft::types::Applied;
 pub(crate) enum Target {
     /// The local replica of a shard.
     Shard(Arc<Shard>),
-    /// The meta group's table.
+    /// The key-value table of the meta group.
     Meta(Arc<Store>),
 }
 
 impl Target {
-    pub(crate) fn apply(&self, index: u64, entry: &[u8], mark: &[u8]) -> Result<Applied, StorageError> {
+    pub(crate) fn apply_entry(&self, index: u64, entry: &[u8], mark: &[u8]) -> Result<Applied, StorageError> {
         match self {
-            Self::Shard(shard) => shard.apply(LogIndex(index), entry, mark).map(Applied::Reports),
+            Self::Shard(shard) => shard.apply_entry(LogIndex(index), entry, mark).map(Applied::Reports),
             Self::Meta(store) => {
-                command::apply_command(store.meta(), LogIndex(index), entry, mark).map(Applied::Meta)
+                command::apply_command(store.meta_table(), LogIndex(index), entry, mark).map(Applied::Meta)
             }
         }
     }
 
-    /// Advances the mark past an entry that does not change the state machine.
+    /// Advances the applied mark past a log entry that does not change the state machine.
     pub(crate) fn skip_entry(&self, index: u64, mark: &[u8]) -> Result<(), StorageError> {
         match self {
             Self::Shard(shard) => {
-                shard.set_mark(LogIndex(index), mark);
+                shard.advance_applied_mark(LogIndex(index), mark);
                 Ok(())
             }
-            Self::Meta(store) => store.meta().apply(LogIndex(index), &[], mark),
+            Self::Meta(store) => store.meta_table().apply_writes(LogIndex(index), &[], mark),
         }
     }
 
-    /// Returns the last mark that survives a crash.
+    /// Returns the last applied mark (log id and membership) that is durable and so survives a
+    /// crash.
     pub(crate) fn durable_mark(&self) -> Result<AppliedMark, StorageError> {
         let (index, bytes) = match self {
             Self::Shard(shard) => shard.durable_mark(),
-            Self::Meta(store) => store.meta().durable_mark(),
+            Self::Meta(store) => store.meta_table().durable_mark(),
         };
         decode_mark(index, &bytes)
     }
 
-    /// Returns the mark of the last applied entry.
+    /// Returns the applied mark (log id and membership) after the last applied entry, which may not
+    /// be durable yet.
     pub(crate) fn applied_mark(&self) -> Result<AppliedMark, StorageError> {
         let (index, bytes) = match self {
             Self::Shard(shard) => shard.applied_mark(),
-            Self::Meta(store) => store.meta().applied_mark(),
+            Self::Meta(store) => store.meta_table().applied_mark(),
         };
         decode_mark(index, &bytes)
     }

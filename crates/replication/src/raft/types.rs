@@ -25,19 +25,19 @@ impl fmt::Display for Proposal {
 /// The result of applying a log entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Applied {
-    /// A blank or membership entry.
+    /// No result: the applied entry was a blank or membership entry.
     #[default]
     Nothing,
-    /// A shard's entry: a report for each batch in it.
+    /// The result of a shard's entry: a report for each write batch in it.
     Reports(Vec<ShardReport>),
-    /// A meta command: whether its conditions held.
+    /// The result of a meta command: whether its conditions held.
     Meta(bool),
 }
 
 /// The node data that openraft stores with each replica id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Peer {
-    /// The node that the replica is on.
+    /// The id of the node that hosts the replica.
     pub(crate) node: u64,
 }
 

@@ -11,7 +11,7 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use super::encoding::{decode_membership, encode_membership, log_id, term_of};
+use super::encoding::{decode_membership, encode_membership, new_log_id, term_of};
 use crate::raft::log_store::{from_wal_entry, to_wal_entry, to_wal_log_id};
 use crate::raft::types::{RaftEntry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, Types};
 
@@ -30,9 +30,9 @@ const MIN_ZERO_COPY_BYTES: usize = 4096;
 /// A Raft message to a replica.
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// Entries, or a heartbeat.
+    /// An `AppendEntries` request, which carries log entries or is a heartbeat.
     Append(AppendEntriesRequest<Types>),
-    /// A request for a vote.
+    /// A candidate's `RequestVote` message.
     Vote(VoteRequest<Types>),
     /// Checks whether the replica would grant its vote, without starting an election.
     PreVote(VoteRequest<Types>),
@@ -41,7 +41,7 @@ pub(crate) enum Message {
     /// Instructs the replica to fetch a snapshot from the sender, because the entries that it needs
     /// are purged.
     Snapshot {
-        /// The leader's vote.
+        /// The vote of the leader that offers the snapshot, which holds its term and replica id.
         vote: RaftVote,
         /// The last log id and the membership of the snapshot.
         meta: SnapshotMeta,
@@ -149,7 +149,7 @@ impl Reader {
         if !self.read_bool()? {
             return Ok(None);
         }
-        Ok(Some(log_id(self.read_u64()?, self.read_u64()?)))
+        Ok(Some(new_log_id(self.read_u64()?, self.read_u64()?)))
     }
 
     fn read_vote(&mut self) -> Result<RaftVote> {
@@ -384,7 +384,7 @@ mod tests {
     use crate::raft::types::{Membership, Peer, Proposal};
 
     fn arb_log_id() -> impl Strategy<Value = Option<RaftLogId>> {
-        prop::option::of((1..u64::MAX, 0..u64::MAX / 2).prop_map(|(term, index)| log_id(term, index)))
+        prop::option::of((1..u64::MAX, 0..u64::MAX / 2).prop_map(|(term, index)| new_log_id(term, index)))
     }
 
     fn arb_vote() -> impl Strategy<Value = RaftVote> {
@@ -408,7 +408,7 @@ mod tests {
     }
 
     prop_compose! {
-        fn append()(
+        fn arb_append()(
             vote in arb_vote(),
             prev in arb_log_id(),
             leader_commit in arb_log_id(),
@@ -416,7 +416,7 @@ mod tests {
         ) -> Message {
             let first = prev.as_ref().map_or(0, |prev| prev.index() + 1);
             let entries = payloads.into_iter().enumerate();
-            let entries = entries.map(|(n, payload)| RaftEntry::new(log_id(7, first + n as u64), payload)).collect();
+            let entries = entries.map(|(n, payload)| RaftEntry::new(new_log_id(7, first + n as u64), payload)).collect();
             Message::Append(AppendEntriesRequest { vote, prev_log_id: prev, entries, leader_commit })
         }
     }
@@ -428,17 +428,20 @@ mod tests {
             request
         };
         prop_oneof![
-            append(),
-            (arb_vote(), arb_log_id(), any::<bool>()).prop_map(move |all| Message::Vote(request(all))),
-            (arb_vote(), arb_log_id(), any::<bool>()).prop_map(move |all| Message::PreVote(request(all))),
+            arb_append(),
+            (arb_vote(), arb_log_id(), any::<bool>()).prop_map(move |fields| Message::Vote(request(fields))),
+            (arb_vote(), arb_log_id(), any::<bool>())
+                .prop_map(move |fields| Message::PreVote(request(fields))),
             (arb_vote(), any::<u64>(), arb_log_id())
                 .prop_map(|(vote, to, last)| Message::Transfer(TransferLeaderRequest::new(vote, to, last))),
-            (arb_vote(), arb_log_id(), arb_log_id()).prop_map(|(vote, last_log_id, at)| Message::Snapshot {
-                vote,
-                meta: SnapshotMeta {
-                    last_log_id,
-                    last_membership: StoredMembership::new(at, joint_membership())
-                },
+            (arb_vote(), arb_log_id(), arb_log_id()).prop_map(|(vote, last_log_id, membership_log_id)| {
+                Message::Snapshot {
+                    vote,
+                    meta: SnapshotMeta {
+                        last_log_id,
+                        last_membership: StoredMembership::new(membership_log_id, joint_membership()),
+                    },
+                }
             }),
         ]
     }
@@ -491,9 +494,9 @@ mod tests {
         }
 
         #[test]
-        fn responses_round_trip_and_truncation_fails(answer in arb_response()) {
-            let expected = format!("{answer:?}");
-            let bytes = Bytes::from(answer.encode());
+        fn responses_round_trip_and_truncation_fails(response in arb_response()) {
+            let expected = format!("{response:?}");
+            let bytes = Bytes::from(response.encode());
             prop_assert_eq!(format!("{:?}", RaftResponse::decode(bytes.clone()).unwrap()), expected);
             for cut in 0..bytes.len() {
                 prop_assert!(RaftResponse::decode(bytes.slice(..cut)).is_err(), "cut at {}", cut);
@@ -515,7 +518,7 @@ mod tests {
 
     #[test]
     fn entries_must_be_consecutive() {
-        let entry = |index| RaftEntry::new(log_id(1, index), EntryPayload::Blank);
+        let entry = |index| RaftEntry::new(new_log_id(1, index), EntryPayload::Blank);
         let round_trip = |prev: Option<RaftLogId>, entries| {
             let request = AppendEntriesRequest {
                 vote: RaftVote::new_committed(1, 1),
@@ -526,9 +529,12 @@ mod tests {
             Message::decode(Message::Append(request).encode())
         };
 
-        assert!(round_trip(Some(log_id(1, 4)), vec![entry(5), entry(6)]).is_ok());
+        assert!(round_trip(Some(new_log_id(1, 4)), vec![entry(5), entry(6)]).is_ok());
         assert!(round_trip(None, vec![entry(5), entry(7)]).is_err(), "a gap");
-        assert!(round_trip(Some(log_id(1, 4)), vec![entry(6)]).is_err(), "a gap after the previous log id");
-        assert!(round_trip(Some(log_id(1, u64::MAX)), vec![entry(0)]).is_err(), "the index overflows");
+        assert!(
+            round_trip(Some(new_log_id(1, 4)), vec![entry(6)]).is_err(),
+            "a gap after the previous log id"
+        );
+        assert!(round_trip(Some(new_log_id(1, u64::MAX)), vec![entry(0)]).is_err(), "the index overflows");
     }
 }

@@ -11,12 +11,13 @@ use super::{LocalShards, late_admission};
 
 /// Decides which series may be created or become active again, and which metadata is kept.
 pub trait SeriesAdmission: Send + Sync {
-    /// Whether `batch` needs admission although it names all its series by ref and has no metadata.
-    fn checks_known_series(&self, batch: &ShardBatch) -> bool;
+    /// Whether `batch` must pass admission control even though it identifies all its series by ref
+    /// and has no metadata.
+    fn must_check_known_series(&self, batch: &ShardBatch) -> bool;
 
     /// Returns the parts of `batch` that `shard`, which this node leads in `term`, must not store.
     /// An error fails the whole batch.
-    fn admit<'a>(
+    fn check_admission<'a>(
         &'a self,
         shard: &'a Arc<Shard>,
         term: u64,
@@ -27,15 +28,16 @@ pub trait SeriesAdmission: Send + Sync {
 /// The parts of a batch that are not stored. All lists of positions are in ascending order.
 #[derive(Debug, Default)]
 pub struct Exclusions {
-    /// Series that are over a limit.
+    /// The series of the batch that are rejected because they exceed a limit.
     pub rejected: Option<RejectedSeries>,
-    /// Series that do not exist and have only staleness markers. There is nothing to end, so these count as written.
-    pub lone_markers: Vec<usize>,
-    /// Entries of metadata that are over a limit.
+    /// The positions of series that do not exist and have only staleness markers. There is no
+    /// series to mark stale, so the markers count as written.
+    pub stale_marker_only_series: Vec<usize>,
+    /// The positions of the metadata entries that are dropped because they exceed a limit.
     pub metadata: Vec<usize>,
 }
 
-/// Series that are over a limit.
+/// The series of a write batch that exceed a series limit, with the reason for the client.
 #[derive(Debug)]
 pub struct RejectedSeries {
     /// The positions of the rejected series in the batch, in ascending order.
@@ -45,24 +47,26 @@ pub struct RejectedSeries {
 }
 
 impl LocalShards {
-    /// Commits the parts of `batch` that are admitted.
-    pub(super) async fn write_admitted(
+    /// Runs admission control on `batch` and commits the series and metadata that pass it.
+    pub(super) async fn admit_and_write_batch(
         &self,
         handle: &ShardHandle,
         mut batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
-        let may_add = !batch.metadata.is_empty()
+        let has_new_series_or_metadata = !batch.metadata.is_empty()
             || batch.series.iter().any(|series| matches!(series, ShardSeries::New { .. }));
-        let admission =
-            self.admission.get().filter(|admission| may_add || admission.checks_known_series(&batch));
-        let Some(admission) = admission else { return handle.write(batch).await };
+        let admission = self
+            .admission
+            .get()
+            .filter(|admission| has_new_series_or_metadata || admission.must_check_known_series(&batch));
+        let Some(admission) = admission else { return handle.write_batch(batch).await };
 
         let term = match handle.group.leader_term() {
             Some(term) => term,
             None => handle.group.wait_for_leadership(self.context.config.leader_wait).await?,
         };
-        let Exclusions { rejected, lone_markers, metadata } =
-            admission.admit(&handle.shard, term, &batch).await.map_err(ShardWriteError::Failed)?;
+        let Exclusions { rejected, stale_marker_only_series: lone_markers, metadata } =
+            admission.check_admission(&handle.shard, term, &batch).await.map_err(ShardWriteError::Failed)?;
 
         if !metadata.is_empty() {
             let entries = batch.metadata.iter().enumerate();
@@ -73,17 +77,20 @@ impl LocalShards {
             Arc::make_mut(&mut batch).metadata = kept;
         }
 
-        let (markers, _) = remove_samples(&mut batch, &lone_markers);
+        let (marker_counts, _) = remove_samples(&mut batch, &lone_markers);
         let positions = rejected.as_ref().map_or(&[][..], |rejected| &rejected.positions);
         let (removed, first_timestamp) = remove_samples(&mut batch, positions);
-        let admitted_late =
-            self.rejected_series.lock().update(&batch, positions, self.context.clock.now_ms());
+        let admitted_late = self.rejected_series.lock().record_rejected_and_find_admitted(
+            &batch,
+            positions,
+            self.context.clock.now_ms(),
+        );
         if !admitted_late.is_empty() {
             late_admission::mark_admitted_late(Arc::make_mut(&mut batch), &admitted_late);
         }
 
-        let mut report = handle.write(batch).await?;
-        report.written += markers;
+        let mut report = handle.write_batch(batch).await?;
+        report.written += marker_counts;
         if let Some(RejectedSeries { positions, reason }) = rejected {
             report.rejected.insert(RejectReason::SeriesLimit, removed.samples + removed.histograms);
             let first = positions.first().zip(first_timestamp);

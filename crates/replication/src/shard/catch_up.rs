@@ -62,14 +62,14 @@ pub(crate) fn finish_interrupted_install(
     tracing::info!(replica = replica.0, "completing the installation of fetched state");
     let store = Arc::clone(&context.store);
     let log = Arc::clone(&context.log);
-    FetchedSnapshot { store, log, subject, replica, incoming }.install()
+    FetchedSnapshot { store, log, subject, replica, incoming }.install_snapshot()
 }
 
 /// Encodes a request for a group's snapshot, with the hashes of the pieces that the requester
 /// already has.
 pub(crate) fn encode_snapshot_request(subject: Subject, known_pieces: &[u128]) -> Bytes {
     let mut out = Writer(vec![VERSION]);
-    out.write_u64(subject.number());
+    out.write_u64(subject.group_number());
     for hash in known_pieces {
         out.0.extend_from_slice(&hash.to_le_bytes());
     }
@@ -81,7 +81,7 @@ fn decode_snapshot_request(bytes: &[u8]) -> Option<(Subject, HashSet<u128>)> {
     if input.read_u8()? != VERSION {
         return None;
     }
-    let subject = Subject::from_number(input.read_u64()?)?;
+    let subject = Subject::from_group_number(input.read_u64()?)?;
     let (hashes, rest) = input.0.as_chunks::<16>();
     rest.is_empty().then(|| (subject, hashes.iter().map(|hash| u128::from_le_bytes(*hash)).collect()))
 }
@@ -92,14 +92,14 @@ pub(crate) fn serve_snapshot(local: &LocalShards, request: &[u8]) -> Result<rpc:
     let (subject, known_pieces) = decode_snapshot_request(request)
         .ok_or_else(|| Failure::invalid("failed to decode a state request"))?;
     let group = local.context.group_by_subject(subject)?;
-    if let Some(reason) = local.quarantine.reason(group.id.0) {
+    if let Some(reason) = local.quarantine.quarantine_reason(group.id.0) {
         return Err(Failure::unavailable(reason, RETRY_AFTER));
     }
 
     Ok(Box::new(move |send_piece| {
-        let exported = match group.target() {
+        let exported = match group.apply_target() {
             Target::Shard(shard) => shard.export_snapshot(&known_pieces, send_piece),
-            Target::Meta(store) => store.meta().export(&known_pieces, send_piece),
+            Target::Meta(store) => store.meta_table().export_snapshot(&known_pieces, send_piece),
         };
         exported.map_err(|error| {
             tracing::error!(group = %group.name, %error, "failed to send state to another node");
@@ -122,7 +122,7 @@ pub(crate) async fn fetch_and_install_snapshot(
         return Err(Failure::unavailable(format!("{} is starting", group.name), RETRY_AFTER));
     }
 
-    let subject = group.target().transfer_subject();
+    let subject = group.apply_target().transfer_subject();
     let replica = ReplicaId(group.id.0);
     let incoming = fetch_snapshot(
         &local.context,
@@ -149,7 +149,7 @@ pub(crate) async fn fetch_and_install_snapshot(
 
 /// Fetches the complete snapshot of `subject`, the group called `name`, from the node `from` into
 /// `dir`, reusing the pieces of an earlier attempt. For a local replica, the caller must hold the
-/// `catching_up` lock of its group.
+/// `catch_up_lock` of its group.
 pub(crate) async fn fetch_snapshot(
     context: &Context,
     subject: Subject,
@@ -158,9 +158,12 @@ pub(crate) async fn fetch_snapshot(
     from: NodeId,
 ) -> Result<IncomingState, Failure> {
     tracing::info!(group = %name, from = context.node_name(from), "fetching state from another node");
-    let Subject::Shard(shard) = subject else { return fetch_pieces(context, subject, name, dir, from).await };
+    let Subject::Shard(shard) = subject else {
+        return fetch_snapshot_pieces(context, subject, name, dir, from).await;
+    };
 
-    // The size is only for progress reports, so the transfer proceeds without it.
+    // The shard's size is only used for progress reports, so the transfer proceeds even if it is
+    // unknown.
     let total_bytes = match context.send_request(from, &Request::Loads, LOADS_TIMEOUT).await {
         Ok(Response::Loads(loads)) => {
             loads.iter().find(|(id, ..)| *id == shard).map_or(0, |(_, bytes, _)| *bytes)
@@ -169,12 +172,12 @@ pub(crate) async fn fetch_snapshot(
     };
 
     context.snapshot_transfers.begin_transfer(shard, total_bytes, context.clock.monotonic_time());
-    let fetched = fetch_pieces(context, subject, name, dir, from).await;
+    let fetched = fetch_snapshot_pieces(context, subject, name, dir, from).await;
     context.snapshot_transfers.end_transfer(shard);
     fetched
 }
 
-async fn fetch_pieces(
+async fn fetch_snapshot_pieces(
     context: &Context,
     subject: Subject,
     name: &str,
@@ -187,9 +190,9 @@ async fn fetch_pieces(
     let pool = &context.raft.pool;
     let opened = pool.run_blocking(move || {
         let mut incoming = IncomingState::open(&dir, subject)?;
-        incoming.restart()?;
+        incoming.restart_transfer()?;
         if let Subject::Shard(shard) = subject {
-            store.stage_day_files(shard, &mut incoming);
+            store.stage_local_day_files(shard, &mut incoming);
         }
         Ok::<_, StorageError>(incoming)
     });
@@ -233,7 +236,8 @@ async fn fetch_pieces(
         incoming = staged.await??;
     }
 
-    // The local meta state may not reflect the format upgrade yet.
+    // A snapshot with day files needs the new data directory format, and the local meta state may
+    // not reflect the format upgrade yet.
     if incoming.has_day_files() {
         context.data_dir.upgrade_format()?;
     }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CorruptReplica {
     pub(crate) shard: ShardId,
-    /// A description of the corruption.
+    /// A description of the corruption that was found in the replica.
     pub(crate) reason: String,
     /// The reason why the replica cannot be repaired yet; empty until a repair has been considered.
     repair_blocker: String,
@@ -26,26 +26,27 @@ pub(crate) struct CorruptReplicas {
     /// The corruption of a database file that all replicas share, and the reason why it cannot be
     /// repaired yet.
     shared_file: Mutex<Option<(String, String)>>,
-    /// The shards whose local replica was found to differ from the others since this process
-    /// started.
+    /// The shards whose local replica was found to differ from the other replicas since this
+    /// process started.
     diverged_shards: Mutex<BTreeSet<ShardId>>,
 }
 
 impl CorruptReplicas {
     /// Records a corrupt replica. If it is recorded already, the first reason is kept.
     pub(crate) fn record_corruption(&self, replica: u64, shard: ShardId, reason: &str) {
-        self.insert(replica, shard, reason, false);
+        self.insert_corrupt_replica(replica, shard, reason, false);
     }
 
-    /// Records that a replica has a corrupt day file, or with `None`, that it has none any more.
+    /// Records that a replica has a corrupt day file. With `reason` set to `None`, records that it
+    /// has no corrupt day file any more.
     pub(crate) fn set_day_file_corruption(&self, replica: u64, shard: ShardId, reason: Option<&str>) {
         match reason {
-            Some(reason) => self.insert(replica, shard, reason, true),
+            Some(reason) => self.insert_corrupt_replica(replica, shard, reason, true),
             None => self.replicas.lock().retain(|id, corrupt| *id != replica || !corrupt.only_day_files),
         }
     }
 
-    fn insert(&self, replica: u64, shard: ShardId, reason: &str, only_day_files: bool) {
+    fn insert_corrupt_replica(&self, replica: u64, shard: ShardId, reason: &str, only_day_files: bool) {
         let mut replicas = self.replicas.lock();
         let corrupt = replicas.entry(replica).or_insert_with(|| {
             tracing::error!(shard = shard.0, replica, %reason, "a local shard replica is corrupt");
@@ -70,12 +71,12 @@ impl CorruptReplicas {
         }
     }
 
-    /// Removes the replicas for whose id `keep` returns false.
+    /// Drops the corruption records of the replicas for whose id `keep` returns false.
     pub(crate) fn retain(&self, keep: impl Fn(u64) -> bool) {
         self.replicas.lock().retain(|replica, _| keep(*replica));
     }
 
-    pub(crate) fn list_replicas(&self) -> Vec<(u64, CorruptReplica)> {
+    pub(crate) fn list_corrupt_replicas(&self) -> Vec<(u64, CorruptReplica)> {
         self.replicas.lock().iter().map(|(replica, corrupt)| (*replica, corrupt.clone())).collect()
     }
 
@@ -129,7 +130,7 @@ mod tests {
         assert!(corrupt.status_messages()[1].ends_with("(a page): it is the only one"));
 
         corrupt.retain(|replica| replica != 7);
-        assert_eq!((corrupt.list_replicas().len(), corrupt.status_messages().len()), (0, 1));
+        assert_eq!((corrupt.list_corrupt_replicas().len(), corrupt.status_messages().len()), (0, 1));
         assert!(corrupt.record_divergence(ShardId(3)) && !corrupt.record_divergence(ShardId(3)));
     }
 }

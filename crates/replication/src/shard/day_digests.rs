@@ -26,8 +26,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_DAYS_PER_COMPARISON: usize = 1000;
 /// The number of samples that one step of a digest computation reads.
 const SAMPLES_PER_STEP: u64 = 100_000;
-/// The number of samples that count as one byte for throttling, so that a digest takes less time
-/// than the checksum pass before it.
+/// The number of digested samples that count as one byte for I/O throttling, so that computing a
+/// digest takes less time than the checksum pass before it.
 const SAMPLES_PER_BYTE: u64 = 2;
 const DAY_MS: i64 = 86_400_000;
 
@@ -40,7 +40,7 @@ pub(crate) struct Digests {
 }
 
 impl Digests {
-    pub(crate) fn set(&self, shard: ShardId, day: i64, digest: Option<Digest>) {
+    pub(crate) fn set_digest(&self, shard: ShardId, day: i64, digest: Option<Digest>) {
         self.agreed.lock().remove(&(shard, day));
         let mut by_day = self.by_day.lock();
         match digest {
@@ -56,7 +56,7 @@ impl Digests {
         shard.revalidate_digest(day, digest)
     }
 
-    /// Whether all replicas were found to agree on any day.
+    /// Whether there is at least one day for which all replicas were found to have the same digest.
     #[cfg(test)]
     pub(crate) fn has_agreed_day(&self) -> bool {
         !self.agreed.lock().is_empty()
@@ -166,11 +166,11 @@ pub(crate) async fn compare_digests(local: &Arc<LocalShards>) {
         let digests: BTreeMap<u64, Digest> = remote_digests.chain([(group.id.0, local_digest)]).collect();
         let Some(hashes) = comparable_hashes(&digests) else { continue };
 
-        match state_comparison::judge_hashes(&state_comparison::stable_voters(&group), &hashes) {
-            Verdict::Alike if digests.len() > members.len() => {
+        match state_comparison::determine_correct_state(&state_comparison::stable_voters(&group), &hashes) {
+            Verdict::Identical if digests.len() > members.len() => {
                 local.digests.agreed.lock().insert((shard, day));
             }
-            Verdict::Alike => {}
+            Verdict::Identical => {}
             Verdict::Undecided => {
                 tracing::error!(
                     shard = shard.0,
@@ -232,7 +232,7 @@ pub(crate) fn handle_digest_mismatch(
         let recomputed = compute_digest(&local.context, &handle.shard, day, |_| std::future::ready(())).await;
         match recomputed {
             Ok(Some(digest)) if digest.hash != hash && digest.from == from => {}
-            Ok(digest) => return local.digests.set(shard, day, digest),
+            Ok(digest) => return local.digests.set_digest(shard, day, digest),
             // A read error means corruption, which the read has already recorded.
             Err(failure) => return tracing::warn!(shard = shard.0, error = %failure, "failed to read a day that differs"),
         }

@@ -13,10 +13,10 @@ use crate::error::RETRY_AFTER;
 use crate::raft::target::Target;
 use crate::shard::catch_up::PIECE_TIMEOUT;
 
-/// The first byte of a request for one file. Requests for a whole state begin with 1.
+/// The first byte of a request for one day file. Requests for a whole snapshot begin with 1.
 const FILE_REQUEST: u8 = 2;
 
-/// A request for one day file.
+/// A request to a peer for one day file of a shard, identified by its day and hash.
 pub(crate) struct FileRequest {
     shard: ShardId,
     day: i64,
@@ -43,7 +43,8 @@ impl FileRequest {
 
     /// Returns a function that produces the pieces of the file for the peer that sent this request.
     pub(crate) fn serve_file(self, context: &Context) -> Result<rpc::SnapshotParts, Failure> {
-        let Target::Shard(shard) = context.group_by_subject(Subject::Shard(self.shard))?.target().clone()
+        let Target::Shard(shard) =
+            context.group_by_subject(Subject::Shard(self.shard))?.apply_target().clone()
         else {
             return Err(Failure::internal("the meta group has no day files"));
         };
@@ -64,8 +65,9 @@ pub(crate) async fn repair_from_peers(
             Ok(incoming) => {
                 let shard = Arc::clone(shard);
                 let file = file.clone();
-                let install =
-                    move || shard.repair_day_file(&file, &incoming).and_then(|()| incoming.remove());
+                let install = move || {
+                    shard.repair_day_file(&file, &incoming).and_then(|()| incoming.remove_staging_dir())
+                };
                 return Ok(context.raft.pool.run_blocking(install).await??);
             }
             Err(failure) => last_failure = failure,
@@ -85,7 +87,7 @@ async fn fetch_day_file(
     let dir = context.data_dir.repair_dir(shard);
     let mut incoming = pool.run_blocking(move || IncomingState::open(&dir, Subject::Shard(shard))).await??;
 
-    // A file that is staged already may be a link to the corrupt one, so it is always fetched.
+    // Always fetch the file, because an already staged file may be a link to the corrupt one.
     let request = FileRequest { shard, day: file.day, hash: file.id.hash };
     let mut pieces = context.peers.fetch_snapshot(source, request.encode(), PIECE_TIMEOUT).await?;
     let incomplete = || Failure::unavailable("the transfer of a day file ended early", RETRY_AFTER);
@@ -97,5 +99,5 @@ async fn fetch_day_file(
         incoming = pool.run_blocking(move || incoming.receive_piece(&piece).map(|_| incoming)).await??;
     }
 
-    if incoming.has_file(file.id) { Ok(incoming) } else { Err(incomplete()) }
+    if incoming.has_complete_day_file(file.id) { Ok(incoming) } else { Err(incomplete()) }
 }

@@ -5,12 +5,13 @@ use std::collections::HashSet;
 
 use model::seam::{ADMITTED_LATE, ShardBatch, ShardSeries};
 
-/// A generation ends after this many series (about 5 MB) or after `GENERATION_MS`. A series that is
-/// still sent is rejected again.
+/// A generation of the rejected-series set ends after this many series (about 5 MB) or after
+/// `GENERATION_MS`. A series that is still being sent is rejected, and so recorded, again.
 const GENERATION_SIZE: usize = 400_000;
 const GENERATION_MS: i64 = 3_600_000;
 
-/// The series that this node has rejected recently, in two generations.
+/// The series that this node has rejected recently, kept in a current and a previous generation so
+/// that old entries expire.
 #[derive(Debug, Default)]
 pub(crate) struct RejectedSeriesLog {
     generations: [HashSet<u64>; 2],
@@ -19,7 +20,8 @@ pub(crate) struct RejectedSeriesLog {
 
 fn new_series_key(batch: &ShardBatch, position: usize) -> Option<u64> {
     match batch.series.get(position)? {
-        // The placement key covers the tenant.
+        // The placement key includes the tenant, so equal labels of different tenants get different
+        // keys.
         ShardSeries::New { labels, key } => Some(labels.hash128() as u64 ^ key),
         ShardSeries::Known(_) => None,
     }
@@ -28,7 +30,12 @@ fn new_series_key(batch: &ShardBatch, position: usize) -> Option<u64> {
 impl RejectedSeriesLog {
     /// Records the series at the `rejected` positions of `batch`. Returns the positions of the
     /// other series that were rejected earlier.
-    pub(super) fn update(&mut self, batch: &ShardBatch, rejected: &[usize], now_ms: i64) -> Vec<usize> {
+    pub(super) fn record_rejected_and_find_admitted(
+        &mut self,
+        batch: &ShardBatch,
+        rejected: &[usize],
+        now_ms: i64,
+    ) -> Vec<usize> {
         if self.generations[0].len() >= GENERATION_SIZE || now_ms - self.started_ms > GENERATION_MS {
             self.generations[1] = std::mem::take(&mut self.generations[0]);
             self.started_ms = now_ms;
@@ -37,7 +44,7 @@ impl RejectedSeriesLog {
             return Vec::new();
         }
 
-        // Entries stay, because the write may fail and be repeated.
+        // Admitted series stay in the rejected set, because the write may fail and be retried.
         let was_rejected = |position: &usize| {
             let is_known = |key: u64| self.generations.iter().any(|keys| keys.contains(&key));
             rejected.binary_search(position).is_err()

@@ -10,7 +10,7 @@ use storage::{Shard, StorageError};
 
 use crate::error::RETRY_AFTER;
 use crate::messages::{Deletion, Replacement, Request, Response};
-use crate::raft::group::LeadError;
+use crate::raft::group::LeaderError;
 use crate::shard::LocalShards;
 use crate::shard::route::{AttemptOutcome, no_leader_error};
 
@@ -27,11 +27,11 @@ pub(crate) async fn transfer_leadership(
     local: &LocalShards,
     shard: ShardId,
     to: NodeId,
-) -> Result<Response, LeadError> {
+) -> Result<Response, LeaderError> {
     let running = local.context.running_shards().into_iter().find(|(id, _)| *id == shard);
-    let Some((_, group)) = running else { return Err(LeadError::NotLeader(None)) };
+    let Some((_, group)) = running else { return Err(LeaderError::NotLeader(None)) };
     if group.leader_term().is_none() {
-        return Err(LeadError::NotLeader(group.known_leader().map(|(_, node)| node)));
+        return Err(LeaderError::NotLeader(group.known_leader().map(|(_, node)| node)));
     }
     if to == local.context.node {
         return Ok(Response::Done);
@@ -43,20 +43,20 @@ pub(crate) async fn transfer_leadership(
         membership.voter_ids().find(|id| membership.get_node(id).is_some_and(|peer| peer.node == to.0));
     let Some(target) = target else {
         let reason = format!("shard {shard} has no voting replica on node {name}");
-        return Err(LeadError::Failed(Failure::invalid(reason)));
+        return Err(LeaderError::Failed(Failure::invalid(reason)));
     };
 
     if !group.is_follower_caught_up(target) || !group.is_follower_responsive(target) {
         let reason = format!("the replica of shard {shard} on node {name} is behind or unreachable");
-        return Err(LeadError::Failed(Failure::unavailable(reason, RETRY_AFTER)));
+        return Err(LeaderError::Failed(Failure::unavailable(reason, RETRY_AFTER)));
     }
     if let Some(status) = local.request_status(to).await {
         if status.is_disk_full() {
-            return Ok(Response::Refused(format!("the disk of node {name} is full")));
+            return Ok(Response::Rejected(format!("the disk of node {name} is full")));
         }
         if status.replicas.get(&target).is_some_and(|view| view.failed) {
             let reason = format!("the replica of shard {shard} on node {name} is not healthy");
-            return Ok(Response::Refused(reason));
+            return Ok(Response::Rejected(reason));
         }
     }
 
@@ -64,7 +64,7 @@ pub(crate) async fn transfer_leadership(
         .transfer_leadership(target, TRANSFER_TIMEOUT)
         .await
         .map(|()| Response::Done)
-        .map_err(LeadError::Failed)
+        .map_err(LeaderError::Failed)
 }
 
 /// Commits a fence, which gives buckets of scrape targets a new owner, in all shards.
@@ -73,7 +73,7 @@ pub(crate) async fn transfer_leadership(
 /// at such an entry. Until then, a scraper that was frozen may store samples after another node has
 /// taken over its targets.
 pub(crate) async fn fence_all_shards(local: &LocalShards, fence: &Fence) -> Result<(), Failure> {
-    if !local.context.cluster_state()?.supports_moves() {
+    if !local.context.cluster_state()?.supports_replica_moves() {
         return Ok(());
     }
     let requests = local.context.shard_map.load().all_shards().into_iter().map(|shard| async move {
@@ -87,21 +87,24 @@ async fn propose_as_leader(
     local: &LocalShards,
     shard: ShardId,
     plan: impl FnOnce(&Shard, i64) -> Result<Vec<u8>, StorageError>,
-) -> Result<Response, LeadError> {
+) -> Result<Response, LeaderError> {
     let ready = local.ready_shards().into_iter().find(|(id, _)| *id == shard);
-    let Some((_, handle)) = ready else { return Err(LeadError::NotLeader(None)) };
+    let Some((_, handle)) = ready else { return Err(LeaderError::NotLeader(None)) };
     let term = handle.group.wait_for_leadership(local.context.config.leader_wait).await?;
 
-    let entry =
-        plan(&handle.shard, local.context.clock.now_ms()).map_err(|error| LeadError::Failed(error.into()))?;
+    let entry = plan(&handle.shard, local.context.clock.now_ms())
+        .map_err(|error| LeaderError::Failed(error.into()))?;
     if !entry.is_empty() {
-        handle.group.propose(entry.into(), term).await?;
+        handle.group.propose_entry(entry.into(), term).await?;
     }
     Ok(Response::Done)
 }
 
 /// Executes a request that only the leader of a shard can handle.
-pub(crate) async fn execute_as_leader(local: &LocalShards, request: &Request) -> Result<Response, Failure> {
+pub(crate) async fn handle_leader_request(
+    local: &LocalShards,
+    request: &Request,
+) -> Result<Response, Failure> {
     let result = match request {
         Request::TransferLeader { shard, to } => transfer_leadership(local, *shard, *to).await,
         Request::Delete { shard, deletion: Deletion { tenant, selectors, range } } => {
@@ -125,8 +128,8 @@ pub(crate) async fn execute_as_leader(local: &LocalShards, request: &Request) ->
 
     match result {
         Ok(response) => Ok(response),
-        Err(LeadError::NotLeader(node)) => Ok(Response::NotLeader(node)),
-        Err(LeadError::Failed(failure)) => Err(failure),
+        Err(LeaderError::NotLeader(node)) => Ok(Response::NotLeader(node)),
+        Err(LeaderError::Failed(failure)) => Err(failure),
     }
 }
 
@@ -145,7 +148,7 @@ pub(crate) async fn execute_on_leader(
     let timeout = context.config.leader_wait * 2;
     let result = local.retry_on_leader(shard, timeout, |node, remaining| async move {
         let response = if node == context.node {
-            execute_as_leader(local, request).await
+            handle_leader_request(local, request).await
         } else {
             context.send_request(node, request, remaining.min(LEADER_REQUEST_TIMEOUT)).await
         };
@@ -153,7 +156,7 @@ pub(crate) async fn execute_on_leader(
         match response {
             Ok(Response::Done) => AttemptOutcome::Done(Ok(())),
             Ok(Response::NotLeader(leader)) => AttemptOutcome::Retry(leader, no_leader_error(shard)),
-            Ok(Response::Refused(reason)) => {
+            Ok(Response::Rejected(reason)) => {
                 AttemptOutcome::Done(Err(Failure::unavailable(reason, RETRY_AFTER)))
             }
             Ok(_) => {

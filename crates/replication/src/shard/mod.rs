@@ -1,8 +1,9 @@
 //! This node's shard replicas: writes, reads, catch-up and consistency checks.
 //!
-//! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard), [`leader`] (other leader
-//! operations), [`catch_up`] (snapshot transfer), [`state_comparison`], [`day_digests`] and [`quarantine`] (consistency), [`corruption`],
-//! [`file_repair`], [`status`], [`status`], [`readiness`], [`restarts`], [`placement`] and [`placement_report`].
+//! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard),
+//! [`leader`] (other leader operations), [`catch_up`] (snapshot transfer), [`state_comparison`],
+//! [`day_digests`] and [`quarantine`] (consistency), [`corruption`], [`file_repair`], [`status`],
+//! [`tsdb_status`], [`readiness`], [`restarts`], [`placement`] and [`placement_report`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ pub(crate) mod status;
 pub(crate) mod tsdb_status;
 pub(crate) mod write;
 
-/// The lower bound on how many shards may replay their logs concurrently.
+/// The minimum value of the limit on how many shards replay their logs concurrently.
 const MIN_CONCURRENT_REPLAYS: usize = 3;
 
 /// The startup progress of a node.
@@ -58,26 +59,26 @@ pub struct Progress {
     pub groups: usize,
     /// The number of groups whose local replica leads or has caught up with its leader.
     pub ready: usize,
-    /// Log entries still to be replayed in groups that have started.
+    /// The number of log entries that remain to be replayed in the groups that have started.
     pub entries_left: u64,
     /// The name and the error of each group that cannot start.
     pub failed: Vec<(String, String)>,
     /// The reason why the node is not a cluster member yet; empty once it is.
-    pub waits_for: String,
+    pub waiting_reason: String,
 }
 
 impl Progress {
     /// Whether the node is a cluster member and all its groups are ready.
     pub(crate) fn is_ready(&self) -> bool {
-        self.waits_for.is_empty() && self.ready == self.groups
+        self.waiting_reason.is_empty() && self.ready == self.groups
     }
 }
 
 /// Describes the remaining startup work for operators.
 impl std::fmt::Display for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if !self.waits_for.is_empty() {
-            return f.write_str(&self.waits_for);
+        if !self.waiting_reason.is_empty() {
+            return f.write_str(&self.waiting_reason);
         }
 
         let Self { groups, ready, entries_left, .. } = self;
@@ -125,7 +126,8 @@ pub(crate) struct LocalShards {
 }
 
 impl LocalShards {
-    /// Creates the set without any running replica, and loads the quarantine records from disk.
+    /// Creates the set of local shards with no replica running yet, and loads the quarantine
+    /// records from disk.
     pub(crate) fn new(context: &Arc<Context>) -> Result<Arc<Self>, ReplicationError> {
         let metrics = &context.metrics;
         let quarantine = Quarantine::open(context.data_dir.dir().join("quarantine"))?;
@@ -161,16 +163,16 @@ impl LocalShards {
     /// Updates the metric of ready groups and notifies the tasks that wait for a group's state to
     /// change.
     pub(crate) fn notify_state_change(&self) {
-        let progress = self.progress();
+        let progress = self.startup_progress();
         self.context.metrics.ready_groups.set(i64::try_from(progress.ready).unwrap_or(i64::MAX));
         self.changed.send_modify(|n| *n += 1);
     }
 
-    pub(crate) fn progress(&self) -> Progress {
+    pub(crate) fn startup_progress(&self) -> Progress {
         let shards = self.shards.read();
         let mut progress = Progress {
             groups: shards.len() + 1,
-            waits_for: self.context.waiting_reason.lock().clone(),
+            waiting_reason: self.context.waiting_reason.lock().clone(),
             ..Progress::default()
         };
 
@@ -238,8 +240,8 @@ impl LocalShards {
 
         let timed_out = || {
             let reason = match &*self.context.waiting_reason.lock() {
-                waits if waits.is_empty() => format!("shard {shard} is still catching up"),
-                waits => format!("this node does not belong to a cluster yet: {waits}"),
+                waiting_reason if waiting_reason.is_empty() => format!("shard {shard} is still catching up"),
+                waiting_reason => format!("this node does not belong to a cluster yet: {waiting_reason}"),
             };
             Err(Failure::unavailable(reason, RETRY_AFTER))
         };
@@ -267,7 +269,7 @@ impl LocalShards {
     }
 
     /// Flushes all ready shards with a single flush of the database.
-    pub(crate) fn flush_all(&self) -> Result<(), Failure> {
+    pub(crate) fn flush_all_shards(&self) -> Result<(), Failure> {
         let shards: Vec<Arc<Shard>> =
             self.ready_shards().into_iter().map(|(_, h)| Arc::clone(&h.shard)).collect();
         self.context.store.flush(&shards).map_err(|error| self.context.prefer_storage_failure(error.into()))

@@ -58,11 +58,13 @@ pub(crate) fn layout_from_meta(cluster: &Cluster) -> Layout {
     for (shard, replicas) in &cluster.replicas {
         let leaving: BTreeSet<NodeId> =
             replicas.values().filter(|placed| placed.leaving).map(|placed| placed.node).collect();
-        // While a replica is leaving, the most recently placed one is still arriving.
-        if let (false, Some((_, placed))) = (leaving.is_empty(), cluster.staying_replicas(*shard).last()) {
+        // While a shard has a leaving replica, its most recently placed replica is still being
+        // transferred.
+        if let (false, Some((_, placed))) = (leaving.is_empty(), cluster.non_leaving_replicas(*shard).last())
+        {
             *layout.incoming_transfers.entry(placed.node).or_default() += 1;
         }
-        let staying_nodes = cluster.staying_replicas(*shard).map(|(_, placed)| placed.node).collect();
+        let staying_nodes = cluster.non_leaving_replicas(*shard).map(|(_, placed)| placed.node).collect();
         layout
             .shards
             .insert(*shard, ShardReplicas { nodes: staying_nodes, leaving, ..ShardReplicas::default() });
@@ -74,11 +76,12 @@ pub(crate) fn layout_from_meta(cluster: &Cluster) -> Layout {
 
 /// Builds the layout with the health and sizes that the reachable nodes currently report.
 pub(crate) async fn collect_layout(local: &LocalShards, cluster: &Cluster) -> (Layout, Loads) {
-    // Timeouts of unreachable nodes would slow down reconciliation for as long as a shard waits.
+    // Query only reachable nodes: timeouts would slow down reconciliation for as long as a shard
+    // waits for a new replica.
     let mut reachable = local.context.reachable_members();
     reachable.insert(local.context.node);
     let nodes = cluster.storage_members().map(|(node, _)| node).filter(|node| reachable.contains(node));
-    let requests: Vec<_> = nodes.map(|node| request_report(local, node)).collect();
+    let requests: Vec<_> = nodes.map(|node| request_node_report(local, node)).collect();
     let reports: BTreeMap<NodeId, NodeReport> = join_all(requests).await.into_iter().flatten().collect();
 
     let mut layout = layout_from_meta(cluster);
@@ -98,7 +101,8 @@ pub(crate) async fn collect_layout(local: &LocalShards, cluster: &Cluster) -> (L
             let view = report.replica_view(*replica);
             replicas.is_leaderless &= !view.is_leader;
 
-            // A replica that is still catching up is smaller than its shard.
+            // Use only the sizes of ready voters, because a replica that is still catching up
+            // under-reports the shard's size.
             if let Some((bytes, series)) = report.loads.get(shard).filter(|_| view.ready && view.is_voter) {
                 let load = loads.entry(*shard).or_default();
                 *load = (load.0.max(*bytes), load.1.max(*series));
@@ -112,7 +116,8 @@ pub(crate) async fn collect_layout(local: &LocalShards, cluster: &Cluster) -> (L
     });
     let shards = loads.iter().map(|(shard, (bytes, _))| (*shard, *bytes));
     let mut space = Space { nodes: nodes.collect(), shards: shards.collect() };
-    // Under a suspended limit, a full node does not mean that the cluster is bounded by size.
+    // While the size limit is suspended, a full node does not mean that the cluster's retention is
+    // bounded by size.
     if retention_record::load_record(&local.context).is_none_or(|(_, state)| !state.is_limit_suspended) {
         space.reduce_headroom_to_fullest_node();
     }
@@ -121,11 +126,11 @@ pub(crate) async fn collect_layout(local: &LocalShards, cluster: &Cluster) -> (L
     (layout, loads)
 }
 
-async fn request_report(local: &LocalShards, node: NodeId) -> Option<(NodeId, NodeReport)> {
+async fn request_node_report(local: &LocalShards, node: NodeId) -> Option<(NodeId, NodeReport)> {
     let context = &local.context;
     let loads = async {
         if node == context.node {
-            return local_loads(context).await;
+            return measure_local_replicas(context).await;
         }
         match context
             .send_request(node, &Request::Loads, LOADS_TIMEOUT.max(context.raft.timeouts.rpc_timeout))
@@ -162,7 +167,8 @@ fn node_space(
 
     let mut used = 0;
     for (shard, replica, _) in cluster.replicas_on(node) {
-        // A shard without a quorum has no ready replica, and does not grow.
+        // A shard without a quorum has no ready replica and does not grow, so the size of this
+        // node's voting replica is valid too.
         let local_load = report.loads.get(&shard).filter(|_| report.replica_view(replica).is_voter);
         used += loads.get(&shard).max(local_load)?.0;
     }
@@ -175,8 +181,8 @@ fn node_space(
     })
 }
 
-/// Returns the size limit in bytes of a node with this disk. While a change is pending, the lower
-/// value applies.
+/// Returns the size limit in bytes of a node with the given `disk`. While a change of the limit is
+/// pending, the lower of the old and new values applies.
 pub(crate) fn size_limit(context: &Context, cluster: &Cluster, disk: DiskSpace) -> Option<u64> {
     let in_force = retention_record::load_record(context).map(|(_, state)| state.limit.value);
     let limits = in_force.into_iter().chain([cluster.settings.size_limit()]);
@@ -197,8 +203,8 @@ pub(crate) fn disk_space(context: &Context) -> Option<DiskSpace> {
 
 /// Returns the shard id, the bytes on disk and the number of series in memory of each local
 /// replica.
-pub(crate) async fn local_loads(context: &Context) -> Vec<(ShardId, u64, u64)> {
-    let shards = context.running_shards().into_iter().filter_map(|(id, group)| match group.target() {
+pub(crate) async fn measure_local_replicas(context: &Context) -> Vec<(ShardId, u64, u64)> {
+    let shards = context.running_shards().into_iter().filter_map(|(id, group)| match group.apply_target() {
         Target::Shard(shard) => Some((id, std::sync::Arc::clone(shard))),
         Target::Meta(_) => None,
     });

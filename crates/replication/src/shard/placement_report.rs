@@ -13,22 +13,25 @@ use crate::raft::command::Command;
 use crate::shard::LocalShards;
 use crate::shard::placement::layout_from_meta;
 
-/// The meta group's leader lists the waiting shards under this key, so that every node can report them.
+/// The meta table key under which the meta group's leader lists the shards that wait for disk
+/// space, so that every node can report them.
 const WAITING_KEY: &[u8] = b"waiting-for-space";
 
-/// How long a rejected replacement is reported. The new node keeps repeating its request.
+/// How long a rejected node replacement is shown in the status. The replacing node keeps repeating
+/// its request.
 const REJECTION_LIFETIME: Duration = Duration::from_secs(15);
 
-/// The shards of the last replacement that this node has rejected for lack of space, and when.
+/// The shards of the last node replacement that this node has rejected for lack of space, and the
+/// time of the rejection.
 #[derive(Debug, Default)]
 pub(crate) struct RejectedReplacement(Mutex<(Vec<ShardId>, Duration)>);
 
 impl RejectedReplacement {
-    pub(crate) fn record(&self, context: &Context, shards: Vec<ShardId>) {
+    pub(crate) fn record_rejection(&self, context: &Context, shards: Vec<ShardId>) {
         *self.0.lock() = (shards, context.clock.monotonic_time());
     }
 
-    fn recent_shards(&self, context: &Context) -> Vec<ShardId> {
+    fn recently_rejected_shards(&self, context: &Context) -> Vec<ShardId> {
         let (shards, rejected_at) = &*self.0.lock();
         if context.clock.monotonic_time() < *rejected_at + REJECTION_LIFETIME {
             shards.clone()
@@ -38,19 +41,19 @@ impl RejectedReplacement {
     }
 }
 
-/// Shard numbers for a message: `1, 4, 7`.
-pub(crate) fn list_shards(shards: &[ShardId]) -> String {
+/// Formats shard ids as a comma-separated list for messages, such as `1, 4, 7`.
+pub(crate) fn format_shard_list(shards: &[ShardId]) -> String {
     shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 fn read_waiting_shards(context: &Context) -> Result<String, Failure> {
-    let stored = context.store.meta().get(WAITING_KEY)?.unwrap_or_default();
+    let stored = context.store.meta_table().get(WAITING_KEY)?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&stored).into_owned())
 }
 
-/// Records the shards that wait for space, if they have changed.
+/// Stores the list of shards that wait for disk space in the meta state, if the list has changed.
 pub(crate) async fn publish_waiting_shards(context: &Context, shards: &[ShardId]) -> Result<(), Failure> {
-    let shards = list_shards(shards);
+    let shards = format_shard_list(shards);
     if shards == read_waiting_shards(context)? {
         return Ok(());
     }
@@ -63,11 +66,11 @@ pub(crate) async fn publish_waiting_shards(context: &Context, shards: &[ShardId]
         tracing::warn!(%shards, "shards are waiting for space for a new replica");
         MetaWrite::Put { key, value: shards.into_bytes() }
     };
-    context.commit_command(&Command { expect: Vec::new(), writes: vec![write] }).await.map(|_| ())
+    context.commit_command(&Command { conditions: Vec::new(), writes: vec![write] }).await.map(|_| ())
 }
 
-/// Returns the notes on placement problems for the cluster status.
-pub(crate) fn placement_notes(local: &LocalShards, cluster: &Cluster) -> Vec<String> {
+/// Returns the messages about placement problems for the cluster status.
+pub(crate) fn placement_warnings(local: &LocalShards, cluster: &Cluster) -> Vec<String> {
     let context = &local.context;
     let mut notes = Vec::new();
     match read_waiting_shards(context) {
@@ -79,11 +82,11 @@ pub(crate) fn placement_notes(local: &LocalShards, cluster: &Cluster) -> Vec<Str
         Err(failure) => notes.push(format!("failed to read which shards are waiting for space: {failure}")),
     }
 
-    let rejected = local.rejected_replacement.recent_shards(context);
+    let rejected = local.rejected_replacement.recently_rejected_shards(context);
     if !rejected.is_empty() {
         notes.push(format!(
             "shards {} are {WAITING_FOR_SPACE} on a node that is to replace a lost one: enlarge its disk",
-            list_shards(&rejected)
+            format_shard_list(&rejected)
         ));
     }
 
@@ -92,7 +95,7 @@ pub(crate) fn placement_notes(local: &LocalShards, cluster: &Cluster) -> Vec<Str
         notes.push(format!(
             "shards {} have their quorum in one zone and become unavailable if it fails; rebalancing corrects this once \
              three zones have nodes with room",
-            list_shards(&exposed)
+            format_shard_list(&exposed)
         ));
     }
     notes
@@ -106,9 +109,10 @@ pub(super) fn update_placement_metrics(local: &LocalShards, cluster: &Cluster) {
     metrics.zones.set(layout.zone_count() as i64);
     metrics.quorum_in_one_zone.set(layout.shards_with_quorum_in_one_zone().len() as i64);
 
-    // If the read fails, which the status reports, the gauge keeps its last value.
+    // If the list of waiting shards cannot be read, the gauge keeps its last value. The cluster
+    // status reports the error.
     if let Ok(shards) = read_waiting_shards(context) {
-        let rejected = local.rejected_replacement.recent_shards(context).len();
+        let rejected = local.rejected_replacement.recently_rejected_shards(context).len();
         metrics.waiting_for_space.set(shards.split_terminator(',').count().max(rejected) as i64);
     }
 }

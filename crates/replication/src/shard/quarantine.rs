@@ -32,7 +32,8 @@ use crate::shard::{LocalShards, ShardState, catch_up, state_comparison};
 
 /// The delay between two attempts to rebuild a quarantined replica.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long a replica may take to catch up before it is compared.
+/// How long a rebuilt replica may take to catch up before its state hash is compared with the
+/// quorum's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a leadership transfer may take.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,11 +45,11 @@ const MAX_SAVED_STATES: usize = 3;
 pub(crate) struct QuarantineRecord {
     pub(crate) shard: ShardId,
     pub(crate) replica: u64,
-    /// The log index at which the replica's state differed.
+    /// The log index at which the replica's state hash differed from the quorum's.
     pub(crate) index: u64,
-    /// The replica's state hash at `index`.
+    /// The diverged replica's state hash at the log index `index`.
     pub(crate) local_hash: u64,
-    /// The quorum's state hash at `index`.
+    /// The quorum's state hash at the log index `index`.
     pub(crate) quorum_hash: u64,
     /// The replicas whose state had the quorum's hash.
     pub(crate) healthy: Vec<u64>,
@@ -61,7 +62,7 @@ pub(crate) struct QuarantineRecord {
 
 impl QuarantineRecord {
     /// Describes the quarantine for operators and clients.
-    fn reason(&self) -> String {
+    fn status_message(&self) -> String {
         format!(
             "the local replica of shard {} is in quarantine: at log entry {} its state {:016x} differed from the quorum's, \
              {:016x}; it is being fetched again from another node",
@@ -85,18 +86,18 @@ impl QuarantineRecord {
     }
 
     fn decode(text: &str) -> Option<Self> {
-        let mut words = text.strip_suffix('\n')?.split(' ');
+        let mut fields = text.strip_suffix('\n')?.split(' ');
         let record = Self {
-            shard: ShardId(words.next()?.parse().ok()?),
-            replica: words.next()?.parse().ok()?,
-            index: words.next()?.parse().ok()?,
-            local_hash: u64::from_str_radix(words.next()?, 16).ok()?,
-            quorum_hash: u64::from_str_radix(words.next()?, 16).ok()?,
-            healthy: words.next()?.split(',').map(|id| id.parse().ok()).collect::<Option<_>>()?,
-            detected_ms: words.next()?.parse().ok()?,
-            is_fetched: words.next()?.parse().ok()?,
+            shard: ShardId(fields.next()?.parse().ok()?),
+            replica: fields.next()?.parse().ok()?,
+            index: fields.next()?.parse().ok()?,
+            local_hash: u64::from_str_radix(fields.next()?, 16).ok()?,
+            quorum_hash: u64::from_str_radix(fields.next()?, 16).ok()?,
+            healthy: fields.next()?.split(',').map(|id| id.parse().ok()).collect::<Option<_>>()?,
+            detected_ms: fields.next()?.parse().ok()?,
+            is_fetched: fields.next()?.parse().ok()?,
         };
-        words.next().is_none().then_some(record)
+        fields.next().is_none().then_some(record)
     }
 }
 
@@ -110,15 +111,15 @@ pub(crate) struct Quarantine {
 impl Quarantine {
     /// Loads the quarantine records from `dir`, which need not exist.
     pub(crate) fn open(dir: PathBuf) -> Result<Self, ReplicationError> {
-        let failed = |operation| ReplicationError::io(dir.display().to_string(), operation);
+        let to_io_error = |operation| ReplicationError::io(dir.display().to_string(), operation);
         let mut records = BTreeMap::new();
         for name in sorted_file_names(&dir)
-            .map_err(failed("list"))?
+            .map_err(to_io_error("list"))?
             .into_iter()
             .filter(|name| name.starts_with("note-"))
         {
             let path = dir.join(&name);
-            let text = std::fs::read_to_string(&path).map_err(failed("read quarantine record"))?;
+            let text = std::fs::read_to_string(&path).map_err(to_io_error("read quarantine record"))?;
             let corrupt = || ReplicationError::Meta(format!("{} is corrupt; remove it", path.display()));
             let record = QuarantineRecord::decode(&text).ok_or_else(corrupt)?;
             records.insert(record.replica, record);
@@ -134,14 +135,15 @@ impl Quarantine {
         self.records.lock().len()
     }
 
-    /// Returns why the replica does not serve, if it is quarantined.
-    pub(crate) fn reason(&self, replica: u64) -> Option<String> {
-        self.records.lock().get(&replica).map(QuarantineRecord::reason)
+    /// Returns the reason why `replica` is quarantined, or `None` if it is not.
+    pub(crate) fn quarantine_reason(&self, replica: u64) -> Option<String> {
+        self.records.lock().get(&replica).map(QuarantineRecord::status_message)
     }
 
-    /// Returns the reason for the quarantine of one replica, if any is quarantined.
-    pub(crate) fn first_reason(&self) -> Option<String> {
-        self.records.lock().values().next().map(QuarantineRecord::reason)
+    /// Returns the reason why the first quarantined replica is out of service, or `None` if none is
+    /// quarantined.
+    pub(crate) fn first_quarantine_reason(&self) -> Option<String> {
+        self.records.lock().values().next().map(QuarantineRecord::status_message)
     }
 
     /// Whether this node's replica of the shard is quarantined.
@@ -179,7 +181,7 @@ impl Quarantine {
     }
 
     /// Records, in memory and on disk, whether a snapshot has replaced the replica's state.
-    fn set_fetched(&self, replica: u64, fetched: bool) -> std::io::Result<()> {
+    fn set_snapshot_fetched(&self, replica: u64, fetched: bool) -> std::io::Result<()> {
         let record = self.records.lock().get_mut(&replica).map(|record| {
             record.is_fetched = fetched;
             record.clone()
@@ -188,7 +190,7 @@ impl Quarantine {
     }
 }
 
-/// Returns the sorted file names in a directory, or none if it does not exist.
+/// Returns the sorted file names in a directory, or an empty list if the directory does not exist.
 fn sorted_file_names(dir: &Path) -> std::io::Result<Vec<String>> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -209,7 +211,7 @@ pub(crate) async fn quarantine_replica(
 ) {
     let id = record.shard;
     let replica = record.replica;
-    let reason = record.reason();
+    let reason = record.status_message();
     if local.quarantine.records.lock().insert(replica, record.clone()).is_some() {
         return;
     }
@@ -225,8 +227,8 @@ pub(crate) async fn quarantine_replica(
     let written =
         local.context.raft.pool.run_blocking(move || task_local.quarantine.write_record(&task_record)).await;
     if let Err(error) = written.and_then(|done| done.map_err(|e| Failure::internal(e.to_string()))) {
-        // The quarantine still lasts until the next restart; after that, the divergence is detected
-        // again.
+        // Without a record on disk, the quarantine still lasts until the next restart; after that,
+        // the divergence is detected again.
         tracing::error!(shard = id.0, %error, "failed to record the quarantine of a replica");
     }
 
@@ -234,7 +236,7 @@ pub(crate) async fn quarantine_replica(
     if let Some(to) = group.choose_successor(|replica| record.healthy.contains(&replica))
         && let Err(failure) = group.transfer_leadership(to, TRANSFER_TIMEOUT).await
     {
-        // The leadership ends anyway when the replica restarts.
+        // A failed transfer is harmless: the leadership ends anyway when the replica restarts.
         tracing::warn!(shard = id.0, error = %failure, "failed to transfer the leadership of a quarantined replica");
     }
 
@@ -257,7 +259,7 @@ pub(crate) async fn rebuild_quarantined_replica(
 ) {
     let mut attempt = 0;
     while !local.context.stopping.load(Ordering::Relaxed) {
-        match try_rebuild(local, shard, replica, attempt).await {
+        match try_rebuild_replica(local, shard, replica, attempt).await {
             Ok(()) => return,
             Err(error) => tracing::warn!(shard = shard.0, %error, "a replica stays in quarantine"),
         }
@@ -266,24 +268,25 @@ pub(crate) async fn rebuild_quarantined_replica(
     }
 }
 
-async fn try_rebuild(
+async fn try_rebuild_replica(
     local: &Arc<LocalShards>,
     id: ShardId,
     replica: ReplicaId,
     attempt: usize,
 ) -> Result<(), ReplicationError> {
     let name = format!("shard {id}");
-    let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&name, reason);
+    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(&name, reason);
     let record = local.quarantine.records.lock().get(&replica.0).cloned();
     let Some(record) = record else { return Ok(()) };
 
     let running = local.context.groups.read().get(&replica.0).cloned();
     let group = match running {
         Some(group) => group,
-        // An earlier attempt stopped the replica and failed to restart it.
+        // The replica is not running, because an earlier rebuild attempt stopped it and failed to
+        // restart it.
         None => start_replica(local, id, replica, None).await?.0,
     };
-    let Target::Shard(shard) = group.target().clone() else { return Ok(()) };
+    let Target::Shard(shard) = group.apply_target().clone() else { return Ok(()) };
 
     let group = if record.is_fetched {
         group
@@ -291,12 +294,12 @@ async fn try_rebuild(
         save_diverged_state(local, &shard, &record).await;
         let others = state_comparison::other_members(&group);
         let from = pick_snapshot_source(&group, &others, &record, attempt)
-            .ok_or_else(|| failed(&"no healthy replica is known"))?;
+            .ok_or_else(|| to_group_error(&"no healthy replica is known"))?;
         replace_state_from_peer(local, id, &group, from).await?
     };
     if !catch_up_and_verify(&local.context, &group).await? {
         persist_fetched_flag(local, replica, false).await?;
-        return Err(failed(&"the fetched state also differs from the quorum's"));
+        return Err(to_group_error(&"the fetched state also differs from the quorum's"));
     }
 
     let path = local.quarantine.record_path(replica.0);
@@ -305,7 +308,7 @@ async fn try_rebuild(
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
         _ => std::fs::File::open(dir)?.sync_all(),
     });
-    removed.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+    removed.await.map_err(|error| to_group_error(&error))?.map_err(|error| to_group_error(&error))?;
 
     local.quarantine.records.lock().remove(&replica.0);
     state_comparison::update_divergence_metrics(local);
@@ -322,17 +325,17 @@ async fn replace_state_from_peer(
     group: &Arc<Group>,
     from: NodeId,
 ) -> Result<Arc<Group>, ReplicationError> {
-    let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&group.name, reason);
+    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(&group.name, reason);
     let group_id = group.id;
     let dir = local.context.data_dir.incoming_dir(group.id.0);
     let replica = ReplicaId(group_id.0);
 
     let _transfer_guard = group.catch_up_lock().lock().await;
     let fetched = catch_up::fetch_snapshot(&local.context, Subject::Shard(id), &group.name, &dir, from).await;
-    let snapshot_log_id = install::snapshot_log_id(&fetched.map_err(|error| failed(&error))?)?;
-    let snapshot_log_id = snapshot_log_id.ok_or_else(|| failed(&"the fetched state is empty"))?;
+    let snapshot_log_id = install::snapshot_log_id(&fetched.map_err(|error| to_group_error(&error))?)?;
+    let snapshot_log_id = snapshot_log_id.ok_or_else(|| to_group_error(&"the fetched state is empty"))?;
     if local.context.stopping.load(Ordering::Relaxed) {
-        return Err(failed(&"the node is stopping"));
+        return Err(to_group_error(&"the node is stopping"));
     }
 
     local.context.groups.write().remove(&group_id.0);
@@ -348,7 +351,7 @@ async fn replace_state_from_peer(
     // Restart the replica even if the purge failed. The start installs the fetched snapshot first,
     // if the log was purged up to it.
     let (group, _) = start_replica(local, id, replica, None).await?;
-    purged.map_err(|error| failed(&error))??;
+    purged.map_err(|error| to_group_error(&error))??;
     persist_fetched_flag(local, replica, true).await?;
     Ok(group)
 }
@@ -363,17 +366,19 @@ async fn persist_fetched_flag(
         .context
         .raft
         .pool
-        .run_blocking(move || task_local.quarantine.set_fetched(replica.0, fetched))
+        .run_blocking(move || task_local.quarantine.set_snapshot_fetched(replica.0, fetched))
         .await;
-    let failed = |reason: &dyn std::fmt::Display| ReplicationError::group("quarantine", reason);
-    written.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
+    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error("quarantine", reason);
+    written.map_err(|error| to_group_error(&error))?.map_err(|error| to_group_error(&error))
 }
 
 async fn catch_up_and_verify(context: &Context, group: &Group) -> Result<bool, ReplicationError> {
-    let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&group.name, reason);
+    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(&group.name, reason);
     let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, group.wait_caught_up()).await;
-    caught_up.map_err(|_| failed(&"it does not catch up"))?.map_err(|error| failed(&error))?;
-    state_comparison::matches_quorum(context, group).await.map_err(|error| failed(&error))
+    caught_up
+        .map_err(|_| to_group_error(&"it does not catch up"))?
+        .map_err(|error| to_group_error(&error))?;
+    state_comparison::matches_quorum(context, group).await.map_err(|error| to_group_error(&error))
 }
 
 /// Picks the node to fetch a snapshot from. Successive attempts cycle through the healthy replicas,
@@ -399,7 +404,7 @@ fn purge_log_to_snapshot(
     snapshot_log_id: LogId,
 ) -> Result<(), ReplicationError> {
     if log.group_state(group)?.purged.is_some_and(|purged| purged.index > snapshot_log_id.index) {
-        return Err(ReplicationError::group("the log", "it begins after the fetched state"));
+        return Err(ReplicationError::group_error("the log", "it begins after the fetched state"));
     }
     install::purge_log_for_snapshot(log, group, snapshot_log_id)
 }
@@ -418,8 +423,8 @@ async fn save_diverged_state(local: &Arc<LocalShards>, shard: &Arc<Shard>, recor
             return Ok(());
         }
 
-        incoming.restart()?;
-task_local.context.store.stage_day_files(record.shard, &mut incoming);
+        incoming.restart_transfer()?;
+task_local.context.store.stage_local_day_files(record.shard, &mut incoming);
 let mut failure = task_local.context.disk_guard.check_writable().err();
         let exported = failure.is_none().then(|| {
             shard.export_snapshot(&incoming.staged_hashes().into_iter().collect(), &mut |piece| {
@@ -481,7 +486,7 @@ mod tests {
                 && reopened.contains(9)
         );
 
-        reopened.set_fetched(9, true).unwrap();
+        reopened.set_snapshot_fetched(9, true).unwrap();
         assert!(Quarantine::open(dir.clone()).unwrap().records.lock()[&9].is_fetched);
 
         std::fs::write(quarantine.record_path(9), "3 9").unwrap();

@@ -25,8 +25,9 @@ const MAX_LAG_DURATION: Duration = Duration::from_secs(10);
 pub(crate) struct LaggingReplicas(Mutex<HashMap<u64, Duration>>);
 
 impl LaggingReplicas {
-    /// Records the groups that are behind at `now`, and removes all others.
-    fn update(&self, now: Duration, behind: impl Iterator<Item = u64>) {
+    /// Records the groups that lag behind their leader at `now`, and stops tracking all other
+    /// groups.
+    fn set_lagging_groups(&self, now: Duration, behind: impl Iterator<Item = u64>) {
         let mut since = self.0.lock();
         *since = behind.map(|group| (group, since.get(&group).copied().unwrap_or(now))).collect();
     }
@@ -47,7 +48,10 @@ pub(crate) fn update_readiness(local: &LocalShards) {
     let meta = context.meta.load_full();
     let shards = local.ready_shards();
     let groups = meta.iter().chain(shards.iter().map(|(_, handle)| &handle.group));
-    local.lagging.update(context.clock.monotonic_time(), groups.filter(|g| g.is_behind()).map(|g| g.id.0));
+    local.lagging.set_lagging_groups(
+        context.clock.monotonic_time(),
+        groups.filter(|g| g.lags_behind_commit()).map(|g| g.id.0),
+    );
     context.metrics.unready.set(i64::from(unready_reason(local).is_some()));
 }
 
@@ -64,11 +68,11 @@ pub(crate) fn unready_reason(local: &LocalShards) -> Option<String> {
         return Some(format!("the local replica of {name} has stopped: {reason}"));
     }
 
-    if let Some(reason) = local.restarts.first_reason() {
+    if let Some(reason) = local.restarts.first_stop_reason() {
         return Some(reason);
     }
     if let Some(reason) =
-        local.quarantine.first_reason().or_else(|| context.membership_failure.lock().clone())
+        local.quarantine.first_quarantine_reason().or_else(|| context.membership_failure.lock().clone())
     {
         return Some(reason);
     }
@@ -87,12 +91,14 @@ mod tests {
     fn only_continuous_lag_makes_a_node_unready() {
         let lagging = LaggingReplicas::default();
         let second = Duration::from_secs;
-        lagging.update(second(1), [7, 8].into_iter());
-        lagging.update(second(5), [7].into_iter());
-        lagging.update(second(6), [7, 8].into_iter());
+
+        lagging.set_lagging_groups(second(1), [7, 8].into_iter());
+        lagging.set_lagging_groups(second(5), [7].into_iter());
+        lagging.set_lagging_groups(second(6), [7, 8].into_iter());
         assert_eq!(lagging.find_lagging_too_long(second(10)), None);
         assert_eq!(lagging.find_lagging_too_long(second(11)), Some(7));
-        lagging.update(second(12), [8].into_iter());
+
+        lagging.set_lagging_groups(second(12), [8].into_iter());
         assert_eq!(
             lagging.find_lagging_too_long(second(12)),
             None,

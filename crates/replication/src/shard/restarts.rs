@@ -7,19 +7,20 @@ use std::time::Duration;
 use model::ShardId;
 use parking_lot::Mutex;
 
-/// The initial and the maximum backoff before a replica restarts.
+/// The initial and the maximum backoff before a stopped replica is restarted.
 pub(crate) const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// The backoff is reset once a replica has run for this long since its last restart.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(600);
-/// How long a leader may fail to commit anything although a quorum responds.
+/// How long a leader may fail to commit anything, although a quorum responds, before it counts as
+/// stalled.
 pub(crate) const COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Tracks the local replicas that have stopped or stalled, and their restarts.
 #[derive(Debug, Default)]
 pub(crate) struct Restarts {
     is_monitor_started: AtomicBool,
-    /// By replica id: the number of recent restarts, and when the last one ended (`None` while it
-    /// is in progress).
+    /// The restart history of each replica, by replica id: the number of recent restarts, and when
+    /// the last one ended (`None` while it is in progress).
     attempts: Mutex<HashMap<u64, (u32, Option<Duration>)>>,
     /// The stopped replicas, by replica id, each with its shard and the reason shown to operators.
     stopped: Mutex<BTreeMap<u64, (Option<ShardId>, String)>>,
@@ -28,7 +29,8 @@ pub(crate) struct Restarts {
     pending_commits: Mutex<HashMap<u64, (u64, Duration)>>,
 }
 
-/// Returns the delay before a restart that follows `attempts` recent ones.
+/// Returns the delay before a replica is restarted, given the number of its recent restarts in
+/// `attempts`.
 pub(crate) fn restart_backoff(attempts: u32) -> Duration {
     BACKOFF_RANGE.0.saturating_mul(1 << attempts.min(10)).min(BACKOFF_RANGE.1)
 }
@@ -49,7 +51,7 @@ impl Restarts {
 
     /// Returns true only for the first call, so that a node starts only one task that watches for
     /// stopped replicas.
-    pub(crate) fn claim_monitor(&self) -> bool {
+    pub(crate) fn try_claim_monitor_task(&self) -> bool {
         !self.is_monitor_started.swap(true, Ordering::Relaxed)
     }
 
@@ -59,7 +61,7 @@ impl Restarts {
     }
 
     /// Returns the reason why one of the local replicas has stopped, if any has.
-    pub(crate) fn first_reason(&self) -> Option<String> {
+    pub(crate) fn first_stop_reason(&self) -> Option<String> {
         self.stopped.lock().values().next().map(|(_, reason)| reason.clone())
     }
 

@@ -24,22 +24,22 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::error::RETRY_AFTER;
-use crate::raft::group::{Group, LeadError};
+use crate::raft::group::{Group, LeaderError};
 use crate::shard::LocalShards;
 use crate::shard::write::ShardHandle;
 
 /// The maximum size of a batch in a log entry, which it shares with other batches. Larger batches
 /// are committed in pieces.
 const MAX_BATCH_BYTES: usize = MAX_ENTRY_BYTES / 2;
-/// The size limit for retrying a batch whose entry was too large. An entry can be three times as
-/// large as estimated.
+/// The smaller piece size, in bytes, with which a batch is retried after its log entry was too
+/// large. An entry can be three times as large as estimated.
 const MAX_SMALL_BATCH_BYTES: usize = MAX_ENTRY_BYTES / 6;
-/// The delay between two attempts while no leader is known.
+/// The delay between two attempts to route a request while the shard's leader is unknown.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long the local replica may take to apply a read index before a remote replica serves the
 /// read.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a peer may send nothing in the middle of a read.
+/// How long a peer may send nothing during a streamed read from its replica before the read fails.
 const READ_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a node that failed to respond to a query fragment is avoided, if another node also has
@@ -50,7 +50,7 @@ const FAILED_NODE_COOLDOWN: Duration = Duration::from_secs(2);
 const FRAGMENT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A read that waits for the read index of its shard, and the channel that delivers the index.
-type WaitingRead = (ShardId, oneshot::Sender<Result<LogIndex, LeadError>>);
+type WaitingRead = (ShardId, oneshot::Sender<Result<LogIndex, LeaderError>>);
 
 /// The routing state: cached shard leaders, queued read index requests and recently failed nodes.
 #[derive(Debug, Default)]
@@ -86,8 +86,8 @@ impl Router {
 /// The outcome of one attempt to run a request on a shard's leader.
 pub(super) enum AttemptOutcome<T> {
     Done(T),
-    /// The attempt failed with this error. Retry on the given node, or else on the next probable
-    /// leader.
+    /// The attempt failed. Holds the node to retry on (`None` means the next probable leader) and
+    /// the error.
     Retry(Option<NodeId>, Failure),
 }
 
@@ -122,7 +122,7 @@ impl LocalShards {
                 self.route_write_piece(shard, piece).await.map_err(|error| pieces.to_batch_error(error))?;
             pieces.merge_report(report);
         }
-        Ok(pieces.finish())
+        Ok(pieces.into_report())
     }
 
     async fn route_write_piece(
@@ -190,7 +190,7 @@ impl LocalShards {
             Some(failure) => failure,
             None => tokio::select! {
                 biased;
-                report = self.write_admitted(&handle, batch) => return report,
+                report = self.admit_and_write_batch(&handle, batch) => return report,
                 failure = self.context.wait_for_disk_full_error(shard, &handle.group) => failure,
             },
         };
@@ -199,10 +199,10 @@ impl LocalShards {
     }
 
     /// Returns the read index of a shard that this node leads.
-    pub(crate) async fn read_index_as_leader(&self, shard: ShardId) -> Result<LogIndex, LeadError> {
+    pub(crate) async fn read_index_as_leader(&self, shard: ShardId) -> Result<LogIndex, LeaderError> {
         self.check_replica_healthy(shard)?;
-        let handle = self.wait_for_replica(shard).await.map_err(LeadError::Failed)?;
-        // Just after an election, wait until the leader has an entry of its own term.
+        let handle = self.wait_for_replica(shard).await.map_err(LeaderError::Failed)?;
+        // Just after an election, wait until the leader has applied an entry of its own term.
         handle.group.wait_for_leadership(self.context.config.leader_wait).await?;
         handle.group.read_index().await
     }
@@ -219,7 +219,7 @@ impl LocalShards {
                 if let Some(handle) = &local_replica
                     && self.wait_until_fresh(shard, handle, age).await.is_ok()
                 {
-                    return Ok(handle.shard.reader());
+                    return Ok(handle.shard.series_reader());
                 }
                 ReadRequirement::MaxStaleness(age)
             }
@@ -229,17 +229,17 @@ impl LocalShards {
                     && self.check_replica_healthy(shard).is_ok()
                 {
                     self.context.metrics.reads.inc();
-                    return Ok(handle.shard.reader());
+                    return Ok(handle.shard.series_reader());
                 }
 
                 let index = match self.read_index(shard).await {
                     Ok(index) => index,
-                    Err(failure) => return self.fail_read(failure),
+                    Err(failure) => return self.unavailable_shard_result(failure),
                 };
                 if let Some(handle) = &local_replica
                     && handle.group.wait_applied(index, CATCH_UP_TIMEOUT).await.is_ok()
                 {
-                    return Ok(handle.shard.reader());
+                    return Ok(handle.shard.series_reader());
                 }
                 ReadRequirement::Applied(index)
             }
@@ -247,7 +247,7 @@ impl LocalShards {
 
         let others = self.remote_replica_nodes(shard);
         if others.is_empty() {
-            // The only replica is local and has not caught up yet.
+            // The shard's only replica is on this node and has not caught up yet, so wait for it.
             let handle = self.wait_for_replica(shard).await?;
             match requirement {
                 ReadRequirement::Applied(index) => {
@@ -255,7 +255,7 @@ impl LocalShards {
                 }
                 ReadRequirement::MaxStaleness(age) => self.wait_until_fresh(shard, &handle, age).await?,
             }
-            return Ok(handle.shard.reader());
+            return Ok(handle.shard.series_reader());
         }
         Ok(Arc::clone(&self.context.peers).remote_replica(&others, shard, requirement, READ_IDLE_TIMEOUT))
     }
@@ -305,9 +305,9 @@ impl LocalShards {
     /// Returns `failure` as the result of a read whose shard is unavailable. A seeded bug returns
     /// an empty source instead.
     #[allow(clippy::unused_self, reason = "`self` is needed to look up the seeded bug")]
-    fn fail_read(&self, failure: Failure) -> Result<Arc<dyn SeriesSource>, Failure> {
+    fn unavailable_shard_result(&self, failure: Failure) -> Result<Arc<dyn SeriesSource>, Failure> {
         #[cfg(feature = "seeded_bugs")]
-        if let Some(empty) = crate::raft::seeded::empty_source(&self.context.log) {
+        if let Some(empty) = crate::raft::seeded::empty_source_for_unreadable_shard(&self.context.log) {
             return Ok(empty);
         }
         Err(failure)
@@ -326,10 +326,10 @@ impl LocalShards {
                 };
                 match index {
                     Ok(index) => AttemptOutcome::Done(index),
-                    Err(LeadError::NotLeader(leader)) => {
+                    Err(LeaderError::NotLeader(leader)) => {
                         AttemptOutcome::Retry(leader, no_leader_error(shard))
                     }
-                    Err(LeadError::Failed(failure)) => AttemptOutcome::Retry(None, failure),
+                    Err(LeaderError::Failed(failure)) => AttemptOutcome::Retry(None, failure),
                 }
             }
         })
@@ -343,7 +343,7 @@ impl LocalShards {
         node: NodeId,
         shard: ShardId,
         timeout: Duration,
-    ) -> Result<LogIndex, LeadError> {
+    ) -> Result<LogIndex, LeaderError> {
         let (sender, receiver) = oneshot::channel();
         let is_first = {
             let mut reads = self.router.waiting_reads.lock();
@@ -356,7 +356,7 @@ impl LocalShards {
             self.context.raft.data_runtime.spawn(async move { this.serve_waiting_reads(node).await });
         }
 
-        let timed_out = || LeadError::Failed(no_leader_error(shard));
+        let timed_out = || LeaderError::Failed(no_leader_error(shard));
         match tokio::time::timeout(timeout, receiver).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) | Err(_) => Err(timed_out()),
@@ -388,16 +388,18 @@ impl LocalShards {
                     let position = shards.binary_search(&shard).unwrap_or(usize::MAX);
                     match indexes.get(position) {
                         Some(Ok(index)) => Ok(*index),
-                        Some(Err(ReadRejection::NotLeader(leader))) => Err(LeadError::NotLeader(*leader)),
-                        Some(Err(ReadRejection::Failed(failure))) => Err(LeadError::Failed(failure.clone())),
-                        None => Err(LeadError::NotLeader(None)),
+                        Some(Err(ReadRejection::NotLeader(leader))) => Err(LeaderError::NotLeader(*leader)),
+                        Some(Err(ReadRejection::Failed(failure))) => {
+                            Err(LeaderError::Failed(failure.clone()))
+                        }
+                        None => Err(LeaderError::NotLeader(None)),
                     }
                 }
-                Err(error) => Err(LeadError::Failed(error.clone().into())),
+                Err(error) => Err(LeaderError::Failed(error.clone().into())),
             };
 
             for (shard, reader) in waiting {
-                // The reader may have been cancelled.
+                // Sending the read index fails if the read was cancelled, which is harmless.
                 let _ = reader.send(index_of(shard));
             }
         }
@@ -431,7 +433,8 @@ impl LocalShards {
             }
 
             let Some(node) = redirect.take().or_else(|| self.probable_leader(shard, round)) else {
-                // If this node was removed from the cluster, report that instead.
+                // If this node was removed from the cluster, fail with that error rather than with
+                // a missing replica.
                 self.context.cluster_state()?;
                 let reason = format!("shard {shard} has no replica known to this node");
                 return Err(Failure::unavailable(reason, RETRY_AFTER));
@@ -537,9 +540,9 @@ impl LocalShards {
 
     /// Fails with `NotLeader` if the local replica of the shard is quarantined, has stopped or has
     /// left this node. Another replica then leads, or soon will.
-    fn check_replica_healthy(&self, shard: ShardId) -> Result<(), LeadError> {
+    fn check_replica_healthy(&self, shard: ShardId) -> Result<(), LeaderError> {
         if self.context.cluster.load().is_some() && !self.shards.read().contains_key(&shard) {
-            return Err(LeadError::NotLeader(None));
+            return Err(LeaderError::NotLeader(None));
         }
         if !self.quarantine.contains_shard(shard) && !self.restarts.is_shard_stopped(shard) {
             return Ok(());
@@ -549,7 +552,7 @@ impl LocalShards {
             .local_shard_group(shard)
             .and_then(|group| group.known_leader())
             .map(|(_, node)| node);
-        Err(LeadError::NotLeader(leader.filter(|node| *node != self.context.node)))
+        Err(LeaderError::NotLeader(leader.filter(|node| *node != self.context.node)))
     }
 
     /// Succeeds once the local replica includes all writes that were acknowledged `age` ago. That

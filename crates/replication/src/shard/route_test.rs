@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
 use crate::config::PeerSecret;
-use crate::node_test::{expected_samples, read_shard, run_async_test, test_batch, test_config};
+use crate::node_test::{expected_samples, read_shard_samples, run_async_test, test_batch, test_config};
 use crate::{Peering, Replication, ReplicationConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,10 +52,10 @@ async fn read_through_node(node: &Replication) -> Vec<(usize, i64)> {
 
 /// Reads `source` on a blocking thread, because a remote replica blocks the thread that reads it.
 async fn read_source_blocking(source: Arc<dyn SeriesSource>) -> Vec<(usize, i64)> {
-    tokio::task::spawn_blocking(move || crate::node_test::read_source(source.as_ref())).await.unwrap()
+    tokio::task::spawn_blocking(move || crate::node_test::read_source_samples(source.as_ref())).await.unwrap()
 }
 
-fn select_request() -> SelectRequest {
+fn select_test_metric_request() -> SelectRequest {
     SelectRequest {
         tenant: TenantId::anonymous(),
         matchers: vec![Matcher::new("__name__", MatchOp::Equal, "m").unwrap()],
@@ -64,7 +64,8 @@ fn select_request() -> SelectRequest {
     }
 }
 
-/// Starts one node with all replicas and one with none. Also returns the address of the first.
+/// Starts one node with all replicas and one with none. Returns both nodes and the address of the
+/// first.
 async fn start_two_nodes(dirs: [&std::path::Path; 2]) -> (Arc<Replication>, Arc<Replication>, String) {
     let first = ReplicationConfig { node_name: "a".to_owned(), ..test_config(dirs[0]) };
     let (a, address) = start_node(first).await;
@@ -78,7 +79,7 @@ async fn start_two_nodes(dirs: [&std::path::Path; 2]) -> (Arc<Replication>, Arc<
     };
     let (b, _) = start_node(second).await;
     wait_until("b is ready", async || b.is_caught_up()).await;
-    assert!(b.state_hashes().is_empty(), "it has no replica");
+    assert!(b.state_hashes().is_empty(), "the second node has no replica");
     (a, b, address)
 }
 
@@ -95,7 +96,7 @@ fn a_node_without_replicas_writes_and_reads_through_the_others() {
             assert_eq!(read_through_node(&b).await, expected_samples(20, step + 1));
         }
 
-        assert_eq!(read_shard(&a, SHARD).await, expected_samples(20, 10));
+        assert_eq!(read_shard_samples(&a, SHARD).await, expected_samples(20, 10));
         let source = b.snapshot(SHARD, ReadLevel::MaxStaleness(Duration::from_secs(5))).await.unwrap();
         assert_eq!(read_source_blocking(source).await, expected_samples(20, 10));
 
@@ -109,8 +110,9 @@ fn a_node_without_replicas_writes_and_reads_through_the_others() {
         }
 
         let source = b.snapshot(SHARD, ReadLevel::Linearizable).await.unwrap();
-        let names =
-            tokio::task::spawn_blocking(move || source.label_names(&select_request(), 0)).await.unwrap();
+        let names = tokio::task::spawn_blocking(move || source.label_names(&select_test_metric_request(), 0))
+            .await
+            .unwrap();
         assert_eq!(names.unwrap(), ["__name__", "instance", "job", "n"]);
 
         b.shutdown().await.unwrap();
@@ -152,7 +154,7 @@ fn timed_routing_skips_a_wrong_or_unresponsive_leader_and_reports_a_missing_one(
         assert_unavailable(&b.snapshot(SHARD, ReadLevel::Linearizable).await.err().unwrap());
         assert!(begin.elapsed() < Duration::from_secs(15), "it took {:?}", begin.elapsed());
 
-        // The leader returns at another address.
+        // Restart the leader at another address; writes must resume.
         let restart_config = ReplicationConfig {
             node_name: "a".to_owned(),
             join: vec![address],

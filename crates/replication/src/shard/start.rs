@@ -1,4 +1,4 @@
-//! Starting this node's replicas of shards.
+//! Starts this node's shard replicas and puts them into service once they have caught up.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub(crate) async fn start_shard(
     initial_members: Option<InitialMembers>,
 ) -> Result<(), ReplicationError> {
     let (group, opened_shard) = start_replica(local, shard, replica, initial_members).await?;
-    match local.quarantine.reason(replica.0) {
+    match local.quarantine.quarantine_reason(replica.0) {
         None => serve_when_caught_up(local, shard, group, opened_shard).await,
         Some(reason) => {
             local.set_state(shard, ShardState::Failed(reason));
@@ -40,12 +40,13 @@ pub(crate) async fn start_replica(
     initial_members: Option<InitialMembers>,
 ) -> Result<(Arc<Group>, Arc<Shard>), ReplicationError> {
     let name = format!("shard {shard}");
-    let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&name, reason);
+    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(&name, reason);
 
-    // This cannot fail: the semaphore is never closed and lives as long as the node.
-    let permit = local.replay_permits.acquire().await.map_err(|error| failed(&error))?;
+    // Acquiring a replay permit cannot fail: the semaphore is never closed and lives as long as the
+    // node.
+    let permit = local.replay_permits.acquire().await.map_err(|error| to_group_error(&error))?;
     if local.context.is_replica_removed(replica) {
-        return Err(failed(&"it has left this node"));
+        return Err(to_group_error(&"it has left this node"));
     }
 
     let store = Arc::clone(&local.context.store);
@@ -53,14 +54,14 @@ pub(crate) async fn start_replica(
     let opened = local.context.raft.pool.run_blocking(move || {
         // First install a snapshot that was fetched but not installed before the last shutdown.
         catch_up::finish_interrupted_install(&context, storage::Subject::Shard(shard), replica)?;
-        store.shard(shard, replica).map_err(ReplicationError::from)
+        store.get_or_open_shard(shard, replica).map_err(ReplicationError::from)
     });
-    let opened = opened.await.map_err(|error| failed(&error))??;
+    let opened = opened.await.map_err(|error| to_group_error(&error))??;
 
     let target = Target::Shard(Arc::clone(&opened));
     let group =
         Group::start(&local.context.raft, name.clone(), GroupId(replica.0), target, initial_members).await?;
-    if let Some(reason) = local.quarantine.reason(replica.0) {
+    if let Some(reason) = local.quarantine.quarantine_reason(replica.0) {
         group.raft().runtime_config().elect(false);
         opened.block_reads(Some(reason));
     }
@@ -76,9 +77,10 @@ pub(crate) async fn serve_when_caught_up(
     group: Arc<Group>,
     opened_shard: Arc<Shard>,
 ) -> Result<(), ReplicationError> {
-    // There is no timeout: the group may lack a quorum for an election, or have history to fetch.
+    // Wait for the catch-up without a timeout: the group may lack a quorum for an election, or have
+    // history to fetch.
     let caught_up = group.wait_caught_up().await;
-    caught_up.map_err(|error| ReplicationError::group(group.name.clone(), error))?;
+    caught_up.map_err(|error| ReplicationError::group_error(group.name.clone(), error))?;
 
     let pending_bytes = Arc::clone(&local.pending_bytes);
     let clock = Arc::clone(&local.context.clock);

@@ -25,12 +25,12 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Determines from the available state hashes of a group's members, including learners, which state
 /// is correct. Only `voters` count towards a quorum.
-pub(crate) fn judge_hashes(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u64>) -> Verdict {
+pub(crate) fn determine_correct_state(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u64>) -> Verdict {
     let replicas_with =
         |hash: u64| hashes.iter().filter(move |(_, other)| **other == hash).map(|(id, _)| *id);
     let distinct: BTreeSet<u64> = hashes.values().copied().collect();
     if distinct.len() <= 1 {
-        return Verdict::Alike;
+        return Verdict::Identical;
     }
     let quorum_hash = distinct.into_iter().find(|hash| {
         voters.len() >= 3 && replicas_with(*hash).filter(|id| voters.contains(id)).count() * 2 > voters.len()
@@ -63,8 +63,8 @@ pub(crate) fn spawn_comparison_loop(local: &Arc<LocalShards>) {
     });
 }
 
-/// Returns the voters of a group. The set is empty during a membership change, so that no replica
-/// is judged then.
+/// Returns the voters of a group. Returns an empty set during a membership change, so that no
+/// replica is declared diverged while the quorum is changing.
 pub(crate) fn stable_voters(group: &Group) -> BTreeSet<u64> {
     match group.membership().get_joint_config().as_slice() {
         [voters] => voters.clone(),
@@ -118,8 +118,8 @@ async fn compare_state_hashes(local: &Arc<LocalShards>) {
     for (group, index, hash, members) in led_groups {
         let member_hashes = members.keys().filter_map(|id| Some((*id, *reported_hashes.get(id)?)));
         let hashes: BTreeMap<u64, u64> = member_hashes.chain([(group.id.0, hash)]).collect();
-        let verdict = judge_hashes(&stable_voters(&group), &hashes);
-        if verdict != Verdict::Alike {
+        let verdict = determine_correct_state(&stable_voters(&group), &hashes);
+        if verdict != Verdict::Identical {
             tracing::error!(group = %group.name, index, ?hashes, ?verdict, "replicas differ at the same entry");
         }
 
@@ -132,7 +132,7 @@ async fn compare_state_hashes(local: &Arc<LocalShards>) {
 
     let local_results = results.remove(&context.node).unwrap_or_default();
     let notifications = results.into_iter().map(|(node, results)| async move {
-        // A node that misses this result gets the one of the next comparison.
+        // A node that misses this comparison result receives a new one after the next comparison.
         if let Err(failure) =
             context.send_request(node, &Request::ComparisonResults(results), COMPARISON_TIMEOUT).await
         {
@@ -149,7 +149,7 @@ pub(crate) async fn report_state_hashes(context: &Context, requests: &[Compariso
     let hashes = requests.iter().map(|request| async move {
         let group = context.groups.read().get(&request.replica).cloned()?;
         group.wait_applied(LogIndex(request.index), COMPARISON_TIMEOUT).await.ok()?;
-        let Target::Shard(shard) = group.target() else { return None };
+        let Target::Shard(shard) = group.apply_target() else { return None };
         Some((request.replica, shard.state_hash_at(LogIndex(request.index))?))
     });
     Response::Compared(join_all(hashes).await.into_iter().flatten().collect())
@@ -171,7 +171,7 @@ pub(crate) async fn apply_verdicts(local: &Arc<LocalShards>, results: Vec<Compar
 
         let Verdict::Majority { hash, healthy } = verdict else { continue };
         let Some(group) = local.context.groups.read().get(&replica).cloned() else { continue };
-        let Target::Shard(shard) = group.target() else { continue };
+        let Target::Shard(shard) = group.apply_target() else { continue };
 
         // The compared state may have been replaced since. Quarantine only if the hash at that
         // index still differs.
@@ -206,7 +206,7 @@ pub(crate) fn update_divergence_metrics(local: &LocalShards) {
 /// Returns whether the local replica of `group` has the same state as a quorum. Fails if no quorum
 /// agrees on a state.
 pub(crate) async fn matches_quorum(context: &Context, group: &Group) -> Result<bool, Failure> {
-    let Target::Shard(shard) = group.target() else { return Ok(true) };
+    let Target::Shard(shard) = group.apply_target() else { return Ok(true) };
     let (index, local_hash) = shard.state_hash();
 
     let mut requests: BTreeMap<NodeId, Vec<ComparisonRequest>> = BTreeMap::new();
@@ -218,10 +218,10 @@ pub(crate) async fn matches_quorum(context: &Context, group: &Group) -> Result<b
 
     let voters = stable_voters(group);
     let agreeing = hashes.iter().filter(|(id, hash)| voters.contains(id) && **hash == local_hash).count();
-    match judge_hashes(&voters, &hashes) {
-        Verdict::Alike if agreeing * 2 > voters.len() => Ok(true),
+    match determine_correct_state(&voters, &hashes) {
+        Verdict::Identical if agreeing * 2 > voters.len() => Ok(true),
         Verdict::Majority { hash, .. } => Ok(hash == local_hash),
-        Verdict::Alike | Verdict::Undecided => {
+        Verdict::Identical | Verdict::Undecided => {
             let reason = format!("{}: no quorum confirms whether the local state is correct", group.name);
             Err(Failure::unavailable(reason, COMPARISON_TIMEOUT))
         }
@@ -235,11 +235,11 @@ mod tests {
     #[test]
     fn only_a_quorum_of_at_least_three_voters_decides_the_correct_state() {
         let verdict = |voters: &[u64], hashes: &[(u64, u64)]| {
-            judge_hashes(&voters.iter().copied().collect(), &hashes.iter().copied().collect())
+            determine_correct_state(&voters.iter().copied().collect(), &hashes.iter().copied().collect())
         };
         let majority = |healthy: &[u64]| Verdict::Majority { hash: 7, healthy: healthy.to_vec() };
 
-        assert_eq!(verdict(&[1, 2, 3], &[(1, 7), (2, 7), (3, 7)]), Verdict::Alike);
+        assert_eq!(verdict(&[1, 2, 3], &[(1, 7), (2, 7), (3, 7)]), Verdict::Identical);
         assert_eq!(verdict(&[1, 2, 3], &[(1, 7), (2, 7), (3, 8)]), majority(&[1, 2]));
         assert_eq!(verdict(&[1, 2, 3], &[(1, 8), (2, 7), (3, 7)]), majority(&[2, 3]));
         assert_eq!(verdict(&[1, 2, 3], &[(1, 7), (2, 8), (3, 9)]), Verdict::Undecided);

@@ -16,7 +16,7 @@ use crate::shard::{LocalShards, ShardState, placement, placement_report};
 /// This node's view of the links between nodes, and of the status that its peers last reported.
 #[derive(Debug, Default)]
 pub(crate) struct Connectivity {
-    /// Whether others reach more of the cluster than this node.
+    /// Whether other nodes can reach more of the cluster than this node can.
     poorly_connected: AtomicBool,
     /// The pairs of nodes that cannot reach each other, and the number of consecutive checks that
     /// found any such pair.
@@ -30,7 +30,7 @@ pub(crate) struct Connectivity {
 }
 
 impl Connectivity {
-    /// Whether others reach more of the cluster than this node.
+    /// Whether other nodes can reach more of the cluster than this node can.
     pub(crate) fn is_poorly_connected(&self) -> bool {
         self.poorly_connected.load(Ordering::Relaxed)
     }
@@ -67,14 +67,14 @@ impl Connectivity {
     }
 
     /// Returns the applied index that a node last reported for one of its replicas.
-    pub(crate) fn last_applied(&self, node: NodeId, replica: u64) -> Option<u64> {
+    pub(crate) fn last_reported_applied_index(&self, node: NodeId, replica: u64) -> Option<u64> {
         self.applied.lock().get(&(node, replica)).copied()
     }
 }
 
 /// Returns the status of this node and its replicas.
 pub(crate) fn local_status(local: &LocalShards) -> NodeStatus {
-    let full = local.context.disk_guard.is_full();
+    let is_disk_full = local.context.disk_guard.is_full();
     // After a storage failure, no local replica accepts entries.
     let storage_failed = local.context.storage_failure().is_some();
 
@@ -82,10 +82,10 @@ pub(crate) fn local_status(local: &LocalShards) -> NodeStatus {
     let mut replicas: BTreeMap<u64, ReplicaView> = groups
         .values()
         .map(|group| {
-            let (applied, committed) = group.applied_and_committed();
-            let leads = group.leader_term().is_some();
+            let (applied, committed) = group.applied_and_commit_indexes();
+            let is_leader = group.leader_term().is_some();
             let ready = local.context.is_caught_up(group);
-            let votes = group.membership().voter_ids().any(|id| id == group.id.0);
+            let is_voter = group.membership().voter_ids().any(|id| id == group.id.0);
             // A replica that has diverged from its leader counts as failed.
             let quarantined = local.quarantine.contains(group.id.0);
             let failed = storage_failed
@@ -98,12 +98,12 @@ pub(crate) fn local_status(local: &LocalShards) -> NodeStatus {
                 ReplicaView {
                     applied,
                     committed,
-                    is_leader: leads,
+                    is_leader,
                     ready,
                     failed,
                     quarantined,
-                    is_voter: votes,
-                    disk_full: full,
+                    is_voter,
+                    disk_full: is_disk_full,
                 },
             )
         })
@@ -124,7 +124,12 @@ pub(crate) fn local_status(local: &LocalShards) -> NodeStatus {
         poorly_connected: local.connectivity.is_poorly_connected(),
         incoming_snapshots: local.context.snapshot_transfers.progress_by_shard(),
         disk: placement::disk_space(&local.context),
-        corrupt_shards: local.corrupt.list_replicas().into_iter().map(|(_, corrupt)| corrupt.shard).collect(),
+        corrupt_shards: local
+            .corrupt
+            .list_corrupt_replicas()
+            .into_iter()
+            .map(|(_, corrupt)| corrupt.shard)
+            .collect(),
     }
 }
 
@@ -140,17 +145,17 @@ pub(crate) fn update_cluster_metrics(local: &LocalShards) {
         .set(gauge(context.settings_drift(&cluster, context.node, &context.published_settings.lock()).len()));
 
     let stopped = local.restarts.stopped_shards();
-    let mut leads = 0;
+    let mut led_shards = 0;
     let mut leaderless = stopped.len();
     let mut under_replicated = 0;
     for (shard, group) in context.running_shards() {
-        let (applied, committed) = group.applied_and_committed();
+        let (applied, committed) = group.applied_and_commit_indexes();
         let label = ShardLabel { shard: shard.0 };
         metrics.lag.get_or_create(&label).set(i64::try_from(committed - applied).unwrap_or(i64::MAX));
 
         leaderless += usize::from(group.known_leader().is_none() && !stopped.contains(&shard));
         if let Some(term) = group.leader_term() {
-            leads += 1;
+            led_shards += 1;
             metrics.terms.get_or_create(&label).set(i64::try_from(term).unwrap_or(i64::MAX));
             let membership = group.membership();
             let healthy_voters = membership
@@ -165,7 +170,7 @@ pub(crate) fn update_cluster_metrics(local: &LocalShards) {
         }
     }
 
-    metrics.led_shards.set(gauge(leads));
+    metrics.led_shards.set(gauge(led_shards));
     metrics.leaderless_shards.set(gauge(leaderless));
     metrics.under_replicated_shards.set(gauge(under_replicated));
     placement_report::update_placement_metrics(local, &cluster);

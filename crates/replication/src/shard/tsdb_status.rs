@@ -18,14 +18,14 @@ use crate::shard::LocalShards;
 /// response holds the shard's status and a last byte that is 1 if the replica is known to be up to
 /// date.
 const TOPIC: &str = "tsdb-status";
-/// How long a replica may take to confirm that it is up to date. Without a quorum it responds
-/// anyway.
+/// How long a replica may take to confirm that it is up to date before it reports its TSDB status.
+/// Without a quorum it responds anyway.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of shards that are queried concurrently.
+/// The number of shards whose TSDB status is requested concurrently.
 const CONCURRENCY: usize = 8;
 
 /// Registers the handler that responds to TSDB status requests for this node's replicas.
-pub(crate) fn register_status_handler(local: &Arc<LocalShards>, coordinator: &Coordinator) {
+pub(crate) fn register_tsdb_status_handler(local: &Arc<LocalShards>, coordinator: &Coordinator) {
     coordinator.register_handler(TOPIC, Arc::new(StatusResponder(Arc::downgrade(local))));
 }
 
@@ -78,13 +78,13 @@ pub(crate) async fn collect_tsdb_status(
                     warnings
                         .push(format!("shard {shard} may be behind: its leader has not confirmed its state"));
                 }
-                sum = run_blocking(move || Ok(sum.add(&status).map(|()| sum)?)).await?;
+                sum = run_blocking(move || Ok(sum.add_shard_status(&status).map(|()| sum)?)).await?;
             }
             Err(reason) => warnings.push(format!("shard {shard} is missing from these statistics: {reason}")),
         }
     }
 
-    run_blocking(move || Ok(StorageStatus { warnings, ..sum.finish(limit) })).await
+    run_blocking(move || Ok(StorageStatus { warnings, ..sum.into_status(limit) })).await
 }
 
 /// Requests the status of a shard from one replica after the other, the local one first, and

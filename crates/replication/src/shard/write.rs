@@ -21,12 +21,12 @@ use tokio::time::Instant;
 use crate::config::ReplicationConfig;
 use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
-use crate::raft::group::{Group, LeadError};
+use crate::raft::group::{Group, LeaderError};
 use crate::raft::types::Applied;
 
 /// The maximum number of queued batches per shard, regardless of their size.
 const QUEUE_CAPACITY: usize = 4096;
-/// A shard that has proposed nothing for this many ticks is idle.
+/// The number of batch timer ticks without a proposal after which a shard counts as idle.
 const IDLE_TICKS: u32 = 4;
 
 /// How long a maintenance entry may take to be committed.
@@ -55,8 +55,9 @@ impl PendingBytes {
         Arc::new(Self { used: AtomicUsize::new(0), limit, idle: Notify::new(), metrics })
     }
 
-    /// Reserves `bytes`. Fails if that would exceed the limit, unless nothing else is pending.
-    fn try_reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, Failure> {
+    /// Reserves `bytes` for a batch that waits to be committed. Fails if that would exceed the
+    /// limit, unless no other batch is pending.
+    fn try_reserve_bytes(self: &Arc<Self>, bytes: usize) -> Result<Reservation, Failure> {
         let used = self.used.fetch_add(bytes, Ordering::Relaxed);
         let reservation = Reservation { bytes, pending: Arc::clone(self) };
         if used > 0 && used + bytes > self.limit {
@@ -72,7 +73,7 @@ impl PendingBytes {
         Ok(reservation)
     }
 
-    /// Waits until no bytes are pending.
+    /// Waits until no write batches are waiting to be committed in any shard.
     pub(crate) async fn wait_until_drained(&self) {
         loop {
             let idle = self.idle.notified();
@@ -128,8 +129,8 @@ impl BatchTimer {
     /// still counts; otherwise a small delay would cost a whole interval.
     fn next_proposal_time(&self, last: Option<Instant>, since: Instant, now: Instant) -> Instant {
         match last.filter(|last| now.duration_since(*last) < self.interval * IDLE_TICKS) {
-            // Stay at least half an interval after the last proposal, so that its tick is not used
-            // twice.
+            // Propose at least half an interval after the last proposal, so that the same timer
+            // tick is not used twice.
             Some(last) => {
                 let half = self.interval / 2;
                 self.tick_at_or_after(since.max(last + half).max(now.checked_sub(half).unwrap_or(now)))
@@ -138,12 +139,12 @@ impl BatchTimer {
         }
     }
 
-    /// Returns when a shard may propose scrapes that begin to arrive at `now`.
+    /// Returns the time at which a shard may propose scraped batches that begin to arrive at `now`.
     fn next_scrape_proposal_time(&self, now: Instant) -> Instant {
         self.tick_at_or_after(now + self.interval / 2)
     }
 
-    /// Returns the first tick at or after `earliest`.
+    /// Returns the first tick of the batch timer at or after `earliest`.
     fn tick_at_or_after(&self, earliest: Instant) -> Instant {
         let elapsed = earliest.duration_since(self.origin).as_nanos();
         let interval = self.interval.as_nanos();
@@ -169,7 +170,8 @@ pub(crate) struct ShardHandle {
 }
 
 impl ShardHandle {
-    /// Starts the proposer of `shard`.
+    /// Spawns the task that proposes the write batches of `shard` to its Raft group, and returns
+    /// the replica's handle.
     pub(crate) fn start(
         id: ShardId,
         group: Arc<Group>,
@@ -198,9 +200,11 @@ impl ShardHandle {
     }
 
     /// Queues a batch and waits until it is committed and applied.
-    pub(crate) async fn write(&self, batch: Arc<ShardBatch>) -> WriteResult {
-        let reservation =
-            self.pending_bytes.try_reserve(estimate_batch_bytes(&batch)).map_err(ShardWriteError::Failed)?;
+    pub(crate) async fn write_batch(&self, batch: Arc<ShardBatch>) -> WriteResult {
+        let reservation = self
+            .pending_bytes
+            .try_reserve_bytes(estimate_batch_bytes(&batch))
+            .map_err(ShardWriteError::Failed)?;
         let (responder, response) = oneshot::channel();
         let stopped = || ShardWriteError::Failed(Failure::unavailable("the shard has stopped", RETRY_AFTER));
         self.queue
@@ -213,14 +217,14 @@ impl ShardHandle {
     /// Proposes a maintenance entry planned by `Shard` (retention, deletion and so on), unless it
     /// is empty. A hibernating group contacts a quorum first. Fails after [`COMMIT_TIMEOUT`], in
     /// which case the entry may still be committed.
-    pub(crate) async fn propose(&self, term: u64, entry: Vec<u8>) -> Result<(), Failure> {
+    pub(crate) async fn propose_maintenance_entry(&self, term: u64, entry: Vec<u8>) -> Result<(), Failure> {
         if entry.is_empty() {
             return Ok(());
         }
-        let proposed = self.group.propose(Bytes::from(entry), term);
+        let proposed = self.group.propose_entry(Bytes::from(entry), term);
         let timed_out = |_| {
             let reason = format!("{}: an entry was not committed within {COMMIT_TIMEOUT:?}", self.group.name);
-            Err(LeadError::Failed(Failure::unavailable(reason, RETRY_AFTER)))
+            Err(LeaderError::Failed(Failure::unavailable(reason, RETRY_AFTER)))
         };
         tokio::time::timeout(COMMIT_TIMEOUT, proposed).await.unwrap_or_else(timed_out)?;
         Ok(())
@@ -244,7 +248,7 @@ fn estimate_batch_bytes(batch: &ShardBatch) -> usize {
         + batch.metadata.len() * 128
 }
 
-/// The outcome of a proposal.
+/// Whether a proposed log entry is known to be committed.
 struct ProposalOutcome {
     committed: bool,
 }
@@ -258,7 +262,8 @@ struct Proposer {
     entry_bytes: usize,
     timer: BatchTimer,
     leader_wait: Duration,
-    /// The term in which `shard` currently plans entries.
+    /// The Raft term for which `shard` currently builds log entries. `None` if its planning state
+    /// must be reset first.
     term: Option<u64>,
 }
 
@@ -271,7 +276,7 @@ impl Proposer {
         let mut propose_at: Option<Instant> = None;
 
         loop {
-            // Collect batches until the shard may propose.
+            // Collect write batches until the shard may propose its next log entry.
             loop {
                 while pending_bytes < self.entry_bytes {
                     let Ok(queued) = incoming.try_recv() else { break };
@@ -307,7 +312,7 @@ impl Proposer {
                     }
                 };
                 tokio::select! {
-                    Some(outcome) = in_flight.next(), if !in_flight.is_empty() => self.handle_outcome(&outcome),
+                    Some(outcome) = in_flight.next(), if !in_flight.is_empty() => self.handle_proposal_outcome(&outcome),
                     queued = incoming.recv(), if !is_entry_full => match queued {
                         Some(queued) => {
                             pending_bytes += queued.reservation.bytes;
@@ -329,7 +334,7 @@ impl Proposer {
                 Err(error) => {
                     (pending_bytes, propose_at) = (0, None);
                     for queued in pending.drain(..) {
-                        // The writer may have been cancelled.
+                        // Sending the error fails if the write was cancelled, which is harmless.
                         let _ = queued.responder.send(Err(error.clone().into()));
                     }
                     continue;
@@ -349,7 +354,7 @@ impl Proposer {
     async fn prepare_leader_term(
         &mut self,
         in_flight: &mut FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
-    ) -> Result<u64, LeadError> {
+    ) -> Result<u64, LeaderError> {
         loop {
             let term = match self.group.leader_term() {
                 Some(term) => term,
@@ -358,7 +363,7 @@ impl Proposer {
 
             // A group that was hibernating must hear from a quorum before it appends. This needs no
             // election.
-            self.group.wake_and_confirm_quorum().await.map_err(|_| LeadError::NotLeader(None))?;
+            self.group.wake_and_confirm_quorum().await.map_err(|_| LeaderError::NotLeader(None))?;
             if self.term == Some(term) {
                 return Ok(term);
             }
@@ -366,7 +371,7 @@ impl Proposer {
             // Entries in flight were planned in another term or before a failure, so they must
             // complete first.
             while let Some(outcome) = in_flight.next().await {
-                self.handle_outcome(&outcome);
+                self.handle_proposal_outcome(&outcome);
             }
             if self.group.leader_term() == Some(term) {
                 self.shard.begin_term(term);
@@ -376,7 +381,7 @@ impl Proposer {
         }
     }
 
-    fn handle_outcome(&mut self, outcome: &ProposalOutcome) {
+    fn handle_proposal_outcome(&mut self, outcome: &ProposalOutcome) {
         if !outcome.committed {
             // The entry may or may not be committed, so reset the planning state.
             self.term = None;
@@ -391,7 +396,7 @@ impl Proposer {
         in_flight: &mut FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     ) {
         let batches: Vec<Arc<ShardBatch>> = queued.iter().map(|queued| Arc::clone(&queued.batch)).collect();
-        let Plan { entry, verdicts } = self.shard.plan(&batches, self.clock.now_ms());
+        let Plan { entry, verdicts } = self.shard.plan_entry(&batches, self.clock.now_ms());
         if entry.len() > MAX_ENTRY_BYTES {
             return self.reject_oversized_entry(queued, entry.len());
         }
@@ -401,7 +406,8 @@ impl Proposer {
         for (queued, verdict) in queued.into_iter().zip(verdicts) {
             match verdict {
                 PlannedBatch::InEntry(position) => waiters.push((position, queued)),
-                // Here and below, the writer may have been cancelled.
+                // Send errors are ignored in this function: they only mean that the write was
+                // cancelled.
                 PlannedBatch::NothingToCommit(report) => {
                     let _ = queued.responder.send(Ok(report));
                 }
@@ -473,7 +479,7 @@ impl Proposer {
             } else {
                 ShardWriteError::NotLeader { leader: None }
             };
-            // The writer may have been cancelled.
+            // Sending the error fails if the write was cancelled, which is harmless.
             let _ = queued.responder.send(Err(error));
         }
     }
@@ -494,7 +500,8 @@ mod tests {
         let at = |n: u64| start + ms(n);
 
         assert_eq!(timer.next_proposal_time(None, at(100), at(100)), at(100), "the first proposal");
-        // The test starts 3 ms after a tick.
+        // The test starts 3 ms after a tick of the batch timer, so ticks fall on 97, 102, 107 ms
+        // and so on.
         assert_eq!(timer.next_proposal_time(Some(at(97)), at(98), at(98)), at(102));
         assert_eq!(timer.next_proposal_time(Some(at(99)), at(102), at(102)), at(102));
         assert_eq!(timer.next_proposal_time(Some(at(97)), at(103), at(103)), at(107));

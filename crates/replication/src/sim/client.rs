@@ -43,7 +43,7 @@ type VisibleSince = BTreeMap<SampleKey, Option<u64>>;
 #[derive(Default)]
 pub(crate) struct History {
     shards: BTreeMap<ShardId, VisibleSince>,
-    /// Writes that are not acknowledged.
+    /// The writes that were sent but are not acknowledged yet, by write id.
     pub(crate) unacknowledged: BTreeMap<u64, Write>,
     last_write_id: u64,
     next_steps: BTreeMap<(ShardId, usize), i64>,
@@ -53,7 +53,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Registers a write of `width` series for the client's next time step, and returns its id.
+    /// Registers a write of `width` series at the next time step of the simulated client `client`,
+    /// and returns the write's id.
     pub(crate) fn begin_write(&mut self, shard: ShardId, client: usize, width: usize) -> u64 {
         let step = self.next_steps.entry((shard, client)).or_default();
         let write =
@@ -66,7 +67,8 @@ impl History {
         self.last_write_id
     }
 
-    /// Records that the write was acknowledged at `now`.
+    /// Records that a simulated client's write was acknowledged at `now`, after which its samples
+    /// must be visible.
     pub(crate) fn record_ack(&mut self, write: u64, now: u64) {
         let Some(write) = self.unacknowledged.remove(&write) else { return };
         self.acked += 1;
@@ -115,7 +117,7 @@ impl History {
         });
         if let Some((key, since)) = missing {
             return Err(format!(
-                "I1 lost or I5 stale: series {} step {}, known since {since:?}, not in a read that began at {began}",
+                "I1 lost or I5 stale: series {} step {}, must be visible since {since:?}, not in a read that began at {began}",
                 key.0, key.1
             ));
         }
@@ -135,13 +137,14 @@ impl History {
 }
 
 /// Reads all samples of `source`, sorted by series and time.
-pub(crate) fn read_all(source: &dyn SeriesSource) -> Result<VisibleSamples, Failure> {
+pub(crate) fn read_all_samples(source: &dyn SeriesSource) -> Result<VisibleSamples, Failure> {
     let mut samples = VisibleSamples::new();
     let mut iter = source.select(&crate::node_test::select_all_request())?;
     let mut data = SeriesData::default();
     while iter.next_series(&mut data)? {
         let number = data.labels.get("n").and_then(|n| n.parse().ok());
-        let series: usize = number.ok_or_else(|| Failure::internal("a series that nobody wrote"))?;
+        let series: usize =
+            number.ok_or_else(|| Failure::internal("a read returned a series that no client wrote"))?;
         for (timestamp, value) in data.timestamps.iter().zip(&data.values) {
             samples.push(((series, (timestamp - START_MS) / 1000), value.to_bits()));
         }

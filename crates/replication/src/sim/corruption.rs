@@ -8,18 +8,18 @@ use super::world::World;
 /// The part of a replica's data that a scenario loses or corrupts.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LostPart {
-    /// An acknowledged WAL entry that is not flushed to the database yet.
-    Entry,
-    /// A whole page, whose loss no checksum reveals.
-    Page,
-    /// A flipped bit in every page.
-    Pages,
-    /// Flipped bits in the shard state stored beside the pages, while the node is down.
-    State,
+    /// Corrupts an acknowledged WAL entry that is not flushed to the database yet.
+    WalEntry,
+    /// Deletes a whole storage page, which no checksum reveals.
+    OnePage,
+    /// Flips a bit in every storage page.
+    AllPages,
+    /// Flips bits in the shard state that is stored beside the pages, while the node is down.
+    ShardState,
 }
 
 impl LostPart {
-    pub(super) const ALL: [Self; 4] = [Self::Entry, Self::Page, Self::Pages, Self::State];
+    pub(super) const ALL: [Self; 4] = [Self::WalEntry, Self::OnePage, Self::AllPages, Self::ShardState];
 }
 
 /// A clock jump in milliseconds that is large enough to complete the current day.
@@ -27,14 +27,14 @@ const TWO_DAYS_MS: i64 = 2 * 86_400_000;
 const VICTIM: usize = 1;
 
 fn withdrawn_replica_count(node: &SimNode) -> u64 {
-    node.parts().map_or(0, |parts| parts.context.metrics.corruption_repairs.get())
+    node.running_parts().map_or(0, |parts| parts.context.metrics.corruption_repairs.get())
 }
 
 impl World {
     /// Fails if a replica was withdrawn as corrupt although no data was changed.
     pub(super) fn expect_no_corruption(&self) -> Result<(), String> {
         match self.nodes.iter().find(|node| withdrawn_replica_count(node) > 0) {
-            Some(node) => Err(format!("I17: node {} took sound data for damaged", node.index)),
+            Some(node) => Err(format!("I17: node {} reported intact data as corrupt", node.index)),
             None => Ok(()),
         }
     }
@@ -47,33 +47,33 @@ impl World {
 
         let net = self.net.clone();
         match part {
-            LostPart::Entry => {
+            LostPart::WalEntry => {
                 self.run_with_clients(1000)?;
-                self.nodes[VICTIM].crash(&net, ShutdownKind::Kill);
+                self.nodes[VICTIM].kill_or_cut_power(&net, ShutdownKind::Kill);
                 self.nodes[VICTIM].corrupt_wal_entry();
                 self.start_node(VICTIM)?;
             }
-            LostPart::Page | LostPart::Pages | LostPart::State => {
+            LostPart::OnePage | LostPart::AllPages | LostPart::ShardState => {
                 self.nodes.iter().for_each(|node| node.jump_wall_clock(TWO_DAYS_MS));
-                // The next writes show the shards that the day is complete.
+                // Write again, because shards only treat the day as complete after a later write.
                 self.settle_and_verify()?;
                 self.wait_until("pages are stored", |world| world.nodes[VICTIM].has_pages())?;
-                self.wait_until("all agree on what the day holds", |world| {
+                self.wait_until("all replicas agree on the digest of the day", |world| {
                     world
                         .nodes
                         .iter()
-                        .filter_map(SimNode::parts)
+                        .filter_map(SimNode::running_parts)
                         .any(|parts| parts.local.digests.has_agreed_day())
                 })?;
                 if self.nodes.iter().any(|node| withdrawn_replica_count(node) > 0) {
-                    return Err("equal copies were taken for different".to_owned());
+                    return Err("identical replicas were reported as diverged".to_owned());
                 }
 
                 match part {
-                    LostPart::Page => self.nodes[VICTIM].lose_page(),
-                    LostPart::Pages => self.nodes[VICTIM].corrupt_records(Family::Pages),
-                    LostPart::State | LostPart::Entry => {
-                        self.nodes[VICTIM].crash(&net, ShutdownKind::Kill);
+                    LostPart::OnePage => self.nodes[VICTIM].delete_one_page(),
+                    LostPart::AllPages => self.nodes[VICTIM].corrupt_records(Family::Pages),
+                    LostPart::ShardState | LostPart::WalEntry => {
+                        self.nodes[VICTIM].kill_or_cut_power(&net, ShutdownKind::Kill);
                         self.nodes[VICTIM].corrupt_records(Family::State);
                         self.start_node(VICTIM)?;
                     }
@@ -81,13 +81,15 @@ impl World {
             }
         }
 
-        self.wait_until("the copy steps out", |world| withdrawn_replica_count(&world.nodes[VICTIM]) > 0)?;
+        self.wait_until("the corrupt replica is withdrawn", |world| {
+            withdrawn_replica_count(&world.nodes[VICTIM]) > 0
+        })?;
         self.settle_and_verify()?;
         let withdrawn_counts: Vec<u64> = self.nodes.iter().map(withdrawn_replica_count).collect();
         if withdrawn_counts == [0, 1, 0] {
             Ok(())
         } else {
-            Err(format!("copies were made anew: {withdrawn_counts:?}"))
+            Err(format!("unexpected number of rebuilt replicas per node: {withdrawn_counts:?}"))
         }
     }
 
@@ -101,9 +103,11 @@ impl World {
         self.wait_until("pages are stored", |world| world.nodes[0].has_pages())?;
 
         self.nodes[0].corrupt_records(Family::Pages);
-        self.wait_until("it is said", |world| {
-            let messages =
-                world.nodes[0].parts().map(|parts| parts.local.corrupt.status_messages()).unwrap_or_default();
+        self.wait_until("the corruption is reported in the status", |world| {
+            let messages = world.nodes[0]
+                .running_parts()
+                .map(|parts| parts.local.corrupt.status_messages())
+                .unwrap_or_default();
             messages.iter().any(|line| line.contains("no other replica"))
         })?;
 
@@ -113,7 +117,7 @@ impl World {
         if withdrawn_replica_count(&self.nodes[0]) == 0 {
             Ok(())
         } else {
-            Err("the only copy was given up".to_owned())
+            Err("the only replica was withdrawn".to_owned())
         }
     }
 }

@@ -32,7 +32,7 @@ extern "C" fn getrandom(buffer: *mut libc::c_void, len: usize, flags: libc::c_ui
     len as isize
 }
 
-/// splitmix64's output function.
+/// Scrambles a generator state into a random number, with the output function of splitmix64.
 fn splitmix64_mix(state: u64) -> u64 {
     let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -69,7 +69,7 @@ impl Rng {
     }
 
     /// Returns a random element of `choices`, or `None` if it is empty.
-    pub(crate) fn choose<T: Copy>(&mut self, choices: &[T]) -> Option<T> {
+    pub(crate) fn choose_random<T: Copy>(&mut self, choices: &[T]) -> Option<T> {
         let index = self.random_below(choices.len() as u64) as usize;
         choices.get(index).copied()
     }

@@ -6,7 +6,7 @@ use super::world::World;
 
 /// The kinds of faults that a run can inject. The F numbers refer to docs/internals/faults.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum FaultKind {
     /// F1: one node is killed.
     Kill,
     /// F1: all nodes are killed at once.
@@ -23,15 +23,15 @@ pub(crate) enum Kind {
     /// F4: one node is partitioned in both directions.
     Isolate,
     /// F4: all traffic to one node is dropped.
-    Deaf,
+    DropInbound,
     /// F4: all traffic from one node is dropped.
-    Mute,
+    DropOutbound,
     /// F4: two nodes cannot reach each other, but all others reach both.
-    Bridge,
+    PartitionPair,
     /// F5: all network traffic is delayed.
     SlowNet,
     /// F5: the connections between two nodes are reset.
-    Reset,
+    ResetConnections,
     /// F6: the database of a node has no space, even across a crash in that time.
     FullDisk,
     /// F7: an fsync of a node's WAL fails.
@@ -39,25 +39,25 @@ pub(crate) enum Kind {
     /// F9: the fsyncs of a node's WAL are slow.
     SlowDisk,
     /// F10: the wall clock of a node jumps, stops or runs ten times as fast.
-    WallClock,
+    WallClockSkew,
     /// F10: the monotonic clock of a node runs too fast or too slow.
-    Drift,
+    MonotonicClockDrift,
     /// F18: a node transfers its leaderships and shuts down.
-    Stop,
+    GracefulStop,
     /// A shard's leader is requested to transfer its leadership.
-    Transfer,
+    TransferLeadership,
     /// The log is purged of entries that a member still needs, which forces a snapshot transfer.
-    Purge,
+    PurgeLog,
     /// F11: a replica is moved to another node.
-    Move,
+    MoveReplica,
     /// F11: a node is drained or undrained.
     Drain,
     /// F12: a node's disk is restored from an older backup. At most once per run, because the data
     /// cannot be recovered if two nodes lose it.
-    OldDisk,
+    StaleDisk,
 }
 
-impl Kind {
+impl FaultKind {
     pub(crate) const ALL: [Self; 23] = [
         Self::Kill,
         Self::KillAll,
@@ -66,22 +66,22 @@ impl Kind {
         Self::PowerCutVoter,
         Self::Freeze,
         Self::Isolate,
-        Self::Deaf,
-        Self::Mute,
-        Self::Bridge,
+        Self::DropInbound,
+        Self::DropOutbound,
+        Self::PartitionPair,
         Self::SlowNet,
-        Self::Reset,
+        Self::ResetConnections,
         Self::FullDisk,
         Self::FsyncFails,
         Self::SlowDisk,
-        Self::WallClock,
-        Self::Drift,
-        Self::Stop,
-        Self::Transfer,
-        Self::Purge,
-        Self::Move,
+        Self::WallClockSkew,
+        Self::MonotonicClockDrift,
+        Self::GracefulStop,
+        Self::TransferLeadership,
+        Self::PurgeLog,
+        Self::MoveReplica,
         Self::Drain,
-        Self::OldDisk,
+        Self::StaleDisk,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -93,36 +93,36 @@ impl Kind {
             Self::PowerCutVoter => "power cut of a voter",
             Self::Freeze => "freeze",
             Self::Isolate => "isolate",
-            Self::Deaf => "deaf",
-            Self::Mute => "mute",
-            Self::Bridge => "bridge",
+            Self::DropInbound => "drop inbound traffic",
+            Self::DropOutbound => "drop outbound traffic",
+            Self::PartitionPair => "partition a pair of nodes",
             Self::SlowNet => "slow network",
-            Self::Reset => "reset",
+            Self::ResetConnections => "reset connections",
             Self::FullDisk => "full disk",
             Self::FsyncFails => "fsync fails",
             Self::SlowDisk => "slow disk",
-            Self::WallClock => "wall clock",
-            Self::Drift => "drift",
-            Self::Stop => "stop",
-            Self::Transfer => "transfer",
-            Self::Purge => "purge",
-            Self::Move => "move",
+            Self::WallClockSkew => "wall clock skew",
+            Self::MonotonicClockDrift => "monotonic clock drift",
+            Self::GracefulStop => "graceful stop",
+            Self::TransferLeadership => "leadership transfer",
+            Self::PurgeLog => "log purge",
+            Self::MoveReplica => "replica move",
             Self::Drain => "drain",
-            Self::OldDisk => "old disk",
+            Self::StaleDisk => "stale disk",
         }
     }
 }
 
 /// A scheduled action that ends or continues a fault.
 #[derive(Clone, Debug)]
-pub(crate) struct FaultEnd {
-    pub(crate) at: u64,
+pub(crate) struct ScheduledAction {
+    pub(crate) due_at: u64,
     pub(crate) action: FaultAction,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) enum FaultAction {
-    /// Cuts the power of a node for the given number of milliseconds.
+    /// Cuts the power of a node. Holds the node's index and the downtime in milliseconds.
     CutPower(usize, u64),
     Start(usize),
     Unfreeze(usize),
@@ -134,7 +134,7 @@ pub(crate) enum FaultAction {
 }
 
 /// Injects a fault of the given kind and counts it, unless it is not applicable right now.
-pub(crate) fn inject_fault(world: &mut World, kind: Kind, rng: &mut Rng) {
+pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
     let node_count = world.nodes.len();
     let victim = rng.random_below(node_count as u64) as usize;
     let other = (victim + 1 + rng.random_below(node_count as u64 - 1) as usize) % node_count;
@@ -142,16 +142,17 @@ pub(crate) fn inject_fault(world: &mut World, kind: Kind, rng: &mut Rng) {
     let duration_ms = rng.random_between(100, 5000);
 
     match kind {
-        Kind::Kill => crash_node(world, victim, ShutdownKind::Kill, duration_ms),
-        Kind::PowerCut => crash_node(world, victim, ShutdownKind::PowerCut, duration_ms),
-        Kind::KillAll | Kind::PowerCutAll => {
-            let shutdown = if kind == Kind::KillAll { ShutdownKind::Kill } else { ShutdownKind::PowerCut };
+        FaultKind::Kill => crash_node(world, victim, ShutdownKind::Kill, duration_ms),
+        FaultKind::PowerCut => crash_node(world, victim, ShutdownKind::PowerCut, duration_ms),
+        FaultKind::KillAll | FaultKind::PowerCutAll => {
+            let shutdown =
+                if kind == FaultKind::KillAll { ShutdownKind::Kill } else { ShutdownKind::PowerCut };
             for node in 0..node_count {
                 let duration_ms = rng.random_between(100, 1500);
                 crash_node(world, node, shutdown, duration_ms);
             }
         }
-        Kind::PowerCutVoter => {
+        FaultKind::PowerCutVoter => {
             // This fault is counted later, in `cut_power_of_voter`, once a vote arrives.
             world.net.capture_next_vote();
             if let Some(leader) = world.random_leader() {
@@ -159,30 +160,33 @@ pub(crate) fn inject_fault(world: &mut World, kind: Kind, rng: &mut Rng) {
             }
             return;
         }
-        Kind::Freeze if world.nodes[victim].incarnation.is_some() => {
+        FaultKind::Freeze if world.nodes[victim].incarnation.is_some() => {
             world.nodes[victim].frozen = true;
             world.net.set_frozen(victim, true);
             world.schedule_action(duration_ms, FaultAction::Unfreeze(victim));
         }
-        Kind::Isolate | Kind::Deaf | Kind::Mute => {
+        FaultKind::Isolate | FaultKind::DropInbound | FaultKind::DropOutbound => {
             let inbound = (0..node_count).map(|node| (node, victim));
             let outbound = (0..node_count).map(|node| (victim, node));
             let links: Vec<_> = match kind {
-                Kind::Deaf => inbound.collect(),
-                Kind::Mute => outbound.collect(),
+                FaultKind::DropInbound => inbound.collect(),
+                FaultKind::DropOutbound => outbound.collect(),
                 _ => inbound.chain(outbound).collect(),
             };
             partition_links(world, links, duration_ms);
         }
-        Kind::Bridge => partition_links(world, vec![(victim, other), (other, victim)], duration_ms),
-        Kind::SlowNet => {
+        FaultKind::PartitionPair => {
+            partition_links(world, vec![(victim, other), (other, victim)], duration_ms)
+        }
+        FaultKind::SlowNet => {
             let min_delay = rng.random_between(0, 100);
             world.net.set_extra_delay(Some((min_delay, min_delay + rng.random_between(20, 200))));
             world.schedule_action(slowdown_ms, FaultAction::RestoreNetworkSpeed);
         }
-        Kind::Reset => world.net.reset_connections(victim, other),
-        Kind::FullDisk => {
-            // Long enough for a flush to hit the full disk, and often for a crash after that.
+        FaultKind::ResetConnections => world.net.reset_connections(victim, other),
+        FaultKind::FullDisk => {
+            // Keep the disk full long enough for a flush to fail on it, and often for a crash after
+            // that.
             let duration_ms = rng.random_between(1500, 6000);
             world.nodes[victim].set_disk_full(true);
             world.schedule_action(duration_ms, FaultAction::FreeDiskSpace(victim));
@@ -193,16 +197,16 @@ pub(crate) fn inject_fault(world: &mut World, kind: Kind, rng: &mut Rng) {
                 );
             }
         }
-        Kind::FsyncFails if world.nodes[victim].incarnation.is_some() => {
+        FaultKind::FsyncFails if world.nodes[victim].incarnation.is_some() => {
             world.nodes[victim].fail_next_sync();
             world.schedule_action(duration_ms, FaultAction::HealDisk(victim));
         }
-        Kind::SlowDisk => {
+        FaultKind::SlowDisk => {
             let min_delay = rng.random_between(20, 400);
             world.nodes[victim].sync_latency_ms = (min_delay, min_delay + rng.random_between(0, 500));
             world.schedule_action(slowdown_ms, FaultAction::HealDisk(victim));
         }
-        Kind::WallClock => {
+        FaultKind::WallClockSkew => {
             let hour = 3_600_000;
             match rng.random_below(4) {
                 0 => world.nodes[victim].jump_wall_clock(hour),
@@ -212,31 +216,32 @@ pub(crate) fn inject_fault(world: &mut World, kind: Kind, rng: &mut Rng) {
             }
             world.schedule_action(duration_ms, FaultAction::ResetClockRates(victim));
         }
-        Kind::Drift => {
-            let monotonic = rng.choose(&[30, 60, 150, 300, 1000]).unwrap_or(100);
+        FaultKind::MonotonicClockDrift => {
+            let monotonic = rng.choose_random(&[30, 60, 150, 300, 1000]).unwrap_or(100);
             world.nodes[victim].clock_drift =
                 ClockDrift { monotonic, wall: i64::try_from(monotonic).unwrap_or(100) };
             world.schedule_action(duration_ms, FaultAction::ResetClockRates(victim));
         }
-        Kind::Stop => {
-            let Some(parts) = world.nodes[victim].parts().cloned() else { return };
-            world.nodes[victim].spawn(async move {
+        FaultKind::GracefulStop => {
+            let Some(parts) = world.nodes[victim].running_parts().cloned() else { return };
+            world.nodes[victim].spawn_on_runtime(async move {
                 crate::node::reconcile::transfer_all_leaderships(&parts.local).await;
-                // The flush of a stop fails on a full disk; what was acknowledged is in the log.
-                let _ = parts.local.flush_all();
+                // The shutdown flush fails on a full disk. That is safe, because acknowledged
+                // writes are in the WAL.
+                let _ = parts.local.flush_all_shards();
             });
             world.pending_stops.push((world.now + rng.random_between(20, 1500), victim, duration_ms));
         }
-        Kind::Transfer => world.request_leadership_transfer(victim, other),
-        Kind::Purge => world.flush_and_purge(victim),
-        Kind::Move => world.request_replica_move(victim, rng),
-        Kind::Drain => world.toggle_drain(victim, other),
-        Kind::OldDisk => {
+        FaultKind::TransferLeadership => world.request_leadership_transfer(victim, other),
+        FaultKind::PurgeLog => world.flush_and_purge(victim),
+        FaultKind::MoveReplica => world.request_replica_move(victim, rng),
+        FaultKind::Drain => world.toggle_drain(victim, other),
+        FaultKind::StaleDisk => {
             if !world.back_up_or_restore_disk(victim, duration_ms) {
                 return;
             }
         }
-        Kind::Freeze | Kind::FsyncFails => return,
+        FaultKind::Freeze | FaultKind::FsyncFails => return,
     }
 
     world.count_fault(kind);
@@ -250,12 +255,12 @@ pub(crate) fn cut_power_of_voter(world: &mut World, (voter, candidate): (usize, 
     let others = (0..world.nodes.len()).filter(|node| *node != candidate);
     let links = others.flat_map(|node| [(node, candidate), (candidate, node)]).collect();
     partition_links(world, links, rng.random_between(1000, 5000));
-    world.count_fault(Kind::PowerCutVoter);
+    world.count_fault(FaultKind::PowerCutVoter);
 }
 
 pub(crate) fn crash_node(world: &mut World, node: usize, shutdown: ShutdownKind, downtime_ms: u64) {
     if world.nodes[node].incarnation.is_some() {
-        world.nodes[node].crash(&world.net.clone(), shutdown);
+        world.nodes[node].kill_or_cut_power(&world.net.clone(), shutdown);
         world.schedule_action(downtime_ms, FaultAction::Start(node));
     }
 }

@@ -3,7 +3,7 @@
 //! | invariant | check |
 //! |---|---|
 //! | election safety | a term of a group never has more than one leader |
-//! | one vote | no replica votes for two in a term, also after a crash (`net`, from the messages) |
+//! | one vote | no replica votes for two candidates in a term, even after a crash (checked by `net`, from the messages) |
 //! | log matching, committed entries never change | an applied entry is always the same on every replica that has it |
 //! | leader completeness | a leader has the last entry that any replica has applied |
 //! | state machine safety | the state hash of a shard at an index is always the same on every replica |
@@ -29,7 +29,7 @@ struct ObservedReplica {
 
 /// Checks the Raft invariants against the states observed in earlier ticks.
 #[derive(Default)]
-pub(crate) struct Checker {
+pub(crate) struct InvariantChecker {
     /// The id of the leading replica, by group name and term.
     leaders: BTreeMap<(String, u64), u64>,
     /// The term and hash of each applied entry, by group name and log index.
@@ -39,9 +39,9 @@ pub(crate) struct Checker {
     replicas: BTreeMap<u64, ObservedReplica>,
 }
 
-impl Checker {
+impl InvariantChecker {
     /// Checks the invariants for all groups of a node in the given incarnation.
-    pub(crate) fn check_node(
+    pub(crate) fn check_node_invariants(
         &mut self,
         node_index: usize,
         incarnation: u64,
@@ -50,7 +50,7 @@ impl Checker {
         let mut groups: Vec<_> = parts.context.groups.read().values().cloned().collect();
         groups.sort_by_key(|group| group.id);
         groups.iter().try_for_each(|group| {
-            let result = self.check_group(node_index, incarnation, parts, group);
+            let result = self.check_group_invariants(node_index, incarnation, parts, group);
             result.map_err(|violation| {
                 format!("{violation}: {} on node {node_index}, replica {}", group.name, group.id)
             })
@@ -62,7 +62,7 @@ impl Checker {
         self.leaders.len()
     }
 
-    fn check_group(
+    fn check_group_invariants(
         &mut self,
         node_index: usize,
         incarnation: u64,
@@ -72,15 +72,15 @@ impl Checker {
         use openraft::rt::WatchReceiver as _;
         let log = &parts.context.log;
         let id = GroupId(group.id.0);
-        let Ok(state) = log.group_state(id) else { return Err("I17 the log is damaged".to_owned()) };
-        let (term, leads) = {
+        let Ok(state) = log.group_state(id) else { return Err("I17 the WAL is corrupt".to_owned()) };
+        let (term, is_leader) = {
             let metrics = group.raft().metrics();
             let metrics = metrics.borrow_watched();
             (metrics.current_term, metrics.state == openraft::ServerState::Leader)
         };
 
         let entries = self.applied.entry(group.name.clone()).or_default();
-        if leads && parts.context.log.fatal_error().is_none() {
+        if is_leader && parts.context.log.fatal_error().is_none() {
             let known_leader = *self.leaders.entry((group.name.clone(), term)).or_insert(group.id.0);
             if known_leader != group.id.0 {
                 return Err(format!(
@@ -88,7 +88,8 @@ impl Checker {
                     group.id
                 ));
             }
-            // A stale leader of an older term may lack newer entries.
+            // Check leader completeness only for the newest leader: a stale leader of an older term
+            // may lack newer entries.
             let newest = self.leaders.range((group.name.clone(), term + 1)..).next();
             let is_newest = newest.is_none_or(|((name, _), _)| *name != group.name);
             if let Some((index, (entry_term, _))) = entries.last_key_value()
@@ -101,7 +102,7 @@ impl Checker {
             }
         }
 
-        let (applied, _) = group.applied_and_committed();
+        let (applied, _) = group.applied_and_commit_indexes();
         let observed = self.replicas.entry(group.id.0).or_default();
         if observed.incarnation != incarnation {
             *observed = ObservedReplica { incarnation, ..ObservedReplica::default() };
@@ -123,7 +124,8 @@ impl Checker {
 
         let purged = state.purged.map_or(0, |purged| purged.index);
         let last = state.last.map_or(0, |last| last.index);
-        // A snapshot is installed in two steps, and the log is purged first.
+        // The purged index may exceed the applied index while a snapshot is installed, because the
+        // log is purged before the state is replaced.
         let installing = || parts.context.data_dir.incoming_dir(group.id.0).is_dir();
         if (purged > applied && !installing()) || applied > last {
             return Err(format!("I8 order: purged {purged}, applied {applied}, last {last}"));
@@ -131,7 +133,7 @@ impl Checker {
 
         let from = if observed.applied == 0 { state.first } else { (observed.applied + 1).max(state.first) };
         if applied > 0 && from <= applied {
-            let read = log.read(id, from, applied + 1, usize::MAX);
+            let read = log.read_entries(id, from, applied + 1, usize::MAX);
             for entry in read.map_err(|error| format!("I17 applied entries cannot be read: {error}"))? {
                 let current = (entry.id.term, fnv1a_update(u64::from(entry.tag), &entry.bytes));
                 let expected = *entries.entry(entry.id.index).or_insert(current);
@@ -145,7 +147,7 @@ impl Checker {
         }
         observed.applied = applied;
 
-        if let Target::Shard(shard) = group.target() {
+        if let Target::Shard(shard) = group.apply_target() {
             let (index, hash) = shard.state_hash();
             let (expected_hash, first_node) =
                 *self.hashes.entry((group.name.clone(), index.0)).or_insert((hash, node_index));

@@ -13,24 +13,27 @@ use crate::coordination::{Coordinator, CoordinatorInner, LeaseWriteError};
 
 const LEASE_NAME: &str = "count";
 const COUNTER_KEY: &[u8] = b"count";
-/// The delays between two increments. The longest lets the groups hibernate.
+/// The delays between two increments of the counter, used in turn. The longest one lets the Raft
+/// groups hibernate.
 const INCREMENT_DELAYS: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(400), Duration::from_millis(1500)];
 
 /// The acknowledged counter values, shared by all nodes of a run.
 pub(crate) type AcknowledgedCounts = Arc<Mutex<CounterHistory>>;
 
-/// The acknowledged counter values and the first violation among them.
+/// The counter values that lease holders have acknowledged, and the first invariant violation among
+/// them.
 #[derive(Default)]
 pub(crate) struct CounterHistory {
-    /// The number of the lease under which each counter value was acknowledged.
+    /// The lease's handover count at the time each counter value was acknowledged, by counter
+    /// value.
     lease_by_value: BTreeMap<u64, u64>,
     violation: Option<String>,
 }
 
 impl CounterHistory {
-    /// Records an acknowledged value. Acknowledgements may arrive late, so higher values may be
-    /// recorded already.
+    /// Records that the counter value `number` was acknowledged under the lease `lease_number`.
+    /// Acknowledgements may arrive late, so higher values may be recorded already.
     fn record_ack(&mut self, number: u64, lease_number: u64) {
         let before = self.lease_by_value.range(..number).next_back().map(|(_, lease_number)| *lease_number);
         let after =
@@ -40,24 +43,24 @@ impl CounterHistory {
                 .is_none_or(|(next, next_lease_number)| next != number && lease_number <= next_lease_number);
         if !is_valid {
             let message = format!(
-                "I24 a duty: number {number} in turn {lease_number}, after {before:?} and before {after:?}"
+                "I24 lease: counter value {number} under lease {lease_number}, after {before:?} and before {after:?}"
             );
             self.violation.get_or_insert(message);
         }
         self.lease_by_value.insert(number, lease_number);
     }
 
-    /// Returns the number of acknowledged values.
+    /// Returns the number of acknowledged counter values.
     pub(crate) fn len(&self) -> usize {
         self.lease_by_value.len()
     }
 
     /// Returns how often the lease changed hands, up to the last acknowledged value.
-    pub(crate) fn lease_changes(&self) -> u64 {
-        self.lease_by_value.last_key_value().map_or(0, |(_, turn)| *turn)
+    pub(crate) fn lease_handover_count(&self) -> u64 {
+        self.lease_by_value.last_key_value().map_or(0, |(_, lease_number)| *lease_number)
     }
 
-    /// Fails with the first violation, if there was one.
+    /// Fails with the first recorded violation of the lease invariant, if there was one.
     pub(crate) fn check_invariant(&self) -> Result<(), String> {
         self.violation.clone().map_or(Ok(()), Err)
     }

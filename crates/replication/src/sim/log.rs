@@ -1,5 +1,5 @@
-//! Optional logging of simulated nodes to a file. It has its own subscriber, because one that draws hash keys would change
-//! the run.
+//! Optional logging of simulated nodes to a file. It has its own `tracing` subscriber, because one
+//! that creates hash maps would consume seeded randomness and change the run.
 
 use std::fmt::{Debug, Write as _};
 use std::fs::File;
@@ -18,10 +18,11 @@ struct FileSubscriber {
 
 /// Writes log events to the file `log` in `dir`, if `ISOBAR_SIM_LOG` names a level.
 pub(crate) fn init_logging(dir: &Path) {
-    let Some(level) = super::env_setting("ISOBAR_SIM_LOG") else { return };
+    let Some(level) = super::read_env_var("ISOBAR_SIM_LOG") else { return };
     let level = level.parse().expect("ISOBAR_SIM_LOG is a level: error, warn, info, debug or trace");
     let file = Mutex::new(File::create(dir.join("log")).expect("a log file"));
-    tracing::subscriber::set_global_default(FileSubscriber { file, level }).expect("the first subscriber");
+    tracing::subscriber::set_global_default(FileSubscriber { file, level })
+        .expect("no other subscriber is installed");
 }
 
 /// A log line that is being formatted.
@@ -58,7 +59,7 @@ impl Subscriber for FileSubscriber {
     fn exit(&self, _: &Id) {}
 }
 
-/// Logs a line from the simulation itself.
+/// Logs a line from the simulator itself rather than from a simulated node.
 pub(crate) fn log_sim_event(line: &str) {
     tracing::info!(target: "sim", "{line}");
 }

@@ -4,7 +4,7 @@
 //! the simulation ticks. A seed therefore reproduces a run message by message. docs/internals/faults.md lists
 //! the real and the simulated parts.
 //!
-//! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`lease`] and [`invariants`]
+//! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`lease`] and [`tested_invariants`]
 //! (invariants), [`faults`], [`world`] (a run). Each run is a separate process; this file starts
 //! the runs, compares them and summarizes.
 
@@ -28,8 +28,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use faults::Kind;
-use world::{Options, World};
+use faults::FaultKind;
+use world::{RunOptions, World};
 
 /// The environment variables that pass the seed and the output directory to the child process of a
 /// run.
@@ -40,15 +40,15 @@ const RUN_DIR_VAR: &str = "ISOBAR_SIM_FOLDER";
 /// reproduce the same situation.
 const REGRESSION_SEEDS: [u64; 14] = [56, 172, 185, 197, 288, 292, 296, 298, 403, 497, 604, 798, 817, 1472];
 
-/// The result of a run, which its process writes to a file.
-struct Outcome {
+/// The result of one simulation run, which its child process writes to a file.
+struct RunOutcome {
     trace_hash: String,
     failure: Option<String>,
     event_counts: BTreeMap<String, u64>,
 }
 
 /// Creates a temporary directory for the files of runs, in memory if the system has `/dev/shm`.
-fn scratch_dir() -> tempfile::TempDir {
+fn create_scratch_dir() -> tempfile::TempDir {
     let shm = Path::new("/dev/shm");
     let dir = if shm.is_dir() { tempfile::tempdir_in(shm) } else { tempfile::tempdir() };
     dir.expect("the scratch directory can be created")
@@ -57,14 +57,15 @@ fn scratch_dir() -> tempfile::TempDir {
 /// Runs one seed in this process, and writes its trace and outcome to `dir`.
 fn run_seed_in_process(seed: u64, dir: &Path) {
     entropy::seed_process_randomness(seed);
-    let options = Options::from_seed(seed);
+    let options = RunOptions::from_seed(seed);
     let panics = std::sync::Arc::new(Mutex::new(Vec::new()));
     let recorded_panics = std::sync::Arc::clone(&panics);
     std::panic::set_hook(Box::new(move |info| recorded_panics.lock().push(info.to_string())));
     log::init_logging(dir);
 
     let data_dir = dir.join("data");
-    // Use a new thread, whose hash keys have not been drawn yet and so derive from the seed.
+    // Run the simulation on a new thread, whose `HashMap` keys have not been generated yet and so
+    // derive from the seed.
     let run = std::thread::spawn(move || {
         let mut world = World::new(options, &data_dir);
         let result = world.run();
@@ -90,7 +91,7 @@ fn run_seed_in_process(seed: u64, dir: &Path) {
 }
 
 /// Runs one seed in a child process and reads its outcome.
-fn run_seed_in_child(seed: u64, dir: &Path) -> Outcome {
+fn run_seed_in_child(seed: u64, dir: &Path) -> RunOutcome {
     std::fs::create_dir_all(dir).expect("the directory of the run can be created");
     let output = Command::new(std::env::current_exe().expect("the path of the test binary"))
         .args(["sim::simulated_clusters_keep_their_promises", "--exact", "--nocapture", "--test-threads=1"])
@@ -101,7 +102,7 @@ fn run_seed_in_child(seed: u64, dir: &Path) -> Outcome {
         .expect("a process for the run");
 
     let text = std::fs::read_to_string(dir.join("outcome")).unwrap_or_default();
-    let mut outcome = Outcome { trace_hash: String::new(), failure: None, event_counts: BTreeMap::new() };
+    let mut outcome = RunOutcome { trace_hash: String::new(), failure: None, event_counts: BTreeMap::new() };
     for line in text.lines() {
         match line.split_once(' ') {
             Some(("trace", hash)) => hash.clone_into(&mut outcome.trace_hash),
@@ -124,20 +125,20 @@ fn run_seed_in_child(seed: u64, dir: &Path) -> Outcome {
 
 /// Returns a setting of the simulation from the environment.
 #[allow(clippy::disallowed_methods, reason = "the test binary receives its seeds from the environment")]
-fn env_setting(name: &str) -> Option<String> {
+fn read_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-fn env_number(name: &str) -> Option<u64> {
-    env_setting(name).map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
+fn read_env_number(name: &str) -> Option<u64> {
+    read_env_var(name).map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
 }
 
 /// Runs the seeds in parallel, one per core, and returns the outcomes by seed. The files of failed
 /// runs are kept.
-fn run_seeds(seeds: &[u64]) -> BTreeMap<u64, Outcome> {
+fn run_seeds(seeds: &[u64]) -> BTreeMap<u64, RunOutcome> {
     let next = AtomicUsize::new(0);
     let outcomes = Mutex::new(BTreeMap::new());
-    let scratch = scratch_dir();
+    let scratch = create_scratch_dir();
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
 
     std::thread::scope(|scope| {
@@ -168,28 +169,30 @@ fn save_failed_run(dir: &Path, seed: u64) {
     let destination = failed_run_dir(seed);
     std::fs::create_dir_all(&destination).expect("the directory for a failed run can be created");
     for name in ["trace", "outcome", "log"] {
-        // Not every run has a log.
+        // Ignore copy errors, because a run has a log file only if logging is enabled.
         let _ = std::fs::copy(dir.join(name), destination.join(name));
     }
 }
 
 #[test]
 fn diverged_replica_is_quarantined_and_rebuilt() {
-    for leader in [false, true] {
-        let dir = scratch_dir();
-        let result = World::new(Options::three_nodes(), dir.path()).diverge_one_replica(leader);
-        assert_eq!(result, Ok(()), "the one that leads: {leader}");
+    for victim_is_leader in [false, true] {
+        let dir = create_scratch_dir();
+        let result =
+            World::new(RunOptions::with_three_nodes(), dir.path()).diverge_one_replica(victim_is_leader);
+        assert_eq!(result, Ok(()), "the diverged replica is the leader: {victim_is_leader}");
     }
 }
 
 #[test]
 fn stale_disk_is_detected_and_trusting_it_loses_acknowledged_writes() {
     let run = |trusts_disk| {
-        let dir = scratch_dir();
-        World::new(Options::three_nodes(), dir.path()).restore_stale_disk_while_witness_is_down(trusts_disk)
+        let dir = create_scratch_dir();
+        World::new(RunOptions::with_three_nodes(), dir.path())
+            .restore_stale_disk_while_witness_is_down(trusts_disk)
     };
     assert_eq!(run(false), Ok(()));
-    let lost = run(true).expect_err("what was acknowledged is lost where the disk is trusted");
+    let lost = run(true).expect_err("trusting a stale disk loses acknowledged writes");
     assert!(lost.contains("I1") || lost.contains("I8"), "{lost}");
 }
 
@@ -198,10 +201,10 @@ fn power_cut_at_any_step_of_a_move_neither_loses_nor_duplicates_samples() {
     std::thread::scope(|scope| {
         for victim in replica_moves::Victim::ALL {
             scope.spawn(move || {
-                for step in replica_moves::Step::ALL {
-                    let dir = scratch_dir();
-                    let moved =
-                        World::new(Options::with_joining_node(), dir.path()).crash_while_moving(step, victim);
+                for step in replica_moves::MoveStep::ALL {
+                    let dir = create_scratch_dir();
+                    let moved = World::new(RunOptions::with_joining_node(), dir.path())
+                        .crash_while_moving(step, victim);
                     assert_eq!(moved, Ok(()), "{victim:?} at {step:?}");
                 }
             });
@@ -212,9 +215,9 @@ fn power_cut_at_any_step_of_a_move_neither_loses_nor_duplicates_samples() {
 #[test]
 fn replicas_of_a_dead_node_are_rebuilt_except_during_maintenance() {
     for in_maintenance in [false, true] {
-        let dir = scratch_dir();
+        let dir = create_scratch_dir();
         assert_eq!(
-            World::new(Options::with_joining_node(), dir.path()).lose_node_with_replica(in_maintenance),
+            World::new(RunOptions::with_joining_node(), dir.path()).lose_node_with_replica(in_maintenance),
             Ok(()),
             "{in_maintenance}"
         );
@@ -226,9 +229,9 @@ fn data_lost_by_one_replica_is_restored_from_the_others() {
     std::thread::scope(|scope| {
         for part in corruption::LostPart::ALL {
             scope.spawn(move || {
-                let dir = scratch_dir();
+                let dir = create_scratch_dir();
                 assert_eq!(
-                    World::new(Options::three_nodes(), dir.path()).lose_data_and_repair(part),
+                    World::new(RunOptions::with_three_nodes(), dir.path()).lose_data_and_repair(part),
                     Ok(()),
                     "{part:?}"
                 );
@@ -239,36 +242,42 @@ fn data_lost_by_one_replica_is_restored_from_the_others() {
 
 #[test]
 fn mixed_version_cluster_writes_new_formats_only_after_all_nodes_upgrade() {
-    let dir = scratch_dir();
-    assert_eq!(World::new(Options::three_nodes(), dir.path()).run_rolling_upgrade(), Ok(()));
+    let dir = create_scratch_dir();
+    assert_eq!(World::new(RunOptions::with_three_nodes(), dir.path()).run_rolling_upgrade(), Ok(()));
 }
 
 #[test]
 fn corrupt_sole_replica_is_left_untouched() {
-    let dir = scratch_dir();
-    assert_eq!(World::new(Options::single_node(), dir.path()).corrupt_sole_replica(), Ok(()));
+    let dir = create_scratch_dir();
+    assert_eq!(World::new(RunOptions::with_single_node(), dir.path()).corrupt_sole_replica(), Ok(()));
 }
 
 #[test]
 fn leader_balancing_converges_when_each_node_has_only_some_shards() {
-    let dir = scratch_dir();
-    assert_eq!(World::new(Options::five_nodes_eight_shards(), dir.path()).check_leader_balancing(), Ok(()));
+    let dir = create_scratch_dir();
+    assert_eq!(
+        World::new(RunOptions::with_five_nodes_and_eight_shards(), dir.path()).check_leader_balancing(),
+        Ok(())
+    );
 }
 
 #[test]
 fn simulated_clusters_keep_their_promises() {
-    if let (Some(seed), Some(dir)) = (env_number(RUN_SEED_VAR), env_setting(RUN_DIR_VAR)) {
+    if let (Some(seed), Some(dir)) = (read_env_number(RUN_SEED_VAR), read_env_var(RUN_DIR_VAR)) {
         return run_seed_in_process(seed, Path::new(&dir));
     }
 
-    let single_seed = env_number("ISOBAR_SIM_SEED");
+    let single_seed = read_env_number("ISOBAR_SIM_SEED");
     let (first, count) = match single_seed {
         Some(seed) => (seed, 1),
-        None => (env_number("ISOBAR_SIM_FIRST").unwrap_or(0), env_number("ISOBAR_SIM_SEEDS").unwrap_or(100)),
+        None => (
+            read_env_number("ISOBAR_SIM_FIRST").unwrap_or(0),
+            read_env_number("ISOBAR_SIM_SEEDS").unwrap_or(100),
+        ),
     };
 
     // Check determinism: two runs of the same seed must produce the same trace.
-    let repeat_dir = scratch_dir();
+    let repeat_dir = create_scratch_dir();
     let repeats = [0, 1].map(|n| run_seed_in_child(first, &repeat_dir.path().join(n.to_string())));
     if repeats[0].trace_hash != repeats[1].trace_hash {
         save_failed_run(&repeat_dir.path().join("0"), first);
@@ -283,36 +292,40 @@ fn simulated_clusters_keep_their_promises() {
 
     let mut total: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for outcome in outcomes.values() {
-        for (event, times) in &outcome.event_counts {
+        for (event, event_count) in &outcome.event_counts {
             let (occurrences, runs) = total.entry(event).or_default();
-            *occurrences += times;
-            *runs += u64::from(*times > 0);
+            *occurrences += event_count;
+            *runs += u64::from(*event_count > 0);
         }
     }
 
-    println!("{} runs from seed {first}; what happened, and in how many of them:", outcomes.len());
+    println!(
+        "{} runs from seed {first}; occurrences of each event, and the number of runs that had it:",
+        outcomes.len()
+    );
     for (event, (occurrences, runs)) in &total {
         println!("{occurrences:>10} {runs:>6}  {event}");
     }
 
-    let failed: Vec<(&u64, &Outcome)> =
+    let failed: Vec<(&u64, &RunOutcome)> =
         outcomes.iter().filter(|(_, outcome)| outcome.failure.is_some()).collect();
     for (seed, outcome) in &failed {
         println!(
-            "seed {seed}: {}\n    {:?}\n    trace in {}; again: ISOBAR_SIM_SEED={seed} cargo test --workspace --lib -- sim::",
+            "seed {seed}: {}\n    {:?}\n    trace in {}; to reproduce: ISOBAR_SIM_SEED={seed} cargo test --workspace --lib -- sim::",
             outcome.failure.as_deref().unwrap_or_default(),
-            Options::from_seed(**seed),
+            RunOptions::from_seed(**seed),
             failed_run_dir(**seed).display()
         );
     }
     assert!(failed.is_empty(), "{} of {} runs failed", failed.len(), outcomes.len());
 
     if single_seed.is_none() && count >= 100 {
-        let wanted = Kind::ALL.iter().map(|kind| kind.name());
-        let wanted = wanted.chain(["batches without space", "starts on a full disk", "turns of a duty"]);
+        let required_events = FaultKind::ALL.iter().map(|kind| kind.name());
+        let required_events =
+            required_events.chain(["batches without space", "starts on a full disk", "turns of a duty"]);
         let has_occurred = |name: &str| total.get(name).is_some_and(|(occurrences, _)| *occurrences > 0);
-        let missing_events: Vec<&str> = wanted.filter(|name| !has_occurred(name)).collect();
-        assert!(missing_events.is_empty(), "never happened: {missing_events:?}");
+        let missing_events: Vec<&str> = required_events.filter(|name| !has_occurred(name)).collect();
+        assert!(missing_events.is_empty(), "events that never occurred: {missing_events:?}");
         let acked = total.get("writes acknowledged").map_or(0, |(occurrences, _)| *occurrences);
         assert!(acked >= 50 * count, "only {acked} writes were acknowledged");
     }

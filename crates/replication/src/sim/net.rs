@@ -94,7 +94,7 @@ struct Host {
     address: String,
     /// The number of times that the node has started.
     incarnation: u64,
-    /// `None` while the node is down.
+    /// The running node's peer service, runtime and identity. `None` while the node is down.
     running: Option<Running>,
     /// Whether the machine has no power, so that it does not even reject connections.
     is_powered_off: bool,
@@ -121,9 +121,9 @@ struct State {
     lost_calls: VecDeque<(u64, Waiter)>,
     /// The candidate that each replica voted for, by replica and term.
     votes: BTreeMap<(u64, u64), u64>,
-    /// Whether the next granted vote that arrives is to be captured.
+    /// Whether the next granted Raft vote that is delivered must be recorded in `captured_vote`.
     awaits_vote: bool,
-    /// The captured vote: the node indexes of the voter and the candidate.
+    /// The last captured Raft vote, as the node indexes of the voter and the candidate.
     captured_vote: Option<(usize, usize)>,
     trace: Vec<String>,
     trace_hash: u64,
@@ -149,16 +149,17 @@ impl Net {
         self: &Arc<Self>,
         from: usize,
         identity: rpc::LocalIdentity,
-    ) -> Arc<SimCalls> {
+    ) -> Arc<SimPeerClient> {
         let incarnation = self.state.lock().hosts[from].incarnation;
         let net = Arc::clone(self);
         let created_at = Instant::now();
         let addresses = Mutex::default();
         let last_response = Mutex::default();
-        Arc::new(SimCalls { net, from, incarnation, identity, addresses, created_at, last_response })
+        Arc::new(SimPeerClient { net, from, incarnation, identity, addresses, created_at, last_response })
     }
 
-    /// Begins a new incarnation of a node at `address`.
+    /// Registers a new start of a simulated node at `address`, and increments its incarnation
+    /// number.
     pub(crate) fn begin_incarnation(&self, node: usize, address: &str) {
         let host = &mut self.state.lock().hosts[node];
         address.clone_into(&mut host.address);
@@ -208,17 +209,17 @@ impl Net {
     }
 
     /// Partitions or heals the link in the direction from `from` to `to`.
-    pub(crate) fn set_partitioned(&self, from: usize, to: usize, cut: bool) {
+    pub(crate) fn set_partitioned(&self, from: usize, to: usize, is_partitioned: bool) {
         let mut state = self.state.lock();
-        if cut {
+        if is_partitioned {
             state.partitioned.insert((from, to));
         } else {
             state.partitioned.remove(&(from, to));
         }
     }
 
-    pub(crate) fn set_extra_delay(&self, slow: Option<(u64, u64)>) {
-        self.state.lock().extra_delay = slow;
+    pub(crate) fn set_extra_delay(&self, delay_range_ms: Option<(u64, u64)>) {
+        self.state.lock().extra_delay = delay_range_ms;
     }
 
     /// Resets all connections between two nodes.
@@ -230,10 +231,12 @@ impl Net {
                 && (connection.from, connection.to) != (other, node)
         });
         let after: usize = state.connections.values().map(VecDeque::len).sum();
-        *state.event_counts.entry("parcels reset").or_default() += (before - after) as u64;
+        *state.event_counts.entry("packets dropped by a connection reset").or_default() +=
+            (before - after) as u64;
     }
 
-    /// Ends all faults of the network.
+    /// Ends all network faults: heals partitions, removes the extra delay and stops capturing
+    /// votes.
     pub(crate) fn heal_faults(&self) {
         let mut state = self.state.lock();
         state.partitioned.clear();
@@ -241,7 +244,8 @@ impl Net {
         state.awaits_vote = false;
     }
 
-    /// Appends a line to the trace.
+    /// Appends a line to the run's event trace, which is compared between runs to check
+    /// determinism.
     pub(crate) fn append_trace(&self, line: &str) {
         self.state.lock().append_trace(line);
     }
@@ -261,7 +265,8 @@ impl Net {
         std::mem::take(&mut self.state.lock().violations)
     }
 
-    /// Makes the network capture the next granted vote that arrives.
+    /// Makes the network record the next granted Raft vote that it delivers, so that the voter's
+    /// power can be cut.
     pub(crate) fn capture_next_vote(&self) {
         self.state.lock().awaits_vote = true;
     }
@@ -296,7 +301,7 @@ impl Net {
 
             if state.partitioned.contains(&(connection.from, connection.to)) {
                 if now - front.sent_at >= PARTITION_TIMEOUT_MS {
-                    *state.event_counts.entry("parcels lost").or_default() += packets.len() as u64;
+                    *state.event_counts.entry("packets lost").or_default() += packets.len() as u64;
                     packets.clear();
                 }
                 return;
@@ -329,7 +334,7 @@ impl Net {
                 if from.cluster_id != callee.cluster_id && from.cluster_id != 0 && callee.cluster_id != 0 {
                     let reason = "the nodes belong to two clusters".to_owned();
                     let error = PeerError::Rejected { peer: host.address.clone(), reason };
-                    // The caller may be gone.
+                    // Sending the rejection fails if the caller no longer waits, which is harmless.
                     let _ = waiter.send(Err(error));
                     return;
                 }
@@ -351,7 +356,7 @@ impl Net {
                     state.captured_vote = Some((connection.from, connection.to));
                 }
                 if state.hosts[connection.to].incarnation == incarnation {
-                    // The caller may have timed out.
+                    // Delivering the response fails if the caller has timed out, which is harmless.
                     let _ = waiter.send(result);
                 }
             }
@@ -378,7 +383,7 @@ impl Net {
             SimRequest::Raft { group, message } => {
                 let response = service.handle_raft_message(from.node, group, message.clone()).await;
                 response.map(|response| {
-                    *is_vote = self.check_vote(group, &message, &response);
+                    *is_vote = self.check_single_vote_per_term(group, &message, &response);
                     Reply::Bytes(response.into())
                 })
             }
@@ -408,7 +413,7 @@ impl Net {
 
     /// Checks that a replica votes at most once per term, even across crashes (I8). Returns whether
     /// `response` grants a vote.
-    fn check_vote(&self, group: u64, message: &Bytes, response: &[u8]) -> bool {
+    fn check_single_vote_per_term(&self, group: u64, message: &Bytes, response: &[u8]) -> bool {
         let Ok(Message::Vote(request)) = Message::decode(message.clone()) else { return false };
         let Ok(RaftResponse::Vote(response)) = RaftResponse::decode(Bytes::copy_from_slice(response)) else {
             return false;
@@ -441,7 +446,7 @@ impl Net {
             extra + if rng.percent_chance(2) { rng.random_between(1, 80) } else { rng.random_between(0, 3) }
         };
         if state.extra_delay.is_some() {
-            *state.event_counts.entry("parcels slowed").or_default() += 1;
+            *state.event_counts.entry("packets delayed").or_default() += 1;
         }
 
         let sent_at = state.now;
@@ -490,7 +495,7 @@ impl fmt::Display for Body {
                 SimRequest::Snapshot(bytes) => write_digest(f, "snapshot", bytes),
             },
             Self::Response { result: Ok(reply), .. } => match reply {
-                Reply::Bytes(bytes) => write_digest(f, "answer", bytes),
+                Reply::Bytes(bytes) => write_digest(f, "response", bytes),
                 Reply::Write(response) => write!(f, "written {}", response.is_ok()),
                 Reply::Indexes(indexes) => write!(f, "indexes {indexes:?}"),
                 Reply::Pieces(pieces) => write!(f, "pieces {}", pieces.len()),
@@ -501,7 +506,7 @@ impl fmt::Display for Body {
 }
 
 /// The peer client of one incarnation of a simulated node.
-pub(crate) struct SimCalls {
+pub(crate) struct SimPeerClient {
     net: Arc<Net>,
     from: usize,
     incarnation: u64,
@@ -512,23 +517,29 @@ pub(crate) struct SimCalls {
     last_response: Mutex<BTreeMap<usize, Instant>>,
 }
 
-impl fmt::Debug for SimCalls {
+impl fmt::Debug for SimPeerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SimCalls({}, life {}, {:?})", self.from, self.incarnation, self.identity.load().node)
+        write!(
+            f,
+            "SimPeerClient({}, incarnation {}, {:?})",
+            self.from,
+            self.incarnation,
+            self.identity.load().node
+        )
     }
 }
 
-impl SimCalls {
+impl SimPeerClient {
     /// Returns the index of the host at the address of `node`. Like the real handshake, fails if a
     /// different node runs there.
     fn resolve_node(&self, node: NodeId) -> Result<usize, PeerError> {
-        let address = self.address(node).ok_or(PeerError::UnknownNode(node))?;
+        let address = self.peer_address(node).ok_or(PeerError::UnknownNode(node))?;
         let host = self.resolve_address(&address)?;
         let state = self.net.state.lock();
         let is_other_node =
             state.hosts[host].running.as_ref().is_some_and(|running| running.identity.load().node != node);
         if is_other_node {
-            let reason = "another node is there".to_owned();
+            let reason = "another node runs at this address".to_owned();
             return Err(PeerError::Rejected { peer: address.to_string(), reason });
         }
         Ok(host)
@@ -537,7 +548,7 @@ impl SimCalls {
     fn resolve_address(&self, address: &str) -> Result<usize, PeerError> {
         let state = self.net.state.lock();
         let found = state.hosts.iter().position(|host| host.address == address);
-        let reason = || "nobody listens there".to_owned();
+        let reason = || "no node listens at this address".to_owned();
         found.ok_or_else(|| PeerError::Unreachable { peer: address.to_owned(), reason: reason() })
     }
 
@@ -555,7 +566,7 @@ impl SimCalls {
                 result
             }
             Ok(Err(_)) => {
-                // The backoff of `rpc` after a failed connection.
+                // Simulate the backoff that `rpc` applies after a failed connection.
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 Err(PeerError::Unreachable { peer: peer(), reason: "the connection broke".to_owned() })
             }
@@ -564,11 +575,11 @@ impl SimCalls {
     }
 
     fn unexpected_response_error(&self) -> PeerError {
-        PeerError::Failed(Failure::internal("an answer to something else"))
+        PeerError::Failed(Failure::internal("unexpected response type"))
     }
 }
 
-impl PeerCalls for SimCalls {
+impl PeerCalls for SimPeerClient {
     fn set_address(&self, node: NodeId, address: &str) {
         self.addresses.lock().insert(node, address.into());
     }
@@ -577,16 +588,16 @@ impl PeerCalls for SimCalls {
         self.addresses.lock().remove(&node);
     }
 
-    fn address(&self, node: NodeId) -> Option<Arc<str>> {
+    fn peer_address(&self, node: NodeId) -> Option<Arc<str>> {
         self.addresses.lock().get(&node).cloned()
     }
 
-    fn nodes(&self) -> Vec<NodeId> {
+    fn peer_ids(&self) -> Vec<NodeId> {
         self.addresses.lock().keys().copied().collect()
     }
 
     fn time_since_last_response(&self, node: NodeId) -> Duration {
-        let Some(address) = self.address(node) else { return Duration::ZERO };
+        let Some(address) = self.peer_address(node) else { return Duration::ZERO };
         let last_response = self
             .resolve_address(&address)
             .ok()
@@ -600,7 +611,7 @@ impl PeerCalls for SimCalls {
         lane: Lane,
         group: u64,
         message: Bytes,
-        _patient: bool,
+        _may_batch: bool,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
         Box::pin(async move {
@@ -715,7 +726,7 @@ impl PeerCalls for SimCalls {
                     if net.are_connected(to, from) {
                         return Ok(piece);
                     }
-                    *net.state.lock().event_counts.entry("transfers cut").or_default() += 1;
+                    *net.state.lock().event_counts.entry("snapshot transfers interrupted").or_default() += 1;
                     let reason = "the connection broke".to_owned();
                     Err(PeerError::Unreachable { peer: format!("node {to}"), reason })
                 }
@@ -748,7 +759,7 @@ impl PeerCalls for SimCalls {
 
             let _runtime_guard = handle.enter();
             if let Some(Ok(source)) = service.wait_for_replica(shard, requirement).now_or_never() {
-                *self.net.state.lock().event_counts.entry("reads elsewhere").or_default() += 1;
+                *self.net.state.lock().event_counts.entry("reads from a remote replica").or_default() += 1;
                 return source;
             }
         }
@@ -760,7 +771,7 @@ impl PeerCalls for SimCalls {
 struct UnreachableSource;
 
 fn unreachable_error<T>() -> Result<T, Failure> {
-    Err(Failure::unavailable("no replica that is far enough can be reached", Duration::from_secs(1)))
+    Err(Failure::unavailable("no sufficiently fresh replica is reachable", Duration::from_secs(1)))
 }
 
 impl SeriesSource for UnreachableSource {

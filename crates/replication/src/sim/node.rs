@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 use super::entropy::Rng;
 use super::lease::{self, AcknowledgedCounts};
 use super::net::Net;
-use crate::context::Setup;
+use crate::context::ContextSetup;
 use crate::data_dir::{DataDir, MembershipState};
 use crate::maintenance::FlushScheduler;
 use crate::metrics::Metrics;
@@ -30,7 +30,7 @@ use crate::raft::group::GroupContext;
 use crate::timeouts::Timeouts;
 use crate::{ReplicationConfig, membership};
 
-/// A disk size that no run fills.
+/// A simulated disk size, in bytes, that is large enough never to fill up during a run.
 pub(crate) const LARGE_DISK: u64 = 1 << 40;
 
 /// The clocks of a node, set by the simulation.
@@ -84,7 +84,7 @@ pub(crate) struct Incarnation {
     next_maintenance_at: u64,
 }
 
-/// A copy of a node's disk: its data directory, WAL files and key-value store.
+/// A backup of a simulated node's disk: its data directory, WAL files and key-value store.
 pub(crate) struct Backup {
     data_dir_files: BTreeMap<PathBuf, Vec<u8>>,
     wal_files: FaultyFiles,
@@ -92,11 +92,11 @@ pub(crate) struct Backup {
 }
 
 /// Reads all files below `dir` recursively into `files`.
-fn read_files(dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> std::io::Result<()> {
+fn read_files_recursively(dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> std::io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            read_files(&path, files)?;
+            read_files_recursively(&path, files)?;
         } else {
             files.insert(path.clone(), std::fs::read(path)?);
         }
@@ -104,7 +104,7 @@ fn read_files(dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> std::io::Re
     Ok(())
 }
 
-/// A simulated node, running or not.
+/// A simulated node with its disk and clocks, which persist while it is stopped.
 pub(crate) struct SimNode {
     pub(crate) index: usize,
     config: ReplicationConfig,
@@ -126,7 +126,8 @@ pub(crate) struct SimNode {
     pub(crate) start_count: u64,
     /// How often earlier incarnations of the node detected a stale disk.
     past_stale_disk_detections: u64,
-    /// The record of acknowledged counter values, if the run uses the lease.
+    /// The shared history of the counter values that lease holders have acknowledged. `None` if the
+    /// run does not test leases.
     pub(crate) acknowledged_counts: Option<AcknowledgedCounts>,
     /// Whether the node skips the check for a stale disk. This is a deliberate bug that runs must
     /// detect.
@@ -180,7 +181,7 @@ impl SimNode {
         let entered = runtime.enter();
         let parts = self.build_node_parts(net, &runtime, address).map_err(|error| error.to_string())?;
         parts.membership.skips_stale_check.store(self.trusts_disk, Ordering::Relaxed);
-        membership::start(&parts.membership);
+        membership::start_membership_task(&parts.membership);
         if let Some(counts) = &self.acknowledged_counts {
             runtime.spawn(lease::increment_while_holding_lease(
                 Arc::downgrade(&parts.coordinator),
@@ -214,12 +215,12 @@ impl SimNode {
         let kv = Arc::clone(&self.kv);
         let clock: Arc<dyn Clock> = self.clock.clone();
         let files = Arc::new(self.wal_files.clone());
-        let log = Wal::open_stepped(files, config.log.clone(), Arc::clone(&clock), &mut registry)?;
+        let log = Wal::open_with_manual_flush(files, config.log.clone(), Arc::clone(&clock), &mut registry)?;
         let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..StoreConfig::default() };
         let store = Store::with_kv(kv, store_config, &mut registry)?;
 
         let stored_identity = data_dir.identity();
-        let cluster_id = match stored_identity.standing {
+        let cluster_id = match stored_identity.membership {
             MembershipState::Member { cluster_id, .. } => cluster_id,
             MembershipState::Empty | MembershipState::Bootstrapping(_) => 0,
         };
@@ -241,26 +242,26 @@ impl SimNode {
         };
 
         let identity = Arc::clone(&local_identity);
-        let parts = NodeParts::new(Setup { config, data_dir, store, clock, raft, identity, address })?;
+        let parts = NodeParts::new(ContextSetup { config, data_dir, store, clock, raft, identity, address })?;
         let service = Arc::new(PeerHandler::new(&parts, Arc::new(SharedFragmentRunner::default())));
         net.start_listening(self.index, service, handle, local_identity);
         Ok(parts)
     }
 
-    /// Ends the node's current incarnation, if it is running.
-    pub(crate) fn crash(&mut self, net: &Net, shutdown: ShutdownKind) {
+    /// Kills the simulated node or cuts its power, if it is running.
+    pub(crate) fn kill_or_cut_power(&mut self, net: &Net, shutdown: ShutdownKind) {
         let Some(incarnation) = self.incarnation.take() else { return };
         net.disconnect_node(self.index, shutdown == ShutdownKind::PowerCut);
         let Incarnation { runtime, parts, .. } = incarnation;
         self.past_stale_disk_detections += parts.membership.stale_rebuilds.load(Ordering::Relaxed);
 
-        parts.context.log.abandon();
+        parts.context.log.stop_without_flushing();
         self.wal_files = match shutdown {
             ShutdownKind::Kill => self.wal_files.after_kill(),
             ShutdownKind::PowerCut => {
                 let seed = self.rng.next_u64();
                 let surviving_quarters = self.rng.random_below(4);
-                self.wal_files.power_cut(seed, |random| random % 4 < surviving_quarters)
+                self.wal_files.after_power_cut(seed, |random| random % 4 < surviving_quarters)
             }
         };
         // Unflushed database writes exist only in memory, so both kinds of shutdown lose them.
@@ -277,19 +278,20 @@ impl SimNode {
     /// Returns how often the node has detected a stale disk, over all incarnations.
     pub(crate) fn stale_disk_detections(&self) -> u64 {
         self.past_stale_disk_detections
-            + self.parts().map_or(0, |parts| parts.membership.stale_rebuilds.load(Ordering::Relaxed))
+            + self.running_parts().map_or(0, |parts| parts.membership.stale_rebuilds.load(Ordering::Relaxed))
     }
 
     /// Returns a copy of the node's disk. The node must be stopped.
     pub(crate) fn back_up_disk(&self) -> Backup {
         assert!(self.incarnation.is_none(), "the node must be stopped");
         let mut data_dir_files = BTreeMap::new();
-        read_files(&self.config.data_dir, &mut data_dir_files).expect("the data directory can be read");
+        read_files_recursively(&self.config.data_dir, &mut data_dir_files)
+            .expect("the data directory can be read");
 
         let kv = Arc::new(MemoryKv::new());
         let mut batch = Batch::default();
         for family in Family::ALL {
-            for key in self.kv.keys(family) {
+            for key in self.kv.list_keys(family) {
                 let value = self.kv.get(family, &key).expect("a store in memory can be read");
                 batch.put(family, key, value.expect("a listed key exists"));
             }
@@ -303,7 +305,8 @@ impl SimNode {
         assert!(self.incarnation.is_none(), "the node must be stopped");
         std::fs::remove_dir_all(&self.config.data_dir).expect("the data directory can be removed");
         for (path, bytes) in backup.data_dir_files {
-            std::fs::create_dir_all(path.parent().expect("a file has a parent directory")).expect("a folder");
+            std::fs::create_dir_all(path.parent().expect("a file has a parent directory"))
+                .expect("the directory can be created");
             std::fs::write(path, bytes).expect("a file can be restored");
         }
         self.wal_files = backup.wal_files;
@@ -311,9 +314,9 @@ impl SimNode {
         self.set_disk_full(self.is_disk_full);
     }
 
-    /// Sets whether the node poses as the previous version, from its next start on.
-    pub(crate) fn set_older_version(&mut self, is_older: bool) {
-        self.config.is_previous_version = is_older;
+    /// Sets whether the node behaves like the previous Isobar version, from its next start on.
+    pub(crate) fn set_previous_version(&mut self, is_previous: bool) {
+        self.config.is_previous_version = is_previous;
     }
 
     /// Sets the disk size that the node reports to placement.
@@ -321,7 +324,7 @@ impl SimNode {
         self.config.simulated_disk.store(bytes, Ordering::Relaxed);
     }
 
-    /// Gives the node an empty disk. The node must be stopped.
+    /// Replaces the node's disk with an empty one. The node must be stopped.
     pub(crate) fn wipe_disk(&mut self) {
         self.restore_disk(Backup {
             data_dir_files: BTreeMap::new(),
@@ -332,19 +335,20 @@ impl SimNode {
 
     /// Whether the node's database contains any pages.
     pub(crate) fn has_pages(&self) -> bool {
-        !self.kv.keys(Family::Pages).is_empty()
+        !self.kv.list_keys(Family::Pages).is_empty()
     }
 
     /// Deletes a page from the node's database, as if it had never been written.
-    pub(crate) fn lose_page(&self) {
+    pub(crate) fn delete_one_page(&self) {
         let mut batch = Batch::default();
-        batch.delete(Family::Pages, self.kv.keys(Family::Pages).swap_remove(0));
+        batch.delete(Family::Pages, self.kv.list_keys(Family::Pages).swap_remove(0));
         self.kv.write(batch).and_then(|()| self.kv.flush()).expect("an in-memory store is writable");
     }
 
-    /// Flips a bit in each record of `family`, except for the shard's mark.
+    /// Flips a bit in each database record of the column family `family`, except for the shard's
+    /// applied mark.
     pub(crate) fn corrupt_records(&self, family: Family) {
-        for key in self.kv.keys(family).into_iter().filter(|key| key.len() > 5) {
+        for key in self.kv.list_keys(family).into_iter().filter(|key| key.len() > 5) {
             self.kv.corrupt_value(family, &key, |value| {
                 let middle = value.len() / 2;
                 value[middle] ^= 1;
@@ -357,12 +361,13 @@ impl SimNode {
     pub(crate) fn corrupt_wal_entry(&self) {
         assert!(self.incarnation.is_none(), "the node must be stopped");
         let files: &dyn LogFiles = &self.wal_files;
-        let mut names = files.list().expect("an in-memory directory can be listed");
+        let mut names = files.list_names().expect("an in-memory directory can be listed");
         names.sort_unstable();
 
         for name in names.iter().rev() {
             let file = files.open(name).expect("a listed file exists");
-            let mut bytes = vec![0; usize::try_from(file.len().expect("its length")).expect("a small file")];
+            let mut bytes =
+                vec![0; usize::try_from(file.len().expect("the file has a length")).expect("a small file")];
             file.read_at(0, &mut bytes).expect("a file in memory can be read");
 
             let offsets = (0..bytes.len().saturating_sub(72)).rev().step_by(1);
@@ -390,7 +395,7 @@ impl SimNode {
         self.wal_files.clear_faults();
     }
 
-    /// Sets whether the node's database has no space.
+    /// Sets whether writes to the node's database fail for lack of disk space.
     pub(crate) fn set_disk_full(&mut self, full: bool) {
         self.is_disk_full = full;
         self.kv.set_faults(Faults {
@@ -400,7 +405,7 @@ impl SimNode {
         });
     }
 
-    /// Whether the node's database has no space.
+    /// Whether writes to the node's database currently fail for lack of disk space.
     pub(crate) fn is_disk_full(&self) -> bool {
         self.is_disk_full
     }
@@ -425,30 +430,30 @@ impl SimNode {
         self.clock.wall_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
-    pub(crate) fn parts(&self) -> Option<&Arc<NodeParts>> {
+    pub(crate) fn running_parts(&self) -> Option<&Arc<NodeParts>> {
         self.incarnation.as_ref().map(|incarnation| &incarnation.parts)
     }
 
     /// Returns the startup progress. It is evaluated in the node's runtime, because outside it the
     /// age of the last contact with a leader would be measured in real time.
-    pub(crate) fn progress(&self) -> Option<crate::Progress> {
+    pub(crate) fn startup_progress(&self) -> Option<crate::Progress> {
         let Incarnation { runtime, parts, .. } = self.incarnation.as_ref()?;
         let _entered = runtime.enter();
-        Some(parts.local.progress())
+        Some(parts.local.startup_progress())
     }
 
     /// Returns the node's id while it is running.
     pub(crate) fn node_id(&self) -> Option<NodeId> {
-        self.parts().map(|parts| parts.context.node)
+        self.running_parts().map(|parts| parts.context.node)
     }
 
     /// Whether the node's WAL has failed permanently.
     pub(crate) fn has_wal_failed(&self) -> bool {
-        self.parts().is_some_and(|parts| parts.context.log.fatal_error().is_some())
+        self.running_parts().is_some_and(|parts| parts.context.log.fatal_error().is_some())
     }
 
     /// Spawns `work` on the node's runtime, if the node is running.
-    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_on_runtime(&self, work: impl Future<Output = ()> + Send + 'static) {
         if let Some(incarnation) = &self.incarnation {
             incarnation.runtime.spawn(work);
         }
@@ -488,7 +493,8 @@ impl SimNode {
             flushes.flush_due_groups(&parts.context, runtime.handle(), &|| false);
             if self.rng.percent_chance(50) {
                 for (_, handle) in parts.local.ready_shards() {
-                    // A step fails on a full disk, and is retried later.
+                    // A maintenance step fails on a full disk; ignore that, because it is retried
+                    // later.
                     let _ = handle.shard.run_maintenance_step(1 << 20);
                 }
             }
@@ -511,8 +517,8 @@ impl SimNode {
     }
 }
 
-/// Returns the configuration of the node `index` in a cluster that `bootstrap_expect` nodes
-/// bootstrap.
+/// Returns the configuration of the simulated node `index`, in a cluster that is bootstrapped by
+/// the first `bootstrap_expect` nodes.
 pub(crate) fn node_config(
     dir: &Path,
     index: usize,
@@ -521,7 +527,8 @@ pub(crate) fn node_config(
 ) -> ReplicationConfig {
     ReplicationConfig {
         node_name: format!("n{index}"),
-        // A node with peers to join never bootstraps alone.
+        // Leave `join` empty in a single-node cluster, because a node with peers to join never
+        // bootstraps alone.
         join: (0..bootstrap_expect)
             .filter(|_| bootstrap_expect > 1)
             .map(|other| node_address(other, 1))

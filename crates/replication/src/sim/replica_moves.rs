@@ -10,7 +10,7 @@ use crate::raft::group::Group;
 
 /// The steps of a replica move, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Step {
+pub(super) enum MoveStep {
     /// The move is recorded in the meta state.
     Recorded,
     /// The new replica is a member of the Raft group.
@@ -25,7 +25,7 @@ pub(super) enum Step {
     OldDataDeleted,
 }
 
-impl Step {
+impl MoveStep {
     pub(super) const ALL: [Self; 6] = [
         Self::Recorded,
         Self::NewReplicaJoined,
@@ -43,9 +43,9 @@ pub(super) enum Victim {
     Source,
     /// The node that receives the new replica.
     Destination,
-    /// The leader of the meta group.
+    /// The node that leads the meta group loses power.
     MetaLeader,
-    /// All nodes at once.
+    /// All nodes lose power at once.
     All,
 }
 
@@ -57,7 +57,7 @@ const SHARD: ShardId = ShardId(1);
 
 impl World {
     fn cluster_states(&self) -> Vec<std::sync::Arc<Cluster>> {
-        self.nodes.iter().filter_map(|node| node.parts()?.context.cluster.load_full()).collect()
+        self.nodes.iter().filter_map(|node| node.running_parts()?.context.cluster.load_full()).collect()
     }
 
     /// Returns the replica of the test shard on `node`, according to the meta state of any node.
@@ -70,9 +70,12 @@ impl World {
     }
 
     /// Whether `predicate` holds for the Raft group on a leader of the test shard.
-    fn leader_satisfies(&self, predicate: impl Fn(&Group) -> bool) -> bool {
-        let groups =
-            self.nodes.iter().filter_map(SimNode::parts).flat_map(|parts| parts.context.running_shards());
+    fn shard_leader_satisfies(&self, predicate: impl Fn(&Group) -> bool) -> bool {
+        let groups = self
+            .nodes
+            .iter()
+            .filter_map(SimNode::running_parts)
+            .flat_map(|parts| parts.context.running_shards());
         let mut led =
             groups.into_iter().filter(|(shard, group)| *shard == SHARD && group.leader_term().is_some());
         led.any(|(_, group)| predicate(&group))
@@ -80,60 +83,62 @@ impl World {
 
     /// Whether the move of the replica `old` from the node `from` to the node `to` has reached
     /// `step`.
-    fn move_has_reached(&self, step: Step, old: ReplicaId, from: usize, to: NodeId) -> bool {
+    fn has_move_reached_step(&self, step: MoveStep, old: ReplicaId, from: usize, to: NodeId) -> bool {
         let Some(new) = self.replica_on_node(to) else { return false };
         let is_unregistered = self.cluster_states().iter().any(|cluster| cluster.is_replica_removed(old));
         match step {
-            Step::Recorded => true,
-            Step::NewReplicaJoined => {
-                self.leader_satisfies(|group| group.membership().get_node(&new.0).is_some())
+            MoveStep::Recorded => true,
+            MoveStep::NewReplicaJoined => {
+                self.shard_leader_satisfies(|group| group.membership().get_node(&new.0).is_some())
             }
-            Step::NewReplicaPromoted => {
-                self.leader_satisfies(|group| group.membership().voter_ids().any(|id| id == new.0))
+            MoveStep::NewReplicaPromoted => {
+                self.shard_leader_satisfies(|group| group.membership().voter_ids().any(|id| id == new.0))
             }
-            Step::OldReplicaLeft => {
-                is_unregistered || self.leader_satisfies(|group| group.has_removed_replica(old.0))
+            MoveStep::OldReplicaLeft => {
+                is_unregistered || self.shard_leader_satisfies(|group| group.has_removed_replica(old.0))
             }
-            Step::OldReplicaUnregistered => is_unregistered,
-            Step::OldDataDeleted => self.nodes[from].parts().is_some_and(|parts| {
+            MoveStep::OldReplicaUnregistered => is_unregistered,
+            MoveStep::OldDataDeleted => self.nodes[from].running_parts().is_some_and(|parts| {
                 is_unregistered
-                    && parts.context.store.replica_of(SHARD).is_ok_and(|replica| replica.is_none())
+                    && parts.context.store.local_replica_id(SHARD).is_ok_and(|replica| replica.is_none())
             }),
         }
     }
 
     /// Moves the leading replica to the fourth node, and cuts the power of `victim` once the move
     /// has reached `step`. Fails unless the move completes and every sample is stored exactly once.
-    pub(super) fn crash_while_moving(&mut self, step: Step, victim: Victim) -> Result<(), String> {
+    pub(super) fn crash_while_moving(&mut self, step: MoveStep, victim: Victim) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.start_node(3)?;
         self.settle_and_verify()?;
         self.run_with_clients(3000)?;
 
         let leads_shard = |node: &SimNode| {
-            let parts = node.parts()?;
+            let parts = node.running_parts()?;
             let shards = parts.context.running_shards();
             shards
                 .iter()
                 .any(|(shard, group)| *shard == SHARD && group.leader_term().is_some())
                 .then_some(node.index)
         };
-        let from = self.nodes.iter().find_map(leads_shard).ok_or("nobody leads")?;
+        let from = self.nodes.iter().find_map(leads_shard).ok_or("the shard has no leader")?;
         let (Some(source), Some(target)) = (self.nodes[from].node_id(), self.nodes[3].node_id()) else {
-            return Err("a node has ended".to_owned());
+            return Err("the source or destination node has stopped".to_owned());
         };
-        let old = self.replica_on_node(source).ok_or("no copy")?;
+        let old = self.replica_on_node(source).ok_or("the source node has no replica")?;
 
-        let parts = self.nodes[from].parts().cloned().ok_or("it has ended")?;
-        self.nodes[from].spawn(async move {
+        let parts = self.nodes[from].running_parts().cloned().ok_or("the source node has stopped")?;
+        self.nodes[from].spawn_on_runtime(async move {
             let moved =
                 moves::move_replica(&parts.local, SHARD, &source.to_string(), &target.to_string()).await;
             assert!(moved.is_ok(), "a move starts without faults: {moved:?}");
         });
-        self.wait_until("the move has come so far", |world| world.move_has_reached(step, old, from, target))?;
+        self.wait_until("the move reaches the chosen step", |world| {
+            world.has_move_reached_step(step, old, from, target)
+        })?;
 
         let leads_meta = |node: &SimNode| {
-            let meta = node.parts()?.context.meta.load_full()?;
+            let meta = node.running_parts()?.context.meta.load_full()?;
             meta.leader_term().map(|_| node.index)
         };
         let victims = match victim {
@@ -145,55 +150,59 @@ impl World {
 
         let net = self.net.clone();
         for node_index in &victims {
-            self.nodes[*node_index].crash(&net, ShutdownKind::PowerCut);
+            self.nodes[*node_index].kill_or_cut_power(&net, ShutdownKind::PowerCut);
         }
         self.run_with_clients(500)?;
         for node_index in victims {
             self.start_node(node_index)?;
         }
 
-        self.wait_until("the move ends", |world| {
-            world.move_has_reached(Step::OldDataDeleted, old, from, target)
+        self.wait_until("the move completes", |world| {
+            world.has_move_reached_step(MoveStep::OldDataDeleted, old, from, target)
         })?;
         self.settle_and_verify()?;
         let replica_count = self.cluster_states().first().map_or(0, |cluster| cluster.replicas[&SHARD].len());
-        if replica_count == 3 { Ok(()) } else { Err(format!("{replica_count} copies")) }
+        if replica_count == 3 { Ok(()) } else { Err(format!("{replica_count} replicas instead of 3")) }
     }
 
-    /// Cuts the power of a node with a replica. Fails unless the fourth node replaces it, or with
-    /// `in_maintenance`, unless no replica moves.
+    /// Cuts the power of a node that has a replica, and checks that the fourth node takes over the
+    /// replica. With `in_maintenance`, checks instead that no replica moves.
     pub(super) fn lose_node_with_replica(&mut self, in_maintenance: bool) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.start_node(3)?;
         self.settle_and_verify()?;
 
         if in_maintenance {
-            let parts = self.nodes[1].parts().cloned().ok_or("it has ended")?;
-            self.nodes[1].spawn(async move {
-                let cluster = parts.context.cluster_state().expect("a cluster");
+            let parts = self.nodes[1].running_parts().cloned().ok_or("the node has stopped")?;
+            self.nodes[1].spawn_on_runtime(async move {
+                let cluster = parts.context.cluster_state().expect("the node is a cluster member");
                 let until = [("maintenance-until".to_owned(), "2100-01-01T00:00:00Z".to_owned())];
-                let settings = cluster.settings_with_changes(&until).expect("a time");
-                let set = parts.context.commit_command(&set_settings(&cluster.settings, &settings)).await;
-                assert!(set.is_ok_and(|set| set), "a setting can be changed without faults");
+                let settings = cluster.settings_with_changes(&until).expect("the timestamp is valid");
+                let committed =
+                    parts.context.commit_command(&set_settings(&cluster.settings, &settings)).await;
+                assert!(
+                    committed.is_ok_and(|committed| committed),
+                    "a setting can be changed without faults"
+                );
             });
             self.run_with_clients(2000)?;
         }
 
         let net = self.net.clone();
-        self.nodes[2].crash(&net, ShutdownKind::PowerCut);
-        let target = self.nodes[3].node_id().ok_or("it has ended")?;
+        self.nodes[2].kill_or_cut_power(&net, ShutdownKind::PowerCut);
+        let target = self.nodes[3].node_id().ok_or("the fourth node has stopped")?;
         if in_maintenance {
             self.run_with_clients(20_000)?;
             return if self.replica_on_node(target).is_none() {
                 Ok(())
             } else {
-                Err("a copy moved".to_owned())
+                Err("a replica moved during maintenance".to_owned())
             };
         }
 
-        self.wait_until("the fourth node has a copy that votes", |world| {
+        self.wait_until("the fourth node has a voting replica", |world| {
             let Some(new) = world.replica_on_node(target) else { return false };
-            world.leader_satisfies(|group| group.membership().voter_ids().any(|id| id == new.0))
+            world.shard_leader_satisfies(|group| group.membership().voter_ids().any(|id| id == new.0))
         })?;
 
         // The returning node has lost its replica, and may be assigned a new one.

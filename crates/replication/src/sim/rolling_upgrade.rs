@@ -14,14 +14,14 @@ use crate::shard::leader::fence_all_shards;
 impl World {
     /// Whether any shard's log has an entry in a format that the previous version does not support.
     fn has_new_format_entries(&self) -> bool {
-        let parts = self.nodes.iter().filter_map(SimNode::parts);
+        let parts = self.nodes.iter().filter_map(SimNode::running_parts);
         let mut groups = parts.flat_map(|parts| {
             let log = Arc::clone(&parts.context.log);
             parts.context.running_shards().into_iter().map(move |(_, group)| (Arc::clone(&log), group.id))
         });
         groups.any(|(log, group)| {
             let first = log.group_state(group).map_or(0, |state| state.first);
-            let entries = log.read(group, first, u64::MAX, usize::MAX).unwrap_or_default();
+            let entries = log.read_entries(group, first, u64::MAX, usize::MAX).unwrap_or_default();
             entries
                 .iter()
                 .any(|entry| entry.tag == 1 && entry.bytes.first().is_some_and(|version| *version > 2))
@@ -30,19 +30,20 @@ impl World {
 
     /// Makes a node commit a fence and request a replica move to a node that already has a replica.
     /// Returns the response to the move.
-    fn try_new_features(&mut self) -> Result<String, String> {
-        let parts = self.nodes[0].parts().cloned().ok_or("it has ended")?;
+    fn try_fence_and_move(&mut self) -> Result<String, String> {
+        let parts = self.nodes[0].running_parts().cloned().ok_or("the node has stopped")?;
         let response: Arc<Mutex<Option<String>>> = Arc::default();
         let response_slot = Arc::clone(&response);
-        self.nodes[0].spawn(async move {
+        self.nodes[0].spawn_on_runtime(async move {
             let fenced = fence_all_shards(&parts.local, &Fence { buckets: vec![7], epoch: 1, from: 0 }).await;
             assert!(fenced.is_ok(), "fencing succeeds without faults: {fenced:?}");
             let moved = moves::move_replica(&parts.local, model::ShardId(1), "n0", "n1").await;
-            *response_slot.lock() =
-                Some(moved.map_or_else(|failure| failure.to_string(), |()| "it moves".to_owned()));
+            *response_slot.lock() = Some(
+                moved.map_or_else(|failure| failure.to_string(), |()| "the move was accepted".to_owned()),
+            );
         });
 
-        self.wait_until("it is answered", |_| response.lock().is_some())?;
+        self.wait_until("the move request gets a response", |_| response.lock().is_some())?;
         let response = response.lock().take();
         response.ok_or_else(|| "no response".to_owned())
     }
@@ -51,32 +52,35 @@ impl World {
     /// unless all nodes serve throughout.
     pub(super) fn run_rolling_upgrade(&mut self) -> Result<(), String> {
         for node_index in [1, 2] {
-            self.nodes[node_index].set_older_version(true);
+            self.nodes[node_index].set_previous_version(true);
         }
         self.bootstrap_cluster()?;
         self.settle_and_verify()?;
 
         let net = self.net.clone();
         for node_index in [1, 2] {
-            let response = self.try_new_features()?;
+            let response = self.try_fence_and_move()?;
             if !response.contains("once all nodes run this version") || self.has_new_format_entries() {
-                return Err(format!("something new was written before all know it: {response}"));
+                return Err(format!("a new feature was used before all members support it: {response}"));
             }
 
             self.run_with_clients(2000)?;
-            self.nodes[node_index].crash(&net, ShutdownKind::Kill);
-            self.nodes[node_index].set_older_version(false);
+            self.nodes[node_index].kill_or_cut_power(&net, ShutdownKind::Kill);
+            self.nodes[node_index].set_previous_version(false);
             self.start_node(node_index)?;
             self.settle_and_verify()?;
         }
 
-        self.wait_until("all members say that they know it", |world| {
-            let clusters = world.nodes.iter().filter_map(|node| node.parts()?.context.cluster.load_full());
-            clusters.into_iter().all(|cluster| cluster.supports_moves())
+        self.wait_until("all members report support for the new format", |world| {
+            let clusters =
+                world.nodes.iter().filter_map(|node| node.running_parts()?.context.cluster.load_full());
+            clusters.into_iter().all(|cluster| cluster.supports_replica_moves())
         })?;
-        let response = self.try_new_features()?;
+        let response = self.try_fence_and_move()?;
         if !response.contains("has a replica") || !self.has_new_format_entries() {
-            return Err(format!("what all know is not written: {response}"));
+            return Err(format!(
+                "the new features are not used although all members support them: {response}"
+            ));
         }
         self.settle_and_verify()
     }

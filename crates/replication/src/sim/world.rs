@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 #[cfg(feature = "seeded_bugs")]
 use storage::log::SeededBug;
 
-use super::client::{History, VisibleSamples, read_all};
+use super::client::{History, VisibleSamples, read_all_samples};
 use super::entropy::Rng;
-use super::faults::{self, FaultAction, FaultEnd, Kind, inject_fault};
-use super::invariants::Checker;
+use super::faults::{self, FaultAction, FaultKind, ScheduledAction, inject_fault};
+use super::invariants::InvariantChecker;
 use super::lease::AcknowledgedCounts;
 use super::net::Net;
 use super::node::{Backup, ClockDrift, LARGE_DISK, ShutdownKind, SimNode, node_config};
@@ -34,9 +34,9 @@ pub(crate) const TICK_MS: u64 = 5;
 /// How long to wait for a condition that must hold in the absence of faults, in milliseconds.
 const WAIT_TIMEOUT_MS: u64 = 40_000;
 
-/// The parameters of a run, derived from its seed.
+/// The parameters of a simulation run, derived from its seed.
 #[derive(Clone, Debug)]
-pub(crate) struct Options {
+pub(crate) struct RunOptions {
     pub(crate) seed: u64,
     /// The number of nodes. The first `bootstrap_expect` of them bootstrap the cluster.
     nodes: usize,
@@ -44,7 +44,8 @@ pub(crate) struct Options {
     shards: u32,
     /// Whether the nodes are spread over three zones.
     has_zones: bool,
-    /// The disk sizes of the first nodes; the others have large disks.
+    /// The disk sizes, in bytes, of the first nodes of the run. The remaining nodes have disks of
+    /// `LARGE_DISK` bytes.
     disk_sizes: Vec<u64>,
     clients: usize,
     /// The number of series in each write.
@@ -55,14 +56,14 @@ pub(crate) struct Options {
     fault_interval_ms: (u64, u64),
     /// Whether faults are also injected during cluster bootstrap.
     faults_during_bootstrap: bool,
-    /// Whether the nodes compete for the counter lease.
+    /// Whether the nodes compete for a lease whose holder increments a shared counter.
     uses_lease: bool,
-    fault_kinds: Vec<Kind>,
+    fault_kinds: Vec<FaultKind>,
 }
 
-impl Options {
+impl RunOptions {
     /// Returns the options for three nodes without faults.
-    pub(crate) fn three_nodes() -> Self {
+    pub(crate) fn with_three_nodes() -> Self {
         let base = Self::from_seed(0);
         Self {
             nodes: 3,
@@ -77,59 +78,63 @@ impl Options {
 
     /// Returns the options for three nodes without faults and a fourth node that joins later.
     pub(crate) fn with_joining_node() -> Self {
-        Self { nodes: 4, ..Self::three_nodes() }
+        Self { nodes: 4, ..Self::with_three_nodes() }
     }
 
     /// Returns the options for a single node without faults.
-    pub(crate) fn single_node() -> Self {
-        Self { nodes: 1, bootstrap_expect: 1, ..Self::three_nodes() }
+    pub(crate) fn with_single_node() -> Self {
+        Self { nodes: 1, bootstrap_expect: 1, ..Self::with_three_nodes() }
     }
 
     /// Returns the options for five nodes without faults, each of which has only some of the eight
     /// shards.
-    pub(crate) fn five_nodes_eight_shards() -> Self {
-        Self { nodes: 5, bootstrap_expect: 5, shards: 8, ..Self::three_nodes() }
+    pub(crate) fn with_five_nodes_and_eight_shards() -> Self {
+        Self { nodes: 5, bootstrap_expect: 5, shards: 8, ..Self::with_three_nodes() }
     }
 
     /// Returns the options for `nodes` nodes in three zones, without faults.
     pub(crate) fn in_three_zones(nodes: usize, shards: u32) -> Self {
-        Self { nodes, bootstrap_expect: nodes, shards, has_zones: true, ..Self::three_nodes() }
+        Self { nodes, bootstrap_expect: nodes, shards, has_zones: true, ..Self::with_three_nodes() }
     }
 
     pub(crate) fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x00b7_10a5);
         let (nodes, bootstrap_expect) =
-            rng.choose(&[(3, 3), (3, 3), (3, 3), (4, 3), (5, 5), (1, 1)]).unwrap_or((3, 3));
+            rng.choose_random(&[(3, 3), (3, 3), (3, 3), (4, 3), (5, 5), (1, 1)]).unwrap_or((3, 3));
         let has_zones = seed % 10 == 9;
         let (nodes, bootstrap_expect) = if has_zones { (9, 9) } else { (nodes, bootstrap_expect) };
 
-        // With only a few fault kinds per run, those kinds overlap more often than they would among
-        // all kinds.
+        // Choose only a few fault kinds per run, so that faults of those kinds overlap more often
+        // than they would with all kinds enabled.
         let count = rng.random_between(2, 7);
-        let mut kinds: Vec<Kind> = (0..count).filter_map(|_| rng.choose(&Kind::ALL)).collect();
+        let mut kinds: Vec<FaultKind> =
+            (0..count).filter_map(|_| rng.choose_random(&FaultKind::ALL)).collect();
         kinds.sort_unstable();
         kinds.dedup();
         if nodes == 1 {
             kinds.retain(|kind| {
                 !matches!(
                     kind,
-                    Kind::Isolate
-                        | Kind::Deaf
-                        | Kind::Mute
-                        | Kind::Bridge
-                        | Kind::Reset
-                        | Kind::Transfer
-                        | Kind::PowerCutVoter
-                        | Kind::OldDisk
+                    FaultKind::Isolate
+                        | FaultKind::DropInbound
+                        | FaultKind::DropOutbound
+                        | FaultKind::PartitionPair
+                        | FaultKind::ResetConnections
+                        | FaultKind::TransferLeadership
+                        | FaultKind::PowerCutVoter
+                        | FaultKind::StaleDisk
                 )
             });
         }
 
         if nodes > 3 {
-            // Moves and drains need a node without a replica.
-            kinds.extend([Kind::Move, Kind::Drain].into_iter().filter(|_| rng.percent_chance(50)));
+            // Inject replica moves and drains only with more than three nodes, because they need a
+            // node without a replica.
+            kinds.extend(
+                [FaultKind::MoveReplica, FaultKind::Drain].into_iter().filter(|_| rng.percent_chance(50)),
+            );
         } else {
-            kinds.retain(|kind| !matches!(kind, Kind::Move | Kind::Drain));
+            kinds.retain(|kind| !matches!(kind, FaultKind::MoveReplica | FaultKind::Drain));
         }
 
         let min_interval = rng.random_between(50, 800);
@@ -148,13 +153,13 @@ impl Options {
             has_zones,
             disk_sizes: (0..nodes)
                 .filter(|_| has_zones)
-                .filter_map(|_| rng.choose(&[1 << 10, 8 << 10, LARGE_DISK]))
+                .filter_map(|_| rng.choose_random(&[1 << 10, 8 << 10, LARGE_DISK]))
                 .collect(),
         }
     }
 }
 
-/// The result of a client's call.
+/// The result of a simulated client's write or read.
 enum ClientResponse {
     Write(u64, bool),
     Read { shard: ShardId, began: u64, samples: Option<VisibleSamples> },
@@ -165,7 +170,7 @@ enum ClientResponse {
 struct InFlightCall {
     node_index: usize,
     incarnation: u64,
-    /// The id of the write, or `None` for a read.
+    /// The id of the write that this call sends, or `None` if the call is a read.
     write: Option<u64>,
 }
 
@@ -174,9 +179,9 @@ pub(crate) struct World {
     pub(crate) now: u64,
     pub(crate) net: Arc<Net>,
     pub(crate) nodes: Vec<SimNode>,
-    options: Options,
+    options: RunOptions,
     rng: Rng,
-    scheduled_actions: Vec<FaultEnd>,
+    scheduled_actions: Vec<ScheduledAction>,
     /// The graceful shutdowns in progress: the time of the exit, the node index and the downtime in
     /// milliseconds.
     pub(crate) pending_stops: Vec<(u64, usize, u64)>,
@@ -184,7 +189,7 @@ pub(crate) struct World {
     calls_in_flight: BTreeMap<u64, InFlightCall>,
     last_call_id: u64,
     history: History,
-    checker: Checker,
+    checker: InvariantChecker,
     zone_checker: placement::ZoneChecker,
     /// The counter values that the lease holders have acknowledged, if the run uses the lease.
     acknowledged_counts: AcknowledgedCounts,
@@ -201,7 +206,7 @@ pub(crate) struct World {
 pub(super) type CheckResult = Result<(), String>;
 
 impl World {
-    pub(crate) fn new(options: Options, dir: &Path) -> Self {
+    pub(crate) fn new(options: RunOptions, dir: &Path) -> Self {
         let mut rng = Rng::new(options.seed);
         let net = Net::new(options.nodes, Rng::new(rng.next_u64()));
 
@@ -234,7 +239,7 @@ impl World {
             calls_in_flight: BTreeMap::new(),
             last_call_id: 0,
             history: History::default(),
-            checker: Checker::default(),
+            checker: InvariantChecker::default(),
             zone_checker: placement::ZoneChecker::default(),
             acknowledged_counts: counts,
             event_counts: BTreeMap::new(),
@@ -244,7 +249,8 @@ impl World {
         }
     }
 
-    /// Executes the whole run. Returns how often each kind of event occurred.
+    /// Runs the simulation from cluster bootstrap through the fault phase to the final checks.
+    /// Returns how often each kind of event occurred.
     pub(crate) fn run(&mut self) -> Result<BTreeMap<&'static str, u64>, String> {
         self.bootstrap_cluster()?;
         self.run_fault_phase()?;
@@ -255,7 +261,7 @@ impl World {
         // Cut the power of all nodes at once: acknowledged writes must be durable on every disk
         // that confirmed them.
         for node in &mut self.nodes {
-            node.crash(&self.net, ShutdownKind::PowerCut);
+            node.kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
         }
         for node_index in 0..self.nodes.len() {
             self.start_node(node_index)?;
@@ -265,35 +271,33 @@ impl World {
         let mut event_counts = std::mem::take(&mut self.event_counts);
         event_counts.extend(self.net.event_counts());
         event_counts.insert("writes acknowledged", self.history.acked);
-        event_counts.insert("writes unknown", self.history.unknown);
+        event_counts.insert("writes with an unknown outcome", self.history.unknown);
         event_counts.insert("reads checked", self.history.reads);
         event_counts
             .insert("batches without space", self.nodes.iter().map(SimNode::rejected_batch_count).sum());
-        event_counts.insert("leaders", self.checker.terms_with_leader() as u64);
-        event_counts.insert("turns of a duty", self.acknowledged_counts.lock().lease_changes());
+        event_counts.insert("terms with a leader", self.checker.terms_with_leader() as u64);
+        event_counts.insert("turns of a duty", self.acknowledged_counts.lock().lease_handover_count());
         event_counts.insert("simulated ms", self.now);
         let compared = self
             .nodes
             .iter()
-            .filter_map(SimNode::parts)
+            .filter_map(SimNode::running_parts)
             .map(|parts| parts.context.metrics.compared_replicas.get());
         event_counts.insert("replicas compared", compared.sum());
 
         let stale_disks: u64 = self.nodes.iter().map(SimNode::stale_disk_detections).sum();
-        event_counts.insert("disks found to be old", stale_disks);
+        event_counts.insert("stale disks detected", stale_disks);
         if stale_disks > 0 && !matches!(self.backup, Some((_, None))) {
-            return Err(
-                "I1: a node has forgotten what it had promised, though its disk was not changed".to_owned()
-            );
+            return Err("I1: a node detected a stale disk although no backup was restored".to_owned());
         }
 
         if self
             .nodes
             .iter()
-            .filter_map(SimNode::parts)
+            .filter_map(SimNode::running_parts)
             .any(|parts| parts.context.metrics.differing_replicas.get() != 0)
         {
-            return Err("I7: replicas were taken for different that are equal".to_owned());
+            return Err("I7: identical replicas were reported as diverged".to_owned());
         }
         self.expect_no_corruption()?;
         Ok(event_counts)
@@ -306,7 +310,8 @@ impl World {
         match self.backup.take() {
             None => {
                 faults::crash_node(self, node_index, ShutdownKind::PowerCut, downtime_ms);
-                // A node that never ran has no data to lose.
+                // Back up the disk only if the node has run before; otherwise it has no data to
+                // lose.
                 self.backup = (self.nodes[node_index].start_count > 0)
                     .then(|| (node_index, Some(self.nodes[node_index].back_up_disk())));
                 false
@@ -344,10 +349,12 @@ impl World {
             members.clone().all(|node_index| world.is_node_ready(node_index))
         })?;
         let ids: Vec<_> = members
-            .filter_map(|node_index| Some(self.nodes[node_index].parts()?.context.identity.load().cluster_id))
+            .filter_map(|node_index| {
+                Some(self.nodes[node_index].running_parts()?.context.identity.load().cluster_id)
+            })
             .collect();
         if ids.iter().any(|id| *id != ids[0]) {
-            return Err(format!("forming: two clusters were formed: {ids:x?}"));
+            return Err(format!("bootstrap: two clusters were bootstrapped: {ids:x?}"));
         }
 
         self.is_bootstrapped = true;
@@ -384,7 +391,7 @@ impl World {
         self.run_with_clients(delay)?;
 
         let mut rng = Rng::new(self.rng.next_u64());
-        if let Some(kind) = rng.choose(&self.options.fault_kinds) {
+        if let Some(kind) = rng.choose_random(&self.options.fault_kinds) {
             let line = format!("{} fault {}", self.now, kind.name());
             super::log::log_sim_event(&line);
             self.net.append_trace(&line);
@@ -393,12 +400,12 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn count_fault(&mut self, kind: Kind) {
+    pub(crate) fn count_fault(&mut self, kind: FaultKind) {
         *self.event_counts.entry(kind.name()).or_default() += 1;
     }
 
     pub(crate) fn schedule_action(&mut self, delay_ms: u64, action: FaultAction) {
-        self.scheduled_actions.push(FaultEnd { at: self.now + delay_ms, action });
+        self.scheduled_actions.push(ScheduledAction { due_at: self.now + delay_ms, action });
     }
 
     fn run_due_actions(&mut self) -> CheckResult {
@@ -408,20 +415,20 @@ impl World {
         self.pending_stops.retain(|(at, ..)| *at > now);
         for (_, node_index, downtime_ms) in due {
             if self.nodes[node_index].incarnation.is_some() {
-                self.nodes[node_index].crash(&self.net, ShutdownKind::Kill);
+                self.nodes[node_index].kill_or_cut_power(&self.net, ShutdownKind::Kill);
                 self.schedule_action(downtime_ms, FaultAction::Start(node_index));
             }
         }
 
         let (due, rest) = std::mem::take(&mut self.scheduled_actions)
             .into_iter()
-            .partition(|scheduled: &FaultEnd| scheduled.at <= now);
+            .partition(|scheduled: &ScheduledAction| scheduled.due_at <= now);
         self.scheduled_actions = rest;
-        let due: Vec<FaultEnd> = due;
-        due.into_iter().try_for_each(|scheduled| self.run_action(scheduled.action))
+        let due: Vec<ScheduledAction> = due;
+        due.into_iter().try_for_each(|scheduled| self.run_fault_action(scheduled.action))
     }
 
-    fn run_action(&mut self, action: FaultAction) -> CheckResult {
+    fn run_fault_action(&mut self, action: FaultAction) -> CheckResult {
         match action {
             FaultAction::CutPower(node_index, downtime_ms) => {
                 faults::crash_node(self, node_index, ShutdownKind::PowerCut, downtime_ms)
@@ -439,8 +446,8 @@ impl World {
             FaultAction::HealDisk(node_index) => {
                 self.nodes[node_index].heal_disk();
                 if self.nodes[node_index].has_wal_failed() {
-                    *self.event_counts.entry("logs that failed").or_default() += 1;
-                    self.nodes[node_index].crash(&self.net, ShutdownKind::PowerCut);
+                    *self.event_counts.entry("failed WALs").or_default() += 1;
+                    self.nodes[node_index].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
                     self.schedule_action(500, FaultAction::Start(node_index));
                 }
             }
@@ -460,7 +467,7 @@ impl World {
         // other if all of them moved.
         let change_address =
             self.is_bootstrapped && node_index == 0 && self.nodes.len() > 1 && self.rng.percent_chance(30);
-        *self.event_counts.entry("starts elsewhere").or_default() += u64::from(change_address);
+        *self.event_counts.entry("starts at a new address").or_default() += u64::from(change_address);
         *self.event_counts.entry("starts on a full disk").or_default() +=
             u64::from(self.nodes[node_index].is_disk_full());
 
@@ -468,7 +475,7 @@ impl World {
         let now = self.now;
         self.nodes[node_index]
             .start(&net, now, change_address)
-            .map_err(|error| format!("node {node_index} does not start: {error}"))
+            .map_err(|error| format!("node {node_index} failed to start: {error}"))
     }
 
     /// Ends all faults and restarts every stopped node that has run before.
@@ -486,8 +493,8 @@ impl World {
             node.set_disk_full(false);
 
             if node.has_wal_failed() {
-                *self.event_counts.entry("logs that failed").or_default() += 1;
-                node.crash(&self.net, ShutdownKind::PowerCut);
+                *self.event_counts.entry("failed WALs").or_default() += 1;
+                node.kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
             }
             if self.nodes[node_index].start_count > 0 {
                 self.start_node(node_index)?;
@@ -499,7 +506,7 @@ impl World {
     }
 
     fn is_node_ready(&self, node_index: usize) -> bool {
-        self.nodes[node_index].progress().is_some_and(|progress| progress.is_ready())
+        self.nodes[node_index].startup_progress().is_some_and(|progress| progress.is_ready())
     }
 
     fn shard_ids(&self) -> Vec<ShardId> {
@@ -525,7 +532,9 @@ impl World {
 
         if self.options.uses_lease {
             let before = self.acknowledged_counts.lock().len();
-            self.wait_until("a node does the duty", |world| world.acknowledged_counts.lock().len() > before)?;
+            self.wait_until("a lease holder increments the counter", |world| {
+                world.acknowledged_counts.lock().len() > before
+            })?;
         }
 
         for node_index in 0..count {
@@ -536,18 +545,18 @@ impl World {
                         world.send_read(shard, Some(node_index));
                     }
                 };
-                self.wait_until_with_hook("a read is answered", |world| world.history.reads > before, read)?;
+                self.wait_until_with_hook("a read succeeds", |world| world.history.reads > before, read)?;
             }
         }
 
         for node in &self.nodes {
-            let Some(parts) = node.parts() else { continue };
+            let Some(parts) = node.running_parts() else { continue };
             for (shard, handle) in parts.local.ready_shards() {
                 if self.is_leaving_or_removed(ReplicaId(handle.group.id.0)) {
                     continue;
                 }
 
-                let samples = read_all(handle.shard.reader().as_ref())
+                let samples = read_all_samples(handle.shard.series_reader().as_ref())
                     .map_err(|error| format!("a replica cannot be read: {error}"))?;
                 let sent = self.history.sent_sample_count(shard);
                 let time_and_count = (self.now, samples.len());
@@ -571,7 +580,7 @@ impl World {
 
     /// Whether the meta state of any node lists the replica as leaving or removed.
     fn is_leaving_or_removed(&self, replica: ReplicaId) -> bool {
-        let clusters = self.nodes.iter().filter_map(|node| node.parts()?.context.cluster.load_full());
+        let clusters = self.nodes.iter().filter_map(|node| node.running_parts()?.context.cluster.load_full());
         let is_leaving = |cluster: &Cluster| {
             let placed = cluster.replicas.values().find_map(|replicas| replicas.get(&replica));
             placed.is_some_and(|placed| placed.leaving) || cluster.is_replica_removed(replica)
@@ -583,7 +592,7 @@ impl World {
     /// state hash (I7).
     fn are_replicas_equal(&mut self) -> bool {
         let mut by_shard: BTreeMap<ShardId, Vec<(u64, u64)>> = BTreeMap::new();
-        for parts in self.nodes.iter().filter_map(SimNode::parts) {
+        for parts in self.nodes.iter().filter_map(SimNode::running_parts) {
             for (shard, state) in &*parts.local.shards.read() {
                 let ShardState::Ready(handle) = state else { return false };
                 let (index, hash) = handle.shard.state_hash();
@@ -594,7 +603,8 @@ impl World {
             && by_shard.values().all(|states| states.iter().all(|state| *state == states[0]))
     }
 
-    /// Sends a new batch of `client`, or resends the write `retry_id`.
+    /// Sends a new batch of the simulated client `client`, or resends the unacknowledged write
+    /// `retry_id`.
     fn send_write(&mut self, shard: ShardId, client: usize, retry_id: Option<u64>) {
         let width = self.options.series_per_write;
         let write = retry_id.unwrap_or_else(|| self.history.begin_write(shard, client, width));
@@ -618,7 +628,7 @@ impl World {
         let began = self.now;
         self.start_client_call(node_index, None, move |parts| async move {
             let source = parts.local.route_read(shard, ReadLevel::Linearizable).await;
-            let samples = source.and_then(|source| read_all(source.as_ref())).ok();
+            let samples = source.and_then(|source| read_all_samples(source.as_ref())).ok();
             ClientResponse::Read { shard, began, samples }
         });
     }
@@ -637,13 +647,13 @@ impl World {
         let node_index =
             node_index.unwrap_or_else(|| self.rng.random_below(self.nodes.len() as u64) as usize);
         let node = &self.nodes[node_index];
-        let Some(parts) = node.parts() else { return false };
+        let Some(parts) = node.running_parts() else { return false };
 
         self.last_call_id += 1;
         let call_id = self.last_call_id;
         let responses = Arc::clone(&self.responses);
         let work = work(Arc::clone(parts));
-        node.spawn(async move {
+        node.spawn_on_runtime(async move {
             let response = work.await;
             responses.lock().push((call_id, response));
         });
@@ -692,7 +702,7 @@ impl World {
     /// Lets each client randomly resend a write with an unknown outcome, send a new write, or read.
     /// Reads have their own concurrency limit, so that writes that wait for an election do not
     /// block them.
-    fn step_clients(&mut self) {
+    fn issue_client_requests(&mut self) {
         for client in 0..self.options.clients {
             if !self.rng.percent_chance(8) {
                 continue;
@@ -713,7 +723,7 @@ impl World {
                 4..=5 if self.calls_in_flight.len() - writes <= max_in_flight => self.send_read(shard, None),
                 _ if writes > max_in_flight => {}
                 0..=2 if !retryable.is_empty() => self.send_write(shard, client, retryable.first().copied()),
-                3 => self.send_write(shard, client, self.rng.clone().choose(&retryable)),
+                3 => self.send_write(shard, client, self.rng.clone().choose_random(&retryable)),
                 _ if self.history.unacknowledged.len() < 40 => self.send_write(shard, client, None),
                 _ => {}
             }
@@ -736,8 +746,8 @@ impl World {
 
         self.acknowledged_counts.lock().check_invariant()?;
         for node in &self.nodes {
-            if let Some(parts) = node.parts().filter(|_| !self.skip_tick_checks) {
-                self.checker.check_node(node.index, node.start_count, parts)?;
+            if let Some(parts) = node.running_parts().filter(|_| !self.skip_tick_checks) {
+                self.checker.check_node_invariants(node.index, node.start_count, parts)?;
                 if let Some(cluster) =
                     parts.context.cluster.load().as_ref().filter(|_| self.options.has_zones)
                 {
@@ -754,7 +764,7 @@ impl World {
             self.tick_and_check()?;
             self.run_due_actions()?;
             if self.nodes.iter().any(|node| node.start_count > 0) {
-                self.step_clients();
+                self.issue_client_requests();
             }
         }
         Ok(())
@@ -779,10 +789,10 @@ impl World {
         let until = self.now + WAIT_TIMEOUT_MS;
         while !condition(self) {
             if self.now >= until {
-                let progress: Vec<_> = self.nodes.iter().map(SimNode::progress).collect();
-                let open = &self.history.unacknowledged;
+                let progress: Vec<_> = self.nodes.iter().map(SimNode::startup_progress).collect();
+                let unacknowledged = &self.history.unacknowledged;
                 return Err(format!(
-                    "not within {WAIT_TIMEOUT_MS} ms without faults: {description}; {progress:?}; {open:?}"
+                    "not within {WAIT_TIMEOUT_MS} ms without faults: {description}; {progress:?}; {unacknowledged:?}"
                 ));
             }
 
@@ -799,12 +809,12 @@ impl World {
     /// Returns the index of a random node that leads any group.
     pub(crate) fn random_leader(&mut self) -> Option<usize> {
         let leads = |node: &&SimNode| {
-            node.parts().is_some_and(|parts| {
+            node.running_parts().is_some_and(|parts| {
                 parts.context.groups.read().values().any(|group| group.leader_term().is_some())
             })
         };
         let leaders: Vec<usize> = self.nodes.iter().filter(leads).map(|node| node.index).collect();
-        self.rng.choose(&leaders)
+        self.rng.choose_random(&leaders)
     }
 
     /// Requests, through the node `via`, that the leadership of a random shard be transferred to
@@ -812,32 +822,33 @@ impl World {
     pub(crate) fn request_leadership_transfer(&mut self, via: usize, to: usize) {
         let Some(to) = self.nodes[to].node_id() else { return };
         let shard = ShardId(1 + self.rng.random_below(self.options.shards.into()) as u32);
-        let Some(parts) = self.nodes[via].parts().cloned() else { return };
-        self.nodes[via].spawn(async move {
-            // The transfer may fail for many legitimate reasons.
+        let Some(parts) = self.nodes[via].running_parts().cloned() else { return };
+        self.nodes[via].spawn_on_runtime(async move {
+            // Ignore the result, because a leadership transfer may fail for many legitimate reasons
+            // during faults.
             let _ =
                 execute_on_leader(&parts.local, shard, &Request::TransferLeader { shard, to: NodeId(to.0) })
                     .await;
         });
     }
 
-    /// Requests, through the node `via`, that a random replica move to a node in the same zone
-    /// without one. Impossible moves are rejected.
+    /// Requests, through the node `via`, that a random replica move to a node in the same zone that
+    /// has no replica of the shard. The cluster rejects impossible moves.
     pub(crate) fn request_replica_move(&mut self, via: usize, rng: &mut Rng) {
-        let Some(parts) = self.nodes[via].parts().cloned() else { return };
+        let Some(parts) = self.nodes[via].running_parts().cloned() else { return };
         let Some(cluster) = parts.context.cluster.load_full() else { return };
         let shard = ShardId(1 + rng.random_below(self.options.shards.into()) as u32);
         let replica_nodes: Vec<NodeId> =
-            cluster.staying_replicas(shard).map(|(_, placed)| placed.node).collect();
-        let Some(from) = rng.choose(&replica_nodes) else { return };
+            cluster.non_leaving_replicas(shard).map(|(_, placed)| placed.node).collect();
+        let Some(from) = rng.choose_random(&replica_nodes) else { return };
 
         let same_zone =
             cluster.members.iter().filter(|(_, member)| member.zone == cluster.members[&from].zone);
         let candidates: Vec<NodeId> =
             same_zone.map(|(node, _)| *node).filter(|node| !replica_nodes.contains(node)).collect();
-        let Some(to) = rng.choose(&candidates) else { return };
+        let Some(to) = rng.choose_random(&candidates) else { return };
 
-        self.nodes[via].spawn(async move {
+        self.nodes[via].spawn_on_runtime(async move {
             let _ = moves::move_replica(&parts.local, shard, &from.to_string(), &to.to_string()).await;
         });
     }
@@ -845,13 +856,14 @@ impl World {
     /// Requests, through the node `via`, that a node be drained, or undrained if it is drained
     /// already.
     pub(crate) fn toggle_drain(&mut self, via: usize, node_index: usize) {
-        let (Some(parts), Some(node)) = (self.nodes[via].parts().cloned(), self.nodes[node_index].node_id())
+        let (Some(parts), Some(node)) =
+            (self.nodes[via].running_parts().cloned(), self.nodes[node_index].node_id())
         else {
             return;
         };
         let drained =
             parts.context.cluster.load().as_ref().is_some_and(|cluster| cluster.drained.contains(&node));
-        self.nodes[via].spawn(async move {
+        self.nodes[via].spawn_on_runtime(async move {
             let _ = moves::set_node_drained(&parts.local, &node.to_string(), !drained, true).await;
         });
     }
@@ -859,18 +871,18 @@ impl World {
     /// Flushes a node and purges all durable entries from its logs, even if a member still needs
     /// them.
     pub(crate) fn flush_and_purge(&mut self, node_index: usize) {
-        let Some(parts) = self.nodes[node_index].parts().cloned() else { return };
-        self.nodes[node_index].spawn(async move {
-            // The flush fails on a full disk.
-            if parts.local.flush_all().is_err() {
+        let Some(parts) = self.nodes[node_index].running_parts().cloned() else { return };
+        self.nodes[node_index].spawn_on_runtime(async move {
+            // The flush fails on a full disk, in which case the purge is skipped.
+            if parts.local.flush_all_shards().is_err() {
                 return;
             }
 
             let mut groups: Vec<_> = parts.context.groups.read().values().cloned().collect();
             groups.sort_by_key(|group| group.id);
             for group in groups {
-                // The group may stop meanwhile, or have nothing to purge.
-                let _ = group.purge_durable(true).await;
+                // Ignore purge errors: the group may stop meanwhile, or have nothing to purge.
+                let _ = group.purge_log_to_durable_index(true).await;
             }
         });
     }
@@ -878,7 +890,7 @@ impl World {
 
 #[cfg(feature = "seeded_bugs")]
 fn seed_bug(config: &mut crate::ReplicationConfig) {
-    let named = super::env_setting("ISOBAR_SEEDED_BUG");
+    let named = super::read_env_var("ISOBAR_SEEDED_BUG");
     config.log.seeded_bug = named.as_deref().and_then(SeededBug::from_name);
 }
 

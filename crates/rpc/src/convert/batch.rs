@@ -24,7 +24,8 @@ use model::{Epoch, Exemplar, Labels, MetricKind, MetricMetadata, Sample, SeriesR
 use super::encoding::{Malformed, REF_ABSENT, WireDecoder, WireEncoder};
 
 const VERSION: u8 = 1;
-/// Used only for batches with HA replicas, so that older nodes can decode all other batches.
+/// The encoding version of batches with HA replicas. All other batches keep version 1, so that
+/// older nodes can decode them.
 const VERSION_WITH_REPLICAS: u8 = 2;
 
 const TENANT: u8 = 1;
@@ -34,14 +35,16 @@ const STARTS: u8 = 8;
 const HISTOGRAM_STARTS: u8 = 16;
 const TOKEN: u8 = 32;
 const IGNORES_WINDOW: u8 = 64;
-/// The last free bit: another flag needs a new version.
+/// The flag of a batch of delta samples. It takes the last free bit of the flags byte, so another
+/// flag needs a new encoding version.
 const DELTA: u8 = 128;
 
-/// Set in addition to bit 0 in the flags of a run that has an HA replica. Older nodes only compare
-/// those flags with 0.
+/// The flag that marks a relayed batch. It is set in addition to bit 0 in the flags byte of each
+/// run of series that have an HA replica. Older nodes only compare that byte with 0.
 const RELAYED: u8 = 2;
 
-/// Returns the wire number of `origin`, which is sent separately from the encoded batch.
+/// Returns the number that represents the write origin `origin` on the wire. It is sent separately
+/// from the encoded batch.
 pub(crate) fn encode_origin(origin: WriteOrigin) -> u32 {
     match origin {
         WriteOrigin::External => 0,
@@ -51,14 +54,14 @@ pub(crate) fn encode_origin(origin: WriteOrigin) -> u32 {
     }
 }
 
-/// Decodes the wire number of an origin. An unknown number, sent by a newer node, counts as
-/// external.
+/// Decodes the number that represents a write origin on the wire. An unknown number, sent by a
+/// newer node, counts as external.
 pub(crate) fn decode_origin(number: u32) -> WriteOrigin {
     let known = [WriteOrigin::Rule, WriteOrigin::Scrape, WriteOrigin::Import];
     known.into_iter().find(|origin| encode_origin(*origin) == number).unwrap_or_default()
 }
 
-/// Encodes `batch`, except for its origin.
+/// Encodes a write batch for sending to a peer. The batch's origin is not included.
 pub fn encode(batch: &ShardBatch) -> Vec<u8> {
     let mut out = WireEncoder(Vec::with_capacity(64 + batch.series.len() * 3 + batch.samples.len() * 8));
     out.write_byte(if batch.replicas.is_empty() { VERSION } else { VERSION_WITH_REPLICAS });
@@ -79,7 +82,7 @@ pub fn encode(batch: &ShardBatch) -> Vec<u8> {
     }
     out.write_varint(batch.epoch.0);
     out.write_varint(batch.incarnation);
-    out.0.extend_from_slice(&batch.known_check.to_le_bytes());
+    out.0.extend_from_slice(&batch.known_series_checksum.to_le_bytes());
     out.write_zigzag(batch.min_timestamp);
     out.write_zigzag(batch.max_timestamp);
     if let Some(mark) = batch.scrape {
@@ -176,8 +179,8 @@ fn encode_float_samples(out: &mut WireEncoder, batch: &ShardBatch) {
     }
 }
 
-/// Decodes the output of [`encode`]. The result is consistent: every series has an entry in `ends`,
-/// the ends cover all samples, and exemplars refer to existing series.
+/// Decodes a write batch from the output of [`encode`]. The result is consistent: every series has
+/// an entry in `ends`, the ends cover all samples, and exemplars refer to existing series.
 pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     let has_replicas = bytes.first() == Some(&VERSION_WITH_REPLICAS);
     let mut bytes = WireDecoder(bytes);
@@ -194,7 +197,7 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     batch.incarnation = bytes.read_varint()?;
     let low = bytes.read_fixed_u64()?;
     let high = bytes.read_fixed_u64()?;
-    batch.known_check = u128::from(high) << 64 | u128::from(low);
+    batch.known_series_checksum = u128::from(high) << 64 | u128::from(low);
     batch.min_timestamp = bytes.read_zigzag()?;
     batch.max_timestamp = bytes.read_zigzag()?;
     if flags & SCRAPE != 0 {
@@ -304,7 +307,8 @@ fn decode_series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<
     Ok(())
 }
 
-/// Decodes `batch.ends`. Returns the total numbers of floats and histograms.
+/// Decodes `batch.ends`, the offsets at which each series' samples end. Returns the total numbers
+/// of floats and histograms.
 fn decode_series_ends(
     bytes: &mut WireDecoder<'_>,
     batch: &mut ShardBatch,

@@ -51,7 +51,7 @@ impl WireEncoder {
         let trail = xor.trailing_zeros() / 8;
         let len = 8 - lead - trail;
         self.0.push((lead << 4 | len) as u8);
-        varint::push_sized(&mut self.0, (xor << (lead * 8)).swap_bytes(), len as usize);
+        varint::push_le_uint(&mut self.0, (xor << (lead * 8)).swap_bytes(), len as usize);
     }
 }
 
@@ -133,12 +133,12 @@ impl<'a> WireDecoder<'a> {
         if len == 0 || lead + len > 8 {
             return Err(Malformed("a float has an invalid length"));
         }
-        let bytes = varint::read_sized(self.0, len).ok_or(Malformed("truncated"))?;
+        let bytes = varint::read_le_uint(self.0, len).ok_or(Malformed("truncated"))?;
         self.0 = &self.0[len..];
         Ok(previous ^ bytes.swap_bytes() >> (8 * lead))
     }
 
-    /// Fails if any bytes are left over.
+    /// Fails if any input bytes are left over after decoding.
     pub(crate) fn expect_end(&self) -> Result<()> {
         if self.0.is_empty() { Ok(()) } else { Err(Malformed("trailing bytes")) }
     }

@@ -1,4 +1,5 @@
-//! Encoding of the outcome of a batch: a report, or the reason why nothing was committed.
+//! Wire encoding of the response to a batch write: a report, or the reason why nothing was
+//! committed.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +16,14 @@ const UNKNOWN_REFS: u8 = 1;
 const WRONG_OWNER: u8 = 2;
 const NOT_LEADER: u8 = 3;
 const FAILED: u8 = 4;
-/// Used only in response to a batch of deltas, which older nodes do not send.
+/// The tag of a write report with running totals. It is only sent in response to a batch of deltas,
+/// which older nodes do not send.
 const REPORT_WITH_TOTALS: u8 = 5;
-/// Used only in response to a batch of an HA pair, which older nodes do not send.
+/// The tag of [`ShardWriteError::NotCovered`]. It is only sent in response to a batch of an HA
+/// pair, which older nodes do not send.
 const NOT_COVERED: u8 = 6;
-/// Used only in a cluster with data format 3.
+/// The tag of a write report that describes an exceeded limit. It is only sent in a cluster with
+/// data format 3.
 const REPORT_WITH_LIMIT: u8 = 7;
 
 const REASONS: [RejectReason; 12] = [
@@ -47,7 +51,7 @@ pub fn encode(response: &WriteResponse) -> Vec<u8> {
         Ok(report @ ShardReport { exceeded_limit: Some(text), .. }) => {
             out.write_byte(REPORT_WITH_LIMIT);
             out.write_bytes(text.as_bytes());
-            encode_totals(&mut out, &report.totals);
+            encode_running_totals(&mut out, &report.totals);
             encode_report(&mut out, report);
         }
         Ok(report) if report.totals.is_empty() => {
@@ -56,7 +60,7 @@ pub fn encode(response: &WriteResponse) -> Vec<u8> {
         }
         Ok(report) => {
             out.write_byte(REPORT_WITH_TOTALS);
-            encode_totals(&mut out, &report.totals);
+            encode_running_totals(&mut out, &report.totals);
             encode_report(&mut out, report);
         }
         Err(ShardWriteError::NotLeader { leader }) => {
@@ -77,7 +81,7 @@ pub fn encode(response: &WriteResponse) -> Vec<u8> {
     out.0
 }
 
-/// Decodes the output of [`encode`].
+/// Decodes the response to a batch write from the output of [`encode`].
 pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
     let mut bytes = WireDecoder(bytes);
     bytes.expect_version(VERSION)?;
@@ -85,11 +89,11 @@ pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
     let response = match bytes.read_byte()? {
         REPORT => Ok(decode_report(&mut bytes)?),
         REPORT_WITH_TOTALS => {
-            Ok(ShardReport { totals: decode_totals(&mut bytes)?, ..decode_report(&mut bytes)? })
+            Ok(ShardReport { totals: decode_running_totals(&mut bytes)?, ..decode_report(&mut bytes)? })
         }
         REPORT_WITH_LIMIT => Ok(ShardReport {
             exceeded_limit: Some(String::from_utf8_lossy(bytes.read_bytes()?).into_owned()),
-            totals: decode_totals(&mut bytes)?,
+            totals: decode_running_totals(&mut bytes)?,
             ..decode_report(&mut bytes)?
         }),
         NOT_LEADER => {
@@ -169,7 +173,7 @@ fn decode_report(bytes: &mut WireDecoder<'_>) -> Result<ShardReport, Malformed> 
     Ok(ShardReport { incarnation, refs, written, rejections, rejected, ..ShardReport::default() })
 }
 
-fn encode_totals(out: &mut WireEncoder, totals: &[RunningTotal]) {
+fn encode_running_totals(out: &mut WireEncoder, totals: &[RunningTotal]) {
     out.write_varint(totals.len() as u64);
     for total in totals {
         out.write_varint(total.series.into());
@@ -183,7 +187,7 @@ fn encode_totals(out: &mut WireEncoder, totals: &[RunningTotal]) {
     }
 }
 
-fn decode_totals(bytes: &mut WireDecoder<'_>) -> Result<Vec<RunningTotal>, Malformed> {
+fn decode_running_totals(bytes: &mut WireDecoder<'_>) -> Result<Vec<RunningTotal>, Malformed> {
     let mut totals = Vec::new();
     for _ in 0..bytes.read_count(5)? {
         totals.push(RunningTotal {
@@ -200,7 +204,7 @@ fn decode_totals(bytes: &mut WireDecoder<'_>) -> Result<Vec<RunningTotal>, Malfo
 }
 
 fn encode_reject_reason(reason: RejectReason) -> u8 {
-    // Every reason is in the table, which a test checks with an exhaustive match.
+    // Every `RejectReason` is in `REASONS`, which a test checks with an exhaustive match.
     REASONS.iter().position(|known| *known == reason).unwrap_or(REASONS.len()) as u8
 }
 
@@ -215,7 +219,8 @@ mod tests {
     #[test]
     fn every_reject_reason_round_trips() {
         for (number, reason) in REASONS.into_iter().enumerate() {
-            // A new reason makes this match fail to compile. Append it to the end of `REASONS`.
+            // A new `RejectReason` makes this match fail to compile. Append it to the end of
+            // `REASONS`.
             match reason {
                 RejectReason::InvalidLabels
                 | RejectReason::LabelLimit

@@ -15,15 +15,15 @@ const LAST_RECORD: u8 = 2;
 const HAS_STARTS: u8 = 4;
 const HAS_HISTOGRAMS: u8 = 8;
 
-/// The maximum number of samples in a record. It bounds the size of a part regardless of the length
-/// of a series.
+/// The maximum number of samples in one encoded series record. It bounds the size of a response
+/// part regardless of the length of a series.
 const MAX_RECORD_SAMPLES: usize = 8192;
-/// The maximum number of histograms in a record.
+/// The maximum number of histograms in one encoded series record.
 const MAX_RECORD_HISTOGRAMS: usize = 256;
 
 /// Appends one record of `data` to `out`, starting at sample `from`. Returns the first sample of
 /// the next record, or `None` at the end of the series.
-pub fn encode(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize> {
+pub fn encode_record(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize> {
     let mut to = data.timestamps.len().min(from + MAX_RECORD_SAMPLES);
     let first = data.histograms.partition_point(|(index, _)| (*index as usize) < from);
     let mut histograms = &data.histograms[first..];
@@ -56,7 +56,8 @@ pub fn encode(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize
 
     let mut previous = 0;
     for index in from..to {
-        // The float of a histogram sample is meaningless, and sources may omit it.
+        // The float value of a histogram sample is meaningless and series sources may omit it, so
+        // default to 0.
         let bits = data.values.get(index).map_or(0, |value| value.to_bits());
         encoder.write_xor_float(previous, bits);
         previous = bits;
@@ -86,7 +87,11 @@ pub fn encode(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize
 /// Decodes records from the front of `part` into `data`. Returns `true` when the series is
 /// complete, or `false` when the part is exhausted and the series continues in the next part.
 /// `is_continuation` indicates that `data` already holds the start of the series.
-pub fn decode(part: &mut &[u8], is_continuation: bool, data: &mut SeriesData) -> Result<bool, Malformed> {
+pub fn decode_records(
+    part: &mut &[u8],
+    is_continuation: bool,
+    data: &mut SeriesData,
+) -> Result<bool, Malformed> {
     let mut bytes = WireDecoder(part);
     let mut is_continuation = is_continuation;
     while !bytes.is_empty() {

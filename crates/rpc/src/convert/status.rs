@@ -26,7 +26,7 @@ const CODES: [Code; 11] = [
 ];
 
 /// Converts `failure` to its protobuf message.
-pub(crate) fn to_wire(failure: &Failure) -> wire::Failure {
+pub(crate) fn failure_to_proto(failure: &Failure) -> wire::Failure {
     let code = CODES.iter().position(|code| *code == failure.code).unwrap_or(0);
     let retry =
         failure.retry_after.map_or(0, |after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX).max(1));
@@ -35,7 +35,7 @@ pub(crate) fn to_wire(failure: &Failure) -> wire::Failure {
 
 /// Converts a protobuf message to a failure. An unknown code, sent by a newer node, counts as
 /// internal.
-pub(crate) fn from_wire(failure: wire::Failure) -> Failure {
+pub(crate) fn failure_from_proto(failure: wire::Failure) -> Failure {
     let code = CODES.get(failure.code as usize).copied().unwrap_or(Code::Internal);
     let retry_after = (failure.retry_after_ms != 0).then(|| Duration::from_millis(failure.retry_after_ms));
     Failure { code, message: failure.message, retry_after, http_status: None }
@@ -43,16 +43,16 @@ pub(crate) fn from_wire(failure: wire::Failure) -> Failure {
 
 /// Encodes `failure` as protobuf bytes.
 pub fn encode(failure: &Failure) -> Vec<u8> {
-    to_wire(failure).encode_to_vec()
+    failure_to_proto(failure).encode_to_vec()
 }
 
 /// Decodes a failure from the output of [`encode`].
 pub fn decode(bytes: &[u8]) -> Result<Failure, Malformed> {
-    wire::Failure::decode(bytes).map(from_wire).map_err(|_| Malformed("not a failure"))
+    wire::Failure::decode(bytes).map(failure_from_proto).map_err(|_| Malformed("not a failure"))
 }
 
 /// Converts `failure` to a gRPC status.
-pub(crate) fn to_status(failure: &Failure) -> Status {
+pub(crate) fn to_grpc_status(failure: &Failure) -> Status {
     let code = match failure.code {
         Code::Invalid => tonic::Code::InvalidArgument,
         Code::Execution | Code::WrongOwner => tonic::Code::FailedPrecondition,
@@ -78,7 +78,7 @@ pub(crate) fn to_status(failure: &Failure) -> Status {
 
 /// Returns the failure that a peer's service sent in `status`, or `None` if the status came from
 /// gRPC itself (a broken connection, an oversized message).
-pub(crate) fn from_status(status: &Status) -> Option<Failure> {
+pub(crate) fn from_grpc_status(status: &Status) -> Option<Failure> {
     if status.details().is_empty() {
         return None;
     }
@@ -99,13 +99,13 @@ mod tests {
                 http_status: None,
             };
             assert_eq!(decode(&encode(&failure)), Ok(failure.clone()));
-            assert_eq!(from_status(&to_status(&failure)), Some(failure));
+            assert_eq!(from_grpc_status(&to_grpc_status(&failure)), Some(failure));
         }
 
-        assert_eq!(from_status(&Status::unavailable("h2")), None);
+        assert_eq!(from_grpc_status(&Status::unavailable("h2")), None);
         let newer = wire::Failure { code: 99, message: "x".into(), retry_after_ms: 0 };
-        assert_eq!(from_wire(newer), Failure::internal("x"));
+        assert_eq!(failure_from_proto(newer), Failure::internal("x"));
         let long = Failure::internal("ä".repeat(10_000));
-        assert_eq!(from_status(&to_status(&long)).map(|failure| failure.message.len()), Some(4096));
+        assert_eq!(from_grpc_status(&to_grpc_status(&long)).map(|failure| failure.message.len()), Some(4096));
     }
 }

@@ -21,21 +21,22 @@ use tokio::runtime::Handle;
 
 /// The size of each part of the mock service's snapshots.
 pub(crate) const SNAPSHOT_PART_BYTES: usize = 1000;
-/// The size of the response to the fragment `large`, which exceeds the message size limit.
+/// The size of the mock's response to the query fragment `large`. It exceeds the gRPC message size
+/// limit.
 pub(crate) const LARGE_RESPONSE_BYTES: usize = 70 << 20;
 /// The number of parts in each snapshot of the mock service.
 pub(crate) const SNAPSHOT_PARTS: u64 = 20;
 
-/// A mock service whose responses show the caller which request arrived.
+/// A mock peer service whose responses echo the request, so that tests can check what arrived.
 #[derive(Default)]
 pub(crate) struct EchoService {
     /// The number of Raft messages received.
     pub(crate) raft_messages: AtomicU64,
-    /// The number of `sleep` fragments that have started.
+    /// The number of `sleep` query fragments (which never complete) whose evaluation has started.
     pub(crate) started_fragments: AtomicUsize,
-    /// The number of `sleep` fragments that were cancelled.
+    /// The number of `sleep` query fragments (which never complete) whose evaluation was cancelled.
     pub(crate) cancelled_fragments: Arc<AtomicU64>,
-    /// The series that the replica of shard 1 holds.
+    /// The series that the mock service serves as its replica of shard 1.
     pub(crate) series: Option<Arc<MemorySource>>,
     /// The id of a node to treat as removed from the cluster, or 0 for none.
     pub(crate) removed_node: AtomicU64,
@@ -75,8 +76,8 @@ impl PeerService for EchoService {
         })
     }
 
-    /// This node leads shard 1 and node 77 leads shard 2. Writes to other shards fail with unknown
-    /// refs.
+    /// Accepts writes to shard 1, and responds that node 77 is the leader for shard 2. Writes to
+    /// other shards fail with `UnknownRefs`.
     fn write_batch(
         &self,
         _from: NodeId,
@@ -145,7 +146,8 @@ impl PeerService for EchoService {
         Box::pin(async move { Ok(response.into_bytes()) })
     }
 
-    /// Produces numbered parts. The snapshot `damaged` fails after three parts.
+    /// Produces a snapshot of numbered parts. With the descriptor `damaged`, it fails after three
+    /// parts.
     fn open_snapshot(
         &self,
         _from: NodeId,
@@ -204,14 +206,14 @@ impl Node {
         );
 
         let mut node = Self { identity, service, peers, address, server: None, security };
-        node.serve(listener);
+        node.start_server(listener);
         node
     }
 
-    pub(crate) fn serve(&mut self, listener: TcpListener) {
+    pub(crate) fn start_server(&mut self, listener: TcpListener) {
         let config = ServeConfig { handshake_timeout: Duration::from_secs(2), ..ServeConfig::default() };
         self.address = listener.local_addr().unwrap().to_string();
-        self.server = Some(rpc::serve(
+        self.server = Some(rpc::serve_peers(
             listener,
             Arc::clone(&self.service) as _,
             Arc::clone(&self.identity),

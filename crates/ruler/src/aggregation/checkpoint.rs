@@ -1,47 +1,49 @@
 //! The stored state of an aggregation: its progress, and a summary of the inputs behind its
 //! outputs.
 //!
-//! The summary is a list of buckets that grow with their age. Reading a bucket's inputs again shows whether they have changed.
+//! The summary is a list of time buckets, which get longer as they age. Each stores a checksum of
+//! its input samples, so reading them again shows whether they have changed.
 
 use model::seam::SeriesData;
 use model::{Failure, TimeRange};
 use serde_json::{Value, json};
 
-use super::sum::{rows_in_range, value_at};
+use super::sum::{rows_in_range, sample_value_at};
 use super::{Aggregation, DAY};
 
-/// The minimum ratio of a bucket's age to its length.
+/// The minimum ratio of a checkpoint time bucket's age to its length.
 const AGE_PER_LENGTH: i64 = 4;
-/// Buckets do not span days, which are the unit of retention, until they are this old. Older ones
-/// do not span periods of this length.
+/// Time buckets do not cross day boundaries, because retention deletes whole days, until they are
+/// this old. Older buckets do not cross multiples of this period.
 const LONG_PERIOD: i64 = 32 * DAY;
 
 /// The count and checksum of a set of samples, used to detect changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
+pub(super) struct SampleDigest {
     /// The number of samples, excluding staleness markers.
     pub(super) samples: u64,
-    /// Covers timestamps and values, because the values of an input can be replaced if it is
-    /// another aggregation's output.
+    /// A checksum of the samples' timestamps and values. It covers the values because they can be
+    /// replaced if the input is another aggregation's output.
     checksum: u32,
 }
 
-impl Tally {
+impl SampleDigest {
     pub(super) fn merged_with(self, other: Self) -> Self {
         Self { samples: self.samples + other.samples, checksum: self.checksum.wrapping_add(other.checksum) }
     }
 }
 
-/// One tally per time range, in ascending order of time.
+/// The count and checksum of the samples in each of several time ranges, in ascending order of
+/// time.
 #[derive(Clone, Debug)]
-pub(super) struct Tallies(pub(super) Vec<(TimeRange, Tally)>);
+pub(super) struct RangeDigests(pub(super) Vec<(TimeRange, SampleDigest)>);
 
-impl Tallies {
+impl RangeDigests {
     pub(super) fn new(ranges: impl IntoIterator<Item = TimeRange>) -> Self {
-        Self(ranges.into_iter().map(|range| (range, Tally::default())).collect())
+        Self(ranges.into_iter().map(|range| (range, SampleDigest::default())).collect())
     }
 
-    /// Adds the samples that `series` has in `within`.
+    /// Adds the samples of `series` that lie in `within` to the digests of their time ranges.
     pub(super) fn add_series(&mut self, series: &SeriesData, within: TimeRange) {
         let mut position = 0;
         for row in rows_in_range(series, within) {
@@ -52,10 +54,10 @@ impl Tallies {
             let Some((_, tally)) = self.0.get_mut(position).filter(|(range, _)| range.after < time) else {
                 continue;
             };
-            let value = value_at(series, row);
+            let value = sample_value_at(series, row);
             let bits =
                 (value.value_or_count().to_bits() ^ time.cast_unsigned()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            *tally = tally.merged_with(Tally {
+            *tally = tally.merged_with(SampleDigest {
                 samples: u64::from(!value.is_stale_marker()),
                 checksum: (bits >> 32) as u32,
             });
@@ -67,23 +69,24 @@ impl Tallies {
     }
 }
 
-/// A summary of the input samples in a range of whole intervals.
+/// A time bucket of a checkpoint: a summary of the input samples in a range of whole aggregation
+/// intervals.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Bucket {
+pub(super) struct TimeBucket {
     pub(super) range: TimeRange,
-    /// The tally of the inputs when they were last read.
-    pub(super) tally: Tally,
+    /// The count and checksum of the bucket's input samples when they were last read.
+    pub(super) digest: SampleDigest,
     /// The number of samples that are neither aggregated nor reported as late.
     unreported: u64,
-    /// Whether the stored outputs may be out of date with these inputs.
+    /// Whether the bucket's stored outputs may be out of date with its input samples.
     pub(super) is_dirty: bool,
     /// Whether some inputs have no output, and recomputing the outputs would not change that.
     pub(super) is_incomplete: bool,
 }
 
-impl Bucket {
-    pub(super) fn new(range: TimeRange, tally: Tally) -> Self {
-        Self { range, tally, unreported: 0, is_dirty: false, is_incomplete: false }
+impl TimeBucket {
+    pub(super) fn new(range: TimeRange, digest: SampleDigest) -> Self {
+        Self { range, digest, unreported: 0, is_dirty: false, is_incomplete: false }
     }
 
     /// Returns whether some inputs are not reflected in stored outputs, and therefore must not
@@ -100,40 +103,48 @@ impl Bucket {
 /// The persistent state of an aggregation. Times are in ms and aligned to interval ends.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Checkpoint {
-    /// The aggregation's selectors and relabeling, stored for its successor after an edit.
+    /// The aggregation's selectors and relabeling, stored so that an edited version of the
+    /// aggregation can continue its outputs.
     pub(super) selectors: Vec<String>,
     pub(super) relabeling: Value,
-    /// The selectors of the predecessors, each with the time up to which that predecessor ran.
+    /// The selectors of the aggregation's earlier versions (predecessors), each with the time up to
+    /// which that version ran.
     pub(super) predecessor_selectors: Vec<(String, i64)>,
-    /// The relabelings of the predecessors that differ from the current one, each with the time up
-    /// to which it applied, newest first.
+    /// The relabelings of the aggregation's earlier versions that differ from the current one, each
+    /// with the time up to which it applied, newest first.
     pub(super) predecessor_relabeling: Vec<(Value, i64)>,
-    /// The outputs of the predecessors lack some inputs up to this time.
+    /// The time up to which the outputs inherited from the aggregation's earlier versions lack some
+    /// inputs.
     pub(super) inherited_gap_until: i64,
-    /// The time at which the history ends and regular aggregation starts.
+    /// The time at which regular aggregation starts. The inputs before it are the history, which is
+    /// backfilled.
     pub(super) start: i64,
-    /// The time up to which the history has been aggregated, or `None` once it is complete.
+    /// The time up to which the pre-existing inputs have been backfilled, or `None` once the
+    /// backfill is complete.
     pub(super) history_until: Option<i64>,
     /// The end of the last interval that has outputs.
     pub(super) aggregated_until: i64,
-    /// Samples up to this time are too late, unless `settle` has been raised.
+    /// The time up to which the outputs are final: newly arriving samples up to this time are not
+    /// aggregated, unless `settle` has been raised.
     pub(super) settled_until: i64,
     /// The outputs up to this time cannot be recomputed, because some of their inputs are deleted
     /// or belonged to another aggregation.
     pub(super) frozen_until: i64,
-    /// The buckets up to this time were added for inputs that have not been read yet.
+    /// The time up to which the checkpoint's buckets are placeholders for inputs that have not been
+    /// read yet.
     pub(super) unread_until: i64,
-    /// How far back the first samples of a bucket can depend on earlier samples.
+    /// The aggregation's staleness interval: how far back the counter increases in a time bucket
+    /// can depend on earlier samples.
     pub(super) staleness_interval: i64,
-    /// The summaries of the inputs, oldest first.
-    pub(super) buckets: Vec<Bucket>,
+    /// The time buckets that summarise the input samples, oldest first.
+    pub(super) buckets: Vec<TimeBucket>,
 }
 
 impl Checkpoint {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let bucket = |bucket: &Bucket| {
+        let bucket = |bucket: &TimeBucket| {
             let TimeRange { after, until } = bucket.range;
-            let Tally { samples, checksum } = bucket.tally;
+            let SampleDigest { samples, checksum } = bucket.digest;
             let flags = u8::from(bucket.is_dirty) | u8::from(bucket.is_incomplete) << 1;
             json!([until, until - after, samples, checksum, bucket.unreported, flags])
         };
@@ -162,9 +173,9 @@ impl Checkpoint {
             let field = |name: &str| record[name].clone();
             let buckets: Vec<(i64, i64, u64, u32, u64, u8)> = serde_json::from_value(field("buckets"))?;
             let buckets =
-                buckets.into_iter().map(|(until, length, samples, checksum, unreported, flags)| Bucket {
+                buckets.into_iter().map(|(until, length, samples, checksum, unreported, flags)| TimeBucket {
                     range: TimeRange { after: until - length, until },
-                    tally: Tally { samples, checksum },
+                    digest: SampleDigest { samples, checksum },
                     unreported,
                     is_dirty: flags & 1 != 0,
                     is_incomplete: flags & 2 != 0,
@@ -190,42 +201,42 @@ impl Checkpoint {
         read().map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))
     }
 
-    pub(super) fn insert_buckets(&mut self, buckets: impl IntoIterator<Item = Bucket>) {
+    pub(super) fn insert_buckets(&mut self, buckets: impl IntoIterator<Item = TimeBucket>) {
         self.buckets.extend(buckets);
         self.buckets.sort_by_key(|bucket| bucket.range.after);
     }
 
-    /// Returns the buckets that begin at or after `time`.
-    pub(super) fn buckets_from(&mut self, time: i64) -> &mut [Bucket] {
+    /// Returns the time buckets that begin at or after `time`.
+    pub(super) fn buckets_from(&mut self, time: i64) -> &mut [TimeBucket] {
         let first = self.buckets.partition_point(|bucket| bucket.range.after < time);
         &mut self.buckets[first..]
     }
 
-    /// Updates the buckets with freshly read tallies: marks changed buckets as dirty, and freezes
-    /// those that lost samples.
-    pub(super) fn update_tallies(&mut self, tallies: &[(TimeRange, Tally)]) {
-        for (range, tally) in tallies {
+    /// Updates the time buckets with freshly read sample counts and checksums. Marks changed
+    /// buckets for recomputation, and freezes the outputs of those that lost samples.
+    pub(super) fn update_bucket_digests(&mut self, digests: &[(TimeRange, SampleDigest)]) {
+        for (range, digest) in digests {
             let Some(bucket) = self.buckets.iter_mut().find(|bucket| bucket.range == *range) else {
                 continue;
             };
-            if tally.samples < bucket.tally.samples {
+            if digest.samples < bucket.digest.samples {
                 // Deleting inputs must not remove their contribution from the outputs.
                 let dependent = (range.until + self.staleness_interval).min(self.settled_until);
                 self.frozen_until = self.frozen_until.max(range.until).max(dependent);
-                if tally.samples == 0 {
-                    *bucket = Bucket::new(*range, *tally);
+                if digest.samples == 0 {
+                    *bucket = TimeBucket::new(*range, *digest);
                 }
-            } else if *tally != bucket.tally {
-                bucket.unreported += tally.samples - bucket.tally.samples;
+            } else if *digest != bucket.digest {
+                bucket.unreported += digest.samples - bucket.digest.samples;
                 bucket.is_dirty = true;
             }
-            bucket.tally = *tally;
+            bucket.digest = *digest;
         }
     }
 
     /// Returns whether the outputs of a bucket are still revised when its inputs change.
     /// `settle_bound` is the current time minus `settle`.
-    pub(super) fn is_revisable(&self, bucket: &Bucket, settle_bound: i64) -> bool {
+    pub(super) fn is_revisable(&self, bucket: &TimeBucket, settle_bound: i64) -> bool {
         let has_base = self.history_until.is_none() || bucket.range.after >= self.start;
         has_base
             && bucket.range.after >= self.frozen_until
@@ -239,21 +250,23 @@ impl Checkpoint {
         first.map(|bucket| bucket.range.after)
     }
 
-    /// Returns the number of samples that have arrived too late since the last call.
-    pub(super) fn take_late_samples(&mut self, settle_bound: i64) -> u64 {
+    /// Returns the number of input samples that have arrived too late to be aggregated since the
+    /// last call.
+    pub(super) fn take_late_sample_count(&mut self, settle_bound: i64) -> u64 {
         let is_final: Vec<bool> =
             self.buckets.iter().map(|bucket| !self.is_revisable(bucket, settle_bound)).collect();
         let buckets = self.buckets.iter_mut().zip(is_final).filter(|(_, is_final)| *is_final);
         buckets.map(|(bucket, _)| std::mem::take(&mut bucket.unreported)).sum()
     }
 
-    /// Merges old buckets, and drops the oldest ones once their inputs are gone.
+    /// Merges old time buckets, and drops the oldest ones once their input samples have been
+    /// deleted.
     pub(super) fn compact_buckets(&mut self) {
-        let done = self.aggregated_until;
+        let aggregated_until = self.aggregated_until;
         let borders = [self.start, self.frozen_until];
         self.buckets.dedup_by(|newer, older| {
             let range = TimeRange { after: older.range.after, until: newer.range.until };
-            let age = done - range.until;
+            let age = aggregated_until - range.until;
             let period = if age > LONG_PERIOD { LONG_PERIOD } else { DAY };
             let is_merged = older.range.until == newer.range.after
                 && !borders.contains(&older.range.until)
@@ -262,7 +275,7 @@ impl Checkpoint {
                 && range.after.div_euclid(period) == (range.until - 1).div_euclid(period);
             if is_merged {
                 older.range = range;
-                older.tally = older.tally.merged_with(newer.tally);
+                older.digest = older.digest.merged_with(newer.digest);
                 older.unreported += newer.unreported;
             }
             is_merged
@@ -270,7 +283,7 @@ impl Checkpoint {
 
         if self.history_until.is_none() && self.unread_until == 0 {
             let is_gone =
-                |bucket: &&Bucket| bucket.tally.samples == 0 && bucket.range.until <= self.settled_until;
+                |bucket: &&TimeBucket| bucket.digest.samples == 0 && bucket.range.until <= self.settled_until;
             let gone = self.buckets.iter().take_while(is_gone).count();
             self.buckets.drain(..gone);
         }
@@ -278,8 +291,9 @@ impl Checkpoint {
 }
 
 impl Aggregation {
-    /// Splits `range` into ascending bucket ranges whose length grows with their age at `now`.
-    pub(super) fn bucket_ranges(&self, range: TimeRange, now: i64) -> Vec<TimeRange> {
+    /// Splits `range` into the ranges of time buckets, in ascending order. The older a bucket is at
+    /// `now`, the longer it is.
+    pub(super) fn split_into_bucket_ranges(&self, range: TimeRange, now: i64) -> Vec<TimeRange> {
         let mut ranges = Vec::new();
         let mut until = range.until;
         while until > range.after {

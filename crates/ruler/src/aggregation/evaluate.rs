@@ -9,44 +9,48 @@ use std::time::Duration;
 use model::time::format_rfc3339;
 use model::{Failure, TenantId, TimeRange};
 
-use super::checkpoint::{Bucket, Checkpoint, Tallies, Tally};
+use super::checkpoint::{Checkpoint, RangeDigests, SampleDigest, TimeBucket};
 use super::first_sample::KnownSeries;
-use super::fold::{InputFold, Inputs, Partition};
+use super::fold::{AggregatedRange, Inputs, Partition};
 use super::outputs::{ForeignSpans, OutputWriter, WriteOutcome, WritePurpose};
-use super::store::{Store, Stride};
+use super::store::{AggregationStore, ReadLength};
 use super::sweep::Sweep;
 use super::{Aggregation, HOUR};
 
-/// How long a new aggregation works on its history before it writes current intervals. Also the
-/// minimum time budget of an evaluation.
+/// How long a new aggregation backfills from pre-existing inputs before it writes current
+/// intervals. Also the minimum time budget of an evaluation.
 const TIME_SLICE: Duration = Duration::from_secs(10);
-/// The base budget of each sweep, in samples per ms of the interval. A share of the recent samples
-/// is added to it.
+/// The base budget for rereading older inputs in one evaluation, in samples per ms of the
+/// aggregation interval. A share of the number of recent samples is added to it.
 const SWEPT_PER_MS: i64 = 10;
-/// The number of intervals between two sweeps over the settled buckets.
+/// The number of aggregation intervals between two passes that reread the inputs older than
+/// `settle`.
 const AUDIT_DELAY_INTERVALS: i64 = 5;
-/// A revision whose outputs were rejected is retried after the length of its range divided by this.
+/// Determines the backoff after storage rejects recomputed outputs: the length of the recomputed
+/// range is divided by this number.
 const RANGE_PER_BACKOFF: i64 = 20;
 
 /// In-memory state that a node keeps between the evaluations of an aggregation. Losing it costs
 /// only time.
 #[derive(Debug, Default)]
 pub(crate) struct AggregationCache {
-    /// The end of the last append that this node completed.
+    /// The end of the last new aggregation interval whose outputs this node finished writing.
     appended_until: Option<i64>,
-    append_stride: Stride,
-    pub(super) history_stride: Stride,
+    append_stride: ReadLength,
+    pub(super) history_stride: ReadLength,
     pub(super) foreign_spans: ForeignSpans,
     unsettled_sweep: Sweep,
-    /// The settle bound when the current cycle of `unsettled_sweep` began, and the number of
-    /// evaluations since.
+    /// The value of the current time minus `settle` when the current cycle of `unsettled_sweep`
+    /// began, and the number of evaluations since.
     cycle: (i64, i64),
     settled_sweep: Sweep,
     next_audit_at: i64,
-    /// When to retry the revision whose outputs were rejected, and the reason for the rejection.
+    /// When to retry writing the recomputed outputs that storage rejected, and the reason for the
+    /// rejection.
     rejected_revision: Option<(i64, String)>,
     was_catching_up: bool,
-    /// The input series of the last append, and of the last append before inputs were deleted.
+    /// The input series that were read for the latest new intervals, and those read last before
+    /// inputs were deleted.
     last_series: Option<KnownSeries>,
     series_before_deletion: Option<KnownSeries>,
 }
@@ -76,7 +80,7 @@ impl Report {
         self.relabeled_names.append(&mut written.relabeled_names);
     }
 
-    pub(super) fn record_input_stats(&mut self, fold: &InputFold) {
+    pub(super) fn record_input_stats(&mut self, fold: &AggregatedRange) {
         self.ignored_samples += fold.ignored_samples;
         self.skipped_first_values += fold.skipped_first_values;
     }
@@ -87,18 +91,18 @@ impl Report {
 pub(super) struct EvaluationTarget<'a> {
     pub(super) spec: &'a Arc<Aggregation>,
     pub(super) tenant: &'a TenantId,
-    /// The key under which earlier versions stored the checkpoint.
+    /// The key under which earlier Isobar versions stored the checkpoint.
     pub(super) legacy_key: &'a str,
 }
 
 pub(super) struct Evaluation<'a> {
-    pub(super) store: &'a dyn Store,
+    pub(super) store: &'a dyn AggregationStore,
     pub(super) spec: &'a Arc<Aggregation>,
     pub(super) tenant: &'a TenantId,
     pub(super) inputs: Arc<Inputs>,
     pub(super) cache: &'a mut AggregationCache,
     pub(super) report: &'a mut Report,
-    /// The end of the newest interval.
+    /// The end of the newest aggregation interval to evaluate, in ms.
     pub(super) time: i64,
     key: String,
     /// The encoded checkpoint as it is in the coordination store.
@@ -108,7 +112,7 @@ pub(super) struct Evaluation<'a> {
 
 /// Evaluates the intervals up to `time`, and returns the stored checkpoint.
 pub(super) async fn evaluate_aggregation(
-    store: &dyn Store,
+    store: &dyn AggregationStore,
     target: EvaluationTarget<'_>,
     time: i64,
     cache: &mut AggregationCache,
@@ -126,14 +130,15 @@ pub(super) async fn evaluate_aggregation(
         .as_ref()
         .is_none_or(|own_checkpoint| own_checkpoint.aggregated_until < time - spec.interval)
     {
-        predecessors = spec.find_predecessors(store, tenant)?;
+        predecessors = spec.find_predecessor_checkpoints(store, tenant)?;
         let newest = predecessors.iter().map(|other| other.aggregated_until).max();
         predecessors
             .extend(own_checkpoint.take_if(|own_checkpoint| Some(own_checkpoint.aggregated_until) < newest));
     }
     if own_checkpoint.is_none() && predecessors.is_empty() {
-        predecessors
-            .extend(store.get(legacy_key)?.map(|bytes| spec.legacy_predecessor(&bytes, time)).transpose()?);
+        predecessors.extend(
+            store.get(legacy_key)?.map(|bytes| spec.convert_legacy_checkpoint(&bytes, time)).transpose()?,
+        );
     }
 
     let is_new = own_checkpoint.is_none();
@@ -161,44 +166,45 @@ pub(super) async fn evaluate_aggregation(
         stored_checkpoint: stored,
         checkpoint,
     };
-    evaluation.run(is_new).await?;
+    evaluation.run_evaluation_steps(is_new).await?;
     Ok(evaluation.checkpoint)
 }
 
 impl Evaluation<'_> {
-    async fn run(&mut self, is_new: bool) -> Result<(), Failure> {
-        let slice = TIME_SLICE.max(Duration::from_millis(self.spec.interval.unsigned_abs() * 3 / 4));
+    async fn run_evaluation_steps(&mut self, is_new: bool) -> Result<(), Failure> {
+        let time_budget = TIME_SLICE.max(Duration::from_millis(self.spec.interval.unsigned_abs() * 3 / 4));
         if is_new {
-            self.preserve_foreign_outputs().await?;
+            self.preserve_outputs_of_other_writers().await?;
             self.save_checkpoint().await?;
-            self.continue_history(TIME_SLICE).await?;
+            self.continue_backfill(TIME_SLICE).await?;
         }
 
-        // The totals of a new aggregation have no stored value to continue from yet.
+        // The `total` outputs of a new aggregation have no stored value to continue from, so its
+        // earlier intervals are written first.
         let is_unwritten =
             self.checkpoint.predecessor_selectors.is_empty() && self.cache.appended_until.is_none();
         if is_unwritten && self.checkpoint.buckets.last().is_some_and(|last| last.is_dirty) {
-            self.revise_outputs().await?;
+            self.recompute_outdated_outputs().await?;
         }
-        let recent_samples = self.append_new_intervals(slice).await?;
+        let recent_samples = self.append_new_intervals(time_budget).await?;
 
         // A failure on past intervals must block neither the current intervals nor the other steps.
         let outcomes = [
-            self.sweep_older_buckets(recent_samples).await,
-            self.revise_outputs().await,
-            self.continue_history(slice).await,
+            self.check_older_inputs_for_changes(recent_samples).await,
+            self.recompute_outdated_outputs().await,
+            self.continue_backfill(time_budget).await,
         ];
         self.checkpoint.compact_buckets();
         self.save_checkpoint().await?;
         outcomes.into_iter().collect()
     }
 
-    fn settle_bound(&self) -> i64 {
+    fn late_sample_cutoff(&self) -> i64 {
         self.time - self.spec.settle
     }
 
     pub(super) async fn save_checkpoint(&mut self) -> Result<(), Failure> {
-        let late = self.checkpoint.take_late_samples(self.settle_bound());
+        let late = self.checkpoint.take_late_sample_count(self.late_sample_cutoff());
         let bytes = self.checkpoint.encode();
         if self.stored_checkpoint.as_ref() != Some(&bytes) {
             self.store
@@ -210,27 +216,27 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    pub(super) async fn fold_inputs(
+    pub(super) async fn aggregate_inputs(
         &self,
         range: TimeRange,
         partition: Partition,
         buckets: Vec<TimeRange>,
-    ) -> Result<Option<InputFold>, Failure> {
+    ) -> Result<Option<AggregatedRange>, Failure> {
         let read = |spec, range, buckets| {
             let known_series =
                 self.cache.last_series.iter().chain(&self.cache.series_before_deletion).cloned().collect();
-            InputFold::read(
+            AggregatedRange::read_and_aggregate(
                 self.store,
                 (spec, &self.inputs),
                 range,
                 partition,
-                Tallies::new(buckets),
+                RangeDigests::new(buckets),
                 known_series,
             )
         };
         let Some(mut fold) = read(self.spec, range, buckets).await? else { return Ok(None) };
 
-        let parts: Vec<_> = self.inputs.relabeled_parts(range).collect();
+        let parts: Vec<_> = self.inputs.ranges_with_earlier_relabeling(range).collect();
         for (spec, part) in parts {
             let Some(part) = read(spec, part, Vec::new()).await? else { return Ok(None) };
             fold.relabeled_parts.push(part);
@@ -240,36 +246,37 @@ impl Evaluation<'_> {
 
     pub(super) async fn write_outputs(
         &mut self,
-        fold: InputFold,
+        fold: AggregatedRange,
         purpose: WritePurpose<'_>,
     ) -> Result<WriteOutcome, Failure> {
         let writer =
             OutputWriter { store: self.store, spec: self.spec, checkpoint: &self.checkpoint, purpose };
-        let mut written = writer.write(fold).await?;
+        let mut written = writer.write_output_series(fold).await?;
         self.report.record_write(&mut written);
         Ok(written)
     }
 
-    /// Folds the next part of `range`, as much as `stride` allows. The result has tallies for
-    /// `existing_buckets`, followed by those for the new buckets.
-    pub(super) async fn fold_next_part(
+    /// Aggregates the inputs of the next part of `range`, whose length `stride` determines. The
+    /// result has sample digests for `existing_buckets`, followed by those for the new time
+    /// buckets.
+    pub(super) async fn aggregate_next_subrange(
         &self,
         range: TimeRange,
-        stride: &mut Stride,
+        stride: &mut ReadLength,
         existing_buckets: &[TimeRange],
-    ) -> Result<InputFold, Failure> {
+    ) -> Result<AggregatedRange, Failure> {
         loop {
             let length = stride.aligned_length(self.spec.interval).min(range.until - range.after);
             let part = TimeRange { after: range.after, until: range.after + length };
-            let buckets = [existing_buckets, &self.spec.bucket_ranges(part, self.time)].concat();
+            let buckets = [existing_buckets, &self.spec.split_into_bucket_ranges(part, self.time)].concat();
             match self
-                .fold_inputs(part, Partition::ALL, buckets)
+                .aggregate_inputs(part, Partition::ALL, buckets)
                 .await
                 .inspect_err(|_| stride.shrink_after_failure(length))?
             {
                 Some(fold) => {
-                    let new = fold.tallies.0[existing_buckets.len()..].iter();
-                    stride.adapt_to_read(length, new.map(|(_, tally)| tally.samples).sum());
+                    let new = fold.digests.0[existing_buckets.len()..].iter();
+                    stride.adapt_to_sample_count(length, new.map(|(_, tally)| tally.samples).sum());
                     return Ok(fold);
                 }
                 None => stride.shrink_after_failure(length),
@@ -277,13 +284,13 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Writes the intervals since the checkpoint, and rechecks the recent buckets with the same
-    /// read. Returns the size of the last read in samples.
+    /// Writes the outputs of the intervals since the checkpoint, and uses the same read to check
+    /// the recent time buckets for changed inputs. Returns the size of the last read in samples.
     async fn append_new_intervals(&mut self, time_budget: Duration) -> Result<i64, Failure> {
         let mut samples = 0;
         while self.checkpoint.aggregated_until < self.time {
             let range = TimeRange { after: self.checkpoint.aggregated_until, until: self.time };
-            if samples > 0 && self.store.elapsed() > time_budget {
+            if samples > 0 && self.store.evaluation_elapsed() > time_budget {
                 self.save_checkpoint().await?;
                 let until = format_rfc3339(range.after);
                 return Err(Failure::internal(format!(
@@ -294,20 +301,20 @@ impl Evaluation<'_> {
             let recent = self.checkpoint.buckets_from(range.after - self.spec.lookback_ms());
             let existing_buckets: Vec<TimeRange> = recent.iter().map(|bucket| bucket.range).collect();
             let mut stride = self.cache.append_stride;
-            let fold = self.fold_next_part(range, &mut stride, &existing_buckets).await;
+            let fold = self.aggregate_next_subrange(range, &mut stride, &existing_buckets).await;
             self.cache.append_stride = stride;
             let mut fold = fold?;
 
             let series = Arc::new(std::mem::take(&mut fold.series));
-            samples = fold.tallies.total_samples().cast_signed() + 1;
-            let mut old = fold.tallies.0.clone();
+            samples = fold.digests.total_samples().cast_signed() + 1;
+            let mut old = fold.digests.0.clone();
             let until = fold.range.until;
             let is_unusable = fold.has_unusable_samples;
             let new = old.split_off(existing_buckets.len());
             self.report.record_input_stats(&fold);
 
-            // Nodes reload one after the other, so the version before an edit can run concurrently
-            // for a while.
+            // Nodes reload their configuration one after the other, so an aggregation's version
+            // from before an edit can still run on another node for a while.
             let is_after_edit =
                 self.checkpoint.predecessor_selectors.iter().any(|(_, until)| self.time < until + HOUR);
             let was_interrupted = self.cache.appended_until.take() != Some(range.after);
@@ -316,14 +323,14 @@ impl Evaluation<'_> {
                 .await?;
 
             let frozen = self.checkpoint.frozen_until;
-            self.checkpoint.update_tallies(&old);
+            self.checkpoint.update_bucket_digests(&old);
             let previous = self.cache.last_series.replace((until, series));
             if self.checkpoint.frozen_until > frozen {
                 self.cache.series_before_deletion = previous;
             }
 
             self.checkpoint.insert_buckets(new.into_iter().map(|(range, tally)| {
-                let mut bucket = Bucket::new(range, tally);
+                let mut bucket = TimeBucket::new(range, tally);
                 bucket.is_dirty = written.rejection.is_some();
                 bucket.is_incomplete = written.conflict.is_some() || is_unusable;
                 bucket
@@ -337,10 +344,10 @@ impl Evaluation<'_> {
         Ok(samples)
     }
 
-    /// Checks some of the buckets before the recent ones for changed inputs.
-    async fn sweep_older_buckets(&mut self, recent_samples: i64) -> Result<(), Failure> {
+    /// Rereads a limited number of the older time buckets, to detect changed inputs.
+    async fn check_older_inputs_for_changes(&mut self, recent_samples: i64) -> Result<(), Failure> {
         let interval = self.spec.interval;
-        let bound = self.settle_bound();
+        let bound = self.late_sample_cutoff();
         let cache = &mut *self.cache;
         let checkpoint = &mut self.checkpoint;
         let oldest_recent =
@@ -348,14 +355,15 @@ impl Evaluation<'_> {
         let recent_from = oldest_recent.as_ref().map_or(self.time, |bucket| bucket.range.after);
         let border = checkpoint.settled_until.min(bound);
 
-        cache.unsettled_sweep.grant_credit(recent_samples / 2 + SWEPT_PER_MS * interval);
-        // If a sender's backlog has reached the recent buckets, it has changed older buckets too.
+        cache.unsettled_sweep.add_sample_budget(recent_samples / 2 + SWEPT_PER_MS * interval);
+        // If a sender's backlog has changed the oldest of the recent time buckets, it has changed
+        // older buckets too.
         let is_catching_up = oldest_recent.is_some_and(|bucket| bucket.is_dirty);
         if is_catching_up && !cache.was_catching_up {
-            cache.unsettled_sweep.restart_unthrottled();
+            cache.unsettled_sweep.restart_without_sample_limit();
         }
         cache.was_catching_up = is_catching_up;
-        cache.cycle = if cache.unsettled_sweep.is_between_cycles() {
+        cache.cycle = if cache.unsettled_sweep.is_between_passes() {
             (bound, 1)
         } else {
             (cache.cycle.0, cache.cycle.1 + 1)
@@ -364,11 +372,11 @@ impl Evaluation<'_> {
         let sweep_range = TimeRange { after: border, until: recent_from };
         if cache
             .unsettled_sweep
-            .continue_cycle(self.store, &self.inputs, checkpoint, (sweep_range, interval))
+            .continue_rereading_inputs(self.store, &self.inputs, checkpoint, (sweep_range, interval))
             .await?
         {
-            // Only time in which the aggregation runs counts towards settling: after an outage,
-            // senders have yet to deliver their backlog.
+            // Only time in which the aggregation runs counts towards `settle`, because after an
+            // outage senders have yet to deliver their backlog.
             let by_running_time = checkpoint.settled_until + 2 * interval * cache.cycle.1;
             let limit = match checkpoint.history_until {
                 Some(_) => checkpoint.settled_until,
@@ -382,30 +390,35 @@ impl Evaluation<'_> {
             return Ok(());
         }
 
-        if cache.settled_sweep.is_between_cycles() {
-            // Samples can appear before the oldest bucket, for example after an import.
+        if cache.settled_sweep.is_between_passes() {
+            // Samples can appear before the oldest time bucket of the checkpoint, for example after
+            // an import.
             let oldest =
                 checkpoint.buckets.first().map_or(checkpoint.aggregated_until, |bucket| bucket.range.after);
             if let Some(day) = self
                 .store
-                .first_day_with_samples(self.inputs.own_selectors(), TimeRange { after: 0, until: oldest })
+                .first_day_with_samples(
+                    self.inputs.current_selectors(),
+                    TimeRange { after: 0, until: oldest },
+                )
                 .await?
             {
-                let ranges = self.spec.bucket_ranges(
+                let ranges = self.spec.split_into_bucket_ranges(
                     TimeRange { after: self.spec.align_to_interval(day - 1), until: oldest },
                     self.time,
                 );
-                checkpoint
-                    .insert_buckets(ranges.into_iter().map(|range| Bucket::new(range, Tally::default())));
+                checkpoint.insert_buckets(
+                    ranges.into_iter().map(|range| TimeBucket::new(range, SampleDigest::default())),
+                );
                 checkpoint.unread_until = oldest;
             }
         }
 
-        cache.settled_sweep.grant_credit(recent_samples / 4 + SWEPT_PER_MS * interval);
+        cache.settled_sweep.add_sample_budget(recent_samples / 4 + SWEPT_PER_MS * interval);
         let sweep_range = TimeRange { after: i64::MIN, until: border };
         if cache
             .settled_sweep
-            .continue_cycle(self.store, &self.inputs, checkpoint, (sweep_range, interval))
+            .continue_rereading_inputs(self.store, &self.inputs, checkpoint, (sweep_range, interval))
             .await?
         {
             cache.next_audit_at = self.time + AUDIT_DELAY_INTERVALS * interval;
@@ -414,11 +427,11 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    /// Recomputes the outputs from the first bucket whose inputs have changed. A total changes up
-    /// to the present and is replaced in one piece, so a range that is too large is split by output
-    /// group, not by time.
-    async fn revise_outputs(&mut self) -> Result<(), Failure> {
-        let Some(after) = self.checkpoint.revision_start(self.settle_bound()) else { return Ok(()) };
+    /// Recomputes the outputs from the first time bucket whose inputs have changed. A `total`
+    /// output changes up to the present and is replaced in one piece, so a range that is too large
+    /// is split by output group, not by time.
+    async fn recompute_outdated_outputs(&mut self) -> Result<(), Failure> {
+        let Some(after) = self.checkpoint.revision_start(self.late_sample_cutoff()) else { return Ok(()) };
         if let Some((_, reason)) =
             self.cache.rejected_revision.as_ref().filter(|(retry_at, _)| self.time < *retry_at)
         {
@@ -435,14 +448,15 @@ impl Evaluation<'_> {
         let mut rejection = None;
         let mut is_incomplete = false;
         while let Some(partition) = partitions.pop() {
-            let Some(fold) = self.fold_inputs(range, partition, buckets.clone()).await? else {
+            let Some(fold) = self.aggregate_inputs(range, partition, buckets.clone()).await? else {
                 partitions.extend(partition.split_in_two());
                 continue;
             };
-            self.checkpoint.update_tallies(&fold.tallies.0);
-            first_tallies.get_or_insert_with(|| fold.tallies.0.clone());
-            // Save first: if the revision is interrupted after a deletion, the next evaluation must
-            // see the updated buckets.
+            self.checkpoint.update_bucket_digests(&fold.digests.0);
+            first_tallies.get_or_insert_with(|| fold.digests.0.clone());
+            // The checkpoint is saved before the outputs are replaced: if the replacement is
+            // interrupted after deleting them, the next evaluation must see the updated time
+            // buckets.
             self.save_checkpoint().await?;
             if self.checkpoint.frozen_until > after {
                 return Ok(());
@@ -459,7 +473,7 @@ impl Evaluation<'_> {
         if self.cache.rejected_revision.is_none() {
             let buckets =
                 self.checkpoint.buckets_from(after).iter_mut().zip(first_tallies.unwrap_or_default());
-            for (bucket, _) in buckets.filter(|(bucket, (_, tally))| bucket.tally == *tally) {
+            for (bucket, _) in buckets.filter(|(bucket, (_, tally))| bucket.digest == *tally) {
                 bucket.is_incomplete |= is_incomplete && bucket.is_dirty;
                 bucket.mark_aggregated();
             }

@@ -9,17 +9,18 @@ use model::{Failure, METRIC_NAME, MatchOp, Matcher, SCRAPE_REPORT_NAMES, TenantI
 use promql::{Expr, ExprKind};
 
 use super::checkpoint::Checkpoint;
-use super::store::Store;
-use super::{Aggregation, DAY, exact_metric_name, hex_hash, may_overlap, output_name_pattern};
+use super::store::AggregationStore;
+use super::{Aggregation, DAY, exact_metric_name, hex_hash, output_name_pattern, selectors_may_overlap};
 use crate::Group;
 
 impl Aggregation {
     /// Returns the selectors of the series that `keep_input_for` applies to, unless a rule records
     /// them.
-    pub fn expiring_inputs(&self) -> Vec<Vec<Matcher>> {
+    pub fn expiring_input_selectors(&self) -> Vec<Vec<Matcher>> {
         let reports = SCRAPE_REPORT_NAMES.join("|");
         let narrowed = |(_, matchers): &(String, Vec<Matcher>)| {
-            // By convention only rules, here or in a sender, write names with a colon.
+            // By convention, only recording rules, in Isobar or in a sender, write metric names
+            // with a colon.
             let recorded = if exact_metric_name(matchers).is_some() {
                 output_name_pattern()
             } else {
@@ -28,29 +29,29 @@ impl Aggregation {
             let others = format!("{reports}|ALERTS|ALERTS_FOR_STATE|{recorded}");
             let narrowed =
                 [&matchers[..], &[Matcher::new(METRIC_NAME, MatchOp::NotRegex, others).ok()?]].concat();
-            may_overlap(matchers, &narrowed).then_some(narrowed)
+            selectors_may_overlap(matchers, &narrowed).then_some(narrowed)
         };
         self.selectors.iter().filter_map(narrowed).collect()
     }
 
     /// Returns whether the aggregation may read a series that `matchers` select, or write one
     /// through output relabeling.
-    pub fn may_read_or_write(&self, matchers: &[Matcher]) -> bool {
+    pub fn may_read_or_write_series(&self, matchers: &[Matcher]) -> bool {
         !self.output_relabeling.is_empty()
-            || self.input_selectors().iter().any(|own| may_overlap(own, matchers))
+            || self.input_selectors().iter().any(|own| selectors_may_overlap(own, matchers))
     }
 
     /// Returns the key of the aggregation's [`Watermark`] in the ruler's part of the coordination
     /// store.
     pub fn watermark_key(&self, tenant: &TenantId) -> String {
-        format!("watermarks/{}", hex_hash(&format!("{tenant} {}", self.id())))
+        format!("watermarks/{}", hex_hash(&format!("{tenant} {}", self.output_settings_hash())))
     }
 
     /// Publishes the time up to which inputs may expire. `recorded` are the metric names that the
     /// tenant's rules write, and `relabeled` the names of this aggregation's relabeled outputs.
     pub(super) async fn publish_watermark(
         &self,
-        store: &dyn Store,
+        store: &dyn AggregationStore,
         tenant: &TenantId,
         checkpoint: &Checkpoint,
         (recorded, relabeled): (&BTreeSet<String>, BTreeSet<String>),
@@ -58,11 +59,12 @@ impl Aggregation {
         let key = self.watermark_key(tenant);
         let stored = store.get(&key)?;
 
-        // The output of a rule stays protected when the rule is removed.
+        // The stored protected names are kept, so a rule's output stays exempt from
+        // `keep_input_for` after the rule is removed.
         let mut watermark = stored.as_deref().and_then(Watermark::decode).unwrap_or_default();
         watermark.protected_names.extend(relabeled);
         if self.keep_input_for > 0 {
-            let inputs = self.expiring_inputs();
+            let inputs = self.expiring_input_selectors();
             let may_expire = |name: &&String| {
                 let on_name = |matchers: &Vec<Matcher>| {
                     matchers.iter().filter(|m| m.name() == METRIC_NAME).all(|m| m.matches(name))
@@ -124,7 +126,7 @@ pub fn retention_warnings(groups: &[Group]) -> Vec<String> {
     let mut warnings = Vec::new();
     for entry in groups {
         let Some(spec) = entry.aggregation.as_ref().filter(|spec| spec.keep_input_for > 0) else { continue };
-        let inputs = spec.expiring_inputs();
+        let inputs = spec.expiring_input_selectors();
         let readers =
             groups.iter().filter(|group| group.tenant == entry.tenant && group.aggregation.is_none());
         let rules = || readers.clone().flat_map(|group| group.rules.iter().map(move |rule| (group, rule)));
@@ -135,7 +137,7 @@ pub fn retention_warnings(groups: &[Group]) -> Vec<String> {
             let mut furthest = 0;
             visit_selectors(&rule.tree, group.query_offset, &mut |matchers, lookback| {
                 let is_recorded = exact_metric_name(matchers).is_some_and(|name| recorded.contains(name));
-                if !is_recorded && inputs.iter().any(|input| may_overlap(input, matchers)) {
+                if !is_recorded && inputs.iter().any(|input| selectors_may_overlap(input, matchers)) {
                     furthest = furthest.max(lookback);
                 }
             });

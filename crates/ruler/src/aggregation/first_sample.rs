@@ -10,12 +10,13 @@ use model::seam::{ADMITTED_LATE, SeriesData};
 use model::{Failure, Labels, TimeRange};
 
 use super::renamed::{RenamedSeries, metric_and_target_labels};
-use super::store::{Store, run_blocking, selectors_for_series};
+use super::store::{AggregationStore, run_blocking, selectors_for_series};
 use super::sum::{Point, finite_samples};
 use super::{Aggregation, MINUTE};
 use crate::sample::SampleValue;
 
-/// The maximum distance at which another sample or a start timestamp counts as evidence, in ms.
+/// The maximum time between a counter's first sample and another sample or start timestamp that is
+/// used to decide whether the counter is new, in ms.
 pub(super) const MAX_EVIDENCE_DISTANCE: i64 = 5 * MINUTE;
 /// A counter is new if its rate explains its first value within this time, or within
 /// `NEW_COUNTER_SCRAPES` scrape intervals.
@@ -26,8 +27,9 @@ const NEW_COUNTER_SCRAPES: i64 = 4;
 /// sample after that time, its earlier samples were deleted.
 pub(super) type KnownSeries = (i64, Arc<HashSet<u64>>);
 
-/// The increase that a first sample contributes, and the time at which it counts.
-pub(super) enum Origin {
+/// The increase that the first sample of a counter series contributes, and the time at which it
+/// counts.
+pub(super) enum InitialIncrease {
     /// The increase since an earlier sample of the same counter.
     Continued(i64, SampleValue),
     /// The counter started at zero, so the whole value is an increase.
@@ -36,7 +38,7 @@ pub(super) enum Origin {
     Unknown(i64),
 }
 
-/// A sample without a predecessor in the range that was read.
+/// A counter sample with no earlier sample of its series in the range that was read.
 pub(super) struct FirstSample {
     pub(super) labels: Labels,
     group: Labels,
@@ -45,7 +47,7 @@ pub(super) struct FirstSample {
     start_time: i64,
     next: Option<Point>,
     previous: Option<Point>,
-    /// Whether Isobar has seen the series before, without keeping a sample.
+    /// Whether Isobar has seen the series before, although no earlier sample of it is stored.
     is_old: bool,
 }
 
@@ -71,14 +73,14 @@ impl FirstSample {
         }
     }
 
-    /// Returns the output group and the origin of each first sample. `read_range` is the range in
-    /// which they were found.
-    pub(super) async fn resolve_origins(
-        store: &dyn Store,
+    /// Returns the output group and the increase of each first counter sample. `read_range` is the
+    /// range in which the samples were found.
+    pub(super) async fn resolve_initial_increases(
+        store: &dyn AggregationStore,
         spec: &Aggregation,
         mut first_samples: Vec<Self>,
         read_range: TimeRange,
-    ) -> Result<Vec<(Labels, Origin)>, Failure> {
+    ) -> Result<Vec<(Labels, InitialIncrease)>, Failure> {
         let staleness_interval = spec.staleness_interval;
         let max_initial_value = spec.max_initial_value;
         let earlier = TimeRange { after: read_range.after - staleness_interval, until: read_range.after };
@@ -92,7 +94,7 @@ impl FirstSample {
             for first in &mut first_samples {
                 let is_recent = |(time, _): &&Point| first.sample.0 - time <= staleness_interval;
                 first.previous = previous_samples.get(&first.labels).filter(is_recent).cloned();
-                if first.may_be_renamed() {
+                if first.may_continue_renamed_series() {
                     targets.insert(metric_and_target_labels(&first.labels));
                     oldest = oldest.min(first.sample.0);
                 }
@@ -103,45 +105,47 @@ impl FirstSample {
 
         let nearby = TimeRange { after: oldest - 3 * MAX_EVIDENCE_DISTANCE, ..read_range };
         let renamed = store
-            .fold_series(selectors, nearby, renamed, |renamed, _, series| renamed.check_predecessor(series))
+            .fold_series(selectors, nearby, renamed, |renamed, _, series| {
+                renamed.match_renamed_series(series)
+            })
             .await?;
 
-        let origin = move |first: Self| (first.group.clone(), first.into_origin(max_initial_value));
+        let origin = move |first: Self| (first.group.clone(), first.into_initial_increase(max_initial_value));
         run_blocking(move || renamed.into_first_samples().into_iter().map(origin).collect()).await
     }
 
-    pub(super) fn may_be_renamed(&self) -> bool {
+    pub(super) fn may_continue_renamed_series(&self) -> bool {
         self.previous.is_none() && self.sample.1.value_or_count() > 0.0
     }
 
-    fn into_origin(self, max_initial_value: f64) -> Origin {
+    fn into_initial_increase(self, max_initial_value: f64) -> InitialIncrease {
         let (time, value) = self.sample;
         if let Some((_, previous)) = &self.previous {
-            return Origin::Continued(time, value.increase_since(previous));
+            return InitialIncrease::Continued(time, value.increase_since(previous));
         }
         if self.is_old && value.value_or_count() > 0.0 {
-            return Origin::Unknown(time);
+            return InitialIncrease::Unknown(time);
         }
         if value.value_or_count() <= max_initial_value
             || self.start_time > 0 && time - self.start_time <= MAX_EVIDENCE_DISTANCE
         {
-            return Origin::Zero(time, value);
+            return InitialIncrease::Zero(time, value);
         }
 
-        // The value counts at the time of the sample that proves the counter new, so that no
-        // interval depends on later ones.
+        // A large first value counts at the time of the next sample, which proves that the counter
+        // is new, so that no interval depends on later samples.
         let proof = self.next.filter(|(next_time, next)| {
             let elapsed = next_time - time;
             let rate = (next.value_or_count() - value.value_or_count()) / elapsed as f64;
             elapsed <= MAX_EVIDENCE_DISTANCE
                 && value.value_or_count() <= rate * NEW_COUNTER_AGE.max(NEW_COUNTER_SCRAPES * elapsed) as f64
         });
-        proof.map_or(Origin::Unknown(time), |(next_time, _)| Origin::Zero(next_time, value))
+        proof.map_or(InitialIncrease::Unknown(time), |(next_time, _)| InitialIncrease::Zero(next_time, value))
     }
 
     /// Returns the last sample of `other` if that series was scraped regularly and this sample
     /// takes the place of its next one.
-    pub(super) fn predecessor_in(&self, other: &SeriesData) -> Option<Point> {
+    pub(super) fn preceding_sample_in(&self, other: &SeriesData) -> Option<Point> {
         let (time, value) = &self.sample;
         let row = other.timestamps.partition_point(|at| at < time);
         let mut before = finite_samples(other, 0..row).rev();
@@ -160,8 +164,8 @@ impl FirstSample {
         (is_regular && has_ended && can_follow).then_some(last)
     }
 
-    /// Makes `last` the predecessor of this sample, unless it already has a newer one.
-    pub(super) fn continue_from(&mut self, last: Point) {
+    /// Records `last` as the counter's previous sample, unless a newer one is already recorded.
+    pub(super) fn set_previous_if_newer(&mut self, last: Point) {
         let key = |(time, value): &Point| (*time, value.value_or_count());
         if Some(key(&last)) > self.previous.as_ref().map(key) {
             self.previous = Some(last);

@@ -1,4 +1,4 @@
-//! Folds the input series of a range into values by output group and interval.
+//! Aggregates the input series of a time range into values by output group and interval.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -6,29 +6,31 @@ use std::sync::Arc;
 use model::seam::SeriesData;
 use model::{Failure, Labels, Matcher, TimeRange};
 
-use super::checkpoint::{Checkpoint, Tallies};
-use super::first_sample::{FirstSample, KnownSeries, Origin};
-use super::store::{Store, run_blocking};
-use super::sum::{Point, ValueSum, finite_samples, rows_in_range, value_at};
+use super::checkpoint::{Checkpoint, RangeDigests};
+use super::first_sample::{FirstSample, InitialIncrease, KnownSeries};
+use super::store::{AggregationStore, run_blocking};
+use super::sum::{Point, ValueSum, finite_samples, rows_in_range, sample_value_at};
 use super::{Aggregation, AggregationOutput as Output, HOUR, MINUTE, matches_all, succession};
 use crate::sample::SampleValue::{self, Float};
 
-/// The maximum number of values in a fold of several intervals, about 100 MB.
+/// The maximum number of values that are held in memory when several intervals are aggregated at
+/// once, about 100 MB.
 const MAX_CELLS: usize = if cfg!(test) { 4_000 } else { 2_000_000 };
 /// How long the last value of a gauge stays current, like the PromQL lookback delta.
 const GAUGE_LOOKBACK: i64 = 5 * MINUTE;
 
-/// The input selectors of an aggregation and of its predecessors.
+/// The input selectors of an aggregation and of its earlier versions.
 #[derive(Debug)]
 pub(super) struct Inputs {
-    own_selectors: Vec<Vec<Matcher>>,
-    /// The selectors of the predecessors, each with the time up to which its series count.
+    current_selectors: Vec<Vec<Matcher>>,
+    /// The selectors of the aggregation's earlier versions, each with the time up to which its
+    /// series count as inputs.
     predecessor_selectors: Vec<(Vec<Matcher>, i64)>,
-    /// The aggregation with each earlier relabeling, and the time up to which that applied, newest
-    /// first.
+    /// A copy of the aggregation for each of its earlier relabelings, with the time up to which
+    /// that relabeling applied, newest first.
     predecessor_relabeling: Vec<(Arc<Aggregation>, i64)>,
-    /// The end of the history. Before it, only the aggregation's own selectors and relabeling
-    /// apply.
+    /// The time at which backfill ends and regular aggregation starts. Before it, only the
+    /// aggregation's current selectors and relabeling apply.
     start: i64,
 }
 
@@ -44,7 +46,7 @@ impl Inputs {
             predecessor_relabeling.push((Arc::new(spec.with_relabeling(encoded)?), *until));
         }
         Ok(Arc::new(Self {
-            own_selectors: spec.input_selectors(),
+            current_selectors: spec.input_selectors(),
             predecessor_selectors,
             predecessor_relabeling,
             start: checkpoint.start,
@@ -52,7 +54,7 @@ impl Inputs {
     }
 
     /// Returns the prefixes of `range` to which an earlier relabeling applies, longest first.
-    pub(super) fn relabeled_parts(
+    pub(super) fn ranges_with_earlier_relabeling(
         &self,
         range: TimeRange,
     ) -> impl Iterator<Item = (&Arc<Aggregation>, TimeRange)> {
@@ -65,25 +67,25 @@ impl Inputs {
         })
     }
 
-    pub(super) fn own_selectors(&self) -> &[Vec<Matcher>] {
-        &self.own_selectors
+    pub(super) fn current_selectors(&self) -> &[Vec<Matcher>] {
+        &self.current_selectors
     }
 
     /// Visits each input series in `range` once, together with the period in which it counts as an
     /// input.
-    pub(super) async fn fold_series<T: Send + 'static>(
+    pub(super) async fn fold_input_series<T: Send + 'static>(
         self: &Arc<Self>,
-        store: &dyn Store,
+        store: &dyn AggregationStore,
         range: TimeRange,
         accumulator: T,
         visit: impl Fn(&mut T, &SeriesData, TimeRange) + Send + 'static,
     ) -> Result<T, Failure> {
         let mut selectors: Vec<(Vec<Matcher>, TimeRange)> =
-            self.own_selectors.iter().map(|matchers| (matchers.clone(), TimeRange::ALL)).collect();
+            self.current_selectors.iter().map(|matchers| (matchers.clone(), TimeRange::ALL)).collect();
         let mut earlier: Vec<_> = self
             .predecessor_selectors
             .iter()
-            .filter(|(matchers, _)| !self.own_selectors.contains(matchers))
+            .filter(|(matchers, _)| !self.current_selectors.contains(matchers))
             .collect();
         earlier.retain(|(_, until)| range.after.max(self.start) < range.until.min(*until));
         earlier.sort_by_key(|(_, until)| -until);
@@ -101,8 +103,9 @@ impl Inputs {
         store.fold_series(all_matchers, range, accumulator, visit_once).await
     }
 
-    /// Returns whether this series was not an input of the predecessors after `time`.
-    fn is_added_series(&self, labels: &Labels, time: i64) -> bool {
+    /// Returns whether the series was not an input of the aggregation's earlier versions after
+    /// `time`.
+    fn is_input_added_by_edit(&self, labels: &Labels, time: i64) -> bool {
         !self
             .predecessor_selectors
             .iter()
@@ -132,7 +135,7 @@ impl Partition {
         [self.number, self.number + self.count].map(|number| Self { number, count: self.count * 2 })
     }
 
-    fn contains(self, spec: &Aggregation, group: &Labels) -> bool {
+    fn contains_group(self, spec: &Aggregation, group: &Labels) -> bool {
         if self.count == 1 {
             return true;
         }
@@ -149,7 +152,7 @@ impl Partition {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Cell {
     pub(super) sum: ValueSum,
-    /// The time of the newest sample, for `last` and totals.
+    /// The time of the newest input sample in the interval, for the `last` and `total` outputs.
     pub(super) newest: Option<i64>,
 }
 
@@ -160,7 +163,8 @@ struct SeriesInterval {
     extremes: Option<(f64, f64)>,
     last: Option<Point>,
     increase: ValueSum,
-    /// The part of the increase that a rate uses, and its duration in ms.
+    /// The part of the counter's increase that the rate outputs use, and the time that it spans in
+    /// ms.
     recent_increase: ValueSum,
     elapsed: i64,
 }
@@ -198,7 +202,8 @@ impl Cell {
                 None => {}
             },
             Output::Last => {
-                // The value breaks ties, because series are visited in arbitrary order.
+                // Samples with equal timestamps are ordered by value, so that `last` does not
+                // depend on the order in which series are visited.
                 let current = self.newest.zip(self.sum.value.as_ref().map(SampleValue::value_or_count));
                 if current < Some((*time, last.value_or_count())) {
                     self.sum.value = Some(last.clone());
@@ -214,8 +219,8 @@ impl Cell {
 /// The aggregated values of the inputs that share their output labels.
 #[derive(Debug, Default)]
 pub(super) struct OutputGroup {
-    /// Zero in the type (float or histogram) of the group's first sample. Samples of another type
-    /// are ignored.
+    /// A zero value of the same type (float or histogram) as the group's first sample. Samples of
+    /// another type are ignored.
     pub(super) zero: Option<SampleValue>,
     /// The accumulators, indexed by output and then by interval.
     pub(super) cells: Vec<Vec<Cell>>,
@@ -223,29 +228,30 @@ pub(super) struct OutputGroup {
     pub(super) floats: Vec<Vec<f64>>,
     /// The time of the group's newest sample before the range.
     pub(super) newest_before: Option<i64>,
-    /// Whether the aggregation's own selectors match one of the group's series. If not, the group
-    /// may belong to another aggregation now.
+    /// Whether the aggregation's current selectors match one of the group's series. If not, the
+    /// group may belong to another aggregation now.
     pub(super) is_own: bool,
-    /// Whether the group has a series that was not an input of the aggregation's predecessors.
+    /// Whether the group has a series that was not an input of the aggregation's earlier versions.
     pub(super) has_added_series: bool,
 }
 
 impl OutputGroup {
-    fn accepts_type_of(&mut self, value: &SampleValue) -> bool {
+    fn accepts_sample_type(&mut self, value: &SampleValue) -> bool {
         self.zero.get_or_insert_with(|| value.increase_since(value)).has_same_type(value)
     }
 }
 
 /// The aggregated inputs of a range of whole intervals.
-pub(super) struct InputFold {
+pub(super) struct AggregatedRange {
     pub(super) spec: Arc<Aggregation>,
     inputs: Arc<Inputs>,
     partition: Partition,
     pub(super) range: TimeRange,
     pub(super) groups: HashMap<Labels, OutputGroup>,
-    /// The folds of the ranges that [`Inputs::relabeled_parts`] returns.
-    pub(super) relabeled_parts: Vec<InputFold>,
-    pub(super) tallies: Tallies,
+    /// The aggregated inputs of each range to which an earlier relabeling applies; see
+    /// [`Inputs::ranges_with_earlier_relabeling`].
+    pub(super) relabeled_parts: Vec<AggregatedRange>,
+    pub(super) digests: RangeDigests,
     /// The label hashes of the series that were read.
     pub(super) series: HashSet<u64>,
     known_series: Vec<KnownSeries>,
@@ -259,15 +265,15 @@ pub(super) struct InputFold {
     pub(super) skipped_first_values: u64,
 }
 
-impl InputFold {
-    /// Reads the inputs of `range`, and fills `tallies`, which may begin up to the lookback earlier. Returns `None` if the
-    /// result would take too much memory.
-    pub(super) async fn read(
-        store: &dyn Store,
+impl AggregatedRange {
+    /// Reads and aggregates the inputs of `range`. Also fills `digests`, whose ranges may begin up
+    /// to the lookback earlier. Returns `None` if the result would take too much memory.
+    pub(super) async fn read_and_aggregate(
+        store: &dyn AggregationStore,
         (spec, inputs): (&Arc<Aggregation>, &Arc<Inputs>),
         range: TimeRange,
         partition: Partition,
-        tallies: Tallies,
+        digests: RangeDigests,
         known_series: Vec<KnownSeries>,
     ) -> Result<Option<Self>, Failure> {
         let mut fold = Self {
@@ -277,7 +283,7 @@ impl InputFold {
             range,
             groups: HashMap::new(),
             relabeled_parts: Vec::new(),
-            tallies,
+            digests,
             series: HashSet::new(),
             known_series,
             first_samples: Vec::new(),
@@ -287,30 +293,31 @@ impl InputFold {
             skipped_first_values: 0,
         };
 
-        // Series from other nodes are held in memory during a read.
+        // The range is read about an hour at a time, because series from other nodes are held in
+        // memory during a read.
         let length = (HOUR / spec.interval).max(1) * spec.interval;
         for after in (range.after..range.until).step_by(length as usize) {
             let part = TimeRange { after, until: range.until.min(after + length) };
             let read_range = TimeRange { after: after - spec.lookback_ms(), ..part };
             let tallied = if after == range.after { read_range } else { part };
             let add = move |fold: &mut Self, series: &SeriesData, period: TimeRange| {
-                fold.tallies.add_series(series, intersect_ranges(tallied, period));
+                fold.digests.add_series(series, intersect_ranges(tallied, period));
                 fold.add_series(series, part, period);
             };
-            fold = inputs.fold_series(store, read_range, fold, add).await?;
+            fold = inputs.fold_input_series(store, read_range, fold, add).await?;
 
-            if fold.is_too_large() {
+            if fold.exceeds_memory_limit() {
                 return Ok(None);
             }
             if !fold.first_samples.is_empty() {
-                let origins = FirstSample::resolve_origins(
+                let origins = FirstSample::resolve_initial_increases(
                     store,
                     spec,
                     std::mem::take(&mut fold.first_samples),
                     read_range,
                 )
                 .await?;
-                fold = run_blocking(move || fold.add_first_samples(origins, part)).await?;
+                fold = run_blocking(move || fold.add_initial_increases(origins, part)).await?;
             }
         }
         Ok(Some(fold))
@@ -320,7 +327,7 @@ impl InputFold {
         ((self.range.until - self.range.after) / self.spec.interval) as usize
     }
 
-    fn is_too_large(&self) -> bool {
+    fn exceeds_memory_limit(&self) -> bool {
         self.cell_count > MAX_CELLS && self.interval_count() > 1 && self.groups.len() > 1
     }
 
@@ -330,11 +337,11 @@ impl InputFold {
         let spec = Arc::clone(&self.spec);
         let intervals = self.interval_count();
         let Some(labels) =
-            spec.group_labels(&series.labels).filter(|group| self.partition.contains(&spec, group))
+            spec.group_labels(&series.labels).filter(|group| self.partition.contains_group(&spec, group))
         else {
             return;
         };
-        if self.is_too_large() {
+        if self.exceeds_memory_limit() {
             return;
         }
 
@@ -345,7 +352,7 @@ impl InputFold {
             OutputGroup { cells, floats, ..OutputGroup::default() }
         });
         group.is_own |= period == TimeRange::ALL;
-        group.has_added_series |= self.inputs.is_added_series(&series.labels, part.after);
+        group.has_added_series |= self.inputs.is_input_added_by_edit(&series.labels, part.after);
 
         let counted = intersect_ranges(part, period);
         let rows = rows_in_range(series, counted);
@@ -362,7 +369,8 @@ impl InputFold {
         let first_sample = |sample: &Point| FirstSample::new(series, sample, &labels, &self.known_series);
         self.series.extend(counts_increases.then(|| series.labels.hash128() as u64));
         if counts_increases && !rows.is_empty() {
-            // A first sample just before this part may count at the time of the next sample.
+            // A counter's first sample may lie just before this part of the range, and still count
+            // at the time of its next sample.
             let first = previous.as_ref().filter(|(time, _)| is_new(before.next().as_ref(), *time));
             self.first_samples.extend(first.map(first_sample));
         }
@@ -377,11 +385,11 @@ impl InputFold {
         };
         for row in rows {
             let time = series.timestamps[row];
-            let value = value_at(series, row);
+            let value = sample_value_at(series, row);
             if value.is_stale_marker() {
                 continue;
             }
-            if !value.is_finite() || !group.accepts_type_of(&value) {
+            if !value.is_finite() || !group.accepts_sample_type(&value) {
                 self.ignored_samples += 1;
                 self.has_unusable_samples |= value.is_finite();
                 continue;
@@ -394,9 +402,9 @@ impl InputFold {
                 Some((at, before)) => {
                     let increase = value.increase_since(before);
                     current.increase.add_term(&increase);
-                    // Rates skip longer gaps, because it depends on the range whether such an old
-                    // sample is read.
-                    if time - at <= spec.linger_ms() {
+                    // Rates skip gaps longer than the idle timeout, because whether such an old
+                    // previous sample is read depends on the range being computed.
+                    if time - at <= spec.total_idle_timeout_ms() {
                         current.recent_increase.add_term(&increase);
                         current.elapsed += time - at;
                     }
@@ -414,8 +422,10 @@ impl InputFold {
                     self.cell_count += 1;
                 }
             } else {
-                self.ignored_samples += u64::from(spec.outputs.iter().any(|output| output.needs_floats()));
-                self.has_unusable_samples |= spec.outputs.iter().all(|output| output.needs_floats());
+                self.ignored_samples +=
+                    u64::from(spec.outputs.iter().any(|output| output.requires_float_samples()));
+                self.has_unusable_samples |=
+                    spec.outputs.iter().all(|output| output.requires_float_samples());
             }
             current.last = Some((time, value));
             previous.clone_from(&current.last);
@@ -423,26 +433,26 @@ impl InputFold {
         flush(group, current);
 
         if let Some(output) = spec.outputs.iter().position(|output| *output == Output::SumLast) {
-            for (end, value) in gauge_values(series, counted, spec.interval) {
-                if group.accepts_type_of(&value) {
+            for (end, value) in values_at_interval_ends(series, counted, spec.interval) {
+                if group.accepts_sample_type(&value) {
                     group.cells[output][position_of(end)].sum.add_term(&value);
                 }
             }
         }
     }
 
-    fn add_first_samples(mut self, origins: Vec<(Labels, Origin)>, part: TimeRange) -> Self {
-        for (labels, origin) in origins {
+    fn add_initial_increases(mut self, increases: Vec<(Labels, InitialIncrease)>, part: TimeRange) -> Self {
+        for (labels, origin) in increases {
             let (time, increase, is_from_zero) = match origin {
-                Origin::Continued(time, increase) => (time, increase, false),
-                Origin::Zero(time, value) => (time, value, true),
-                Origin::Unknown(time) => {
+                InitialIncrease::Continued(time, increase) => (time, increase, false),
+                InitialIncrease::Zero(time, value) => (time, value, true),
+                InitialIncrease::Unknown(time) => {
                     self.skipped_first_values += u64::from(part.contains(time));
                     continue;
                 }
             };
             let Some(group) = self.groups.get_mut(&labels).filter(|_| part.contains(time)) else { continue };
-            if !group.accepts_type_of(&increase) {
+            if !group.accepts_sample_type(&increase) {
                 continue;
             }
 
@@ -460,10 +470,14 @@ impl InputFold {
 
 /// Returns the value that an instant query would return for a series at each interval end in
 /// `range`.
-fn gauge_values(series: &SeriesData, range: TimeRange, interval: i64) -> impl Iterator<Item = Point> {
+fn values_at_interval_ends(
+    series: &SeriesData,
+    range: TimeRange,
+    interval: i64,
+) -> impl Iterator<Item = Point> {
     rows_in_range(series, TimeRange { after: range.after - GAUGE_LOOKBACK, ..range }).flat_map(move |row| {
         let time = series.timestamps[row];
-        let value = value_at(series, row);
+        let value = sample_value_at(series, row);
         let next = series.timestamps.get(row + 1).copied().unwrap_or(i64::MAX);
         let first_end = (time.max(range.after + 1) + interval - 1).div_euclid(interval) * interval;
         let limit =

@@ -5,26 +5,35 @@ use std::time::Duration;
 
 use model::{Failure, TimeRange};
 
-use super::checkpoint::{Bucket, Tally};
+use super::checkpoint::{SampleDigest, TimeBucket};
 use super::evaluate::Evaluation;
-use super::fold::{InputFold, Partition};
+use super::fold::{AggregatedRange, Partition};
 use super::outputs::{ForeignSpans, WritePurpose, has_stored_outputs};
 
 impl Evaluation<'_> {
-    /// Treats the whole past as history if an unknown writer has stored the outputs of a new
-    /// aggregation, so that they are not replaced.
-    pub(super) async fn preserve_foreign_outputs(&mut self) -> Result<(), Failure> {
+    /// Protects outputs that an unknown writer stored before this aggregation existed: if there are
+    /// any, the whole past is treated as backfill, which keeps stored values.
+    pub(super) async fn preserve_outputs_of_other_writers(&mut self) -> Result<(), Failure> {
         let start = self.checkpoint.start;
-        let done = self.checkpoint.aggregated_until;
-        if !self.checkpoint.predecessor_selectors.is_empty() || start == done {
+        let aggregated_until = self.checkpoint.aggregated_until;
+        if !self.checkpoint.predecessor_selectors.is_empty() || start == aggregated_until {
             return Ok(());
         }
 
-        let last = TimeRange { after: done - self.spec.interval, until: done };
-        let Some(fold) = self.fold_inputs(last, Partition::ALL, Vec::new()).await? else { return Ok(()) };
-        if has_stored_outputs(self.store, self.spec, fold, TimeRange { after: start, until: done }).await? {
+        let last = TimeRange { after: aggregated_until - self.spec.interval, until: aggregated_until };
+        let Some(fold) = self.aggregate_inputs(last, Partition::ALL, Vec::new()).await? else {
+            return Ok(());
+        };
+        if has_stored_outputs(
+            self.store,
+            self.spec,
+            fold,
+            TimeRange { after: start, until: aggregated_until },
+        )
+        .await?
+        {
             (self.checkpoint.start, self.checkpoint.settled_until, self.checkpoint.frozen_until) =
-                (done, done, done);
+                (aggregated_until, aggregated_until, aggregated_until);
             self.checkpoint.buckets.clear();
         }
         Ok(())
@@ -32,38 +41,47 @@ impl Evaluation<'_> {
 
     /// Aggregates the inputs from before the aggregation existed, oldest first. Processes at least
     /// one part, and continues until the evaluation has used up `time_budget`.
-    pub(super) async fn continue_history(&mut self, time_budget: Duration) -> Result<(), Failure> {
+    pub(super) async fn continue_backfill(&mut self, time_budget: Duration) -> Result<(), Failure> {
         if self.checkpoint.history_until.is_none()
-            || !self.spec.is_upstream_history_complete(self.store, self.tenant)?
+            || !self.spec.is_upstream_backfill_complete(self.store, self.tenant)?
         {
             return Ok(());
         }
 
         let start = self.checkpoint.start;
         let mut was_empty = self.checkpoint.history_until == Some(0);
-        while let Some(done) = self.checkpoint.history_until {
-            let mut after = done;
+        while let Some(backfilled_until) = self.checkpoint.history_until {
+            let mut after = backfilled_until;
             if was_empty {
                 let day = self
                     .store
-                    .first_day_with_samples(self.inputs.own_selectors(), TimeRange { after, until: start })
+                    .first_day_with_samples(
+                        self.inputs.current_selectors(),
+                        TimeRange { after, until: start },
+                    )
                     .await?;
-                after = day.map_or(start, |day| self.spec.align_to_interval(day - 1).max(done));
-                let skipped = TimeRange { after: if done == 0 { after } else { done }, until: after };
-                let ranges = self.spec.bucket_ranges(skipped, self.time);
-                self.checkpoint
-                    .insert_buckets(ranges.into_iter().map(|range| Bucket::new(range, Tally::default())));
+                after = day.map_or(start, |day| self.spec.align_to_interval(day - 1).max(backfilled_until));
+                let skipped = TimeRange {
+                    after: if backfilled_until == 0 { after } else { backfilled_until },
+                    until: after,
+                };
+                let ranges = self.spec.split_into_bucket_ranges(skipped, self.time);
+                self.checkpoint.insert_buckets(
+                    ranges.into_iter().map(|range| TimeBucket::new(range, SampleDigest::default())),
+                );
                 self.checkpoint.history_until = Some(after);
             }
 
             if after < start {
                 let mut stride = self.cache.history_stride;
-                let fold = self.fold_next_part(TimeRange { after, until: start }, &mut stride, &[]).await;
+                let fold =
+                    self.aggregate_next_subrange(TimeRange { after, until: start }, &mut stride, &[]).await;
                 self.cache.history_stride = stride;
                 let fold = fold?;
-                // A total may still continue into the next part.
+                // Days without samples are skipped only after a part without any group, because a
+                // `total` output may still continue into the next part.
                 was_empty = fold.groups.is_empty();
-                if !self.write_history(fold).await? {
+                if !self.write_backfill_outputs(fold).await? {
                     return Ok(());
                 }
             }
@@ -71,7 +89,8 @@ impl Evaluation<'_> {
             if self.checkpoint.history_until == Some(start) {
                 self.checkpoint.history_until = None;
                 self.cache.foreign_spans = ForeignSpans::new();
-                // The totals after `start` were computed without the history, and must be revised.
+                // The `total` outputs after `start` were computed without the backfilled inputs,
+                // and must be recomputed.
                 self.checkpoint
                     .buckets_from(start)
                     .iter_mut()
@@ -81,17 +100,18 @@ impl Evaluation<'_> {
 
             self.checkpoint.compact_buckets();
             self.save_checkpoint().await?;
-            if self.store.elapsed() > time_budget {
+            if self.store.evaluation_elapsed() > time_budget {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Writes the outputs of one part of the history. Returns whether storage accepted all of them.
-    async fn write_history(&mut self, fold: InputFold) -> Result<bool, Failure> {
+    /// Writes the outputs of one part of the backfill. Returns whether storage accepted all of
+    /// them.
+    async fn write_backfill_outputs(&mut self, fold: AggregatedRange) -> Result<bool, Failure> {
         let range = fold.range;
-        let tallies = fold.tallies.0.clone();
+        let tallies = fold.digests.0.clone();
         let is_unusable = fold.has_unusable_samples;
         self.report.record_input_stats(&fold);
         let mut spans = std::mem::take(&mut self.cache.foreign_spans);
@@ -109,7 +129,7 @@ impl Evaluation<'_> {
         let inherited_gap_until =
             if written.kept_foreign { checkpoint.inherited_gap_until } else { i64::MIN };
         checkpoint.insert_buckets(tallies.into_iter().map(|(range, tally)| {
-            let mut bucket = Bucket::new(range, tally);
+            let mut bucket = TimeBucket::new(range, tally);
             let lacks_inputs = written.left_out_series || range.after < inherited_gap_until;
             bucket.is_incomplete =
                 tally.samples > 0 && (lacks_inputs || is_unusable || written.conflict.is_some());

@@ -1,4 +1,5 @@
-//! Turns a fold into output series, compares them with the stored ones, and writes the difference.
+//! Converts aggregated inputs into output series, compares them with the stored series, and writes
+//! the difference.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -8,29 +9,31 @@ use model::seam::SeriesData;
 use model::{Failure, Labels, METRIC_NAME, TimeRange, stale_nan};
 
 use super::checkpoint::Checkpoint;
-use super::fold::{Cell, InputFold, OutputGroup};
-use super::store::{Store, WriteMode, run_blocking};
-use super::sum::{Point, finite_samples, value_at};
+use super::fold::{AggregatedRange, Cell, OutputGroup};
+use super::store::{AggregationStore, WriteMode, run_blocking};
+use super::sum::{Point, finite_samples, sample_value_at};
 use super::{Aggregation, AggregationOutput as Output, DAY, SETTLED_SUFFIX, matches_all};
 use crate::sample::SampleValue::{self, Float};
 
-/// A total whose inputs return within this time continues from its last value, in ms.
+/// A `total` output continues from its last value if its inputs reappear within this time, in ms.
 const RESUMES_WITHIN: i64 = 30 * DAY;
 /// The maximum number of series and of samples in one write.
 const MAX_SERIES: usize = 5_000;
 const MAX_SAMPLES: usize = 100_000;
 
-/// For each output series that the history has reached, the time range in which another writer has
+/// For each output series that the backfill has reached, the time range in which another writer has
 /// stored samples.
 pub(super) type ForeignSpans = HashMap<Labels, Option<TimeRange>>;
 
 /// The reason for computing a range, which decides what happens to outputs that are already stored.
 pub(super) enum WritePurpose<'a> {
-    /// New intervals. Stored values are replaced only if they may be from an interrupted attempt.
+    /// Writes the outputs of new intervals. Stored values are replaced only if they may be from an
+    /// interrupted attempt.
     Append { may_replace: bool },
-    /// Intervals whose inputs have changed. Stored values are replaced.
+    /// Rewrites the outputs of intervals whose inputs have changed, replacing the stored values.
     Revise,
-    /// Intervals from before the aggregation existed. Stored values are kept.
+    /// Backfills the outputs of intervals from before the aggregation existed, keeping any stored
+    /// values.
     History(&'a mut ForeignSpans),
 }
 
@@ -52,7 +55,7 @@ pub(super) struct WriteOutcome {
     pub(super) relabeled_names: BTreeSet<String>,
 }
 
-/// One computed output series in the range of a fold.
+/// One output series, computed for a range of aggregation intervals.
 struct ComputedSeries {
     labels: Labels,
     output: Output,
@@ -60,7 +63,7 @@ struct ComputedSeries {
     zero: Option<SampleValue>,
     /// For each interval, the value, or the increase if the output is a total.
     values: Vec<Option<SampleValue>>,
-    /// For each interval of a total, whether it has recent inputs.
+    /// For each interval of a `total` output, whether the output has recent input samples.
     is_live: Vec<bool>,
 }
 
@@ -79,7 +82,11 @@ struct SeriesDiff {
 }
 
 fn stored_samples(series: &SeriesData) -> Option<Vec<Point>> {
-    Some((0..series.timestamps.len()).map(|row| (series.timestamps[row], value_at(series, row))).collect())
+    Some(
+        (0..series.timestamps.len())
+            .map(|row| (series.timestamps[row], sample_value_at(series, row)))
+            .collect(),
+    )
 }
 
 fn finite_sample_span(series: &SeriesData) -> Option<TimeRange> {
@@ -117,7 +124,9 @@ impl Aggregation {
             let mut newest = group.newest_before;
             let is_live = (1..).zip(cells).filter(|_| output.is_total()).map(|(number, cell): (i64, _)| {
                 newest = newest.max(cell.newest);
-                newest.is_some_and(|newest| range.after + number * self.interval - newest < self.linger_ms())
+                newest.is_some_and(|newest| {
+                    range.after + number * self.interval - newest < self.total_idle_timeout_ms()
+                })
             });
             let is_live: Vec<bool> = is_live.collect();
 
@@ -146,18 +155,25 @@ impl Aggregation {
         computed
     }
 
-    /// Returns the output series of a fold. For the time before a relabeling edit, the series that
-    /// existed then get their values from the earlier relabeling.
-    fn compute_output_series(&self, mut fold: InputFold, written: &mut WriteOutcome) -> Vec<ComputedSeries> {
+    /// Returns the output series for the aggregated inputs. For the time before a relabeling edit,
+    /// the series that existed then get their values from the earlier relabeling.
+    fn compute_output_series(
+        &self,
+        mut fold: AggregatedRange,
+        written: &mut WriteOutcome,
+    ) -> Vec<ComputedSeries> {
         let parts = std::mem::take(&mut fold.relabeled_parts);
-        let mut computed = self.storable_series(fold, written);
+        let mut computed = self.non_conflicting_series(fold, written);
         for part in parts {
             let positions: HashMap<Labels, usize> =
                 computed.iter().map(|series| series.labels.clone()).zip(0..).collect();
-            // The conflicts of an earlier relabeling were already reported while it applied.
-            for earlier in Arc::clone(&part.spec).storable_series(part, &mut WriteOutcome::default()) {
+            // Label conflicts under an earlier relabeling are not reported again; they were
+            // reported while it applied.
+            for earlier in Arc::clone(&part.spec).non_conflicting_series(part, &mut WriteOutcome::default()) {
                 match positions.get(&earlier.labels) {
-                    Some(position) => written.left_out_series |= computed[*position].replace_prefix(earlier),
+                    Some(position) => {
+                        written.left_out_series |= computed[*position].replace_first_intervals(earlier)
+                    }
                     None => computed.push(earlier),
                 }
             }
@@ -165,9 +181,13 @@ impl Aggregation {
         computed
     }
 
-    /// Returns the output series of a fold under this aggregation's relabeling, except those with
-    /// conflicting labels.
-    fn storable_series(&self, fold: InputFold, written: &mut WriteOutcome) -> Vec<ComputedSeries> {
+    /// Returns the output series for the aggregated inputs under this aggregation's relabeling,
+    /// except those with conflicting labels.
+    fn non_conflicting_series(
+        &self,
+        fold: AggregatedRange,
+        written: &mut WriteOutcome,
+    ) -> Vec<ComputedSeries> {
         let input_names: HashSet<String> =
             fold.groups.keys().map(|group| group.metric_name().to_owned()).collect();
         let groups = fold.groups.into_iter().filter(|(_, group)| group.is_own);
@@ -206,9 +226,9 @@ impl Aggregation {
 
 /// Returns whether any output of `fold` has a stored sample in `range`.
 pub(super) async fn has_stored_outputs(
-    store: &dyn Store,
+    store: &dyn AggregationStore,
     spec: &Arc<Aggregation>,
-    fold: InputFold,
+    fold: AggregatedRange,
     range: TimeRange,
 ) -> Result<bool, Failure> {
     let spec = Arc::clone(spec);
@@ -225,15 +245,15 @@ pub(super) async fn has_stored_outputs(
 struct StoredSeries {
     /// The stored samples, starting at the end of the interval before the range.
     samples: Vec<Point>,
-    /// The value of a total before the range.
+    /// The value of a `total` output just before the range.
     base: Option<SampleValue>,
     foreign_span: Option<TimeRange>,
 }
 
 impl ComputedSeries {
-    /// Replaces the first intervals with those of `earlier`. Returns whether that leaves out some
-    /// inputs of this series.
-    fn replace_prefix(&mut self, earlier: Self) -> bool {
+    /// Replaces the values of the first intervals with those of `earlier`, computed under an
+    /// earlier relabeling. Returns whether the result omits some inputs of this series.
+    fn replace_first_intervals(&mut self, earlier: Self) -> bool {
         let mut differs = false;
         for (own, theirs) in self.values.iter_mut().zip(earlier.values) {
             differs |=
@@ -245,14 +265,14 @@ impl ComputedSeries {
         differs && self.has_added_series
     }
 
-    /// Compares the series with its stored samples. With `extends`, a changed total is continued to
-    /// the end of the range, so that a query at the current time finds it even if all its senders
-    /// lag.
+    /// Compares the series with its stored samples. With `extend_totals`, a changed `total` output
+    /// is continued to the end of the range, so that a query at the current time finds it even if
+    /// all its senders lag.
     fn diff_with_stored(
         self,
         stored: StoredSeries,
         (range, interval): (TimeRange, i64),
-        extends: bool,
+        extend_totals: bool,
     ) -> SeriesDiff {
         let mut difference = SeriesDiff {
             labels: self.labels,
@@ -306,7 +326,7 @@ impl ComputedSeries {
                 let has_changed = difference.differs_from.is_some() || !difference.missing.is_empty();
                 total
                     .clone()
-                    .filter(|_| is_live || old_value.is_some() || extends && has_changed)
+                    .filter(|_| is_live || old_value.is_some() || extend_totals && has_changed)
                     .or(old_value.clone())
             } else if self.output == Output::SumLast {
                 // A staleness marker that arrives late removes a stored value.
@@ -339,7 +359,7 @@ impl ComputedSeries {
                     difference.samples.push((end, Float(stale_nan())));
                     // Storage drops a staleness marker inside a series that has continued, so a
                     // missing marker alone is no reason to write.
-                    if !extends || !difference.missing.is_empty() {
+                    if !extend_totals || !difference.missing.is_empty() {
                         difference.missing.push((end, Float(stale_nan())));
                     }
                 }
@@ -351,16 +371,19 @@ impl ComputedSeries {
     }
 }
 
-/// Writes the outputs of one fold.
+/// Writes the output series of one aggregated time range to storage.
 pub(super) struct OutputWriter<'a> {
-    pub(super) store: &'a dyn Store,
+    pub(super) store: &'a dyn AggregationStore,
     pub(super) spec: &'a Arc<Aggregation>,
     pub(super) checkpoint: &'a Checkpoint,
     pub(super) purpose: WritePurpose<'a>,
 }
 
 impl OutputWriter<'_> {
-    pub(super) async fn write(mut self, fold: InputFold) -> Result<WriteOutcome, Failure> {
+    pub(super) async fn write_output_series(
+        mut self,
+        fold: AggregatedRange,
+    ) -> Result<WriteOutcome, Failure> {
         let spec = Arc::clone(self.spec);
         let range = fold.range;
         let series_per_write = (MAX_SAMPLES / fold.interval_count()).clamp(1, MAX_SERIES);
@@ -379,9 +402,9 @@ impl OutputWriter<'_> {
             written.kept_foreign |= spans.any(|span| span.after < range.until && range.after < span.until);
 
             let grid = (range, self.spec.interval);
-            let extends = matches!(self.purpose, WritePurpose::Revise);
+            let extend_totals = matches!(self.purpose, WritePurpose::Revise);
             let compare = move |(series, stored): (ComputedSeries, StoredSeries)| {
-                series.diff_with_stored(stored, grid, extends)
+                series.diff_with_stored(stored, grid, extend_totals)
             };
             let differences =
                 run_blocking(move || computed.into_iter().zip(stored).map(compare).collect()).await?;
@@ -412,16 +435,16 @@ impl OutputWriter<'_> {
 
         let idle = totals().filter(|series| series.zero.is_some() && !bases.contains_key(&series.labels));
         let idle = idle.map(|series| series.labels.clone()).collect();
-        // While the history is incomplete, a total must not continue from it: later parts of the
-        // history would exceed that total.
+        // While the backfill is incomplete, a `total` output must not continue from a backfilled
+        // value, because later parts of the backfill would exceed it.
         let is_ahead_of_history = self.checkpoint.history_until.is_some() && range.after >= start;
         let oldest = if is_ahead_of_history { start } else { range.after - RESUMES_WITHIN };
         let latest = store.newest_samples(idle, TimeRange::closed(oldest, range.after)).await?;
         bases.extend(latest.into_iter().map(|(labels, (_, value))| (labels, value)));
 
         if range.after == start && !self.checkpoint.predecessor_selectors.is_empty() {
-            // Totals written by earlier versions lack late samples, but their settled parts include
-            // them.
+            // The `total` outputs of earlier Isobar versions lack late samples, but their
+            // `:settled` series include them.
             let settled_labels = |labels: &Labels| {
                 labels.with_label(METRIC_NAME, &format!("{}{SETTLED_SUFFIX}", labels.metric_name()))
             };
@@ -510,7 +533,7 @@ impl OutputWriter<'_> {
 
         for (series, mode) in writes.into_iter().filter(|(series, _)| !series.is_empty()) {
             written.samples += series.iter().map(|(_, samples)| samples.len()).sum::<usize>();
-            let rejection = self.store.write(series, mode).await?;
+            let rejection = self.store.write_samples(series, mode).await?;
             written.rejection = written.rejection.take().or(rejection);
         }
         Ok(())

@@ -12,14 +12,14 @@ use super::sum::Point;
 
 /// The maximum number of distinct sets of label names that are tracked per metric.
 const MAX_SHAPES: usize = 32;
-/// If more new series than this match an old one, a new label has split the counter; they are not
-/// the replicas of an HA pair.
+/// The maximum number of new series that may continue one old series. If more match it, a new label
+/// has split the counter, and they are not HA replicas.
 const MAX_REPLICAS: usize = 3;
 
 /// The sorted label names of a series.
-type Shape = Vec<String>;
+type LabelNames = Vec<String>;
 
-fn label_names(labels: &Labels) -> Shape {
+fn label_names(labels: &Labels) -> LabelNames {
     labels.iter().map(|(name, _)| name.to_owned()).collect()
 }
 
@@ -32,23 +32,24 @@ pub(super) fn metric_and_target_labels(labels: &Labels) -> Labels {
     labels.filter_by_name(is_target_label)
 }
 
-/// The first samples that share a metric name and a set of label names.
-struct Candidates {
-    shape: Shape,
+/// The first samples of new counter series that share a metric name and a set of label names.
+struct RenameCandidates {
+    shape: LabelNames,
     positions: Vec<usize>,
-    /// Indexes from label values to positions, built on demand for each subset of the label names.
-    indexes: HashMap<Shape, HashMap<Labels, Vec<usize>>>,
+    /// Indexes from label values to positions in the list of first samples, built on demand for
+    /// each subset of the label names.
+    indexes: HashMap<LabelNames, HashMap<Labels, Vec<usize>>>,
 }
 
-impl Candidates {
+impl RenameCandidates {
     /// Returns the positions of the candidates that equal `labels` in the `common` label names.
-    fn matching_positions(
+    fn find_candidates_matching_labels(
         &mut self,
         first_samples: &[FirstSample],
         labels: &Labels,
-        common: Shape,
+        common: LabelNames,
     ) -> &[usize] {
-        let key = |labels: &Labels, common: &Shape| {
+        let key = |labels: &Labels, common: &LabelNames| {
             labels.filter_by_name(|name| common.iter().any(|kept| kept == name))
         };
         let lookup_key = key(labels, &common);
@@ -65,8 +66,9 @@ impl Candidates {
 
 pub(super) struct RenamedSeries {
     first_samples: Vec<FirstSample>,
-    by_metric: HashMap<String, Vec<Candidates>>,
-    /// Up to three values of each label of each target.
+    by_metric: HashMap<String, Vec<RenameCandidates>>,
+    /// Up to three distinct values of each label, per metric and target. They show whether a label
+    /// was changed or distinguishes series.
     values: HashMap<(Labels, String), BTreeSet<String>>,
     /// Possible renames by a changed value: the position of a first sample, the label in which an
     /// old series differs from it, and the last sample of that series.
@@ -75,22 +77,24 @@ pub(super) struct RenamedSeries {
 
 impl RenamedSeries {
     pub(super) fn new(first_samples: Vec<FirstSample>) -> Self {
-        let mut by_metric: HashMap<String, Vec<Candidates>> = HashMap::new();
-        for (position, first) in first_samples.iter().enumerate().filter(|(_, first)| first.may_be_renamed())
+        let mut by_metric: HashMap<String, Vec<RenameCandidates>> = HashMap::new();
+        for (position, first) in
+            first_samples.iter().enumerate().filter(|(_, first)| first.may_continue_renamed_series())
         {
             let shapes = by_metric.entry(first.labels.metric_name().to_owned()).or_default();
             let shape = label_names(&first.labels);
             if let Some(candidates) = shapes.iter_mut().find(|candidates| candidates.shape == shape) {
                 candidates.positions.push(position);
             } else if shapes.len() < MAX_SHAPES {
-                shapes.push(Candidates { shape, positions: vec![position], indexes: HashMap::new() });
+                shapes.push(RenameCandidates { shape, positions: vec![position], indexes: HashMap::new() });
             }
         }
         Self { first_samples, by_metric, values: HashMap::new(), with_other_value: Vec::new() }
     }
 
-    /// Checks whether a first sample of the same metric and target continues `series`.
-    pub(super) fn check_predecessor(&mut self, series: &SeriesData) {
+    /// Checks whether a new series of the same metric and target continues the old `series` under
+    /// different labels, and records the match.
+    pub(super) fn match_renamed_series(&mut self, series: &SeriesData) {
         let labels = &series.labels;
         let shape = label_names(&series.labels);
         // Without an `instance` label, a changed value cannot be distinguished from one pod
@@ -105,20 +109,24 @@ impl RenamedSeries {
         });
 
         for candidates in self.by_metric.get_mut(labels.metric_name()).into_iter().flatten() {
-            let common: Shape =
+            let common: LabelNames =
                 shape.iter().filter(|name| candidates.shape.contains(name)).cloned().collect();
             if shape == candidates.shape {
                 for (name, _) in &changeable {
                     let others = common.iter().filter(|other| other != name).cloned().collect();
-                    for position in candidates.matching_positions(&self.first_samples, labels, others) {
-                        let last = self.first_samples[*position].predecessor_in(series);
+                    for position in
+                        candidates.find_candidates_matching_labels(&self.first_samples, labels, others)
+                    {
+                        let last = self.first_samples[*position].preceding_sample_in(series);
                         self.with_other_value.extend(last.map(|last| (*position, (*name).to_owned(), last)));
                     }
                 }
             } else if common.len() == shape.len().min(candidates.shape.len()) {
-                for position in candidates.matching_positions(&self.first_samples, labels, common) {
-                    if let Some(last) = self.first_samples[*position].predecessor_in(series) {
-                        self.first_samples[*position].continue_from(last);
+                for position in
+                    candidates.find_candidates_matching_labels(&self.first_samples, labels, common)
+                {
+                    if let Some(last) = self.first_samples[*position].preceding_sample_in(series) {
+                        self.first_samples[*position].set_previous_if_newer(last);
                     }
                 }
             }
@@ -127,14 +135,15 @@ impl RenamedSeries {
 
     pub(super) fn into_first_samples(mut self) -> Vec<FirstSample> {
         for (position, name, last) in self.with_other_value {
-            // A label with a third value distinguishes series, so the old series has merely ended.
+            // A label with three or more values distinguishes series, so the old series has ended
+            // rather than been renamed.
             let first = &mut self.first_samples[position];
             if self
                 .values
                 .get(&(metric_and_target_labels(&first.labels), name))
                 .is_some_and(|values| values.len() == 2)
             {
-                first.continue_from(last);
+                first.set_previous_if_newer(last);
             }
         }
         self.first_samples

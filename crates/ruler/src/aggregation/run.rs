@@ -10,14 +10,14 @@ use model::{Failure, Labels, Matcher, Sample, TimeRange};
 
 use super::checkpoint::Checkpoint;
 use super::evaluate::{EvaluationTarget, Report, evaluate_aggregation};
-use super::store::{Store, WriteMode};
+use super::store::{AggregationStore, WriteMode};
 use super::sum::Point;
 use super::{Aggregation, DAY};
 use crate::group::{DueEvaluation, RunningGroup};
 use crate::sample::SampleValue;
 use crate::seam::SeriesVisitor;
 
-/// The [`Store`] that is backed by the cluster, for one evaluation.
+/// The [`AggregationStore`] that is backed by the cluster, for one evaluation.
 struct ClusterStore<'a> {
     group: &'a RunningGroup,
     due: tokio::sync::Mutex<DueEvaluation>,
@@ -27,8 +27,8 @@ struct ClusterStore<'a> {
 impl ClusterStore<'_> {
     /// Fails if a long evaluation must stop because of a reload, a shutdown or a takeover by
     /// another node.
-    async fn check_ownership(&self) -> Result<(), Failure> {
-        if self.group.stop.is_cancelled() && self.elapsed() > Duration::from_secs(1) {
+    async fn check_group_ownership(&self) -> Result<(), Failure> {
+        if self.group.stop.is_cancelled() && self.evaluation_elapsed() > Duration::from_secs(1) {
             return Err(Failure::internal("the aggregation was stopped"));
         }
         if !self.group.confirm_claim(&mut *self.due.lock().await).await {
@@ -51,7 +51,7 @@ fn rejection_reason(mut report: WriteReport) -> Option<String> {
     report.examples.into_values().next().map(|example| format!("outputs were rejected: {example}"))
 }
 
-impl Store for ClusterStore<'_> {
+impl AggregationStore for ClusterStore<'_> {
     fn scan_series(
         &self,
         selectors: Vec<Vec<Matcher>>,
@@ -61,7 +61,7 @@ impl Store for ClusterStore<'_> {
         let shared = &self.group.shared;
         let tenant = &self.group.group.tenant;
         Box::pin(async move {
-            self.check_ownership().await?;
+            self.check_group_ownership().await?;
             let _permit = shared.eval_permits.request_permit(tenant).wait_until_granted().await;
             shared.queries.scan_series(tenant, selectors, range, visit).await
         })
@@ -75,7 +75,7 @@ impl Store for ClusterStore<'_> {
         self.group.shared.queries.may_have_samples(&self.group.group.tenant, selectors, range)
     }
 
-    fn write(
+    fn write_samples(
         &self,
         series: Vec<(Labels, Vec<Point>)>,
         mode: WriteMode,
@@ -97,7 +97,7 @@ impl Store for ClusterStore<'_> {
 
         let sink = &self.group.shared.sink;
         Box::pin(async move {
-            self.check_ownership().await?;
+            self.check_group_ownership().await?;
             let reports = match mode {
                 WriteMode::Replace(range) => sink.replace_range(batch, range).await?,
                 WriteMode::Append | WriteMode::Backfill => vec![sink.write(batch).await?],
@@ -124,7 +124,7 @@ impl Store for ClusterStore<'_> {
         Box::pin(async move { changed.await?.then_some(()).ok_or_else(taken_over_error) })
     }
 
-    fn elapsed(&self) -> Duration {
+    fn evaluation_elapsed(&self) -> Duration {
         self.group.shared.clock.monotonic_time().saturating_sub(self.started)
     }
 }
@@ -161,7 +161,13 @@ impl RunningGroup {
             self.report_aggregation_progress(spec, checkpoint, time);
         }
         let error = outcome.err().map(|failure| failure.to_string()).or(report.output_error);
-        self.record_rule_health(0, started_ms, cluster.elapsed(), due.eval_time, error.unwrap_or_default());
+        self.record_rule_health(
+            0,
+            started_ms,
+            cluster.evaluation_elapsed(),
+            due.eval_time,
+            error.unwrap_or_default(),
+        );
         report.written_samples
     }
 

@@ -20,19 +20,19 @@ const MAX_PATTERN_BYTES: usize = 32 << 10;
 /// The number of samples that one read should return.
 const SAMPLES_PER_READ: u64 = 4_000_000;
 
-/// How samples are written.
+/// How output samples are written to storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteMode {
     /// The samples continue their series, and remote write forwards them.
     Append,
-    /// The samples fill in the past.
+    /// The samples are backfilled at past timestamps.
     Backfill,
     /// The samples replace everything that their series have in the range.
     Replace(TimeRange),
 }
 
 /// Access to the series of one tenant and to the coordination store.
-pub(super) trait Store: Send + Sync {
+pub(super) trait AggregationStore: Send + Sync {
     /// Visits the raw samples in the range, selector by selector.
     fn scan_series(
         &self,
@@ -49,7 +49,7 @@ pub(super) trait Store: Send + Sync {
     ) -> BoxFuture<'_, Result<bool, Failure>>;
 
     /// Writes samples. Returns the reason if some were rejected.
-    fn write(
+    fn write_samples(
         &self,
         series: Vec<(Labels, Vec<Point>)>,
         mode: WriteMode,
@@ -68,10 +68,10 @@ pub(super) trait Store: Send + Sync {
     ) -> BoxFuture<'_, Result<(), Failure>>;
 
     /// Returns the time since the evaluation began.
-    fn elapsed(&self) -> Duration;
+    fn evaluation_elapsed(&self) -> Duration;
 }
 
-impl dyn Store + '_ {
+impl dyn AggregationStore + '_ {
     /// Folds the series of each selector into `accumulator`. `visit` also receives the index of the
     /// selector.
     pub(super) async fn fold_series<T: Send + 'static>(
@@ -153,24 +153,25 @@ impl dyn Store + '_ {
     }
 }
 
-/// The length of the next read in ms, which adapts to the density of the inputs.
+/// The length of the time range that the next read covers, in ms. It adapts to the density of the
+/// input samples.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stride(i64);
+pub(super) struct ReadLength(i64);
 
-impl Default for Stride {
+impl Default for ReadLength {
     fn default() -> Self {
         Self(HOUR)
     }
 }
 
-impl Stride {
+impl ReadLength {
     /// Returns the read length as a positive multiple of `interval`, in ms.
     pub(super) fn aligned_length(self, interval: i64) -> i64 {
         (self.0 / interval).max(1) * interval
     }
 
-    /// Adjusts the stride after a read of `length` ms that returned `samples` samples.
-    pub(super) fn adapt_to_read(&mut self, length: i64, samples: u64) {
+    /// Adjusts the read length after a read of `length` ms that returned `samples` samples.
+    pub(super) fn adapt_to_sample_count(&mut self, length: i64, samples: u64) {
         if samples > SAMPLES_PER_READ {
             self.0 = self.0.min(length) / 2;
         } else if samples < SAMPLES_PER_READ / 2 && length > self.0 / 2 {
@@ -178,7 +179,7 @@ impl Stride {
         }
     }
 
-    /// Shrinks the stride after a read of `length` ms that failed or did not fit in memory.
+    /// Shrinks the read length after a read of `length` ms that failed or did not fit in memory.
     pub(super) fn shrink_after_failure(&mut self, length: i64) {
         self.0 = self.0.min(length) / 4;
     }

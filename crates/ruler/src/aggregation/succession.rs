@@ -4,30 +4,30 @@
 use model::{Failure, Matcher, TenantId, TimeRange};
 use promql::ParseOptions;
 
-use super::checkpoint::{Bucket, Checkpoint, Tally};
-use super::store::Store;
-use super::{Aggregation, DAY, exclude_outputs, hex_hash, may_overlap};
+use super::checkpoint::{Checkpoint, SampleDigest, TimeBucket};
+use super::store::AggregationStore;
+use super::{Aggregation, DAY, exclude_aggregation_outputs, hex_hash, selectors_may_overlap};
 
 /// Parses a selector that is stored in a checkpoint.
 pub(super) fn parse_stored_selector(selector: &str) -> Result<Vec<Matcher>, Failure> {
     let matchers = promql::parse_selector(selector, &ParseOptions::default());
     let invalid = |error| Failure::internal(format!("invalid selector in a checkpoint: {error}"));
-    Ok(exclude_outputs(&matchers.map_err(invalid)?))
+    Ok(exclude_aggregation_outputs(&matchers.map_err(invalid)?))
 }
 
-fn key_prefix(tenant: &TenantId, suffix: &str) -> String {
+fn checkpoint_key_prefix(tenant: &TenantId, suffix: &str) -> String {
     format!("aggregations/{}/", hex_hash(&format!("{tenant} {suffix}")))
 }
 
 impl Aggregation {
-    /// Returns whether all upstream aggregations have finished writing their history.
-    pub(super) fn is_upstream_history_complete(
+    /// Returns whether all aggregations whose outputs this one reads have finished their backfill.
+    pub(super) fn is_upstream_backfill_complete(
         &self,
-        store: &dyn Store,
+        store: &dyn AggregationStore,
         tenant: &TenantId,
     ) -> Result<bool, Failure> {
         for (suffix, id) in &self.upstream {
-            let stored = store.get(&(key_prefix(tenant, suffix) + id))?;
+            let stored = store.get(&(checkpoint_key_prefix(tenant, suffix) + id))?;
             if stored
                 .as_deref()
                 .map(Checkpoint::decode)
@@ -42,29 +42,29 @@ impl Aggregation {
 
     /// Returns the key prefix that is shared by the checkpoints of all aggregations whose outputs
     /// may have the same names.
-    fn key_prefix(&self, tenant: &TenantId) -> String {
-        key_prefix(tenant, &self.name_suffix())
+    fn checkpoint_key_prefix(&self, tenant: &TenantId) -> String {
+        checkpoint_key_prefix(tenant, &self.name_suffix())
     }
 
     pub(super) fn checkpoint_key(&self, tenant: &TenantId) -> String {
-        self.key_prefix(tenant) + &self.id()
+        self.checkpoint_key_prefix(tenant) + &self.output_settings_hash()
     }
 
     /// Returns the checkpoints of the aggregations that are no longer configured and may have
     /// written the same outputs.
-    pub(super) fn find_predecessors(
+    pub(super) fn find_predecessor_checkpoints(
         &self,
-        store: &dyn Store,
+        store: &dyn AggregationStore,
         tenant: &TenantId,
     ) -> Result<Vec<Checkpoint>, Failure> {
-        let id = self.id();
+        let id = self.output_settings_hash();
         let inputs = self.input_selectors();
         let kept = |matchers: &[Matcher]| {
             Vec::from_iter(matchers.iter().filter(|matcher| self.keeps_label(matcher.name())).cloned())
         };
 
         let mut predecessors = Vec::new();
-        for (key, bytes) in store.list_prefix(&self.key_prefix(tenant))? {
+        for (key, bytes) in store.list_prefix(&self.checkpoint_key_prefix(tenant))? {
             if self.siblings.iter().chain([&id]).any(|configured| key.ends_with(configured)) {
                 continue;
             }
@@ -74,7 +74,9 @@ impl Aggregation {
                 .iter()
                 .map(|text| parse_stored_selector(text))
                 .collect::<Result<Vec<_>, _>>()?;
-            if selectors.iter().any(|theirs| inputs.iter().any(|own| may_overlap(&kept(own), &kept(theirs))))
+            if selectors
+                .iter()
+                .any(|theirs| inputs.iter().any(|own| selectors_may_overlap(&kept(own), &kept(theirs))))
             {
                 predecessors.push(checkpoint);
             }
@@ -82,9 +84,9 @@ impl Aggregation {
         Ok(predecessors)
     }
 
-    /// Converts the checkpoint of an earlier version, which holds only the time up to which the
-    /// totals were final.
-    pub(super) fn legacy_predecessor(&self, bytes: &[u8], time: i64) -> Result<Checkpoint, Failure> {
+    /// Converts a checkpoint written by an earlier Isobar version, which holds only the time up to
+    /// which the `total` outputs were final.
+    pub(super) fn convert_legacy_checkpoint(&self, bytes: &[u8], time: i64) -> Result<Checkpoint, Failure> {
         let (settled_until, _): (i64, serde_json::Value) = serde_json::from_slice(bytes)
             .map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))?;
         Ok(Checkpoint {
@@ -92,7 +94,7 @@ impl Aggregation {
             relabeling: self.encode_relabeling(),
             aggregated_until: time - self.interval,
             settled_until: time,
-            frozen_until: if self.has_totals() { self.align_to_interval(settled_until) } else { 0 },
+            frozen_until: if self.has_total_outputs() { self.align_to_interval(settled_until) } else { 0 },
             ..Checkpoint::default()
         })
     }
@@ -100,7 +102,7 @@ impl Aggregation {
     /// Returns the initial checkpoint for an aggregation whose first evaluation is at `time`.
     pub(super) fn first_checkpoint(&self, predecessors: &[Checkpoint], time: i64) -> Checkpoint {
         let relabeling = self.encode_relabeling();
-        let done =
+        let aggregated_until =
             predecessors.iter().map(|other| other.aggregated_until).fold(time - self.interval, i64::max);
         let is_succeeded = |old: &Checkpoint| {
             let has_run_after = |new: &Checkpoint| {
@@ -110,25 +112,26 @@ impl Aggregation {
         };
         let latest = || predecessors.iter().filter(|other| !is_succeeded(other));
 
-        // Intervals that the predecessors have not settled stay revisable, unless the predecessors
-        // ended long ago.
+        // Intervals that still accepted late samples under the aggregation's earlier versions can
+        // still be recomputed, unless those versions ended long ago.
         let bound = self.align_to_interval(time - self.settle);
         let revisable_from = latest()
             .map(|other| other.settled_until)
             .fold(bound, i64::min)
             .max(self.align_to_interval(bound - DAY));
-        // Outputs are frozen unless a single relabeling explains all of them, which may not be so
-        // when aggregations are merged.
-        let is_explained = |other: &Checkpoint| {
+        // Inherited outputs can be recomputed only if all of them were written with the same
+        // relabeling, which may not be so when aggregations are merged. Otherwise they are frozen.
+        let has_common_relabeling = |other: &Checkpoint| {
             !other.relabeling.is_null() && latest().all(|third| third.relabeling == other.relabeling)
         };
-        let frozen_times = latest()
-            .map(|other| if is_explained(other) { other.frozen_until } else { other.aggregated_until });
-        let start = frozen_times.fold(revisable_from, i64::max).min(done);
+        let frozen_times = latest().map(|other| {
+            if has_common_relabeling(other) { other.frozen_until } else { other.aggregated_until }
+        });
+        let start = frozen_times.fold(revisable_from, i64::max).min(aggregated_until);
 
         let mut predecessor_relabeling = Vec::new();
         if let Some(last) =
-            latest().filter(|other| is_explained(other)).max_by_key(|other| other.aggregated_until)
+            latest().filter(|other| has_common_relabeling(other)).max_by_key(|other| other.aggregated_until)
         {
             predecessor_relabeling.push((last.relabeling.clone(), last.aggregated_until));
             predecessor_relabeling
@@ -155,9 +158,10 @@ impl Aggregation {
             buckets.map(|bucket| bucket.range.until).chain(unfinished)
         });
 
-        let ranges = self.bucket_ranges(TimeRange { after: start, until: done }, done);
+        let ranges = self
+            .split_into_bucket_ranges(TimeRange { after: start, until: aggregated_until }, aggregated_until);
         let dirty = |range| {
-            let mut bucket = Bucket::new(range, Tally::default());
+            let mut bucket = TimeBucket::new(range, SampleDigest::default());
             bucket.is_dirty = true;
             bucket
         };
@@ -170,7 +174,7 @@ impl Aggregation {
             inherited_gap_until: gaps.max().unwrap_or(0),
             start,
             history_until: Some(0),
-            aggregated_until: done,
+            aggregated_until,
             settled_until: start,
             frozen_until: if predecessors.is_empty() { 0 } else { start },
             unread_until: 0,

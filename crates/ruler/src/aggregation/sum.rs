@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use engine::histograms::{add_or_subtract, divided, is_reset};
+use engine::histograms::{add_or_subtract, divided_histogram, is_reset_ignoring_hint};
 use model::TimeRange;
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
@@ -14,7 +14,7 @@ use crate::sample::SampleValue::{self, Float, Histogram};
 pub(super) type Point = (i64, SampleValue);
 
 /// Returns the value in a row of a series, which may be a staleness marker.
-pub(super) fn value_at(series: &SeriesData, row: usize) -> SampleValue {
+pub(super) fn sample_value_at(series: &SeriesData, row: usize) -> SampleValue {
     match series.histograms.binary_search_by_key(&row, |(row, _)| *row as usize) {
         Ok(position) => Histogram(Arc::clone(&series.histograms[position].1)),
         Err(_) => Float(series.values[row]),
@@ -26,7 +26,8 @@ pub(super) fn finite_samples(
     series: &SeriesData,
     rows: Range<usize>,
 ) -> impl DoubleEndedIterator<Item = Point> {
-    rows.map(|row| (series.timestamps[row], value_at(series, row))).filter(|(_, value)| value.is_finite())
+    rows.map(|row| (series.timestamps[row], sample_value_at(series, row)))
+        .filter(|(_, value)| value.is_finite())
 }
 
 /// Returns the rows of a series whose timestamps are in `range`.
@@ -37,7 +38,7 @@ pub(super) fn rows_in_range(series: &SeriesData, range: TimeRange) -> Range<usiz
 
 /// Returns whether two sums differ by no more than the rounding error from the order of their
 /// terms.
-fn is_close(a: f64, b: f64) -> bool {
+fn equal_within_rounding_error(a: f64, b: f64) -> bool {
     a == b || (a.fract() != 0.0 || b.fract() != 0.0) && (a - b).abs() <= 1e-13 * a.abs()
 }
 
@@ -64,7 +65,7 @@ impl SampleValue {
     pub(super) fn increase_since(&self, previous: &Self) -> Self {
         match (self, previous) {
             (Float(now), Float(before)) if now >= before => Float(now - before),
-            (Histogram(now), Histogram(before)) if !is_reset(now, before) => {
+            (Histogram(now), Histogram(before)) if !is_reset_ignoring_hint(now, before) => {
                 add_or_subtract(now, before, true)
                     .map_or_else(|_| self.clone(), |increase| Histogram(Arc::new(increase)))
             }
@@ -98,8 +99,10 @@ impl SampleValue {
 
     pub(super) fn is_close_to(&self, other: &Self) -> bool {
         match (self, other) {
-            (Float(a), Float(b)) => is_close(*a, *b),
-            (Histogram(a), Histogram(b)) => is_close(a.count, b.count) && is_close(a.sum, b.sum),
+            (Float(a), Float(b)) => equal_within_rounding_error(*a, *b),
+            (Histogram(a), Histogram(b)) => {
+                equal_within_rounding_error(a.count, b.count) && equal_within_rounding_error(a.sum, b.sum)
+            }
             _ => false,
         }
     }
@@ -107,7 +110,7 @@ impl SampleValue {
     pub(super) fn divided_by(&self, divisor: f64) -> Self {
         match self {
             Float(value) => Float(value / divisor),
-            Histogram(histogram) => Histogram(Arc::new(divided(histogram, divisor))),
+            Histogram(histogram) => Histogram(Arc::new(divided_histogram(histogram, divisor))),
         }
     }
 
@@ -119,7 +122,7 @@ impl SampleValue {
     }
 }
 
-/// A sum, and the number of its terms.
+/// A running sum of sample values (floats or histograms), and the number of values added.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ValueSum {
     pub(super) value: Option<SampleValue>,

@@ -9,7 +9,7 @@ use model::seam::BoxFuture;
 use parking_lot::Mutex;
 
 use super::Coverage;
-use crate::evaluation::{AlertState, Outcome, RuleState, VALID_PERIODS, outcome_without_result};
+use crate::evaluation::{AlertState, Outcome, RuleState, VALID_PERIODS, outcome_for_failed_query};
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::rule::Rule;
 use crate::sample::Sample;
@@ -32,13 +32,19 @@ impl RunningGroup {
         shared.metrics.evaluations.get_or_create(&self.label).inc();
 
         let mut previous_state = self.rules[index].lock().0.clone();
-        let result = self.query_regions(rule, due, &mut previous_state).await;
+        let result = self.query_across_regions(rule, due, &mut previous_state).await;
         previous_state.last_eval_time = due.eval_time;
 
         let outcome = match result {
             Ok((samples, coverage)) => {
                 let outcome = self
-                    .compute_outcome(rule, &previous_state, due, template_env, (&samples, Some(&coverage)))
+                    .compute_rule_outcome(
+                        rule,
+                        &previous_state,
+                        due,
+                        template_env,
+                        (&samples, Some(&coverage)),
+                    )
                     .await;
                 outcome.map(|outcome| (outcome, coverage))
             }
@@ -49,7 +55,7 @@ impl RunningGroup {
                 outcome.state.coverage = coverage;
                 outcome
             }
-            Err(error) => self.failed_outcome(rule, previous_state, due, error),
+            Err(error) => self.outcome_for_failed_evaluation(rule, previous_state, due, error),
         };
 
         // An alert must not expire on arrival because its query took long.
@@ -65,7 +71,7 @@ impl RunningGroup {
 
     /// Evaluates the rule's expression over all regions. Recovered regions count as missing until
     /// they have caught up.
-    async fn query_regions(
+    async fn query_across_regions(
         &self,
         rule: &Rule,
         due: DueEvaluation,
@@ -73,13 +79,13 @@ impl RunningGroup {
     ) -> Result<(Vec<Sample>, Coverage), Failure> {
         let time = due.eval_time - self.group.query_offset;
         let is_strict = self.group.scope == RuleScope::Global;
-        let sources = self.shared.global_recordings.read().resolve_sources(&self.group, rule);
-        self.check_backlogs(&sources, state, time).await;
+        let sources = self.shared.global_recordings.read().resolve_source_series(&self.group, rule);
+        self.mark_caught_up_regions(&sources, state, time).await;
 
         let last_read = time - self.group.interval;
         let attempts = AtomicUsize::new(0);
         let outages = Mutex::new(&mut state.outages);
-        let depends_on = |label: &str| sources.may_depend_on(label);
+        let depends_on = |label: &str| sources.may_depend_on_region(label);
         let attempt = || -> BoxFuture<'_, _> {
             Box::pin(async {
                 attempts.fetch_add(1, Ordering::Relaxed);
@@ -87,7 +93,7 @@ impl RunningGroup {
                     .queries
                     .instant_query_over_regions(&self.group.tenant, &rule.expr, time, &depends_on)
                     .await;
-                sources.narrow_coverage(&mut coverage);
+                sources.remove_unrelated_regions(&mut coverage);
                 outages.lock().record_outage(&coverage.unavailable, &(last_read..self.shared.clock.now_ms()));
                 if is_strict && !coverage.unavailable.is_empty() {
                     return Err(Failure::unavailable(coverage.warnings, RETRY_AFTER));
@@ -103,7 +109,9 @@ impl RunningGroup {
 
         self.record_unobserved_outages(state, &coverage);
         let lagging = state.outages.lagging_regions(&sources, &coverage.regions, time);
-        if is_strict && let Some(region) = self.find_stalled_region(&sources, &state.outages, time).await {
+        if is_strict
+            && let Some(region) = self.find_region_without_new_samples(&sources, &state.outages, time).await
+        {
             let message = format!("region {region} has returned, but has no new samples yet");
             return Err(Failure::unavailable(message, Duration::ZERO));
         }
@@ -130,14 +138,15 @@ impl RunningGroup {
     }
 
     /// Returns the outcome of a failed evaluation, in which the alerts keep their state.
-    fn failed_outcome(
+    fn outcome_for_failed_evaluation(
         &self,
         rule: &Rule,
         mut state: RuleState,
         due: DueEvaluation,
         error: String,
     ) -> Outcome {
-        // The failure may hide an outage of any region, unless it is due to a known one.
+        // A failed evaluation may hide an outage of any region that an active alert depends on,
+        // unless an outage that explains the failure is already recorded.
         let now = self.shared.clock.now_ms();
         let active = state.alerts.values().filter(|alert| alert.state != AlertState::Inactive);
         let is_explained = !state.outages.is_empty();
@@ -146,14 +155,14 @@ impl RunningGroup {
         }
 
         state.coverage = Coverage::default();
-        outcome_without_result(&self.group, rule, state, self.evaluation_time(due, None), error)
+        outcome_for_failed_query(&self.group, rule, state, self.evaluation_timing(due, None), error)
     }
 }
 
 impl RuleState {
     /// Describes for the operator which regions the rule's last evaluation lacked. Returns an empty
     /// string if it was complete.
-    pub(crate) fn describe_coverage(&self) -> String {
+    pub(crate) fn describe_missing_regions(&self) -> String {
         let Coverage { regions, missing, .. } = &self.coverage;
         if missing.is_empty() {
             return String::new();

@@ -17,8 +17,8 @@ use crate::evaluation::{Alert, AlertState};
 pub struct Coverage {
     /// All configured regions, sorted.
     pub regions: Vec<String>,
-    /// The region label on the series of each region. A copy of a region has the label of its
-    /// original, and a federation has none.
+    /// The value of the region label on the series of each region. A region that is a copy of
+    /// another has the label of the original, and a federated source has none.
     pub labels: BTreeMap<String, String>,
     /// The region that evaluates the rule.
     pub own_region: Option<String>,
@@ -31,7 +31,8 @@ pub struct Coverage {
     pub unavailable: BTreeSet<String>,
     /// The regions that responded, but warned of a partial result.
     pub degraded: BTreeSet<String>,
-    /// The regions that are missing from many older recorded samples, but not from the newest ones.
+    /// The regions whose data is missing from many older samples of the recorded series that were
+    /// read, but not from the newest samples.
     pub gaps: BTreeSet<String>,
     /// All incomplete regions: `unavailable`, `degraded` and `gaps`, those missing from the newest
     /// recorded samples, and those that have not caught up.
@@ -50,12 +51,13 @@ pub struct Evidence {
     /// The subset of `regions` that warned of a partial result every time. A store that always
     /// warns must not keep an alert firing.
     pub degraded: BTreeSet<String>,
-    /// The [`Coverage::gaps`] of the evaluation. Gaps that already existed while the alert was
-    /// active do not prevent its resolution.
+    /// The regions that were missing only from older recorded samples ([`Coverage::gaps`]). Gaps
+    /// that already existed while the alert was active do not prevent its resolution.
     pub gaps: BTreeSet<String>,
     /// The regions that were missing from the evaluation.
     pub missing: BTreeSet<String>,
-    /// False once a later evaluation has failed or lacked one of `regions`.
+    /// Whether this evaluation still confirms the alert. False once a later evaluation has failed
+    /// or lacked one of `regions`.
     pub is_current: bool,
 }
 
@@ -63,13 +65,19 @@ impl Coverage {
     /// Returns the mask of missing regions that is stored with the samples recorded from this
     /// result.
     pub(crate) fn missing_region_mask(&self) -> RegionMask {
-        // Gaps are excluded, or they would propagate for as long as each rule of a chain looks
-        // back.
+        // Regions that are missing only from older samples are left out of the mask. Otherwise they
+        // would propagate through a chain of recording rules for as long as each rule looks back.
         RegionMask::from_names(self.missing.difference(&self.gaps))
     }
 
-    /// Returns the evidence for the sample with `labels` that `expr` returned at `eval_time`.
-    pub(crate) fn evidence_for_sample(&self, expr: &Expr, labels: &Labels, eval_time: i64) -> Evidence {
+    /// Returns the regions that the alert for one result sample depends on. The sample has `labels`
+    /// and was returned by `expr` at `eval_time`.
+    pub(crate) fn region_dependencies_of_sample(
+        &self,
+        expr: &Expr,
+        labels: &Labels,
+        eval_time: i64,
+    ) -> Evidence {
         let sole_region = labels
             .get(REGION_LABEL)
             .filter(|region| self.with_data.contains(*region) && is_computed_per_region(expr));
@@ -87,8 +95,9 @@ impl Coverage {
 }
 
 impl Alert {
-    /// Records that the alert's condition is still true, and merges the new evidence with the old.
-    pub(crate) fn confirm_with_evidence(&mut self, mut evidence: Evidence) {
+    /// Records that the alert's condition is still true, and adds the regions of this evaluation to
+    /// those that the alert depends on.
+    pub(crate) fn confirm_still_active(&mut self, mut evidence: Evidence) {
         match &self.evidence {
             Some(previous) => {
                 evidence.degraded.retain(|region| {
@@ -97,8 +106,8 @@ impl Alert {
                 evidence.degraded.extend(previous.degraded.difference(&evidence.regions).cloned());
                 evidence.regions.extend(previous.regions.iter().cloned());
             }
-            // An alert without evidence fired in an earlier version, perhaps on regions that are
-            // missing now.
+            // A firing alert without recorded regions comes from an earlier Isobar version, and may
+            // depend on the regions that are missing now.
             None if self.state == AlertState::Firing => evidence.regions.extend(evidence.missing.clone()),
             None => {}
         }
@@ -115,7 +124,7 @@ impl Alert {
 
     /// Records that the alert is absent from a result. Returns whether that result includes all
     /// regions that the alert depends on.
-    pub(crate) fn accept_absence(&mut self, coverage: &Coverage, eval_time: i64) -> bool {
+    pub(crate) fn try_confirm_condition_cleared(&mut self, coverage: &Coverage, eval_time: i64) -> bool {
         let unknown = || Evidence { regions: coverage.missing.clone(), ..Evidence::default() };
         let previous = self.evidence.clone().unwrap_or_else(unknown);
         let is_as_before = |region: &String| {
@@ -133,7 +142,8 @@ impl Alert {
     }
 
     /// Records that an evaluation could not determine the alert's state. The alert is then resent
-    /// at once, because that stops repeated notifications.
+    /// at once, because Isobar's Alertmanager stops repeating notifications for an unconfirmed
+    /// alert.
     pub(crate) fn mark_unconfirmed(&mut self) {
         if let Some(evidence) = self.evidence.as_mut().filter(|evidence| evidence.is_current) {
             evidence.is_current = false;
@@ -160,7 +170,8 @@ fn is_computed_per_region(expr: &Expr) -> bool {
         ExprKind::Call(call) => {
             !matches!(call.function.name, "scalar" | "absent" | "absent_over_time" | "info")
         }
-        // A string argument may name the label that `label_replace` or `count_values` sets.
+        // A string argument may be the name of the region label, which `label_replace` or
+        // `count_values` would then overwrite.
         ExprKind::String(text) => text != REGION_LABEL,
         _ => true,
     };
@@ -185,14 +196,17 @@ mod tests {
             ("label_replace(a, '__region__', 'eu', '', '')", 2),
         ] {
             let tree = promql::parse(expr, &promql::ParseOptions::default()).unwrap();
-            let evidence =
-                coverage.evidence_for_sample(&tree, &Labels::empty().with_label(REGION_LABEL, "eu"), 0);
+            let evidence = coverage.region_dependencies_of_sample(
+                &tree,
+                &Labels::empty().with_label(REGION_LABEL, "eu"),
+                0,
+            );
             assert_eq!(evidence.regions.len(), regions, "{expr}");
         }
     }
 
     #[test]
-    fn a_store_that_warns_resolves_only_alerts_that_fired_while_it_warned() {
+    fn partial_result_resolves_only_alerts_that_fired_on_partial_results() {
         let lab = || BTreeSet::from(["lab".to_owned()]);
         let healthy = Coverage { with_data: lab(), ..Coverage::default() };
         let warning = Coverage { degraded: lab(), missing: lab(), ..healthy.clone() };
@@ -204,10 +218,11 @@ mod tests {
         {
             let mut alert = Alert::new_pending(Labels::empty(), 0.0, 0);
             firing.iter().for_each(|coverage| {
-                alert.confirm_with_evidence(coverage.evidence_for_sample(&tree, &Labels::empty(), 0))
+                alert.confirm_still_active(coverage.region_dependencies_of_sample(&tree, &Labels::empty(), 0))
             });
             assert_eq!(
-                [&healthy, &warning, &down].map(|coverage| alert.clone().accept_absence(coverage, 1)),
+                [&healthy, &warning, &down]
+                    .map(|coverage| alert.clone().try_confirm_condition_cleared(coverage, 1)),
                 expected
             );
         }

@@ -9,13 +9,13 @@ use model::Matcher;
 use model::scope::REGION_LABEL;
 use promql::quote::quote;
 
-use super::sources::Sources;
+use super::sources::SourceSeries;
 use crate::evaluation::RuleState;
 use crate::group::RunningGroup;
 
 const MINUTE: i64 = 60_000;
-/// Bounds for how long to wait for a backlog, in ms. A series that has not resumed after twice the
-/// length of the outage is considered ended.
+/// The minimum and maximum time to wait for a recovered region's backlog, in ms. A series that has
+/// not resumed after twice the length of the outage is considered ended.
 const MIN_BACKLOG_WAIT: i64 = 2 * MINUTE;
 const MAX_BACKLOG_WAIT: i64 = 30 * MINUTE;
 /// The step and the maximum range, in ms, with which this cluster's ingestion is checked before an
@@ -67,7 +67,7 @@ impl Outages {
     /// expired outages, and those of regions that are no longer `configured`.
     pub(super) fn lagging_regions(
         &mut self,
-        sources: &Sources,
+        sources: &SourceSeries,
         configured: &[String],
         time: i64,
     ) -> BTreeSet<String> {
@@ -84,7 +84,7 @@ impl Outages {
 impl Outage {
     /// Returns two queries per selector, to be evaluated at `time`: for the region's series before
     /// the outage, and for those with a sample after it.
-    fn before_and_after_queries(&self, sources: &Sources, time: i64) -> Vec<(String, String)> {
+    fn queries_before_and_after_outage(&self, sources: &SourceSeries, time: i64) -> Vec<(String, String)> {
         let format_matcher = |matcher: &Matcher| {
             format!("{}{}{}", quote(matcher.name()), matcher.op().as_str(), quote(matcher.value()))
         };
@@ -99,9 +99,14 @@ impl Outage {
 }
 
 impl RunningGroup {
-    /// Determines which regions have caught up by `time`. This must run before the rule's query
-    /// reads them.
-    pub(super) async fn check_backlogs(&self, sources: &Sources, state: &mut RuleState, time: i64) {
+    /// Determines which recovered regions have received their backlog by `time`. Must run before
+    /// the rule's query reads those regions.
+    pub(super) async fn mark_caught_up_regions(
+        &self,
+        sources: &SourceSeries,
+        state: &mut RuleState,
+        time: i64,
+    ) {
         // Skip regions that failed at the last evaluation: they would probably cost a second
         // timeout.
         let outages = &mut state.outages.0;
@@ -117,7 +122,7 @@ impl RunningGroup {
             .filter(|outage| outage.caught_up_at.is_none() && !failing.contains(&outage.region))
         {
             let lagging = outage
-                .before_and_after_queries(sources, time)
+                .queries_before_and_after_outage(sources, time)
                 .into_iter()
                 .map(|(before, after)| format!("count({before} unless {after})"));
             if self
@@ -130,9 +135,9 @@ impl RunningGroup {
     }
 
     /// Returns a region that has just recovered and has no new sample at all for the rule yet.
-    pub(super) async fn find_stalled_region(
+    pub(super) async fn find_region_without_new_samples(
         &self,
-        sources: &Sources,
+        sources: &SourceSeries,
         outages: &Outages,
         time: i64,
     ) -> Option<String> {
@@ -146,7 +151,7 @@ impl RunningGroup {
             }
 
             let counts = outage
-                .before_and_after_queries(sources, time)
+                .queries_before_and_after_outage(sources, time)
                 .into_iter()
                 .map(|(before, after)| (format!("count({before})"), format!("count({after})")));
             let (before, after): (Vec<_>, Vec<_>) = counts.unzip();
@@ -171,7 +176,7 @@ impl RunningGroup {
 
     /// Records an outage if this cluster has failed to accept samples since the last evaluation.
     /// Queries cannot detect such an outage.
-    pub(super) async fn check_own_ingestion(&self, eval_time: i64) {
+    pub(super) async fn detect_local_ingestion_outage(&self, eval_time: i64) {
         let last_eval_time = self.rules.iter().map(|rule| rule.lock().0.last_eval_time).max().unwrap_or(0);
         let times = (last_eval_time.max(eval_time - OWN_CHECK_RANGE)..eval_time)
             .rev()

@@ -16,20 +16,22 @@ use serde_json::json;
 use super::Evidence;
 use crate::evaluation::{Alert, AlertState, RuleState};
 use crate::group::RunningGroup;
-use crate::keep_firing::rule_prefixes;
+use crate::keep_firing::key_prefixes_by_rule;
 use crate::restore::LastSample;
 use crate::resume::state_from_alert_series;
 use crate::rule::{Group, Rule};
 
-/// A longer gap between two evaluations may hide an outage of a region, in ms.
+/// The extra delay between two evaluations, beyond the group's interval, above which a region
+/// outage may have gone unnoticed, in ms.
 const MAX_EVALUATION_GAP: i64 = 10_000;
 
 type Pairs = Vec<(String, String)>;
-/// A stored alert: labels, `active_at`, `keep_firing_since`, regions, degraded regions, and the
-/// time of the evidence unless that is the group's last evaluation.
+/// A stored alert: labels, `active_at`, `keep_firing_since`, the regions that it depends on, those
+/// with partial results, and the time of its last confirmation unless that is the group's last
+/// evaluation.
 type StoredAlert = (Pairs, i64, Option<i64>, BTreeSet<String>, BTreeSet<String>, Option<i64>);
 
-fn encode_record(labels: &Labels, alert: &Alert, evidence: &Evidence) -> Vec<u8> {
+fn encode_alert_record(labels: &Labels, alert: &Alert, evidence: &Evidence) -> Vec<u8> {
     let pairs = |labels: &Labels| json!(Vec::from_iter(labels));
     let confirmed_at = (!evidence.is_current).then_some(evidence.at);
     let stored = json!([
@@ -48,7 +50,7 @@ fn first_line(record: &[u8]) -> &[u8] {
 }
 
 /// Decodes a record into the alert as it was after the evaluation at `last_eval_time`.
-fn decode_record(record: &[u8], last_eval_time: i64) -> Option<(Labels, Alert)> {
+fn decode_alert_record(record: &[u8], last_eval_time: i64) -> Option<(Labels, Alert)> {
     let line = first_line(record);
     let (labels, active_at, keep_firing_since, regions, degraded, confirmed_at): StoredAlert =
         serde_json::from_slice(line).ok()?;
@@ -65,37 +67,48 @@ fn decode_record(record: &[u8], last_eval_time: i64) -> Option<(Labels, Alert)> 
     Some((Labels::from_pairs(labels).ok()?, alert))
 }
 
-fn firing_prefix(group: &Group) -> String {
+fn firing_alerts_key_prefix(group: &Group) -> String {
     format!("firing/{:032x}/", group.id_hash())
 }
 
-pub(crate) fn completeness_key(group: &Group) -> String {
-    firing_prefix(group) + "complete"
+pub(crate) fn complete_evaluation_marker_key(group: &Group) -> String {
+    firing_alerts_key_prefix(group) + "complete"
 }
 
 impl RunningGroup {
     /// Updates the records in the coordination store to match the firing alerts of the rules.
     pub(super) async fn record_firing_alerts(&self, is_complete: bool) {
-        let mut records =
-            BTreeMap::from_iter(is_complete.then(|| (completeness_key(&self.group), b"true".to_vec())));
-        for (index, prefix) in rule_prefixes(&self.group, &firing_prefix(&self.group), Rule::is_alerting) {
+        let mut records = BTreeMap::from_iter(
+            is_complete.then(|| (complete_evaluation_marker_key(&self.group), b"true".to_vec())),
+        );
+        for (index, prefix) in
+            key_prefixes_by_rule(&self.group, &firing_alerts_key_prefix(&self.group), Rule::is_alerting)
+        {
             let rule = self.rules[index].lock();
             for (labels, alert) in rule.0.alerts.iter().filter(|(_, alert)| alert.state == AlertState::Firing)
             {
-                let record = alert.evidence.as_ref().map(|evidence| encode_record(labels, alert, evidence));
+                let record =
+                    alert.evidence.as_ref().map(|evidence| encode_alert_record(labels, alert, evidence));
                 records.extend(record.map(|record| (format!("{prefix}{:032x}", labels.hash128()), record)));
             }
         }
 
-        // Only the first line is compared, because annotations that contain a value change at every
-        // evaluation.
-        self.replace_records(&firing_prefix(&self.group), records, |a, b| first_line(a) == first_line(b))
-            .await;
+        // Records are compared by their first line, which excludes the annotations, because
+        // annotations that contain a value change at every evaluation.
+        self.replace_coordination_records(&firing_alerts_key_prefix(&self.group), records, |a, b| {
+            first_line(a) == first_line(b)
+        })
+        .await;
     }
 
     /// Deletes the firing-alert records of a removed group.
     pub(crate) async fn delete_firing_alerts(&self) {
-        self.replace_records(&firing_prefix(&self.group), BTreeMap::new(), <[u8]>::eq).await;
+        self.replace_coordination_records(
+            &firing_alerts_key_prefix(&self.group),
+            BTreeMap::new(),
+            <[u8]>::eq,
+        )
+        .await;
     }
 
     /// Rebuilds the rule states as they were after the evaluation at `last_eval_time`.
@@ -111,7 +124,8 @@ impl RunningGroup {
                 last_eval_time,
                 ..state_from_alert_series(group, rule, last_eval_time, alert_samples)
             };
-            // Another rule or group may have alerts of the same name.
+            // Keeps only the firing alerts that belong to this rule, because another rule or group
+            // may have alerts of the same name.
             let own_alerts: BTreeSet<Labels> =
                 crate::resume::alerts_owned_by_rule(group, rule, alert_samples).collect();
             state
@@ -130,15 +144,17 @@ impl RunningGroup {
         }))
         .await;
 
-        // A record is deleted only after the alert's series has ended, so skip the records of
-        // alerts with a staleness marker.
+        // An alert's record is deleted only after its series has ended, so a record may outlive the
+        // alert. Records of alerts whose series has a staleness marker are skipped.
         let markers = alert_samples
             .iter()
             .filter(|(labels, _, value)| is_stale(*value) && labels.metric_name() == "ALERTS_FOR_STATE");
         let ended: BTreeMap<Labels, i64> = markers
             .map(|(labels, at, _)| (labels.without_label(METRIC_NAME), at + group.query_offset))
             .collect();
-        for (index, prefix) in rule_prefixes(group, &firing_prefix(&self.group), Rule::is_alerting) {
+        for (index, prefix) in
+            key_prefixes_by_rule(group, &firing_alerts_key_prefix(&self.group), Rule::is_alerting)
+        {
             for (labels, mut alert) in self.read_recorded_alerts(&prefix, last_eval_time) {
                 if ended.get(&labels).is_none_or(|at| *at < alert.active_at) {
                     alert.fired_at = Some(
@@ -168,7 +184,7 @@ impl RunningGroup {
             Vec::new()
         });
         let alerts = records.into_iter().filter_map(|(key, record)| {
-            decode_record(&record, last_eval_time).or_else(|| {
+            decode_alert_record(&record, last_eval_time).or_else(|| {
                 tracing::error!(%group, key, "skipping a corrupt record of a global alert");
                 None
             })

@@ -35,7 +35,7 @@ enum RuleStatus {
 
 impl RunningGroup {
     /// Returns the initial scheduling state of each rule, or an empty list for a local group.
-    pub(crate) fn schedule_global_rules(&self) -> Vec<ScheduledRule<'_>> {
+    pub(crate) fn init_global_rule_schedule(&self) -> Vec<ScheduledRule<'_>> {
         let rules = if self.group.scope == RuleScope::Local { &[] } else { &self.group.rules[..] };
         let schedule = |index: usize| {
             let inputs =
@@ -53,7 +53,7 @@ impl RunningGroup {
         due: DueEvaluation,
         template_env: &Arc<TemplateEnvironment>,
     ) -> Option<usize> {
-        self.check_own_ingestion(due.eval_time).await;
+        self.detect_local_ingestion_outage(due.eval_time).await;
         let now = self.shared.clock.now_ms();
         let next_eval_time =
             Some(due.eval_time + self.group.interval).filter(|next| *next > now).unwrap_or(due.retry_until);
@@ -101,7 +101,7 @@ impl RunningGroup {
                 Some(running) => running,
                 None => {
                     join_all(rule.inputs.iter().map(|input| finished[*input].cancelled())).await;
-                    (due, self.start_rule(rule.index, due, Arc::clone(template_env)))
+                    (due, self.start_rule_evaluation(rule.index, due, Arc::clone(template_env)))
                 }
             };
             let Ok(result) = timeout_at(deadline, &mut evaluation).await else {
@@ -112,14 +112,14 @@ impl RunningGroup {
             if !self.confirm_claim(&mut due).await {
                 return RuleStatus::TakenOver;
             }
-            let samples = self.apply_results(vec![result], started, template_env).await;
+            let samples = self.apply_rule_results(vec![result], started, template_env).await;
             if started.eval_time == due.eval_time {
                 return RuleStatus::Stored(samples);
             }
         }
     }
 
-    fn start_rule(
+    fn start_rule_evaluation(
         &self,
         index: usize,
         due: DueEvaluation,

@@ -1,6 +1,6 @@
-//! A deterministic simulation of the protocol between regions. The regions eu and us evaluate the
-//! same global rules over eu, us and za, while links fail in one direction or become slow, and
-//! regions stop and recover before their senders have delivered their backlog.
+//! A deterministic simulation of the protocol between regions. The regions `eu` and `us` evaluate
+//! the same global rules over `eu`, `us` and `za`, while links fail in one direction or become
+//! slow, and regions stop and recover before their senders have delivered their backlog.
 //!
 //! Real: the ruler, the PromQL engine, the merge of recorded series, and the alerting state with its records. Simulated: time,
 //! the network, storage, the fan-out of queries, and the loop that polls the other region.
@@ -15,7 +15,8 @@ use std::time::Duration;
 use self::region::Process;
 use self::world::{END, EVALUATORS, SECOND, World};
 
-/// Runs the simulation for one seed, and returns the world with all notifications.
+/// Runs the simulation for one seed, and returns its final state, including all notifications that
+/// were sent.
 fn simulate_seed(seed: u64) -> Arc<World> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -24,7 +25,7 @@ fn simulate_seed(seed: u64) -> Arc<World> {
         let mut processes: [Option<Process>; 2] = [None, None];
         while world.elapsed_ms() < END {
             for (region, process) in EVALUATORS.into_iter().zip(&mut processes) {
-                match (world.is_up(region, world.elapsed_ms()), process.is_some()) {
+                match (world.is_region_up(region, world.elapsed_ms()), process.is_some()) {
                     (true, false) => *process = Some(Process::start(&world, region).await),
                     (false, true) => *process = None,
                     _ => {}
@@ -38,19 +39,19 @@ fn simulate_seed(seed: u64) -> Arc<World> {
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "the environment selects the seeds")]
-fn no_page_is_lost_and_no_resolution_is_false() {
+fn no_notification_is_lost_and_no_alert_is_falsely_resolved() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let first = number("ISOBAR_SIM_SEED").or(number("ISOBAR_SIM_FIRST")).unwrap_or(0);
     let count = number("ISOBAR_SIM_SEED").map(|_| 1).or(number("ISOBAR_SIM_SEEDS")).unwrap_or(16);
 
-    let mut tally = invariants::Tally::default();
+    let mut tally = invariants::ScenarioCounts::default();
     for seed in first..first + count {
         let world = simulate_seed(seed);
         if let Err(error) = invariants::check_invariants(&world, &mut tally) {
             panic!("seed {seed}: {error}\n{}", world.describe_run());
         }
     }
-    assert!(count < 16 || tally.has_all_situations(), "{tally:?}");
+    assert!(count < 16 || tally.covers_all_scenarios(), "{tally:?}");
 }
 
 #[test]

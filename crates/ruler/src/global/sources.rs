@@ -12,19 +12,20 @@ use crate::{Group, Rule, RuleScope};
 
 /// The global recording rules by the metric that they write, each with the hash and the interval of its group.
 #[derive(Debug, Default)]
-pub(crate) struct Recordings(BTreeMap<String, Vec<(Rule, u128, i64)>>);
+pub(crate) struct GlobalRecordingRules(BTreeMap<String, Vec<(Rule, u128, i64)>>);
 
 /// The raw series that one rule depends on.
 #[derive(Debug, Default)]
-pub(super) struct Sources {
-    /// The selectors of these series. None of them selects the output of this region's global
-    /// rules.
+pub(super) struct SourceSeries {
+    /// The selectors of the raw series that the rule depends on. None of them selects the output of
+    /// this region's global rules.
     pub(super) selectors: Vec<Vec<Matcher>>,
-    /// How long a change in these series can take to reach the rule through other groups, in ms.
+    /// How long a change in the raw series can take to reach the rule through the recording rules
+    /// of other groups, in ms.
     pub(super) delay: i64,
 }
 
-impl Recordings {
+impl GlobalRecordingRules {
     pub(crate) fn new(groups: &[Group]) -> Self {
         let mut by_metric: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for group in groups.iter().filter(|group| group.scope != RuleScope::Local) {
@@ -40,7 +41,7 @@ impl Recordings {
     }
 
     /// Returns the recording rules whose output a selector names.
-    fn rules_recording(&self, matchers: &[Matcher]) -> Vec<&(Rule, u128, i64)> {
+    fn recording_rules_for_selector(&self, matchers: &[Matcher]) -> Vec<&(Rule, u128, i64)> {
         let is_equal = |matcher: &&Matcher| matcher.op() == MatchOp::Equal;
         let selects_recorded = matchers
             .iter()
@@ -57,16 +58,16 @@ impl Recordings {
         rules.into_iter().flatten().filter(has_labels).collect()
     }
 
-    pub(super) fn resolve_sources(&self, group: &Group, rule: &Rule) -> Sources {
-        let mut sources = Sources::default();
+    pub(super) fn resolve_source_series(&self, group: &Group, rule: &Rule) -> SourceSeries {
+        let mut sources = SourceSeries::default();
         let mut groups = BTreeSet::from([group.id_hash()]);
         let mut rules = vec![rule];
         let mut position = 0;
 
         while let Some(rule) = rules.get(position).copied() {
             position += 1;
-            for (selector, _) in rule.tree.selectors() {
-                let writers = self.rules_recording(&selector.matchers);
+            for (selector, _) in rule.tree.all_selectors() {
+                let writers = self.recording_rules_for_selector(&selector.matchers);
                 if writers.is_empty() && !sources.selectors.contains(&selector.matchers) {
                     sources.selectors.push(selector.matchers.clone());
                 }
@@ -82,10 +83,12 @@ impl Recordings {
     }
 }
 
-impl Sources {
-    /// Returns whether a selector can match series of the region with this label.
-    pub(super) fn may_depend_on(&self, label: &str) -> bool {
-        // An empty value selects the series that other regions have recorded.
+impl SourceSeries {
+    /// Returns whether one of the rule's source selectors can match series whose region label is
+    /// `label`.
+    pub(super) fn may_depend_on_region(&self, label: &str) -> bool {
+        // A region matcher with an empty value selects recorded series, which any region may have
+        // written.
         let allows = |matcher: &Matcher| {
             matcher.name() != REGION_LABEL || matcher.value().is_empty() || matcher.matches(label)
         };
@@ -94,11 +97,11 @@ impl Sources {
 
     /// Removes from `coverage` the regions that the rule cannot depend on. This is needed because a
     /// selector of a recorded series is sent to all regions.
-    pub(super) fn narrow_coverage(&self, coverage: &mut Coverage) {
+    pub(super) fn remove_unrelated_regions(&self, coverage: &mut Coverage) {
         let Coverage { labels, own_region, with_data, unavailable, degraded, gaps, missing, .. } = coverage;
         let may_depend_on = |region: &String| {
             own_region.as_ref() == Some(region)
-                || labels.get(region).is_none_or(|label| self.may_depend_on(label))
+                || labels.get(region).is_none_or(|label| self.may_depend_on_region(label))
         };
         for regions in [with_data, unavailable, degraded, gaps, missing] {
             regions.retain(may_depend_on);
@@ -109,10 +112,10 @@ impl Sources {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Defaults, load_text};
+    use crate::{Defaults, load_rule_groups_from_text};
 
     #[test]
-    fn a_rule_depends_on_the_regions_behind_the_series_that_it_reads() {
+    fn rule_depends_on_the_source_regions_of_the_recorded_series_it_reads() {
         let text = "groups:
 - name: slow
   interval: 2m
@@ -124,9 +127,13 @@ mod tests {
   - {record: f, expr: 'e{team=\"a\"} or f{__region__=\"\"}'}
   - {alert: A, expr: 'f > 5'}
   - {alert: B, expr: 'e > 5'}";
-        let groups =
-            load_text("f", text, Defaults { interval: 60_000, query_offset: 0 }, &Default::default())
-                .unwrap();
+        let groups = load_rule_groups_from_text(
+            "f",
+            text,
+            Defaults { interval: 60_000, query_offset: 0 },
+            &Default::default(),
+        )
+        .unwrap();
         let groups: Vec<Group> =
             groups.into_iter().map(|group| group.with_scope(RuleScope::Global)).collect();
         let names = ["eu", "us", "za"].map(str::to_owned);
@@ -138,8 +145,9 @@ mod tests {
                 unavailable: names.clone().into(),
                 ..Coverage::default()
             };
-            let sources = Recordings::new(&groups).resolve_sources(&groups[1], &groups[1].rules[index]);
-            sources.narrow_coverage(&mut coverage);
+            let sources =
+                GlobalRecordingRules::new(&groups).resolve_source_series(&groups[1], &groups[1].rules[index]);
+            sources.remove_unrelated_regions(&mut coverage);
             assert_eq!((Vec::from_iter(coverage.unavailable), sources.delay), (expected.to_vec(), 120_000));
         }
     }

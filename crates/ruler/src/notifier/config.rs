@@ -18,13 +18,13 @@ pub struct AlertingSection {
 /// A set of Alertmanagers that share their discovery and HTTP settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AlertmanagerSet {
-    /// How to connect and authenticate.
+    /// The HTTP client settings for connecting and authenticating to the Alertmanagers.
     pub http: HttpConfig,
     /// The URL scheme: `http` or `https`.
     pub scheme: String,
     /// The path prefix that precedes `/api/v2/alerts`.
     pub path_prefix: String,
-    /// The timeout of one request.
+    /// The timeout of one request to an Alertmanager.
     pub timeout: Duration,
     /// The relabelling rules for the discovered Alertmanagers.
     pub relabel: Vec<Rule>,

@@ -84,7 +84,7 @@ impl Metrics {
     }
 
     /// Creates the metrics of an Alertmanager, so that they are exposed before the first request.
-    pub(super) fn init_alertmanager(&self, url: &str) {
+    pub(super) fn init_alertmanager_metrics(&self, url: &str) {
         let label = AlertmanagerLabel::from_url(url);
         for family in [&self.sent, &self.errors, &self.dropped] {
             drop(family.get_or_create(&label));
@@ -93,7 +93,7 @@ impl Metrics {
     }
 
     /// Removes the metrics of an Alertmanager that is no longer discovered.
-    pub(super) fn remove_alertmanager(&self, url: &str) {
+    pub(super) fn remove_alertmanager_metrics(&self, url: &str) {
         let label = AlertmanagerLabel::from_url(url);
         for family in [&self.sent, &self.errors, &self.dropped] {
             family.remove(&label);

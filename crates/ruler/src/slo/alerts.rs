@@ -1,7 +1,7 @@
 //! The alerts of an SLO: multi-window burn rates as in Sloth, missing data, and an invalid indicator.
 
 use super::counting::selector_text;
-use super::filters::label_list;
+use super::filters::format_label_list;
 use super::rules::{ABSENT, GROUP_ABSENT, INVALID, RATIO, Recorder, string_map};
 use super::{AlertSettings, MINUTE, NoDataAlert, SLO_ID_LABEL, Slo, SloPeriod, StringMap};
 use crate::RuleSpec;
@@ -9,7 +9,7 @@ use crate::RuleSpec;
 /// The name of the no-data alert, as in Pyrra.
 pub(super) const NO_DATA_ALERT: &str = "SLOMetricAbsent";
 const INVALID_ALERT: &str = "SLOIndicatorInvalid";
-/// The `for` of [`INVALID_ALERT`], in ms.
+/// The `for` duration of the [`INVALID_ALERT`] alert, in ms.
 const INVALID_ALERT_FOR: i64 = 15 * MINUTE;
 
 const SEVERITY_LABEL: &str = "sloth_severity";
@@ -29,9 +29,9 @@ const SERVICE: &str = "{{ $labels.sloth_service }}";
 const NAME: &str = "{{ $labels.sloth_slo }}";
 
 impl SloPeriod {
-    /// Returns the burn rate thresholds for [`WINDOWS`]. They are Sloth's: built in for 28 and 30
-    /// days, and from its example for 7.
-    fn burn_rate_limits(self) -> [[f64; 2]; 2] {
+    /// Returns the burn rate thresholds for [`WINDOWS`]. The values come from Sloth: its built-in
+    /// ones for 28 and 30 days, and its example for 7 days.
+    fn burn_rate_thresholds(self) -> [[f64; 2]; 2] {
         match self {
             Self::Week => [[13.44, 3.5], [1.4, 0.98]],
             Self::FourWeeks => [[13.44, 5.6], [2.8, 28.0 / 30.0]],
@@ -40,7 +40,7 @@ impl SloPeriod {
     }
 }
 
-/// Returns a template that expands to `text`.
+/// Escapes `text` as an alert template that expands to exactly `text`.
 fn escape_template(text: &str) -> String {
     if text.contains("{{") { format!("{{{{ {} }}}}", golang::quote(text)) } else { text.to_owned() }
 }
@@ -49,26 +49,27 @@ impl Slo {
     pub(super) fn alerting_rules(&self, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
         let mut rules: Vec<RuleSpec> =
             (0..SEVERITIES.len()).filter_map(|severity| self.burn_rate_rule(severity, recorder)).collect();
-        if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.inputs().traffic.is_empty()) {
+        if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.query_inputs().traffic.is_empty()) {
             rules.extend(self.no_data_rules(alert, recorder));
         }
         rules.extend(self.invalid_indicator_rule(&recorder.slo_matchers));
         rules
     }
 
-    /// Returns a template that prints the labels of the alert's group, each preceded by a space.
-    fn group_template(&self) -> String {
+    /// Returns a template that prints the labels of the SLO group that the alert is about, each
+    /// preceded by a space.
+    fn group_labels_template(&self) -> String {
         let configured: String = self.labels.keys().map(|name| format!(" {}", golang::quote(name))).collect();
-        let is_own = format!(r#"or (match "^(__|sloth_)" $name) (eq $name ""{configured})"#);
+        let is_slo_label = format!(r#"or (match "^(__|sloth_)" $name) (eq $name ""{configured})"#);
         let label = "{{ $name }}={{ $value }}";
         format!(
-            "{{{{ range $name, $value := $labels }}}}{{{{ if not ({is_own}) }}}} {label}{{{{ end }}}}{{{{ end }}}}"
+            "{{{{ range $name, $value := $labels }}}}{{{{ if not ({is_slo_label}) }}}} {label}{{{{ end }}}}{{{{ end }}}}"
         )
     }
 
     /// Returns the labels and runbook of the first enabled alert among `severities`, for an alert
     /// that should be routed to the same people.
-    fn routed_like(&self, severities: &[usize], name: &str) -> Option<AlertSettings> {
+    fn inherit_routing_settings(&self, severities: &[usize], name: &str) -> Option<AlertSettings> {
         let (severity, alert) =
             severities.iter().find_map(|&severity| Some((severity, self.alerts[severity].as_ref()?)))?;
         let mut labels = string_map(&[(SEVERITY_LABEL, SEVERITIES[severity])]);
@@ -102,7 +103,7 @@ impl Slo {
         let slo_matchers = &recorder.slo_matchers;
         let settings = self.alerts[severity].as_ref()?;
         let budget = self.error_budget();
-        let limits = self.period.burn_rate_limits()[severity];
+        let limits = self.period.burn_rate_thresholds()[severity];
 
         let condition = |(limit, windows): (f64, [&str; 2])| {
             let exceeds = |window| {
@@ -121,16 +122,18 @@ impl Slo {
         Some(rule)
     }
 
-    /// Returns the no-data rules. The loss of all data pages. The loss of one group opens a ticket,
-    /// because groups such as routes also vanish on a restart.
+    /// Returns the no-data alerting rules: a page if all data is missing, and a ticket if only one
+    /// label group is missing, because groups such as routes also vanish on a restart.
     fn no_data_rules(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
         let slo_matchers = &recorder.slo_matchers;
         let service_absent = format!("{ABSENT}{{{slo_matchers}}} == 1");
         let mut rules = vec![self.no_data_rule(alert, &[0, 1], recorder, service_absent)];
-        if recorder.inputs().grouped_query.is_some() {
+        if recorder.query_inputs().grouped_query.is_some() {
             let mut rule = self.no_data_rule(alert, &[1], recorder, String::new());
-            // The alert may overwrite the labels in which groups differ.
-            rule.expr = format!("max without ({}) ({GROUP_ABSENT}{{{slo_matchers}}})", added_labels(&rule));
+            // Aggregate away the labels that the alert overwrites, because groups may differ only
+            // in those.
+            rule.expr =
+                format!("max without ({}) ({GROUP_ABSENT}{{{slo_matchers}}})", added_label_list(&rule));
             rules.push(rule);
         }
         rules
@@ -143,9 +146,9 @@ impl Slo {
         recorder: &Recorder<'_>,
         expr: String,
     ) -> RuleSpec {
-        let inputs = recorder.inputs();
+        let inputs = recorder.query_inputs();
         let mut settings = alert.settings.clone();
-        if let Some(mut inherited) = self.routed_like(severities, &settings.name) {
+        if let Some(mut inherited) = self.inherit_routing_settings(severities, &settings.name) {
             inherited.labels.extend(settings.labels);
             inherited.annotations.extend(settings.annotations);
             settings = inherited;
@@ -155,7 +158,7 @@ impl Slo {
         let selectors: Vec<String> = selectors.map(|selector| selector_text(&selector)).collect();
         let summary = format!(
             "The SLO {NAME} of {SERVICE}{} has no data: no series matches {}",
-            self.group_template(),
+            self.group_labels_template(),
             escape_template(&selectors.join(" or "))
         );
 
@@ -169,13 +172,14 @@ impl Slo {
     }
 
     fn invalid_indicator_rule(&self, slo_matchers: &str) -> Option<RuleSpec> {
-        let settings = self.routed_like(&[1, 0], INVALID_ALERT)?;
+        let settings = self.inherit_routing_settings(&[1, 0], INVALID_ALERT)?;
         let problem = PROBLEMS
             .map(|(name, text)| {
                 format!(r#"{{{{ if eq $labels.sloth_problem "{name}" }}}}{text}{{{{ end }}}}"#)
             })
             .concat();
-        let summary = format!("The SLO {NAME} of {SERVICE}{} is invalid: {problem}", self.group_template());
+        let summary =
+            format!("The SLO {NAME} of {SERVICE}{} is invalid: {problem}", self.group_labels_template());
         let expr = format!("{INVALID}{{{slo_matchers}}}");
         let rule =
             self.build_alerting_rule(&settings, SEVERITIES[1], string_map(&[("summary", &summary)]), expr);
@@ -186,7 +190,7 @@ impl Slo {
 /// Returns the annotations of a burn rate alert. `$value` is the error ratio of the short window,
 /// as in Sloth, or 0 while the alert fires without data.
 fn burn_rate_annotations(severity: &str, budget: f64) -> StringMap {
-    // Templates have no arithmetic, so the division is done in a query.
+    // Templates have no arithmetic, so the error ratio is divided by the budget in a query.
     let divided =
         format!(r#"{{{{ printf "vector(%g / {budget})" $value | query | first | value | printf "%.1f" }}}}"#);
     let burn_rate =
@@ -204,19 +208,19 @@ fn burn_rate_annotations(severity: &str, budget: f64) -> StringMap {
 }
 
 /// Returns the list of label names that an alert sets, except those that it copies from its series.
-fn added_labels(rule: &RuleSpec) -> String {
+fn added_label_list(rule: &RuleSpec) -> String {
     let is_copied = |name: &str, text: &str| text.replace(' ', "") == format!("{{{{$labels.{name}}}}}");
-    label_list(rule.labels.iter().filter(|(name, text)| !is_copied(name, text)).map(|(name, _)| name))
+    format_label_list(rule.labels.iter().filter(|(name, text)| !is_copied(name, text)).map(|(name, _)| name))
 }
 
 /// Extends a burn rate rule to keep firing when a failing service or group stops reporting, which
 /// empties its windows.
 fn keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
-    // The presence test over this range fails before the shortest window has too few samples for a
-    // rate, and passes again once it has enough.
+    // Choose the range so that the service counts as absent before the shortest burn rate window
+    // has too few samples for a rate, and as present again once that window has enough.
     let range_ms = 2 * MINUTE;
     let offset_ms = MINUTE;
-    let Some(is_reporting) = recorder.inputs().presence_expr(range_ms, offset_ms) else { return };
+    let Some(is_reporting) = recorder.query_inputs().presence_expr(range_ms, offset_ms) else { return };
 
     let severity =
         rule.labels.get(SEVERITY_LABEL).map(|severity| golang::quote(severity)).unwrap_or_default();
@@ -226,12 +230,13 @@ fn keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
         r#"ALERTS{{{slo_matchers}, alertname={name}, alertstate="firing", {SEVERITY_LABEL}={severity}}}"#
     );
     let firing = format!("0 * max without (alertstate) ({firing})");
-    let added = added_labels(rule);
+    let added = added_label_list(rule);
 
-    let mut kept = format!("{firing} unless on () {is_reporting}");
+    let mut keep_firing_expr = format!("{firing} unless on () {is_reporting}");
     if let Some(missing) = recorder.missing_groups_expr(range_ms, offset_ms) {
         let ignored = recorder.slo_label_list();
-        kept = format!("{kept} or {firing} and ignoring (alertname, {ignored}, {added}) {missing}");
+        keep_firing_expr =
+            format!("{keep_firing_expr} or {firing} and ignoring (alertname, {ignored}, {added}) {missing}");
     }
-    rule.expr = format!("{} or ignoring (alertname, {added}) ({kept})", rule.expr);
+    rule.expr = format!("{} or ignoring (alertname, {added}) ({keep_firing_expr})", rule.expr);
 }

@@ -1,4 +1,4 @@
-//! Keeps the past of an SLO up to date, on the node that evaluates its group.
+//! Backfills the history of an SLO and keeps it up to date, on the node that evaluates its group.
 //!
 //! The whole period is computed when the SLO is new or its queries or period have changed. The key
 //! `slo/GROUP` in the coordination store records the query revision and period for which that is
@@ -17,13 +17,13 @@ use super::{DAY, History};
 use crate::group::RunningGroup;
 
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
-/// The initial and the maximum interval between two checks. Checks are frequent after a start,
-/// which may have ended an outage.
+/// The initial and the maximum interval between two checks of an SLO's recent counts. Checks are
+/// frequent after a start, which may have ended an outage.
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(900));
-/// A check does not correct counts whose relative error is below this, because each replacement
-/// costs a deletion.
+/// The relative error below which the periodic check leaves recorded counts uncorrected, because
+/// each replacement costs a deletion.
 const CHECK_TOLERANCE: f64 = 1e-4;
-/// The backfill state written by versions that recorded no revision.
+/// The "done" state of a backfill as written by Isobar versions that recorded no query revision.
 const DONE_WITHOUT_REVISION: [u8; 1] = [1];
 /// The backfill state while the history of an earlier query revision is being replaced.
 const REPLACING: &[u8] = b"replacing";
@@ -46,7 +46,7 @@ impl Store for ClusterStore<'_> {
         self.running.queries.range_query(&self.running.group.tenant, expr, grid)
     }
 
-    fn query_local<'a>(
+    fn query_local_cluster<'a>(
         &'a self,
         expr: &'a str,
         grid: StepGrid,
@@ -63,12 +63,13 @@ impl Store for ClusterStore<'_> {
     }
 
     fn has_selective_retention(&self) -> bool {
-        // The retention of other regions is not known.
+        // The retention of other regions is unknown, so assume that it is selective for a global
+        // SLO.
         self.running.group.scope != crate::RuleScope::Local
             || self.running.shared.has_selective_retention.load(Ordering::Relaxed)
     }
 
-    fn write(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_change(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
         let empty = WriteBatch::new(self.running.group.tenant.clone());
         let mut batch = WriteBatch { backfill: true, origin: WriteOrigin::Rule, ..empty };
         for (labels, samples) in change.series {
@@ -84,7 +85,8 @@ impl Store for ClusterStore<'_> {
             for (reason, example) in reports.into_iter().flat_map(|report| report.examples) {
                 match reason {
                     RejectReason::TooOld => self.has_expired_samples.store(true, Ordering::Relaxed),
-                    // A regular evaluation has written the sample in the meantime.
+                    // A regular rule evaluation has already written this sample since the backfill
+                    // read the series.
                     RejectReason::DuplicateTimestamp => {}
                     _ => return Err(Failure::invalid(example)),
                 }
@@ -104,8 +106,8 @@ impl<'g> ClusterStore<'g> {
         self.running.group.eval_time_at_or_before(self.running.shared.clock.now_ms())
     }
 
-    /// Backfills the whole period unless that is already done. Returns `false` if the backfill must
-    /// be repeated.
+    /// Backfills the whole SLO period unless that is already done. Returns `false` if the backfill
+    /// must be repeated.
     async fn backfill_if_needed(&self) -> Result<bool, Failure> {
         let history = self.history;
         let coordination = &self.running.shared.coordination;
@@ -120,11 +122,11 @@ impl<'g> ClusterStore<'g> {
         let revision = format!("{} ", history.revision);
         let has_changed_queries = match &state {
             Some(state) if *state != DONE_WITHOUT_REVISION => !state.starts_with(revision.as_bytes()),
-            _ => history.has_other_revision(self, self.current_eval_time()).await?,
+            _ => history.has_counts_of_other_revision(self, self.current_eval_time()).await?,
         };
         if has_changed_queries {
-            // Once the counts are replaced, only this marker shows the next owner that the derived
-            // series must be replaced too.
+            // Record that a replacement is in progress. Once the counts are replaced, only this
+            // marker shows the group's next owner that the derived series must be replaced too.
             if !coordination.compare_and_set(key.clone(), state, Some(REPLACING.to_vec())).await? {
                 return Ok(false);
             }
@@ -152,9 +154,9 @@ impl<'g> ClusterStore<'g> {
     async fn backfill_period(&self, has_changed_queries: bool) -> Result<UpdateOutcome, Failure> {
         let history = self.history;
         let group = &self.running.group;
-        let end = group.last_counted_time(self.current_eval_time());
+        let end = group.last_budget_sample_time(self.current_eval_time());
         let period = TimeRange { after: end - history.period.as_millis(), until: end };
-        let mut start = history.first_complete_time(self, period).await?;
+        let mut start = history.first_time_with_complete_inputs(self, period).await?;
 
         tracing::info!(
             slo = history.id,
@@ -162,9 +164,9 @@ impl<'g> ClusterStore<'g> {
             "backfilling the budget of an SLO"
         );
         let last_day = start.max(end - DAY);
-        let mut updated = self.update_range(Update::EXACT_COUNTS, last_day, end).await;
+        let mut updated = self.backfill_range(Update::EXACT_COUNTS, last_day, end).await;
         if updated.errors_lost_until.is_none() {
-            updated.merge(self.update_range(Update::OldCounts, start, last_day).await);
+            updated.merge(self.backfill_range(Update::OldCounts, start, last_day).await);
         }
 
         start = updated.errors_lost_until.unwrap_or(start);
@@ -176,8 +178,8 @@ impl<'g> ClusterStore<'g> {
             );
         }
 
-        // The evaluations so far have seen only part of the counts, so the derived series are
-        // recomputed up to the present.
+        // The rule evaluations so far have seen only the counts backfilled until then, so recompute
+        // the derived series up to the present.
         let end = self.current_eval_time() - group.query_offset;
         let rules = history.derived_rules(group);
         for (position, rule) in rules.iter().enumerate() {
@@ -189,28 +191,31 @@ impl<'g> ClusterStore<'g> {
                 rules.len()
             );
             let update = if has_changed_queries { Update::Replace(rule) } else { Update::Fill(rule) };
-            updated.samples += self.update_range(update, start, end).await.samples;
+            updated.samples += self.backfill_range(update, start, end).await.samples;
         }
         Ok(updated)
     }
 
     /// Corrects the counts of the last day for events that evaluations missed: late samples, long
     /// scrape gaps, and skipped evaluations.
-    async fn check_last_day(&self) -> Result<(), Failure> {
+    async fn correct_counts_of_last_day(&self) -> Result<(), Failure> {
         let Some(eval_time) = self.running.last_eval_time() else { return Ok(()) };
-        let end = self.running.group.last_counted_time(eval_time);
-        let start =
-            self.history.first_complete_time(self, TimeRange { after: end - DAY, until: end }).await?;
+        let end = self.running.group.last_budget_sample_time(eval_time);
+        let start = self
+            .history
+            .first_time_with_complete_inputs(self, TimeRange { after: end - DAY, until: end })
+            .await?;
         let UpdateOutcome { samples, .. } =
-            self.update_range(Update::Counts { tolerance: CHECK_TOLERANCE }, start, end).await;
+            self.backfill_range(Update::Counts { tolerance: CHECK_TOLERANCE }, start, end).await;
         if samples > 0 {
             tracing::info!(slo = self.history.id, samples, "corrected the recent counts of an SLO");
         }
         Ok(())
     }
 
-    /// Updates the range from `end` back to `start`, one day at a time. Retries until it succeeds.
-    async fn update_range(&self, update: Update<'_>, start: i64, mut end: i64) -> UpdateOutcome {
+    /// Backfills the series selected by `update` from `end` back to `start`, one day at a time.
+    /// Retries until it succeeds.
+    async fn backfill_range(&self, update: Update<'_>, start: i64, mut end: i64) -> UpdateOutcome {
         let shared = &self.running.shared;
         let step = update.step_ms();
         let mut steps = DAY / step;
@@ -220,7 +225,7 @@ impl<'g> ClusterStore<'g> {
         while end - start >= step && total.errors_lost_until.is_none() {
             let grid = StepGrid::range(end - steps.min((end - start) / step) * step, end, step);
             let guard = shared.backfill_lock.lock().await;
-            let outcome = self.history.update_steps(self, &self.running.group, update, grid).await;
+            let outcome = self.history.backfill_steps(self, &self.running.group, update, grid).await;
             drop(guard);
 
             match outcome {
@@ -247,7 +252,8 @@ impl RunningGroup {
         format!("slo/{:032x}", self.group.id_hash())
     }
 
-    /// Backfills the group and then checks it periodically, if it is an SLO. Never returns.
+    /// Backfills the group's SLO, if it has one, and then corrects its recent counts periodically.
+    /// Never returns.
     pub(crate) async fn backfill_slo(&self) -> Infallible {
         let Some(history) = &self.group.slo else { return std::future::pending().await };
         let mut is_backfilled = false;
@@ -255,7 +261,7 @@ impl RunningGroup {
         loop {
             let cluster = ClusterStore::new(self, history);
             let outcome = if is_backfilled {
-                Box::pin(cluster.check_last_day()).await
+                Box::pin(cluster.correct_counts_of_last_day()).await
             } else {
                 Box::pin(cluster.backfill_if_needed()).await.map(|is_done| is_backfilled = is_done)
             };

@@ -15,13 +15,15 @@ pub(super) const BOUND_LABEL: &str = "le";
 /// A histogram bucket, and the series that should have it.
 #[derive(Debug)]
 pub(super) struct Bucket {
-    /// The selectors of alternative buckets. Each series needs one of them.
+    /// The selectors of alternative buckets. Each histogram series must have at least one of these
+    /// buckets.
     pub(super) bounds: Vec<Selector>,
     /// The selector of the series that count all events of the histogram.
     count: Selector,
-    /// Those of `count` whose events can be good. The others, such as failed requests, are bad whatever their latency.
+    /// The selector of the `count` series whose events can be good. The events of other series,
+    /// such as failed requests, are bad whatever their latency.
     eligible: Selector,
-    /// The `+Inf` buckets, which show that a series has buckets at all.
+    /// The selector of the `+Inf` buckets, which show whether a series has any buckets.
     highest: Selector,
     /// Whether the query subtracts the bucket from `count`, so that a series can be excluded from
     /// both sides.
@@ -33,12 +35,12 @@ impl Bucket {
     /// restrict `total`.
     pub(super) fn find_in_query(good: &Expr, total: &Expr, narrowing: &[&Matcher]) -> Vec<Self> {
         let bounds: Vec<&Selector> =
-            counter_selectors(good).into_iter().filter(|counter| is_bucket(counter)).collect();
+            counter_selectors(good).into_iter().filter(|counter| is_bucket_selector(counter)).collect();
         let mut buckets: Vec<Self> = Vec::new();
         for bound in &bounds {
-            // Other matchers are dropped, because a bucket of failed requests also proves that the
-            // histogram has this bound. A matcher that differs between the bounds determines which
-            // series need which bound.
+            // Keep only the matchers that also restrict the total, because a bucket of failed
+            // requests also proves that the histogram has this bound. Also keep matchers that
+            // differ between the bounds, which determine which series need which bound.
             let selects_series = |matcher: &Matcher| {
                 narrowing.contains(&matcher)
                     || has_matcher(total, matcher)
@@ -47,7 +49,7 @@ impl Bucket {
             let bucket = Self::new(bound, total, selects_series);
 
             match buckets.iter_mut().find(|existing| existing.count == bucket.count) {
-                Some(existing) if has_alternatives(good) => existing.bounds.extend(bucket.bounds),
+                Some(existing) if contains_or_operator(good) => existing.bounds.extend(bucket.bounds),
                 _ => buckets.push(bucket),
             }
         }
@@ -55,8 +57,9 @@ impl Bucket {
     }
 
     fn new(bound: &Selector, total: &Expr, selects_series: impl Fn(&Matcher) -> bool) -> Self {
-        let shared_matchers =
-            |count: &&Selector| count.matchers.iter().filter(|own| bound.matchers.contains(own)).count();
+        let shared_matchers = |count: &&Selector| {
+            count.matchers.iter().filter(|matcher| bound.matchers.contains(matcher)).count()
+        };
         let counts = counter_selectors(total).into_iter().filter(|count| is_same_histogram(count, bound));
         let count = counts.max_by_key(shared_matchers);
 
@@ -82,11 +85,11 @@ impl Bucket {
         let is_subtracted_from_count = count.is_some();
         let count = with_series_matchers(count.unwrap_or(&highest));
         let mut eligible = count.clone();
-        let of_good = bound
+        let good_only_matchers = bound
             .matchers
             .iter()
             .filter(|matcher| !is_name_or_bound(matcher) && !series_matchers.contains(matcher));
-        eligible.matchers.extend(of_good.cloned());
+        eligible.matchers.extend(good_only_matchers.cloned());
 
         Self {
             bounds: vec![with_series_matchers(bound)],
@@ -98,7 +101,7 @@ impl Bucket {
     }
 
     /// Returns whether the series of `selector` are excluded while they lack this bucket.
-    pub(super) fn applies_to(&self, selector: &Selector) -> bool {
+    pub(super) fn applies_to_selector(&self, selector: &Selector) -> bool {
         self.is_subtracted_from_count && is_same_histogram(selector, &self.count)
     }
 
@@ -111,9 +114,9 @@ impl Bucket {
         format!("sum without ({BOUND_LABEL}) ({}{bucket_terms}) > 1", samples(&self.count))
     }
 
-    /// Returns an expression for the series that lack the bucket in the counted window, where a
-    /// single missing sample at either end matters.
-    pub(super) fn lacking_series_expr(&self) -> String {
+    /// Returns an expression for the series that lack the bucket in the window of
+    /// [`COUNTED_WINDOW`]. Even a single missing sample at either end of the window counts.
+    pub(super) fn series_lacking_bucket_expr(&self) -> String {
         let lacks = |series: &dyn Fn(&Selector) -> String| {
             let selectors: Vec<String> =
                 std::iter::once(&self.count).chain(&self.bounds).map(series).collect();
@@ -126,23 +129,25 @@ impl Bucket {
             lacks(&instant_selector_text),
             self.incomplete_series_expr(COUNTED_WINDOW)
         );
-        format!("(({lacking}) and ignoring ({BOUND_LABEL}) ({}))", self.series_needing_bucket())
+        format!("(({lacking}) and ignoring ({BOUND_LABEL}) ({}))", self.series_needing_bucket_expr())
     }
 
-    /// An expression for the series whose events are unknown without the bucket.
-    fn series_needing_bucket(&self) -> String {
+    /// Returns an expression for the series whose events cannot be classified as good or bad
+    /// without the bucket.
+    fn series_needing_bucket_expr(&self) -> String {
         let recent = |selector| over_time_expr("present_over_time", selector, 2 * COUNTED_WINDOW, 0);
         let samples = |bound| format!("{} > 1", over_time_expr("count_over_time", bound, COUNTED_WINDOW, 0));
         let bounds: Vec<String> = self.bounds.iter().map(samples).collect();
 
-        // If relabeling has given the buckets other labels than their counts, a count without a match proves nothing.
+        // Relabeling may have given the buckets other labels than their `_count` series. In that
+        // case, a count without a matching bucket does not prove that the bucket is missing.
         let unpaired =
             format!("({}) unless ignoring ({BOUND_LABEL}) {}", bounds.join(" or "), recent(&self.count));
         format!("{} unless on () ({unpaired}) or {}", recent(&self.eligible), recent(&self.highest))
     }
 }
 
-pub(super) fn is_bucket(selector: &Selector) -> bool {
+pub(super) fn is_bucket_selector(selector: &Selector) -> bool {
     selector.matchers.iter().any(|matcher| matcher.name() == BOUND_LABEL)
 }
 
@@ -159,7 +164,7 @@ fn is_name_or_bound(matcher: &Matcher) -> bool {
     matches!(matcher.name(), NAME_LABEL | BOUND_LABEL)
 }
 
-fn has_alternatives(expr: &Expr) -> bool {
+fn contains_or_operator(expr: &Expr) -> bool {
     matches!(&expr.kind, ExprKind::Binary(binary) if binary.op == BinaryOp::Or)
-        || expr.children().into_iter().any(has_alternatives)
+        || expr.children().into_iter().any(contains_or_operator)
 }

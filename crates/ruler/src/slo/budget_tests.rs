@@ -36,10 +36,10 @@ fn parse_labels(text: &str) -> Labels {
 
 /// Builds the rule group of an SLO with an objective of 99 % over a week.
 fn slo_group(sli: &Json) -> Group {
-    group_with_alerting(sli, &json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}}))
+    slo_group_with_alerting(sli, &json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}}))
 }
 
-fn group_with_alerting(sli: &Json, alerting: &Json) -> Group {
+fn slo_group_with_alerting(sli: &Json, alerting: &Json) -> Group {
     let slo = json!({"name": "slo", "objective": 99, "period": "7d", "sli": sli, "alerting": alerting});
     let file = json!({"version": "prometheus/v1", "service": "shop", "labels": {"team": "a"}, "slos": [slo]});
     let options = ParseOptions::default();
@@ -50,7 +50,7 @@ fn group_with_alerting(sli: &Json, alerting: &Json) -> Group {
         .unwrap()
 }
 
-fn events_slo(errors: &str, total: &str) -> Group {
+fn events_slo_group(errors: &str, total: &str) -> Group {
     slo_group(&json!({"events": {"error_query": errors, "total_query": total}}))
 }
 
@@ -77,7 +77,7 @@ impl MemoryStore {
         }
     }
 
-    /// Deletes the samples before `before` of a whole metric, or of one series.
+    /// Deletes the samples older than `before`, either of a whole metric or of one series.
     fn expire_samples(&self, metric: &str, before: i64) {
         let exact_labels = parse_labels(metric);
         let mut series = self.series.lock();
@@ -101,7 +101,8 @@ impl MemoryStore {
             }
         }
 
-        let context = EvalContext::range(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+        let context =
+            EvalContext::for_range_query(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
         engine::evaluate(&tree, grid, &source, &EvalContext { is_instant, ..context }).unwrap().value
     }
 
@@ -109,7 +110,7 @@ impl MemoryStore {
         crate::to_instant_vector(self.run_query(expr, StepGrid::instant(time), true)).unwrap()
     }
 
-    fn first_value(&self, expr: &str, time: i64) -> Option<f64> {
+    fn query_first_value(&self, expr: &str, time: i64) -> Option<f64> {
         self.instant_query(expr, time).first().map(|sample| sample.value.float_or_zero())
     }
 
@@ -160,7 +161,8 @@ impl MemoryStore {
         firing.map(|(labels, alert)| (key(labels), alert.annotations.clone())).collect()
     }
 
-    /// Evaluates the count rules in the given minutes after [`START`].
+    /// Evaluates the rules that record an SLO's event and error counts, at the given minutes after
+    /// [`START`].
     fn record_counts(&self, group: &Group, minutes: impl Iterator<Item = i64>) {
         let mut states = Vec::new();
         for minute in minutes {
@@ -170,22 +172,24 @@ impl MemoryStore {
         }
     }
 
-    /// Recomputes the counts up to `end` in several ranges. Returns the number of samples written.
+    /// Backfills the SLO's event and error counts up to `end`, in several ranges. Returns the
+    /// number of samples written.
     fn backfill_counts(&self, group: &Group, end: i64) -> usize {
-        self.backfill_counts_with(Update::EXACT_COUNTS, group, end)
+        self.backfill_counts_with_update(Update::EXACT_COUNTS, group, end)
     }
 
-    fn backfill_counts_with(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
+    fn backfill_counts_with_update(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
         let history = group.slo.as_ref().unwrap();
-        let start =
-            block_on(history.first_complete_time(self, TimeRange { after: START - HOUR, until: end }))
-                .unwrap();
+        let start = block_on(
+            history.first_time_with_complete_inputs(self, TimeRange { after: START - HOUR, until: end }),
+        )
+        .unwrap();
         let length = (end - start) / MINUTE / 3 * MINUTE;
 
         let mut samples = 0;
         while end > start {
             let grid = StepGrid::range(start.max(end - length), end, MINUTE);
-            let updated = block_on(history.update_steps(self, group, update, grid)).unwrap();
+            let updated = block_on(history.backfill_steps(self, group, update, grid)).unwrap();
             samples += updated.samples;
             end = if updated.errors_lost_until.is_some() { start } else { grid.start };
         }
@@ -195,7 +199,7 @@ impl MemoryStore {
     fn error_ratio(&self, group: &Group, window: &str, minute: i64) -> Option<f64> {
         let rule =
             group.rules.iter().find(|rule| rule.name.ends_with(&format!("ratio_rate{window}"))).unwrap();
-        self.first_value(&rule.expr, START + minute * MINUTE).map(|ratio| (ratio * 1e6).round() / 1e6)
+        self.query_first_value(&rule.expr, START + minute * MINUTE).map(|ratio| (ratio * 1e6).round() / 1e6)
     }
 
     fn remaining_budget(&self, group: &Group, time: i64) -> Option<f64> {
@@ -203,7 +207,7 @@ impl MemoryStore {
         self.evaluate_rules(group, &mut Vec::new(), time, |name| {
             name.ends_with("rate1w") || name == REMAINING
         });
-        let remaining = self.first_value(REMAINING, time);
+        let remaining = self.query_first_value(REMAINING, time);
         *self.series.lock() = snapshot;
         remaining
     }
@@ -228,7 +232,7 @@ impl Store for MemoryStore {
         Box::pin(async { Ok(series) })
     }
 
-    fn query_local<'a>(
+    fn query_local_cluster<'a>(
         &'a self,
         expr: &'a str,
         grid: StepGrid,
@@ -253,7 +257,7 @@ impl Store for MemoryStore {
         self.has_selective_retention
     }
 
-    fn write(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_change(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
         for (labels, samples) in change.series {
             if let (Some(range), Some(stored)) = (change.replaced, self.series.lock().get_mut(&labels)) {
                 stored.retain(|time, _| !range.contains(*time));
@@ -269,7 +273,7 @@ impl Store for MemoryStore {
 struct Random(u64);
 
 impl Random {
-    fn next_below(&mut self, bound: i64) -> i64 {
+    fn random_below(&mut self, bound: i64) -> i64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as i64 % bound
     }
@@ -288,7 +292,7 @@ fn simulate_service(store: &MemoryStore, random: &mut Random, max_gap: i64, is_n
         let series = ["200", "500"]
             .map(|code| parse_labels(&format!("requests{{code='{code}', instance='{instance}'}}")));
         let mut counters = [100.0; 2];
-        let mut time = START + random.next_below(SCRAPE_INTERVAL);
+        let mut time = START + random.random_below(SCRAPE_INTERVAL);
         while time < START + ALL_MINUTES * MINUTE {
             for (labels, count) in series.iter().zip(counters) {
                 let histogram =
@@ -302,12 +306,12 @@ fn simulate_service(store: &MemoryStore, random: &mut Random, max_gap: i64, is_n
             }
 
             let busy_scrapes_left = (START + BUSY_MINUTES * MINUTE - time) / SCRAPE_INTERVAL;
-            let scrapes = if busy_scrapes_left > 2 && random.next_below(40) == 0 {
-                2 + random.next_below((2 * max_gap).min(busy_scrapes_left) - 2)
+            let scrapes = if busy_scrapes_left > 2 && random.random_below(40) == 0 {
+                2 + random.random_below((2 * max_gap).min(busy_scrapes_left) - 2)
             } else {
                 1
             };
-            if scrapes > 1 && random.next_below(2) == 0 {
+            if scrapes > 1 && random.random_below(2) == 0 {
                 series.iter().for_each(|labels| {
                     store.insert_sample(labels, time + SCRAPE_INTERVAL, SampleValue::Float(stale_nan()))
                 });
@@ -315,11 +319,11 @@ fn simulate_service(store: &MemoryStore, random: &mut Random, max_gap: i64, is_n
 
             // A counter reset is detectable only if the counters restart at a lower value.
             let restarts = counters.iter().all(|count| *count > 20.0)
-                && random.next_below(if scrapes > 1 { 3 } else { 60 }) == 0;
+                && random.random_below(if scrapes > 1 { 3 } else { 60 }) == 0;
             let is_idle = busy_scrapes_left <= 0 || time / (20 * MINUTE) % 3 == 0;
             for code in 0..2 {
                 let max_increase = if restarts { 20 } else { [200, 4][code] * scrapes * scrapes };
-                let added = if is_idle { 0.0 } else { random.next_below(max_increase) as f64 };
+                let added = if is_idle { 0.0 } else { random.random_below(max_increase) as f64 };
                 counters[code] = added + if restarts { 0.0 } else { counters[code] };
                 totals[code] += added;
             }
@@ -329,10 +333,10 @@ fn simulate_service(store: &MemoryStore, random: &mut Random, max_gap: i64, is_n
     totals[1] / (totals[0] + totals[1])
 }
 
-/// Returns the error and total queries of one indicator, written in a random idiom that Sloth users
-/// write.
+/// Returns the error and total queries of the same indicator, in a randomly chosen idiom that is
+/// common among Sloth users.
 fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
-    let errors = [FAILED, ALL_MINUS_GOOD][random.next_below(2) as usize];
+    let errors = [FAILED, ALL_MINUS_GOOD][random.random_below(2) as usize];
     let error_guards = ["Q", "Q or vector(0)", "(Q) OR on() vector(1)", "clamp_min(Q, 0)"];
     let total_guards = [
         "Q",
@@ -349,11 +353,11 @@ fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
         } else {
             query.into()
         };
-        guards[random.next_below(guards.len() as i64) as usize].replace('Q', &query)
+        guards[random.random_below(guards.len() as i64) as usize].replace('Q', &query)
     };
     let errors = guard(&error_guards, errors);
     let total = guard(&total_guards, TOTAL);
-    if random.next_below(3) == 0 {
+    if random.random_below(3) == 0 {
         (errors.replace("rate(", "increase("), total.replace("rate(", "increase("))
     } else {
         (errors, total)
@@ -368,7 +372,7 @@ fn evaluations_count_every_event_across_gaps_resets_and_guards() {
         let is_native = seed % 4 == 3;
         let true_ratio = simulate_service(&store, &mut random, 55, is_native);
         let (errors, total) = random_indicator(&mut random, is_native);
-        let group = events_slo(&errors, &total);
+        let group = events_slo_group(&errors, &total);
         let end = START + ALL_MINUTES * MINUTE;
 
         store.record_counts(&group, -20..=ALL_MINUTES);
@@ -378,20 +382,20 @@ fn evaluations_count_every_event_across_gaps_resets_and_guards() {
 }
 
 #[test]
-fn the_newest_events_count_fully() {
+fn budget_gives_the_newest_events_their_full_weight() {
     let samples = ("sum(sum_over_time(failed[W]))", "sum(count_over_time(failed[W]))");
     for (errors, total) in [(FAILED, TOTAL), (ALL_MINUS_GOOD, TOTAL), samples] {
         let store = MemoryStore::default();
         let mut random = Random(1);
-        let group = events_slo(errors, total);
+        let group = events_slo_group(errors, total);
         let mut states = Vec::new();
         let mut sums = [0.0; 2];
         let mut true_ratio = None;
 
-        // Evaluate twice a minute, and never at the start of a minute.
+        // Evaluate the rules twice a minute, and never at the start of a minute.
         for scrape in 0..30 {
             let time = START + scrape * SCRAPE_INTERVAL + 7_000;
-            let failed = if scrape == 0 { 0.0 } else { random.next_below(100) as f64 / 100.0 };
+            let failed = if scrape == 0 { 0.0 } else { random.random_below(100) as f64 / 100.0 };
             sums = [sums[0] + 1.0 - failed, sums[1] + failed];
             for (series, value) in
                 [("requests{code='200'}", sums[0]), ("requests{code='500'}", sums[1]), ("failed", failed)]
@@ -413,27 +417,29 @@ fn the_newest_events_count_fully() {
 }
 
 #[test]
-fn backfill_counts_every_event_whatever_was_recorded_before() {
+fn backfill_counts_every_event_regardless_of_previously_recorded_counts() {
     for seed in 100..116 {
         let store = MemoryStore::default();
         let mut random = Random(seed);
         let is_native = seed % 5 == 0;
         let true_ratio = simulate_service(&store, &mut random, 150, is_native);
         let (errors, total) = random_indicator(&mut random, is_native);
-        let group = events_slo(&errors, &total);
+        let group = events_slo_group(&errors, &total);
         let end = START + ALL_MINUTES * MINUTE;
 
-        let outage = 10 + random.next_below(60);
+        let outage = 10 + random.random_below(60);
         let evaluated = (0..100).filter(|minute| !(outage..outage + 25).contains(minute));
         match seed % 4 {
             0 => {}
             1 => store.record_counts(&group, evaluated),
             2 => store.record_counts(
-                &events_slo(&total.replace("requests", "requests{code='200'}"), &total),
+                &events_slo_group(&total.replace("requests", "requests{code='200'}"), &total),
                 evaluated,
             ),
-            _ => store
-                .record_counts(&events_slo(&errors.replace("sum(", "sum by (code) ("), &total), evaluated),
+            _ => store.record_counts(
+                &events_slo_group(&errors.replace("sum(", "sum by (code) ("), &total),
+                evaluated,
+            ),
         }
 
         store.backfill_counts(&group, end);
@@ -443,30 +449,31 @@ fn backfill_counts_every_event_whatever_was_recorded_before() {
 }
 
 #[test]
-fn unrecomputable_counts_of_old_queries_are_excluded_until_the_edit_is_reverted() {
+fn query_edit_excludes_counts_with_expired_inputs_until_it_is_reverted() {
     let store = MemoryStore::default();
     for (code, per_scrape) in [("200", 89.0), ("404", 10.0), ("500", 1.0)] {
         store.scrape_counter(&format!("requests{{code='{code}'}}"), 0..120, per_scrape);
     }
-    let first = events_slo(ALL_MINUS_GOOD, TOTAL);
-    let corrected = events_slo(FAILED, TOTAL);
+    let first = events_slo_group(ALL_MINUS_GOOD, TOTAL);
+    let corrected = events_slo_group(FAILED, TOTAL);
     let end = START + 120 * MINUTE;
     store.backfill_counts(&first, end);
-    // Remove the revision, which earlier versions did not record.
+    // Delete the query revision series, to simulate counts from an Isobar version that did not
+    // record it.
     store.expire_samples(REVISION, end + 1);
     store.expire_samples("requests", START + HOUR);
     store.backfill_counts(&first, end);
-    let recorded = store.first_value(EVENTS, START + 30 * MINUTE);
+    let recorded = store.query_first_value(EVENTS, START + 30 * MINUTE);
 
-    assert!(block_on(corrected.slo.as_ref().unwrap().has_other_revision(&store, end)).unwrap());
+    assert!(block_on(corrected.slo.as_ref().unwrap().has_counts_of_other_revision(&store, end)).unwrap());
     store.backfill_counts(&corrected, end);
     store.assert_error_ratio(&corrected, end, 0.01, "corrected");
     assert!(recorded.is_some());
-    assert_eq!(store.first_value(EVENTS, START + 30 * MINUTE), recorded);
+    assert_eq!(store.query_first_value(EVENTS, START + 30 * MINUTE), recorded);
 
     store.backfill_counts(&first, end);
     store.assert_error_ratio(&first, end, 0.11, "reverted");
-    assert!(!block_on(first.slo.as_ref().unwrap().has_other_revision(&store, end)).unwrap());
+    assert!(!block_on(first.slo.as_ref().unwrap().has_counts_of_other_revision(&store, end)).unwrap());
 }
 
 #[test]
@@ -475,14 +482,14 @@ fn buckets_that_expired_before_their_count_are_not_an_outage() {
     store.scrape_counter("latency_count", 1_380..1_500, 100.0);
     store.scrape_counter("latency_bucket{le='1.0'}", 1_440..1_500, 98.0);
     let total = "sum(rate(latency_count[W]))";
-    let group = events_slo(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
+    let group = events_slo_group(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
 
     store.backfill_counts(&group, START + DAY + HOUR);
     store.assert_error_ratio(&group, START + DAY + HOUR, 0.02, "latency");
 }
 
 #[test]
-fn absent_operands_and_other_spellings_of_bounds_hide_no_errors() {
+fn errors_are_counted_despite_absent_operands_or_differently_formatted_le() {
     let store = MemoryStore::default();
     store.scrape_counter("requests{code='500'}", 0..10, 10.0);
     store.scrape_counter("latency_count{job='a'}", 0..10, 10.0);
@@ -490,26 +497,26 @@ fn absent_operands_and_other_spellings_of_bounds_hide_no_errors() {
     store.scrape_counter("latency_bucket{job='a', le='1e+06'}", 0..10, 8.0);
     let slow = |bound: &str| {
         let errors = format!("rate(latency_count[W]) - ignoring (le) rate(latency_bucket{{le{bound}}}[W])");
-        events_slo(&errors, "rate(latency_count[W])")
+        events_slo_group(&errors, "rate(latency_count[W])")
     };
     let raw = r#"1 - sum(rate(requests{code="200"}[W])) / sum(rate(requests[W]))"#;
 
     for (group, ratio) in [
-        (events_slo(ALL_MINUS_GOOD, TOTAL), 1.0),
-        (events_slo(&format!("sum(rate(timeouts[W])) + {FAILED}"), TOTAL), 1.0),
+        (events_slo_group(ALL_MINUS_GOOD, TOTAL), 1.0),
+        (events_slo_group(&format!("sum(rate(timeouts[W])) + {FAILED}"), TOTAL), 1.0),
         (slo_group(&json!({"raw": {"error_ratio_query": raw}})), 1.0),
         (slow("='1'"), 0.5),
         (slow("=~'1|2'"), 0.5),
         (slow("='1000000'"), 0.2),
     ] {
         let rule = group.rules.iter().find(|rule| rule.name.ends_with("ratio_rate5m")).unwrap();
-        let actual = store.first_value(&rule.expr, START + 9 * MINUTE);
+        let actual = store.query_first_value(&rule.expr, START + 9 * MINUTE);
         assert!(actual.is_some_and(|actual| (actual - ratio).abs() < 1e-9), "{actual:?}: {}", rule.expr);
     }
 }
 
 #[test]
-fn an_operand_that_the_query_filters_out_is_not_zero() {
+fn filtered_out_operand_is_not_treated_as_zero() {
     let store = MemoryStore::default();
     for (route, all, good) in [("api", 10.0, 8.0), ("health", 10.0, 10.0)] {
         store.scrape_counter(&format!("requests{{route='{route}'}}"), 0..10, all);
@@ -532,7 +539,7 @@ fn an_operand_that_the_query_filters_out_is_not_zero() {
         (&format!("{TOTAL} - sum(rate(cached[W])) - sum(rate(good[W])) - sum(rate(other[W]))"), 0.1),
         ("sum(rate(requests{route='api'}[W]) - on (route) rate(cached{route='api'}[W]))", 0.5),
     ] {
-        assert_eq!(store.error_ratio(&events_slo(errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
+        assert_eq!(store.error_ratio(&events_slo_group(errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
     }
 
     let raw = format!("1 - (sum(rate(good[W])) {never}) / {TOTAL}");
@@ -540,16 +547,16 @@ fn an_operand_that_the_query_filters_out_is_not_zero() {
 }
 
 #[test]
-fn the_events_before_a_bucket_was_added_are_unknown() {
+fn events_before_a_bucket_was_added_are_excluded_from_the_error_ratio() {
     let total = "sum(rate(latency_count[W]))";
     for matchers in ["le='0.3'", "le='0.3', code='200'"] {
         let store = MemoryStore::default();
         store.scrape_counter("latency_count{code='200'}", 0..120, 1_000.0);
         store.scrape_counter("latency_bucket{code='200', le='0.3'}", 60..120, 999.0);
-        let group = events_slo(&format!("{total} - sum(rate(latency_bucket{{{matchers}}}[W]))"), total);
+        let group = events_slo_group(&format!("{total} - sum(rate(latency_bucket{{{matchers}}}[W]))"), total);
         let absent = group.rules.iter().find(|rule| rule.name == ABSENT).unwrap();
 
-        assert_eq!(store.first_value(&absent.expr, START + 30 * MINUTE), Some(1.0));
+        assert_eq!(store.query_first_value(&absent.expr, START + 30 * MINUTE), Some(1.0));
         assert_eq!(
             [30, 62, 66].map(|minute| store.error_ratio(&group, "5m", minute)),
             [None, None, Some(0.001)]
@@ -570,7 +577,8 @@ fn a_histogram_without_successes_is_an_outage() {
     store.scrape_counter("latency_count{code='500'}", 0..10, 10.0);
     store.scrape_counter("latency_bucket{code='500', le='0.3'}", 0..10, 10.0);
     let total = "sum(rate(latency_count[W]))";
-    let group = events_slo(&format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))"), total);
+    let group =
+        events_slo_group(&format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))"), total);
 
     assert_eq!(store.error_ratio(&group, "5m", 9), Some(1.0));
 }
@@ -579,7 +587,7 @@ fn a_histogram_without_successes_is_an_outage() {
 fn upgrade_keeps_recorded_counts_except_those_invented_by_a_guard() {
     for total in ["clamp_min(Q, 0.001)", "Q or vector(0.001)"] {
         let store = MemoryStore::default();
-        let group = events_slo(FAILED, &total.replace('Q', TOTAL));
+        let group = events_slo_group(FAILED, &total.replace('Q', TOTAL));
         for minute in 0..60 {
             let counts = if minute < 30 { [0.01, 0.002] } else { [0.001, 0.0] };
             for (name, count) in [EVENTS, ERRORS].into_iter().zip(counts) {
@@ -594,11 +602,11 @@ fn upgrade_keeps_recorded_counts_except_those_invented_by_a_guard() {
 }
 
 #[test]
-fn expired_samples_erase_no_recorded_errors() {
+fn backfill_keeps_recorded_errors_whose_input_samples_expired() {
     let errors = "sum(rate(failures[W]))";
     let raw = json!({"raw": {"error_ratio_query": format!("{errors} / {TOTAL} or vector(0)")}});
     let end = START + 59 * MINUTE;
-    for group in [events_slo(errors, TOTAL), slo_group(&raw)] {
+    for group in [events_slo_group(errors, TOTAL), slo_group(&raw)] {
         for (update, expired) in [
             (Update::EXACT_COUNTS, &["failures"][..]),
             (Update::EXACT_COUNTS, &["failures", "requests"]),
@@ -613,12 +621,12 @@ fn expired_samples_erase_no_recorded_errors() {
                 store.scrape_counter(series, 0..60, per_scrape);
             }
 
-            store.backfill_counts_with(update, &group, end);
+            store.backfill_counts_with_update(update, &group, end);
             let before = store.remaining_budget(&group, end).unwrap();
             assert!(before < -8.0, "{before}");
 
             expired.iter().for_each(|metric| store.expire_samples(metric, START + 30 * MINUTE));
-            store.backfill_counts_with(update, &group, end);
+            store.backfill_counts_with_update(update, &group, end);
             store.assert_error_ratio(&group, end, (1.0 - before) * 0.01, &format!("{update:?} {expired:?}"));
         }
     }
@@ -626,7 +634,7 @@ fn expired_samples_erase_no_recorded_errors() {
 
 #[test]
 fn series_that_exist_only_during_failures_do_not_count_as_traffic() {
-    let slices = |errors| events_slo(errors, "count_over_time(vector(1)[W:1m])");
+    let slices = |errors| events_slo_group(errors, "count_over_time(vector(1)[W:1m])");
     let raw = |ratio: &str| slo_group(&json!({"raw": {"error_ratio_query": ratio}}));
     let has_alert = |group: &Group| group.rules.iter().any(|rule| rule.name == "SLOMetricAbsent");
 
@@ -651,7 +659,7 @@ fn series_that_exist_only_during_failures_do_not_count_as_traffic() {
 }
 
 /// Returns `false` for the rules that are slow in unoptimised builds.
-fn is_fast_rule(name: &str) -> bool {
+fn is_rule_fast_to_evaluate(name: &str) -> bool {
     !name.ends_with("rate1w") && !name.contains("coverage")
 }
 
@@ -660,48 +668,50 @@ fn page_keeps_firing_while_a_failing_service_has_no_data() {
     let store = MemoryStore::default();
     store.scrape_counter("requests{code='200'}", 0..10, 60.0);
     store.scrape_counter("requests{code='500'}", 0..10, 40.0);
-    let group = events_slo(FAILED, "sum(rate(requests[W])) or vector(1)");
+    let group = events_slo_group(FAILED, "sum(rate(requests[W])) or vector(1)");
     let mut states = Vec::new();
-    let mut run =
-        |minute: i64| store.evaluate_rules(&group, &mut states, START + minute * MINUTE, is_fast_rule);
+    let mut evaluate_at = |minute: i64| {
+        store.evaluate_rules(&group, &mut states, START + minute * MINUTE, is_rule_fast_to_evaluate)
+    };
 
-    let firing = run(9);
+    let firing = evaluate_at(9);
     let page = &firing["Burn page"];
     assert_eq!(page.get("summary"), Some("shop is using the error budget of slo too fast: burn rate 40.0"));
     assert_eq!(page.get("slo_url"), Some("http://isobar/slos?slo=sloth_id%3Dshop-slo"));
     assert!(!firing.contains_key("SLOMetricAbsent page"));
 
     for minute in 10..60 {
-        let firing = run(minute);
+        let firing = evaluate_at(minute);
         assert!(firing.contains_key("Burn page"), "{minute}");
         assert_eq!(firing.contains_key("SLOMetricAbsent page"), minute >= 17, "{minute}");
     }
-    assert_eq!(run(60)["Burn page"].get("burn_rate"), Some("unknown"));
+    assert_eq!(evaluate_at(60)["Burn page"].get("burn_rate"), Some("unknown"));
 
     // The service comes back, but has no traffic.
     store.scrape_counter("requests{code='200', instance='new'}", 61..70, 0.0);
-    run(61);
-    assert!(!run(63).keys().any(|alert| alert.ends_with("page")));
+    evaluate_at(61);
+    assert!(!evaluate_at(63).keys().any(|alert| alert.ends_with("page")));
 }
 
 #[test]
 fn no_data_alert_never_times_out_and_names_the_selectors() {
     let store = MemoryStore::default();
     store.scrape_counter("requests{code='200'}", 0..10, 0.0);
-    let group = events_slo(FAILED, TOTAL);
+    let group = events_slo_group(FAILED, TOTAL);
     let mut states = Vec::new();
 
-    store.evaluate_rules(&group, &mut states, START + 5 * MINUTE, is_fast_rule);
+    store.evaluate_rules(&group, &mut states, START + 5 * MINUTE, is_rule_fast_to_evaluate);
     assert!(
-        store.evaluate_rules(&group, &mut states, START + 9 * MINUTE, is_fast_rule).is_empty(),
+        store.evaluate_rules(&group, &mut states, START + 9 * MINUTE, is_rule_fast_to_evaluate).is_empty(),
         "an idle service fires no alert"
     );
     let absent = store.instant_query("slo:selector_absent:info", START + 9 * MINUTE);
     let selectors: Vec<_> = absent.iter().map(|sample| sample.labels.get("sloth_selector")).collect();
     assert_eq!(selectors, [Some(r#"requests{code="500"}"#)]);
 
-    store.evaluate_rules(&group, &mut states, START + 400 * DAY, is_fast_rule);
-    let firing = store.evaluate_rules(&group, &mut states, START + 400 * DAY + 2 * MINUTE, is_fast_rule);
+    store.evaluate_rules(&group, &mut states, START + 400 * DAY, is_rule_fast_to_evaluate);
+    let firing =
+        store.evaluate_rules(&group, &mut states, START + 400 * DAY + 2 * MINUTE, is_rule_fast_to_evaluate);
     let summary = firing["SLOMetricAbsent page"].get("summary");
     assert_eq!(summary, Some("The SLO slo of shop has no data: no series matches requests"));
 }
@@ -721,7 +731,7 @@ fn impossible_ratios_and_unmatched_errors_are_flagged() {
         let store = MemoryStore::default();
         store.scrape_counter("requests{code='500', route='a'}", 0..30, 10.0);
         store.scrape_counter("good", 0..30, 11.0);
-        let group = events_slo(errors, total);
+        let group = events_slo_group(errors, total);
         let mut states = Vec::new();
 
         store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, |_| true);
@@ -730,6 +740,6 @@ fn impossible_ratios_and_unmatched_errors_are_flagged() {
         let flags = store.instant_query("slo:sli_invalid:info", end);
         assert_eq!(flags.first().and_then(|flag| flag.labels.get("sloth_problem")), problem, "{errors}");
         assert_eq!(firing.contains_key("SLOIndicatorInvalid ticket"), problem.is_some(), "{errors}");
-        assert!(store.first_value(REMAINING, end).is_none_or(|remaining| remaining <= 1.0), "{errors}");
+        assert!(store.query_first_value(REMAINING, end).is_none_or(|remaining| remaining <= 1.0), "{errors}");
     }
 }

@@ -8,7 +8,7 @@ use super::MINUTE;
 use super::indicator::parse_expr;
 use super::operands::OPERAND_LABEL;
 
-/// The window of the rates that the budget sums, in ms.
+/// The window of the rates that are summed to compute the error budget, in ms.
 pub(super) const COUNTED_WINDOW: i64 = 5 * MINUTE;
 
 /// Formats `selector` as PromQL, without a range or modifiers.
@@ -51,21 +51,26 @@ pub(super) fn presence_expr(selectors: &[Selector], range_ms: i64, offset_ms: i6
 /// when the counter reappears.
 pub(super) fn exact_rates_expr(query: &Expr, max_gap: i64, options: &ParseOptions) -> Result<String, String> {
     let mut query = query.clone();
-    rewrite_rates(&mut query, CallContext { max_gap: Some(max_gap), may_be_histogram: false }, options)?;
+    rewrite_to_exact_rates(
+        &mut query,
+        CallContext { max_gap: Some(max_gap), may_be_histogram: false },
+        options,
+    )?;
     Ok(format!("({query}) < Inf"))
 }
 
-/// Returns a query for the sum of the next four values of [`exact_rates_expr`] if no further events
-/// occur. Each event contributes to five values, so the sum of the past values lacks part of the
-/// newest events.
+/// Returns a query for the pending amount: the sum of the next four values of [`exact_rates_expr`]
+/// if no further events occur. Each event contributes to five per-minute values, so the sum of the
+/// past values lacks part of the newest events.
 pub(super) fn pending_rates_expr(query: &Expr, options: &ParseOptions) -> Result<String, String> {
     let mut query = query.clone();
     weight_newest_minutes(&mut query, options)?;
     Ok(format!("2 * ({query}) < Inf"))
 }
 
-/// Replaces each count in `expr` with half of its pending amount. That equals the count under
-/// steady traffic, so thresholds still apply.
+/// Replaces each event count in `expr` with half of the amount that its events will still add in
+/// the next four minutes. Under steady traffic that half equals the count, so thresholds in the
+/// query still apply.
 fn weight_newest_minutes(expr: &mut Expr, options: &ParseOptions) -> Result<(), String> {
     let parts: Option<Vec<String>> =
         (1..COUNTED_WINDOW / MINUTE).map(|minutes| pending_part_expr(expr, minutes)).collect();
@@ -109,16 +114,20 @@ fn pending_part_expr(count: &Expr, minutes: i64) -> Option<String> {
     Some(format!(r#"label_replace({weight} * {function}({range}), "{OPERAND_LABEL}", "{minutes}", "", "")"#))
 }
 
-/// The context that the enclosing expressions impose on a call.
+/// The context of a function call in a query, as determined by the expressions that enclose it.
 #[derive(Clone, Copy)]
 struct CallContext {
-    /// The longest gap to bridge, in ms. `None` in a subquery, whose windows are not those of the
-    /// rule.
+    /// The longest gap between two counter samples whose increase is still counted, in ms. `None`
+    /// in a subquery, whose windows differ from the rule's.
     max_gap: Option<i64>,
     may_be_histogram: bool,
 }
 
-fn rewrite_rates(expr: &mut Expr, mut context: CallContext, options: &ParseOptions) -> Result<(), String> {
+fn rewrite_to_exact_rates(
+    expr: &mut Expr,
+    mut context: CallContext,
+    options: &ParseOptions,
+) -> Result<(), String> {
     match &mut expr.kind {
         ExprKind::Subquery(_) => context.max_gap = None,
         ExprKind::Call(call) => {
@@ -127,7 +136,8 @@ fn rewrite_rates(expr: &mut Expr, mut context: CallContext, options: &ParseOptio
             if matches!(function, "rate" | "increase")
                 && let [Expr { kind: ExprKind::Matrix(matrix), .. }] = &mut call.args[..]
             {
-                // Extrapolation would count some increments more often than others.
+                // Use an anchored range, because extrapolation would count some counter increments
+                // more often than others.
                 matrix.selector.extended = Extended::Anchored;
                 if let Some(max_gap) = context.max_gap.filter(|_| matrix.range_ms == COUNTED_WINDOW) {
                     let gap = gap_increase_expr(&matrix.selector, max_gap, context.may_be_histogram);
@@ -139,7 +149,7 @@ fn rewrite_rates(expr: &mut Expr, mut context: CallContext, options: &ParseOptio
         }
         _ => {}
     }
-    expr.children_mut().into_iter().try_for_each(|child| rewrite_rates(child, context, options))
+    expr.children_mut().into_iter().try_for_each(|child| rewrite_to_exact_rates(child, context, options))
 }
 
 /// Returns an expression for the increase up to the first sample of the window, for series whose
@@ -157,9 +167,9 @@ fn gap_increase_expr(selector: &Selector, max_gap: i64, may_be_histogram: bool) 
         format!("{first} - {previous} >= 0")
     };
 
-    // Equal change counts mean that the range has no anchor, or one that equals the first sample
-    // and adds no increase. This test works for any lookback delta, and unlike an instant selector
-    // it looks past the staleness marker of a failed scrape.
+    // If `changes` is equal for the anchored and the plain range, there is no anchor sample, or it
+    // equals the first sample and adds no increase. This test works for any lookback delta, and
+    // unlike an instant selector it looks past the staleness marker of a failed scrape.
     let anchored = range_selector_text(selector, COUNTED_WINDOW, 0, Extended::Anchored);
     format!("(({without_reset}) or ({first} and {previous})) and changes({anchored}) == changes({window})")
 }

@@ -17,9 +17,9 @@ pub(super) fn series_count_expr(selector: &str, window_ms: i64) -> String {
     format!("count(present_over_time({selector}[{}]))", model::time::format_duration(window_ms))
 }
 
-/// Returns, for each step, whether a selector has fewer series than `series_counts` recorded. At
-/// steps that another query revision counted, only error selectors that may overlap one of `errors`
-/// are considered.
+/// Returns, for each step, whether a selector now matches fewer series than `series_counts`
+/// recorded. At steps recorded by another revision of the SLO's queries, only error selectors that
+/// may overlap one of `errors` are considered.
 pub(super) async fn steps_with_lost_series(
     store: &dyn Store,
     series_counts: &str,
@@ -27,17 +27,19 @@ pub(super) async fn steps_with_lost_series(
     is_same_revision: &[bool],
     grid: StepGrid,
 ) -> Result<Vec<bool>, Failure> {
-    // A loss also affects the following steps, whose windows lack their first samples.
+    // Lost samples also affect the following steps, whose windows then lack their first samples, so
+    // query a wider range.
     let reach = (SAMPLE_REACH / MINUTE) as usize;
     let wider = StepGrid::range(grid.start - SAMPLE_REACH, grid.end(), MINUTE);
 
     let mut is_lost = vec![false; grid.count];
-    for series in store.query_local(series_counts, wider).await? {
+    for series in store.query_local_cluster(series_counts, wider).await? {
         let Some((selector, matchers)) = parse_selector_label(&series.labels) else { continue };
         let has_errors = series.labels.get(QUERY_LABEL) != Some(TOTAL_QUERY)
-            && errors.iter().any(|errors| may_overlap(errors, &matchers));
+            && errors.iter().any(|errors| selectors_may_overlap(errors, &matchers));
 
-        // A step can see a count that was recorded up to one lookback earlier.
+        // Count over a longer window, because the series count seen at a step may have been
+        // recorded up to one lookback earlier.
         let current = store.query_in_scope(&series_count_expr(selector, 2 * COUNTED_WINDOW), wider).await?;
         let current = current
             .first()
@@ -61,16 +63,16 @@ fn parse_selector_label(labels: &Labels) -> Option<(&str, Vec<Matcher>)> {
 }
 
 /// Returns `false` if one selector requires a label value that the other rules out.
-fn may_overlap(left: &[Matcher], other: &[Matcher]) -> bool {
+fn selectors_may_overlap(left: &[Matcher], other: &[Matcher]) -> bool {
     let rules_out = |required: &Matcher, other: &Matcher| {
         required.op() == MatchOp::Equal && required.name() == other.name() && !other.matches(required.value())
     };
     !left.iter().any(|left| other.iter().any(|other| rules_out(left, other) || rules_out(other, left)))
 }
 
-/// Returns the start of the first day of `range` with samples of `selectors`, if `traffic` has
-/// older samples. Retention deletes whole days.
-pub(super) async fn first_day_after_traffic(
+/// Returns the start of the first day in `range` with samples of `selectors`, if the `traffic`
+/// selectors have older samples. The search is by day because retention deletes whole days.
+pub(super) async fn first_day_if_later_than_traffic(
     store: &dyn Store,
     selectors: &[Vec<Matcher>],
     traffic: &[Vec<Matcher>],

@@ -50,7 +50,7 @@ pub fn parse_slos(
         lines_before += document.len() as u64;
     }
 
-    let errors = reader.decoder.finish();
+    let errors = reader.decoder.into_errors();
     if errors.is_empty() { Ok(slos) } else { Err(errors) }
 }
 
@@ -92,7 +92,7 @@ impl Reader<'_> {
     fn read_fields<'n>(&mut self, node: &'n Node, section: &str, allowed_keys: &[&str]) -> Fields<'n> {
         let mut values = BTreeMap::new();
         for (key, value) in self.decoder.mapping_pairs(node, section) {
-            let written = key.text().unwrap_or_default();
+            let written = key.scalar_text().unwrap_or_default();
             match CAMEL_CASE.iter().find(|(camel, _)| *camel == written).map_or(written, |(_, name)| name) {
                 "plugin" | "plugins" | "slo_plugins" => self.decoder.record_error(key, "Sloth's plugins are not supported; generate these rules with Sloth and list them in rule_files"),
                 name if allowed_keys.contains(&name) => drop(values.insert(name, value)),
@@ -103,7 +103,7 @@ impl Reader<'_> {
     }
 
     fn read_document(&mut self, root: &Node) -> Vec<Slo> {
-        let has = |key, value| root.get(key).and_then(Node::text) == Some(value);
+        let has = |key, value| root.get(key).and_then(Node::scalar_text) == Some(value);
         let spec = match root.get("spec") {
             Some(spec) if has("kind", "PrometheusServiceLevel") => spec,
             _ if has("version", "prometheus/v1") => root,
@@ -116,7 +116,7 @@ impl Reader<'_> {
         };
 
         let spec = self.read_fields(spec, "the document", &["version", "service", "labels", "slos"]);
-        let service = self.read_name(&spec, "service");
+        let service = self.read_required_name(&spec, "service");
         let labels = self.read_labels(&spec["labels"]);
         let slos = self.decoder.list_items(&spec["slos"], "a list of SLOs");
         if slos.is_empty() {
@@ -132,7 +132,7 @@ impl Reader<'_> {
             &["name", "objective", "period", "description", "labels", "sli", "alerting"],
         );
 
-        let name = self.read_name(&slo, "name");
+        let name = self.read_required_name(&slo, "name");
         let objective = slo["objective"].as_float().filter(|percent| *percent > 0.0 && *percent < 100.0);
         if objective.is_none() {
             self.decoder.record_error(
@@ -154,7 +154,7 @@ impl Reader<'_> {
         let slo = Slo {
             service: service.to_owned(),
             name,
-            description: self.decoder.string(&slo["description"]).trim().to_owned(),
+            description: self.decoder.decode_string(&slo["description"]).trim().to_owned(),
             period: self.read_period(&slo["period"]),
             objective: objective?,
             labels,
@@ -169,8 +169,8 @@ impl Reader<'_> {
         Some(slo)
     }
 
-    fn read_name(&mut self, fields: &Fields<'_>, key: &str) -> String {
-        let name = self.decoder.string(&fields[key]);
+    fn read_required_name(&mut self, fields: &Fields<'_>, key: &str) -> String {
+        let name = self.decoder.decode_string(&fields[key]);
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) {
             self.decoder.record_error(
                 &fields[key],
@@ -184,14 +184,14 @@ impl Reader<'_> {
         if node.kind == Kind::Null {
             return self.default_period;
         }
-        SloPeriod::from_ms(self.decoder.duration(node)).unwrap_or_else(|error| {
+        SloPeriod::from_ms(self.decoder.decode_duration(node)).unwrap_or_else(|error| {
             self.decoder.record_error(node, error);
             self.default_period
         })
     }
 
     fn read_labels(&mut self, node: &Node) -> StringMap {
-        let labels = self.decoder.string_map(node);
+        let labels = self.decoder.decode_string_map(node);
         for name in labels.keys().filter(|name| name.is_empty() || name.starts_with("__")) {
             self.decoder.record_error(node, format!("invalid label name {name:?}"));
         }
@@ -221,7 +221,7 @@ impl Reader<'_> {
     }
 
     fn read_query(&mut self, fields: &Fields<'_>, key: &str) -> String {
-        let template = self.decoder.string(&fields[key]);
+        let template = self.decoder.decode_string(&fields[key]);
         if let Err(error) = parse_query(&template, "5m", self.options) {
             self.decoder.record_error(&fields[key], format!("{key}: {error}"));
         }
@@ -230,10 +230,10 @@ impl Reader<'_> {
 
     fn read_alert(&mut self, alerting: &Fields<'_>, key: &str) -> Option<AlertSettings> {
         let fields = self.read_fields(&alerting[key], key, &["disable", "labels", "annotations"]);
-        if self.decoder.bool(&fields["disable"]) {
+        if self.decoder.decode_bool(&fields["disable"]) {
             return None;
         }
-        let name = self.decoder.string(&alerting["name"]);
+        let name = self.decoder.decode_string(&alerting["name"]);
         if name.is_empty() {
             self.decoder.record_error(
                 &alerting["name"],
@@ -248,12 +248,12 @@ impl Reader<'_> {
     fn read_no_data_alert(&mut self, node: &Node, has_other_alerts: bool) -> Option<NoDataAlert> {
         let allowed_keys = ["disable", "window", "for", "group_timeout", "labels", "annotations"];
         let fields = self.read_fields(node, "no_data_alert", &allowed_keys);
-        if self.decoder.bool(&fields["disable"]) || (node.kind == Kind::Null && !has_other_alerts) {
+        if self.decoder.decode_bool(&fields["disable"]) || (node.kind == Kind::Null && !has_other_alerts) {
             return None;
         }
 
         let mut duration = |key: &str, default: i64| {
-            if fields[key].kind == Kind::Null { default } else { self.decoder.duration(&fields[key]) }
+            if fields[key].kind == Kind::Null { default } else { self.decoder.decode_duration(&fields[key]) }
         };
         let window = duration("window", NO_DATA_WINDOW);
         let for_duration = duration("for", DEFAULT_NO_DATA_FOR);
@@ -271,8 +271,11 @@ impl Reader<'_> {
         let [labels, annotations] = ["labels", "annotations"].map(|kind| {
             let mut merged = StringMap::new();
             for node in levels.iter().map(|level| &level[kind]) {
-                let texts =
-                    if kind == "labels" { self.read_labels(node) } else { self.decoder.string_map(node) };
+                let texts = if kind == "labels" {
+                    self.read_labels(node)
+                } else {
+                    self.decoder.decode_string_map(node)
+                };
                 for error in texts.values().filter_map(|text| TemplateText::new(&name, text).err()) {
                     self.decoder.record_error(node, error);
                 }

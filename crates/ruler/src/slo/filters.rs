@@ -1,8 +1,8 @@
-//! Separates the counters of an operand from its filters and joins, to determine why the operand is
-//! absent.
+//! Separates the counters of an operand in an SLO query from its filters and joins, to determine
+//! why the operand has no result.
 //!
-//! An absent operand counts as zero if it would pass its filters with the counters of the other
-//! operand, and its own counters have no events.
+//! An absent operand counts as zero if its own counters have no events, and it would pass its
+//! filters with the counters of the other operand.
 
 use model::Matcher;
 use promql::ast::{Aggregate, AggregateOp, Binary, BinaryOp, Cardinality, Selector, VectorMatching};
@@ -11,22 +11,22 @@ use promql::{Expr, ExprKind};
 use super::indicator::without_parentheses;
 
 /// Returns whether the aggregation returns a subset of its input series unchanged, as `topk` does.
-pub(super) fn selects_series(aggregate: &Aggregate) -> bool {
+pub(super) fn returns_subset_of_input(aggregate: &Aggregate) -> bool {
     matches!(
         aggregate.op,
         AggregateOp::Topk | AggregateOp::Bottomk | AggregateOp::Limitk | AggregateOp::LimitRatio
     )
 }
 
-pub(super) fn has_range(expr: &Expr) -> bool {
+pub(super) fn contains_range_or_subquery(expr: &Expr) -> bool {
     matches!(expr.kind, ExprKind::Matrix(_) | ExprKind::Subquery(_))
-        || expr.children().into_iter().any(has_range)
+        || expr.children().into_iter().any(contains_range_or_subquery)
 }
 
 /// Returns the side of a binary operation that counts events. The other side filters, scales or
 /// adds labels.
-pub(super) fn counting_side(binary: &Binary) -> &Expr {
-    let rank = |side: &Expr| (!side.selectors().is_empty(), has_range(side));
+pub(super) fn event_counting_operand(binary: &Binary) -> &Expr {
+    let rank = |side: &Expr| (!side.all_selectors().is_empty(), contains_range_or_subquery(side));
     let is_right = match binary.matching.as_ref().map(|matching| matching.cardinality) {
         Some(Cardinality::ManyToMany) => false,
         Some(Cardinality::OneToMany) => rank(&binary.rhs) >= rank(&binary.lhs),
@@ -41,7 +41,7 @@ pub(super) fn counter_selectors(expr: &Expr) -> Vec<&Selector> {
         ExprKind::Selector(selector) => vec![selector],
         ExprKind::Matrix(matrix) => vec![&matrix.selector],
         ExprKind::Binary(binary) if !matches!(binary.op, BinaryOp::Add | BinaryOp::Sub | BinaryOp::Or) => {
-            counter_selectors(counting_side(binary))
+            counter_selectors(event_counting_operand(binary))
         }
         _ => expr.children().into_iter().flat_map(counter_selectors).collect(),
     }
@@ -49,10 +49,10 @@ pub(super) fn counter_selectors(expr: &Expr) -> Vec<&Selector> {
 
 /// Formats a vector matching as `on (…)` or `ignoring (…)`.
 pub(super) fn matching_text(matching: &VectorMatching) -> String {
-    format!("{} ({})", if matching.on { "on" } else { "ignoring" }, label_list(&matching.labels))
+    format!("{} ({})", if matching.on { "on" } else { "ignoring" }, format_label_list(&matching.labels))
 }
 
-pub(super) fn label_list<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
+pub(super) fn format_label_list<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
     names.into_iter().map(|name| golang::quote(name)).collect::<Vec<_>>().join(", ")
 }
 
@@ -70,7 +70,7 @@ pub(super) fn no_events_condition(
         substitute: counter_selectors(other).first()?,
         narrowing,
     };
-    replacement.apply_to_expr(&mut with_events);
+    replacement.replace_counters_in_expr(&mut with_events);
 
     // If only the other operand is aggregated, apply its aggregation too, so that the labels of
     // both sides match.
@@ -89,8 +89,8 @@ pub(super) fn no_events_condition(
 
 fn has_aggregation(expr: &Expr) -> bool {
     match &expr.kind {
-        ExprKind::Aggregate(aggregate) if !selects_series(aggregate) => true,
-        ExprKind::Binary(binary) => has_aggregation(counting_side(binary)),
+        ExprKind::Aggregate(aggregate) if !returns_subset_of_input(aggregate) => true,
+        ExprKind::Binary(binary) => has_aggregation(event_counting_operand(binary)),
         _ => expr.children().into_iter().any(has_aggregation),
     }
 }
@@ -101,9 +101,9 @@ fn remove_filters(expr: &mut Expr) {
             if matches!(binary.op, BinaryOp::And | BinaryOp::Unless)
                 || binary.op.is_comparison() && !binary.return_bool =>
         {
-            Some(counting_side(binary))
+            Some(event_counting_operand(binary))
         }
-        ExprKind::Aggregate(aggregate) if selects_series(aggregate) => Some(&aggregate.expr),
+        ExprKind::Aggregate(aggregate) if returns_subset_of_input(aggregate) => Some(&aggregate.expr),
         _ => None,
     };
     if let Some(filtered) = filtered {
@@ -112,7 +112,8 @@ fn remove_filters(expr: &mut Expr) {
     expr.children_mut().into_iter().for_each(remove_filters);
 }
 
-/// Replaces the counters of an operand with a counter of the other operand.
+/// A rewrite that replaces the counter selectors of one operand of a binary operation with a
+/// counter selector of the other operand.
 struct CounterReplacement<'e> {
     replaced: Vec<&'e Selector>,
     substitute: &'e Selector,
@@ -120,24 +121,25 @@ struct CounterReplacement<'e> {
 }
 
 impl CounterReplacement<'_> {
-    /// Replaces the counters in `expr`. Returns whether it had any.
-    fn apply_to_expr(&self, expr: &mut Expr) -> bool {
+    /// Replaces the counter selectors in `expr` with the substitute. Returns whether any were
+    /// replaced.
+    fn replace_counters_in_expr(&self, expr: &mut Expr) -> bool {
         match &mut expr.kind {
-            ExprKind::Selector(selector) => self.apply_to_selector(selector),
-            ExprKind::Matrix(matrix) => self.apply_to_selector(&mut matrix.selector),
-            ExprKind::Binary(binary) => self.apply_to_sides(binary),
+            ExprKind::Selector(selector) => self.replace_counter_selector(selector),
+            ExprKind::Matrix(matrix) => self.replace_counter_selector(&mut matrix.selector),
+            ExprKind::Binary(binary) => self.replace_counters_in_operands(binary),
             _ => {
                 expr.children_mut()
                     .into_iter()
-                    .map(|child| self.apply_to_expr(child))
-                    .filter(|has| *has)
+                    .map(|child| self.replace_counters_in_expr(child))
+                    .filter(|was_replaced| *was_replaced)
                     .count()
                     > 0
             }
         }
     }
 
-    fn apply_to_selector(&self, selector: &mut Selector) -> bool {
+    fn replace_counter_selector(&self, selector: &mut Selector) -> bool {
         let is_replaced = self.replaced.iter().any(|counter| counter.matchers == selector.matchers);
         if is_replaced {
             selector.matchers.retain(|matcher| self.narrowing.contains(&matcher));
@@ -147,12 +149,12 @@ impl CounterReplacement<'_> {
         is_replaced
     }
 
-    fn apply_to_sides(&self, binary: &mut Binary) -> bool {
+    fn replace_counters_in_operands(&self, binary: &mut Binary) -> bool {
         let mut has_counter = false;
         for (side, many) in
             [(&mut binary.lhs, Cardinality::ManyToOne), (&mut binary.rhs, Cardinality::OneToMany)]
         {
-            if !self.apply_to_expr(side) {
+            if !self.replace_counters_in_expr(side) {
                 continue;
             }
             has_counter = true;

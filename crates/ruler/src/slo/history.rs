@@ -1,5 +1,5 @@
-//! Computes the past of an SLO's series from stored samples, and writes the difference from the
-//! recorded series.
+//! Backfills an SLO: recomputes its series from stored samples, and writes the values that differ
+//! from the recorded ones.
 //!
 //! Every update compares before it writes, so any node can repeat it. Recorded samples are kept
 //! where their inputs have expired. Expiry shows as a selector with fewer series than before
@@ -14,7 +14,7 @@ use model::{Failure, Labels, Matcher, Sample, StepGrid, TimeRange, stale_nan};
 use promql::ParseOptions;
 
 use super::counting::{COUNTED_WINDOW, exact_rates_expr, presence_expr};
-use super::expiry::{first_day_after_traffic, steps_with_lost_series};
+use super::expiry::{first_day_if_later_than_traffic, steps_with_lost_series};
 use super::indicator::Indicator;
 use super::rules::{
     ABSENT, COVERAGE, ERRORS, EVENTS, GROUP_ABSENT, INVALID, LONG_WINDOWS, PENDING_ERRORS, PENDING_EVENTS,
@@ -29,25 +29,27 @@ const MAX_GAP: i64 = 3 * DAY;
 /// How long a sample affects the counts, in ms: one window plus the lookback of the last recorded
 /// sample.
 pub(super) const SAMPLE_REACH: i64 = 10 * MINUTE;
-/// The relative difference that rounding can cause.
+/// The relative difference between recomputed and recorded values that is attributed to
+/// floating-point rounding.
 const ROUNDING_TOLERANCE: f64 = 1e-9;
-/// The fraction by which a recount at other seconds of the minute can be lower although no sample
-/// is lost.
+/// The fraction by which recomputed counts may be below the recorded ones without any lost sample,
+/// because they are evaluated at other seconds of the minute.
 const RECOUNT_TOLERANCE: f64 = 1e-3;
-/// The revision that excludes counts from every budget.
+/// The query revision value that excludes counts from every error budget.
 const NO_REVISION: f64 = 0.0;
 
-/// Access to the series of the SLO's tenant.
+/// The storage interface through which a backfill queries and writes the series of the SLO's
+/// tenant.
 pub(super) trait Store: Sync {
-    /// Runs a range query in the scope of the SLO.
+    /// Runs a range query in the scope of the SLO: this cluster, or all regions for a global SLO.
     fn query_in_scope<'a>(
         &'a self,
         expr: &'a str,
         grid: StepGrid,
     ) -> BoxFuture<'a, Result<Vec<Series>, Failure>>;
 
-    /// Runs a range query on this cluster only, which is all that `write` can change.
-    fn query_local<'a>(
+    /// Runs a range query on this cluster only, because `write` cannot change other regions.
+    fn query_local_cluster<'a>(
         &'a self,
         expr: &'a str,
         grid: StepGrid,
@@ -60,13 +62,13 @@ pub(super) trait Store: Sync {
         range: TimeRange,
     ) -> BoxFuture<'_, Result<bool, Failure>>;
 
-    /// Whether some series may expire before others.
+    /// Returns whether retention may delete some series earlier than others.
     fn has_selective_retention(&self) -> bool;
 
-    fn write(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>>;
+    fn write_change(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>>;
 }
 
-/// The samples that an update writes.
+/// The samples that a backfill writes, and the time range that they replace.
 #[derive(Debug)]
 pub(super) struct Change {
     pub(super) series: Vec<(Labels, Vec<Sample>)>,
@@ -77,15 +79,15 @@ pub(super) struct Change {
 /// Selects the series that a backfill brings up to date.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Update<'r> {
-    /// The counts that the budget sums. A series is left unchanged if its error is below the
-    /// fraction `tolerance` of its sum.
+    /// Updates the event and error counts that the budget sums. A series is left unchanged if it
+    /// deviates by less than the fraction `tolerance` of its sum.
     Counts { tolerance: f64 },
-    /// The counts before the last day. No check corrects these any more, so a lower recount means
-    /// that samples are lost.
+    /// Updates the counts that are older than a day. The periodic check no longer corrects them, so
+    /// a lower recomputed count means that samples were lost.
     OldCounts,
-    /// The series of a rule, only at steps that have no recorded value.
+    /// Writes the series of a rule only at steps that have no recorded value.
     Fill(&'r Rule),
-    /// The series of a rule, at every step at which the rule has a result.
+    /// Overwrites the series of a rule at every step at which the rule has a result.
     Replace(&'r Rule),
 }
 
@@ -98,13 +100,13 @@ impl Update<'_> {
     }
 }
 
-/// The result of an update.
+/// The result of backfilling a time range of an SLO.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct UpdateOutcome {
     pub(super) has_inputs: bool,
     pub(super) samples: usize,
-    /// The time up to which error samples that an earlier query revision counted are lost. Nothing
-    /// older may be recounted.
+    /// The time up to which the error samples counted by an earlier query revision are lost. Older
+    /// counts must not be recomputed.
     pub(super) errors_lost_until: Option<i64>,
 }
 
@@ -119,33 +121,35 @@ impl UpdateOutcome {
 /// The values of series at the steps of a grid.
 type Columns = BTreeMap<Labels, Vec<Option<f64>>>;
 
-/// Recomputed counts together with the recorded ones.
+/// The recomputed counts of an SLO together with the recorded counts, for comparison.
 struct Recount<'c> {
     computed: &'c Columns,
     stored: &'c Columns,
-    /// For each step, whether the current query revision recorded it.
+    /// For each step, whether its counts were recorded by the current revision of the SLO's
+    /// queries.
     is_same_revision: &'c [bool],
     /// The steps that have both recomputed and recorded counts.
     steps: Vec<usize>,
     grid: StepGrid,
 }
 
-/// The queries and selectors from which the past of an SLO is computed.
+/// The queries and selectors from which an SLO is backfilled.
 #[derive(Debug)]
 pub(crate) struct History {
     pub(super) id: String,
     pub(super) period: SloPeriod,
     pub(super) revision: u64,
-    /// The event rates that guards such as `or vector(1)` produced without traffic, in versions
-    /// that recorded no revision.
+    /// The event rates that fallbacks such as `or vector(1)` produced without traffic, in Isobar
+    /// versions that recorded no query revision.
     guard_values: Vec<f64>,
-    /// The matchers for the SLO's series in its scope, and in this cluster only.
+    /// The matchers for the SLO's series in its scope. `local_matchers` selects them in this
+    /// cluster only.
     matchers: String,
     local_matchers: String,
-    /// The metrics that the budget sums, each with its expression.
+    /// The name and expression of each metric that is summed to compute the error budget.
     counts: Vec<(String, String)>,
     is_ratio: bool,
-    /// An expression that has a value at the times whose inputs are stored.
+    /// An expression that has a value at the times for which the SLO's input samples are stored.
     inputs_present_expr: Option<String>,
     /// An expression that has a value at the times at which every selector has samples from before
     /// the window.
@@ -169,7 +173,7 @@ impl History {
         };
 
         for (_, expr) in &mut counts {
-            *expr = findings.inputs.require_buckets(std::mem::take(expr), COUNTED_WINDOW);
+            *expr = findings.inputs.wrap_with_bucket_presence_check(std::mem::take(expr), COUNTED_WINDOW);
         }
 
         let presences: Vec<String> = findings
@@ -202,7 +206,8 @@ impl History {
     /// Returns the rules of `group` that are backfilled after the counts, in order.
     pub(super) fn derived_rules<'g>(&self, group: &'g Group) -> Vec<&'g Rule> {
         let is_derived = |rule: &&Rule| {
-            // Each sample of a long window would read up to three days of raw samples, and only alerts use them.
+            // Long windows are not backfilled: each sample would read up to three days of raw
+            // samples, and only alerts use them.
             let is_long = rule.name.strip_prefix(RATIO).is_some_and(|window| LONG_WINDOWS.contains(&window));
             let is_count = [REVISION, SELECTOR_SERIES].contains(&rule.name.as_str())
                 || self.counts.iter().any(|(name, _)| *name == rule.name);
@@ -214,28 +219,36 @@ impl History {
         group.rules.iter().filter(is_derived).collect()
     }
 
-    /// Returns whether another query revision has recorded part of the period that ends at `end`.
-    pub(super) async fn has_other_revision(&self, store: &dyn Store, end: i64) -> Result<bool, Failure> {
+    /// Returns whether part of the SLO period that ends at `end` was recorded by another revision
+    /// of the queries.
+    pub(super) async fn has_counts_of_other_revision(
+        &self,
+        store: &dyn Store,
+        end: i64,
+    ) -> Result<bool, Failure> {
         let recorded = format!("{REVISION}{{{}}}[{}]", self.local_matchers, self.period.window_name());
         let expr =
             format!("min_over_time({recorded}) != {0} or max_over_time({recorded}) != {0}", self.revision);
-        Ok(!store.query_local(&expr, StepGrid::range(end, end, MINUTE)).await?.is_empty())
+        Ok(!store.query_local_cluster(&expr, StepGrid::range(end, end, MINUTE)).await?.is_empty())
     }
 
-    /// Returns the time from which `range` can be computed. Good events that expire before the
-    /// total would look like an outage, and errors that expire before it would hide one.
-    pub(super) async fn first_complete_time(
+    /// Returns the earliest time in `range` from which the SLO's inputs are complete. Good events
+    /// that expire before the total would look like an outage, and errors that expire before the
+    /// total would hide one.
+    pub(super) async fn first_time_with_complete_inputs(
         &self,
         store: &dyn Store,
         range: TimeRange,
     ) -> Result<i64, Failure> {
-        let mut first_day = first_day_after_traffic(store, &self.subtrahends, &self.traffic, range).await?;
+        let mut first_day =
+            first_day_if_later_than_traffic(store, &self.subtrahends, &self.traffic, range).await?;
 
-        // An error counter can also start with the first error, but that is unlikely to happen
-        // right at midnight.
+        // Errors that begin right at midnight have probably expired before that. An error counter
+        // can also start with the first error, but rarely at exactly that time.
         if store.has_selective_retention()
             && let Some(has_errors) = &self.errors_present_expr
-            && let Some(day) = first_day_after_traffic(store, &self.errors, &self.traffic, range).await?
+            && let Some(day) =
+                first_day_if_later_than_traffic(store, &self.errors, &self.traffic, range).await?
         {
             let time = day + COUNTED_WINDOW;
             if !store.query_in_scope(has_errors, StepGrid::range(time, time, MINUTE)).await?.is_empty() {
@@ -245,9 +258,9 @@ impl History {
         Ok(first_day.map_or(range.after, |day| day + SAMPLE_REACH))
     }
 
-    /// Updates the steps of `grid`. Its last step must be the present or already up to date, so
-    /// callers proceed from new to old.
-    pub(super) async fn update_steps(
+    /// Backfills the series selected by `update` at the steps of `grid`. The last step must be the
+    /// present or already up to date, so callers proceed from new to old.
+    pub(super) async fn backfill_steps(
         &self,
         store: &dyn Store,
         group: &Group,
@@ -259,13 +272,14 @@ impl History {
                 self.plan_count_changes(store, group, update, grid).await?
             }
             Update::Fill(rule) | Update::Replace(rule) => {
-                let mut computed = compute_rule_series(store, rule, &self.derived_expr(rule), grid).await?;
-                let stored = self.read_recorded(store, &rule.name, grid).await?;
+                let mut computed =
+                    compute_rule_series(store, rule, &self.derived_rule_backfill_expr(rule), grid).await?;
+                let stored = self.read_recorded_series(store, &rule.name, grid).await?;
                 let is_known = steps_with_value(&computed, grid);
                 let change = if matches!(update, Update::Fill(_)) {
-                    plan_additions(&computed, &steps_with_value(&stored, grid), grid)
+                    plan_missing_sample_writes(&computed, &steps_with_value(&stored, grid), grid)
                 } else {
-                    keep_unknown_steps(&mut computed, &stored, &is_known);
+                    keep_stored_values_at_uncomputed_steps(&mut computed, &stored, &is_known);
                     plan_corrections(&computed, &stored, grid, ROUNDING_TOLERANCE)
                 };
                 (UpdateOutcome { has_inputs: is_known.contains(&true), ..UpdateOutcome::default() }, change)
@@ -274,21 +288,21 @@ impl History {
 
         let samples = change.series.iter().map(|(_, samples)| samples.len()).sum();
         if samples > 0 {
-            store.write(change).await?;
+            store.write_change(change).await?;
         }
         Ok(UpdateOutcome { samples, ..updated })
     }
 
     /// Returns the expression of `rule`, restricted so that constants and guards produce no values
     /// before there is data.
-    fn derived_expr(&self, rule: &Rule) -> String {
+    fn derived_rule_backfill_expr(&self, rule: &Rule) -> String {
         let reads_inputs =
             rule.name.strip_prefix(RATIO).is_some_and(|window| SHORT_WINDOWS.contains(&window));
         match &self.inputs_present_expr {
             Some(inputs_present) if reads_inputs && self.is_ratio => {
                 format!("({}) and on () {inputs_present}", rule.expr)
             }
-            _ if rule.tree.selectors().is_empty() => {
+            _ if rule.tree.all_selectors().is_empty() => {
                 format!("({}) and on () {RATIO}{}{{{}}}", rule.expr, self.period.window_name(), self.matchers)
             }
             _ => rule.expr.clone(),
@@ -321,14 +335,14 @@ impl History {
 
         let mut stored = Columns::new();
         for (name, expr) in &self.counts {
-            stored.extend(self.read_recorded(store, name, grid).await?);
+            stored.extend(self.read_recorded_series(store, name, grid).await?);
             if has_inputs {
                 computed.extend(compute_rule_series(store, find_rule(name)?, expr, grid).await?);
             }
         }
 
         let has_counts = steps_with_value(&stored, grid);
-        let revisions = self.read_recorded(store, REVISION, grid).await?;
+        let revisions = self.read_recorded_series(store, REVISION, grid).await?;
         let has_revision = steps_with_value(&revisions, grid);
         let is_same_revision = |step: usize| {
             revisions
@@ -337,7 +351,7 @@ impl History {
                 .all(|revision| revision as u64 == self.revision)
         };
         let is_same_revision: Vec<bool> = (0..grid.count).map(is_same_revision).collect();
-        let mut series_counts = self.read_recorded(store, SELECTOR_SERIES, grid).await?;
+        let mut series_counts = self.read_recorded_series(store, SELECTOR_SERIES, grid).await?;
 
         let mut errors_lost_until = None;
         if has_inputs {
@@ -352,8 +366,8 @@ impl History {
             let lost = self.steps_with_lost_samples(store, update, recount, &series_counts).await?;
             lost.iter().for_each(|step| is_known[*step] = false);
 
-            // Excluding only the minutes with errors would make the time around them look
-            // error-free.
+            // Exclude all earlier steps too: excluding only the minutes with lost errors would make
+            // the time around them look error-free.
             if let Some(last) = lost.into_iter().filter(|step| !is_same_revision[*step]).max() {
                 is_known[..last].fill(false);
                 errors_lost_until = Some(grid.time_at(last));
@@ -364,11 +378,12 @@ impl History {
             }
         }
 
-        // The series counts of other selectors are kept, to detect lost series after a later edit.
+        // Leave the recorded series counts of other selectors untouched, to detect lost series
+        // after a later edit of the queries.
         series_counts.retain(|labels, _| computed.contains_key(labels));
         stored.extend(series_counts);
         stored.extend(revisions);
-        keep_unknown_steps(&mut computed, &stored, &is_known);
+        keep_stored_values_at_uncomputed_steps(&mut computed, &stored, &is_known);
 
         // Assign a revision to counts that have none, so that a later edit can exclude them from
         // the budget.
@@ -386,7 +401,7 @@ impl History {
         Ok((updated, plan_corrections(&computed, &stored, grid, tolerance)))
     }
 
-    /// Returns the steps of a recount at which previously counted samples are lost.
+    /// Returns the recomputed steps at which previously counted samples have since been lost.
     async fn steps_with_lost_samples(
         &self,
         store: &dyn Store,
@@ -409,8 +424,8 @@ impl History {
             lost.extend(same_revision_steps);
         }
 
-        // Edited queries may legitimately find fewer errors. Without series counts, that cannot be
-        // distinguished from a loss.
+        // Edited queries may legitimately find fewer errors. Without recorded series counts, that
+        // cannot be distinguished from lost samples.
         let has_series_counts = steps_with_value(series_counts, grid);
         others.retain(|step| is_same_revision[*step] || !has_series_counts[*step]);
         lost.extend(self.steps_with_lost_errors(store, computed, stored, others, grid).await?);
@@ -462,8 +477,13 @@ impl History {
 
     /// Reads the SLO's series of the metric `name` in this cluster, as an instant selector sees
     /// them at each step.
-    async fn read_recorded(&self, store: &dyn Store, name: &str, grid: StepGrid) -> Result<Columns, Failure> {
-        let stored = store.query_local(&format!("{name}{{{}}}", self.local_matchers), grid).await?;
+    async fn read_recorded_series(
+        &self,
+        store: &dyn Store,
+        name: &str,
+        grid: StepGrid,
+    ) -> Result<Columns, Failure> {
+        let stored = store.query_local_cluster(&format!("{name}{{{}}}", self.local_matchers), grid).await?;
         Ok(stored.iter().map(|series| (series.labels.clone(), values_at_steps(series, grid))).collect())
     }
 }
@@ -512,7 +532,7 @@ fn is_below_recorded(recounted: f64, recorded: f64, tolerance: f64) -> bool {
 
 /// Adds all series of `stored` to `computed`, and copies their stored values at the steps that
 /// could not be computed.
-fn keep_unknown_steps(computed: &mut Columns, stored: &Columns, is_known: &[bool]) {
+fn keep_stored_values_at_uncomputed_steps(computed: &mut Columns, stored: &Columns, is_known: &[bool]) {
     for labels in stored.keys() {
         computed.entry(labels.clone()).or_insert_with(|| vec![None; is_known.len()]);
     }
@@ -525,10 +545,12 @@ fn keep_unknown_steps(computed: &mut Columns, stored: &Columns, is_known: &[bool
 }
 
 /// Returns a change that writes the values of `computed` at the steps that have no stored value.
-fn plan_additions(computed: &Columns, has_stored_value: &[bool], grid: StepGrid) -> Change {
+fn plan_missing_sample_writes(computed: &Columns, has_stored_value: &[bool], grid: StepGrid) -> Change {
     let samples = |values: &[Option<f64>]| -> Vec<Sample> {
-        let free = (0..grid.count).filter(|step| !has_stored_value[*step]);
-        free.filter_map(|step| Some(Sample { timestamp: grid.time_at(step), value: values[step]? })).collect()
+        let empty_steps = (0..grid.count).filter(|step| !has_stored_value[*step]);
+        empty_steps
+            .filter_map(|step| Some(Sample { timestamp: grid.time_at(step), value: values[step]? }))
+            .collect()
     };
     let series = computed.iter().map(|(labels, values)| (labels.clone(), samples(values)));
     Change { series: series.filter(|(_, samples)| !samples.is_empty()).collect(), replaced: None }
@@ -598,7 +620,7 @@ fn plan_corrections(computed: &Columns, stored: &Columns, grid: StepGrid, tolera
 impl Group {
     /// Returns the timestamp of the newest sample of an SLO, up to the evaluation at `eval_time`,
     /// that the budget reads. The budget uses the last sample before each full minute.
-    pub(super) fn last_counted_time(&self, eval_time: i64) -> i64 {
+    pub(super) fn last_budget_sample_time(&self, eval_time: i64) -> i64 {
         let time = eval_time - self.query_offset;
         let next_minute = (time.div_euclid(MINUTE) + 1) * MINUTE;
         let next = self.eval_time_at_or_before(next_minute + self.query_offset) - self.query_offset;

@@ -1,4 +1,5 @@
-//! The queries of an SLO, and the rewrites that keep common idioms from hiding errors or inventing traffic.
+//! The queries of an SLO, and the rewrites that keep common PromQL idioms from hiding errors or
+//! counting traffic that did not occur.
 
 use std::sync::LazyLock;
 
@@ -10,9 +11,9 @@ use regex::Regex;
 
 use super::counting::COUNTED_WINDOW;
 use super::filters::counter_selectors;
-use super::groups::is_grouped;
+use super::groups::result_can_have_labels;
 use super::inputs::{Inputs, traffic_selectors};
-use super::operands::{fill_absent_operands, is_filtered, is_sum_of_counts};
+use super::operands::{fill_absent_operands, is_sum_of_counts, may_filter_out_series};
 
 #[allow(clippy::expect_used, reason = "the pattern is a constant")]
 static WINDOW: LazyLock<Regex> =
@@ -31,7 +32,8 @@ pub(super) enum Indicator<Q> {
 /// Facts about an SLO's queries that are collected while they are rewritten.
 #[derive(Debug, Default)]
 pub(super) struct QueryAnalysis {
-    /// The removed guards whose value is not zero, and which would therefore invent events.
+    /// The removed fallbacks, such as `or vector(1)`, whose nonzero value would count as events
+    /// that did not occur.
     pub(super) inventing_guards: Vec<Guard>,
     /// The selectors of each query, each with the query's key in the file.
     pub(super) selectors: Vec<(&'static str, Selector)>,
@@ -39,12 +41,14 @@ pub(super) struct QueryAnalysis {
     pub(super) error_counters: Vec<Selector>,
     /// The selectors of good events, whose absence counts as errors.
     pub(super) subtrahends: Vec<Vec<Matcher>>,
-    /// For each filtered operand of good events, an expression that is 1 if there are events but its counters have no series.
+    /// For each filtered operand that counts good events, an expression that is 1 if the total has
+    /// events but the operand's counters have no series.
     pub(super) absent_subtrahends: Vec<String>,
     pub(super) inputs: Inputs,
-    /// Whether there can be errors without a total, as below a minimum of traffic.
+    /// Whether a filter can remove the total while errors remain, for example below a minimum of
+    /// traffic.
     pub(super) is_total_filtered: bool,
-    /// Whether a filter in any query can remove the ratio, as during maintenance.
+    /// Whether a filter in any query can remove the error ratio, for example during maintenance.
     pub(super) is_ratio_filtered: bool,
 }
 
@@ -53,7 +57,7 @@ pub(super) struct QueryAnalysis {
 #[derive(Debug)]
 pub(super) struct Guard {
     pub(super) text: String,
-    /// The result of the query when there are no events.
+    /// The value that the fallback gives the query when there are no events.
     pub(super) value: f64,
 }
 
@@ -75,7 +79,7 @@ pub(super) fn parse_expr(text: &str, options: &ParseOptions) -> Result<Expr, Str
 }
 
 impl<Q> Indicator<Q> {
-    /// Returns the queries with their keys in the file.
+    /// Returns each query of the SLO with its key in the SLO file.
     pub(super) fn queries_by_key(&self) -> Vec<(&'static str, &Q)> {
         match self {
             Self::Events { errors, total } => vec![("error_query", errors), (TOTAL_QUERY, total)],
@@ -83,7 +87,7 @@ impl<Q> Indicator<Q> {
         }
     }
 
-    fn queries_mut(&mut self) -> Vec<(Role, &mut Q)> {
+    fn queries_with_roles_mut(&mut self) -> Vec<(Role, &mut Q)> {
         match self {
             Self::Events { errors, total } => vec![(Role::Errors, errors), (Role::Total, total)],
             Self::Ratio(ratio) => vec![(Role::Ratio, ratio)],
@@ -92,7 +96,8 @@ impl<Q> Indicator<Q> {
 }
 
 impl Indicator<String> {
-    /// Parses the queries for one window and rewrites them.
+    /// Parses the SLO's queries for one window and normalizes them: widens `le` matchers, removes
+    /// fallbacks and fills in absent operands.
     pub(super) fn normalize_for_window(
         &self,
         window: &str,
@@ -108,21 +113,21 @@ impl Indicator<String> {
 
         let mut analysis = QueryAnalysis::default();
         let mut indicator = original.clone();
-        for (role, query) in indicator.queries_mut() {
-            match_all_spellings_of_bounds(query);
-            // The guard of a ratio is kept: it decides how an idle window counts, which is the
-            // author's choice.
+        for (role, query) in indicator.queries_with_roles_mut() {
+            widen_le_and_quantile_matchers(query);
+            // Keep a fallback such as `or vector(0)` in a ratio query: it decides how an idle
+            // window counts, which is the author's choice.
             if role != Role::Ratio {
-                remove_guards(query, role, &mut analysis.inventing_guards);
+                remove_fallback_guards(query, role, &mut analysis.inventing_guards);
             }
         }
         analysis.record_selectors(&original, &indicator);
 
-        for (_, query) in indicator.queries_mut() {
+        for (_, query) in indicator.queries_with_roles_mut() {
             fill_absent_operands(query, options, &mut analysis)?;
         }
         if model::time::parse_duration(window).is_ok_and(|window_ms| window_ms == COUNTED_WINDOW) {
-            for (_, query) in indicator.queries_mut() {
+            for (_, query) in indicator.queries_with_roles_mut() {
                 analysis.inputs.skip_series_without_buckets(query, options)?;
             }
         }
@@ -134,22 +139,23 @@ impl QueryAnalysis {
     /// Records the selectors that the queries read, before further rewrites add more.
     fn record_selectors(&mut self, original: &Indicator<Expr>, unguarded: &Indicator<Expr>) {
         for (key, query) in unguarded.queries_by_key() {
-            self.selectors
-                .extend(distinct_selectors(query.selectors()).into_iter().map(|selector| (key, selector)));
+            self.selectors.extend(
+                distinct_selectors(query.all_selectors()).into_iter().map(|selector| (key, selector)),
+            );
         }
 
         let (errors, total) = match unguarded {
             Indicator::Events { errors, total } => {
-                self.is_total_filtered = is_filtered(total);
+                self.is_total_filtered = may_filter_out_series(total);
                 (errors, total)
             }
             Indicator::Ratio(ratio) => (ratio, ratio),
         };
-        self.is_ratio_filtered = is_filtered(errors) || is_filtered(total);
+        self.is_ratio_filtered = may_filter_out_series(errors) || may_filter_out_series(total);
         self.error_counters = counter_selectors(errors).into_iter().cloned().collect();
         self.inputs.traffic = traffic_selectors(original, unguarded);
         self.inputs.grouped_query =
-            (!self.inputs.traffic.is_empty() && is_grouped(total)).then(|| total.clone());
+            (!self.inputs.traffic.is_empty() && result_can_have_labels(total)).then(|| total.clone());
     }
 }
 
@@ -188,23 +194,23 @@ pub(super) fn constant_value(expr: &Expr) -> Option<f64> {
 
 /// Widens `le` and `quantile` matchers to all spellings of their bounds. A scrape stores the bound
 /// `1` as `1.0`, while remote write and imports keep the sender's spelling.
-fn match_all_spellings_of_bounds(expr: &mut Expr) {
+fn widen_le_and_quantile_matchers(expr: &mut Expr) {
     let selector = match &mut expr.kind {
         ExprKind::Selector(selector) => &mut **selector,
         ExprKind::Matrix(matrix) => &mut matrix.selector,
-        _ => return expr.children_mut().into_iter().for_each(match_all_spellings_of_bounds),
+        _ => return expr.children_mut().into_iter().for_each(widen_le_and_quantile_matchers),
     };
     for matcher in selector.matchers.iter_mut().filter(|matcher| matches!(matcher.name(), "le" | "quantile"))
     {
-        if let Some(widened) = with_all_spellings(matcher) {
+        if let Some(widened) = matcher_for_all_number_formats(matcher) {
             *matcher = widened;
         }
     }
 }
 
-/// Returns a matcher for all spellings of the numbers in `matcher`, or `None` if it lists no
-/// numbers with further spellings.
-fn with_all_spellings(matcher: &Matcher) -> Option<Matcher> {
+/// Returns a matcher that accepts all formats of the numbers in `matcher`, such as `1` and `1.0`.
+/// Returns `None` if it lists no numbers with further formats.
+fn matcher_for_all_number_formats(matcher: &Matcher) -> Option<Matcher> {
     let mut spellings: Vec<String> = match matcher.op() {
         MatchOp::Equal => vec![matcher.value().to_owned()],
         MatchOp::Regex => matcher.value().split('|').map(|bound| bound.replace('\\', "")).collect(),
@@ -229,16 +235,16 @@ fn with_all_spellings(matcher: &Matcher) -> Option<Matcher> {
     Matcher::new(matcher.name(), MatchOp::Regex, alternatives.join("|")).ok()
 }
 
-/// Removes the guards against an empty result or a division by zero. The generated rules handle
-/// both cases themselves.
-fn remove_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
-    while let Some((guarded, guard)) = split_guard(expr, role) {
+/// Removes guards, the fallbacks such as `or vector(1)` that protect a query against an empty
+/// result or a division by zero. The generated rules handle both cases themselves.
+fn remove_fallback_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
+    while let Some((guarded, guard)) = split_off_fallback_guard(expr, role) {
         inventing.extend(guard);
         *expr = guarded;
     }
 
-    // Descend only into sums and scalings. Anywhere else, a default value can be part of the
-    // formula.
+    // Remove guards only inside sums and multiplications or divisions by a scalar. Anywhere else, a
+    // default value can be part of the formula.
     let adds_up_operands = match &expr.kind {
         ExprKind::Paren(_) => true,
         ExprKind::Aggregate(aggregate) => aggregate.op == AggregateOp::Sum,
@@ -251,7 +257,7 @@ fn remove_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
         _ => false,
     };
     if adds_up_operands {
-        expr.children_mut().into_iter().for_each(|child| remove_guards(child, role, inventing));
+        expr.children_mut().into_iter().for_each(|child| remove_fallback_guards(child, role, inventing));
     }
 }
 
@@ -260,16 +266,19 @@ fn remove_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
 fn remove_guards_of_operands(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
     let mut unguarded = expr.clone();
     let mut removed = Vec::new();
-    unguarded.children_mut().into_iter().for_each(|operand| remove_guards(operand, role, &mut removed));
+    unguarded
+        .children_mut()
+        .into_iter()
+        .for_each(|operand| remove_fallback_guards(operand, role, &mut removed));
     if matches!(&unguarded.kind, ExprKind::Binary(binary) if is_sum_of_counts(binary)) {
         *expr = unguarded;
         inventing.extend(removed);
     }
 }
 
-/// If the outermost operation is a guard, returns the guarded expression, and also the guard if it
-/// invents events.
-fn split_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
+/// Splits off the outermost operation if it is a guard such as `or vector(1)`. Returns the guarded
+/// expression, and also the guard if its value would count as events.
+fn split_off_fallback_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
     let inventing = |text: String, value: Option<f64>| Some(Guard { text, value: value.unwrap_or(1.0) });
     let (guarded, guard) = match &expr.kind {
         ExprKind::Call(call) if call.function.name == "clamp_min" => {
@@ -279,8 +288,8 @@ fn split_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
         ExprKind::Binary(binary) if !binary.return_bool => {
             let Binary { lhs, rhs, .. } = &**binary;
             match binary.op {
-                BinaryOp::Or if is_zero(rhs) => (lhs, None),
-                BinaryOp::Or if is_default_value(rhs) => {
+                BinaryOp::Or if is_always_zero(rhs) => (lhs, None),
+                BinaryOp::Or if is_fallback_expr(rhs) => {
                     (lhs, inventing(format!("or {rhs}"), constant_value(rhs)))
                 }
                 BinaryOp::Gt | BinaryOp::Ne if role == Role::Total && constant_value(rhs) == Some(0.0) => {
@@ -295,7 +304,7 @@ fn split_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
         _ => return None,
     };
 
-    let counts_events = guarded.value_type() == ValueType::Vector && !guarded.selectors().is_empty();
+    let counts_events = guarded.value_type() == ValueType::Vector && !guarded.all_selectors().is_empty();
     // The parentheses preserve the precedence of an argument that replaces its function call.
     let guarded = match expr.kind {
         ExprKind::Call(_) => Expr { kind: ExprKind::Paren(Box::new(guarded.clone())), span: expr.span },
@@ -305,16 +314,16 @@ fn split_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
 }
 
 /// Returns whether `expr` is always zero, like `vector(0)` or `0 * up`.
-fn is_zero(expr: &Expr) -> bool {
+fn is_always_zero(expr: &Expr) -> bool {
     match &without_parentheses(expr).kind {
         ExprKind::Binary(binary) if binary.op == BinaryOp::Mul => {
-            is_zero(&binary.lhs) || is_zero(&binary.rhs)
+            is_always_zero(&binary.lhs) || is_always_zero(&binary.rhs)
         }
         _ => constant_value(expr) == Some(0.0),
     }
 }
 
-fn is_default_value(expr: &Expr) -> bool {
+fn is_fallback_expr(expr: &Expr) -> bool {
     let is_absent_call = matches!(&without_parentheses(expr).kind, ExprKind::Call(call) if call.function.name.starts_with("absent"));
-    is_absent_call || expr.selectors().is_empty()
+    is_absent_call || expr.all_selectors().is_empty()
 }

@@ -6,11 +6,11 @@ use promql::{Expr, ExprKind, ParseOptions};
 use super::MINUTE;
 use super::buckets::{BOUND_LABEL, Bucket};
 use super::counting::{COUNTED_WINDOW, over_time_expr, presence_expr};
-use super::groups::groups_expr;
+use super::groups::result_groups_expr;
 use super::indicator::{Indicator, distinct_selectors, parse_expr};
 
-/// How far before the start of a window a series must have a sample to count as existing then, in
-/// ms.
+/// The lookback in ms: a series counts as existing at the start of a window if it has a sample at
+/// most this long before.
 const LOOKBACK: i64 = 5 * MINUTE;
 
 #[derive(Debug, Default)]
@@ -20,7 +20,8 @@ pub(super) struct Inputs {
     pub(super) traffic: Vec<Selector>,
     /// The query that reads the `traffic` selectors, if its result has labels.
     pub(super) grouped_query: Option<Expr>,
-    /// The histogram buckets that are read, for each operand of good events that reads any.
+    /// The histogram buckets that the queries read, with one list for each operand that counts good
+    /// events from buckets.
     pub(super) buckets: Vec<Vec<Bucket>>,
 }
 
@@ -41,7 +42,7 @@ impl Inputs {
     /// `None` if the SLO has no groups.
     pub(super) fn reporting_groups_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
         let reporting = |selector: &Selector| Some(self.reporting_series_expr(selector, range_ms, offset_ms));
-        groups_expr(self.grouped_query.as_ref()?, &reporting)
+        result_groups_expr(self.grouped_query.as_ref()?, &reporting)
     }
 
     fn reporting_series_expr(&self, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
@@ -54,18 +55,20 @@ impl Inputs {
         self.buckets.iter().map(|buckets| buckets.iter().flat_map(|bucket| bucket.bounds.clone()).collect())
     }
 
-    /// Returns an expression for the series that lack a `selected` bucket.
+    /// Returns an expression for the series that lack one of the buckets for which `selected`
+    /// returns `true`.
     fn series_lacking_buckets(&self, selected: impl Fn(&Bucket) -> bool) -> Option<String> {
         let buckets = self.buckets.iter().flatten().filter(|bucket| selected(bucket));
-        let series: Vec<String> = buckets.map(Bucket::lacking_series_expr).collect();
+        let series: Vec<String> = buckets.map(Bucket::series_lacking_bucket_expr).collect();
         (!series.is_empty()).then(|| format!("({})", series.join(" or ")))
     }
 
     /// Returns an expression that is 1 for each group in which a series lacks a bucket. It has no
     /// labels if the group is unknown.
     pub(super) fn groups_lacking_buckets(&self) -> Option<String> {
-        let lacking = |selector: &Selector| self.series_lacking_buckets(|bucket| bucket.applies_to(selector));
-        match self.grouped_query.as_ref().and_then(|query| groups_expr(query, &lacking)) {
+        let lacking =
+            |selector: &Selector| self.series_lacking_buckets(|bucket| bucket.applies_to_selector(selector));
+        match self.grouped_query.as_ref().and_then(|query| result_groups_expr(query, &lacking)) {
             Some(groups) => Some(format!("group without ({BOUND_LABEL}) ({groups})")),
             None => Some(format!("group({})", self.series_lacking_buckets(|_| true)?)),
         }
@@ -74,11 +77,12 @@ impl Inputs {
     /// Restricts `series`, an expression over `selector`, to the series that have their buckets.
     /// Returns `None` if they need no bucket.
     fn restrict_to_series_with_buckets(&self, series: &str, selector: &Selector) -> Option<String> {
-        let lacking = self.series_lacking_buckets(|bucket| bucket.applies_to(selector))?;
+        let lacking = self.series_lacking_buckets(|bucket| bucket.applies_to_selector(selector))?;
         Some(format!("({series} unless ignoring ({BOUND_LABEL}) {lacking})"))
     }
 
-    /// Rewrites a query for the counted window to exclude the series that lack a bucket.
+    /// Rewrites a query over [`COUNTED_WINDOW`] to exclude the histogram series that lack a
+    /// required bucket.
     pub(super) fn skip_series_without_buckets(
         &self,
         query: &mut Expr,
@@ -102,7 +106,7 @@ impl Inputs {
 
     /// Wraps `expr` so that it has no result if a bucket is missing in the window: the events of
     /// that time are unknown, not bad.
-    pub(super) fn require_buckets(&self, mut expr: String, window_ms: i64) -> String {
+    pub(super) fn wrap_with_bucket_presence_check(&self, mut expr: String, window_ms: i64) -> String {
         for bounds in self.bucket_selectors() {
             if let Some(exists) = presence_expr(&bounds, window_ms, 0) {
                 expr = format!("({expr}) and on () {exists}");
@@ -114,7 +118,8 @@ impl Inputs {
             }
         }
 
-        // Queries for the counted window exclude individual series instead.
+        // Only longer windows need this check; queries over `COUNTED_WINDOW` exclude individual
+        // series instead.
         if window_ms > COUNTED_WINDOW {
             for bucket in self.buckets.iter().flatten() {
                 expr = format!("({expr}) unless on () {}", bucket.incomplete_series_expr(window_ms));
@@ -128,21 +133,23 @@ impl Inputs {
 /// lacks.
 pub(super) fn traffic_selectors(original: &Indicator<Expr>, rewritten: &Indicator<Expr>) -> Vec<Selector> {
     let mut selectors = match rewritten {
-        // A total without selectors counts time slices.
-        Indicator::Events { errors, total } if total.selectors().is_empty() => {
+        // A total query without selectors counts time slices, so the error query has to show that
+        // the service reports.
+        Indicator::Events { errors, total } if total.all_selectors().is_empty() => {
             let is_guarded =
-                original.queries_by_key().first().is_some_and(|(_, errors)| has_default_value(errors));
-            if is_guarded || counts_samples_as_failures(errors) { Vec::new() } else { errors.selectors() }
+                original.queries_by_key().first().is_some_and(|(_, errors)| contains_or_fallback(errors));
+            if is_guarded || counts_samples_as_failures(errors) { Vec::new() } else { errors.all_selectors() }
         }
         Indicator::Ratio(ratio)
-            if distinct_selectors(ratio.selectors()).len() == 1 && counts_samples_as_failures(ratio) =>
+            if distinct_selectors(ratio.all_selectors()).len() == 1 && counts_samples_as_failures(ratio) =>
         {
             Vec::new()
         }
-        Indicator::Events { total: query, .. } | Indicator::Ratio(query) => query.selectors(),
+        Indicator::Events { total: query, .. } | Indicator::Ratio(query) => query.all_selectors(),
     };
 
-    // Next to a range, an instant selector only filters or adds labels, and may outlive the service.
+    // If the query has range selectors, ignore its instant selectors: they only filter or add
+    // labels, and may outlive the service.
     if selectors.iter().any(|(_, range)| range.is_some()) {
         selectors.retain(|(_, range)| range.is_some());
     }
@@ -150,9 +157,9 @@ pub(super) fn traffic_selectors(original: &Indicator<Expr>, rewritten: &Indicato
 }
 
 /// Returns whether `expr` contains a fallback such as `or vector(0)`.
-fn has_default_value(expr: &Expr) -> bool {
-    matches!(&expr.kind, ExprKind::Binary(binary) if binary.op == BinaryOp::Or && binary.rhs.selectors().is_empty())
-        || expr.children().into_iter().any(has_default_value)
+fn contains_or_fallback(expr: &Expr) -> bool {
+    matches!(&expr.kind, ExprKind::Binary(binary) if binary.op == BinaryOp::Or && binary.rhs.all_selectors().is_empty())
+        || expr.children().into_iter().any(contains_or_fallback)
 }
 
 /// Returns whether every sample counts as a failure, so that a healthy service has no samples.

@@ -1,4 +1,5 @@
-//! Fills in zero for operands that are absent because they have no events, and for no others.
+//! Substitutes zero for an absent operand of an SLO query, but only if it is absent because it has
+//! no events.
 //!
 //! In PromQL, `all - good` is empty when nothing has succeeded, and `timeouts + failures` is empty
 //! when one of them never occurred. An operand can also be absent because the query filters it out,
@@ -9,9 +10,11 @@ use model::Matcher;
 use promql::ast::{AggregateOp, Binary, BinaryOp, Cardinality, VectorMatching};
 use promql::{Expr, ExprKind, ParseOptions};
 
-use super::buckets::{BOUND_LABEL, Bucket, NAME_LABEL, is_bucket, is_same_histogram};
+use super::buckets::{BOUND_LABEL, Bucket, NAME_LABEL, is_bucket_selector, is_same_histogram};
 use super::counting::{COUNTED_WINDOW, presence_expr};
-use super::filters::{counter_selectors, label_list, matching_text, no_events_condition, selects_series};
+use super::filters::{
+    counter_selectors, format_label_list, matching_text, no_events_condition, returns_subset_of_input,
+};
 use super::indicator::{QueryAnalysis, constant_value, parse_expr, without_parentheses};
 
 /// A temporary label that keeps the operands of a sum distinct until they are added.
@@ -21,8 +24,8 @@ pub(super) const OPERAND_LABEL: &str = "sloth_operand";
 enum Fill {
     Nowhere,
     Everywhere,
-    /// For the left and the right operand, the set operations that select the series of the other
-    /// side for which a zero is filled in.
+    /// Fills in zero only under a condition. Holds, for the left and the right operand, the set
+    /// operations that select the series of the other side for which a zero is filled in.
     Where([Option<String>; 2]),
 }
 
@@ -34,10 +37,12 @@ pub(super) fn fill_absent_operands(
     analysis: &mut QueryAnalysis,
 ) -> Result<(), String> {
     let fill = match &expr.kind {
-        // The operands inside a subquery are gauges.
+        // Do not fill in zeros inside a subquery, whose operands are gauges.
         ExprKind::Subquery(_) => return Ok(()),
-        ExprKind::Binary(binary) if binary.op == BinaryOp::Add => plan_sum(binary),
-        ExprKind::Binary(binary) if binary.op == BinaryOp::Sub => plan_difference(binary, analysis),
+        ExprKind::Binary(binary) if binary.op == BinaryOp::Add => plan_zero_fill_for_sum(binary),
+        ExprKind::Binary(binary) if binary.op == BinaryOp::Sub => {
+            plan_zero_fill_for_difference(binary, analysis)
+        }
         _ => Fill::Nowhere,
     };
     for child in expr.children_mut() {
@@ -48,12 +53,14 @@ pub(super) fn fill_absent_operands(
     match (fill, subtracted_ratio(binary)) {
         (Fill::Nowhere, _) => {}
         (Fill::Everywhere, _) if binary.op == BinaryOp::Add => {
-            *expr = parse_expr(&sum_of_operands(binary), options)?
+            *expr = parse_expr(&format_sum_as_aggregation(binary), options)?
         }
         (Fill::Everywhere, Some(Binary { lhs: good, rhs: all, .. })) => {
             binary.rhs = parse_expr(&format!("((({good}) or 0 * ({all})) / ({all}))"), options)?;
         }
-        (Fill::Everywhere, None) => binary.rhs = parse_expr(&subtrahend_or_zero(binary), options)?,
+        (Fill::Everywhere, None) => {
+            binary.rhs = parse_expr(&format_subtrahend_with_zero_fill(binary), options)?
+        }
         (Fill::Where(conditions), Some(share)) => {
             binary.rhs = parse_expr(&format!("({})", format_with_zero_fill(share, &conditions)), options)?;
         }
@@ -64,7 +71,7 @@ pub(super) fn fill_absent_operands(
     Ok(())
 }
 
-fn plan_sum(binary: &Binary) -> Fill {
+fn plan_zero_fill_for_sum(binary: &Binary) -> Fill {
     let Binary { lhs, rhs, .. } = binary;
     match one_to_one_matching(binary) {
         _ if is_sum_of_counts(binary) => Fill::Everywhere,
@@ -75,11 +82,11 @@ fn plan_sum(binary: &Binary) -> Fill {
     }
 }
 
-fn plan_difference(binary: &Binary, analysis: &mut QueryAnalysis) -> Fill {
-    let share = subtracted_ratio(binary);
-    let (operation, good, total) = match share {
+fn plan_zero_fill_for_difference(binary: &Binary, analysis: &mut QueryAnalysis) -> Fill {
+    let ratio = subtracted_ratio(binary);
+    let (operation, good, total) = match ratio {
         Some(share) => (share, &share.lhs, &share.rhs),
-        None if is_minuend(&binary.lhs) => (binary, &binary.rhs, &binary.lhs),
+        None if counts_events_or_time_slices(&binary.lhs) => (binary, &binary.rhs, &binary.lhs),
         None => return Fill::Nowhere,
     };
     let Some(matching) =
@@ -90,25 +97,31 @@ fn plan_difference(binary: &Binary, analysis: &mut QueryAnalysis) -> Fill {
 
     let good_counters: Vec<_> = counter_selectors(good).into_iter().cloned().collect();
     analysis.subtrahends.extend(good_counters.iter().map(|counter| counter.matchers.clone()));
-    let buckets = Bucket::find_in_query(good, total, &narrowing_matchers(good, total, matching));
+    let buckets =
+        Bucket::find_in_query(good, total, &matchers_restricting_other_operand(good, total, matching));
     if !buckets.is_empty() {
         analysis.inputs.buckets.push(buckets);
     }
 
     let is_one_to_one = matching.cardinality == Cardinality::OneToOne;
-    let is_plain = share.is_none() || !matching.on && matching.labels.is_empty();
+    let is_plain = ratio.is_none() || !matching.on && matching.labels.is_empty();
     if is_one_to_one && is_plain && is_zero_if_absent(good, total, matching) {
-        return if is_bucket_of(good, total) { Fill::Nowhere } else { Fill::Everywhere };
+        return if selects_only_bucket_of_total(good, total) { Fill::Nowhere } else { Fill::Everywhere };
     }
 
     let exists = presence_expr(&good_counters, COUNTED_WINDOW, 0);
     analysis.absent_subtrahends.extend(exists.map(|exists| format!("group(({total}) > 0) unless {exists}")));
     let condition = zero_fill_condition(good, total, matching).filter(|_| is_one_to_one);
-    Fill::Where(if share.is_some() { [condition, None] } else { [None, condition] })
+    Fill::Where(if ratio.is_some() { [condition, None] } else { [None, condition] })
 }
 
 fn zero_fill_condition(operand: &Expr, other: &Expr, matching: &VectorMatching) -> Option<String> {
-    no_events_condition(operand, other, matching, &narrowing_matchers(operand, other, matching))
+    no_events_condition(
+        operand,
+        other,
+        matching,
+        &matchers_restricting_other_operand(operand, other, matching),
+    )
 }
 
 /// Formats `binary` with a zero filled in on each side, for the series of the other side that meet
@@ -133,13 +146,13 @@ pub(super) fn is_sum_of_counts(binary: &Binary) -> bool {
     let Binary { lhs, rhs, .. } = binary;
     match binary.op {
         BinaryOp::Add => is_zero_if_absent(lhs, rhs, matching) && is_zero_if_absent(rhs, lhs, matching),
-        BinaryOp::Sub => is_minuend(lhs) && is_zero_if_absent(rhs, lhs, matching),
+        BinaryOp::Sub => counts_events_or_time_slices(lhs) && is_zero_if_absent(rhs, lhs, matching),
         _ => false,
     }
 }
 
 /// Returns whether the result of `expr` can lack a series that has events.
-pub(super) fn is_filtered(expr: &Expr) -> bool {
+pub(super) fn may_filter_out_series(expr: &Expr) -> bool {
     has_filter(expr, false) || has_comparison(expr)
 }
 
@@ -158,7 +171,8 @@ fn has_filter(expr: &Expr, picks_slices: bool) -> bool {
         }
         ExprKind::Binary(binary) if binary.matching.is_some() => match binary.op {
             BinaryOp::Or => false,
-            // `is_sum_of_counts` has already checked the operands that are filled in.
+            // No need to recurse: `is_sum_of_counts` checks the operands that are filled with zero
+            // for filters.
             BinaryOp::Add => return !is_sum_of_counts(binary),
             BinaryOp::Sub => return !is_sum_of_counts(binary) || has_filter(&binary.lhs, picks_slices),
             _ => true,
@@ -175,7 +189,7 @@ fn counts_time_slices(expr: &Expr) -> bool {
     matches!(&without_parentheses(expr).kind, ExprKind::Call(call) if call.function.name == "count_over_time")
 }
 
-fn is_minuend(expr: &Expr) -> bool {
+fn counts_events_or_time_slices(expr: &Expr) -> bool {
     is_event_count(expr) || counts_time_slices(expr)
 }
 
@@ -189,21 +203,25 @@ fn one_to_one_matching(binary: &Binary) -> Option<&VectorMatching> {
 /// Returns whether `expr` counts events. Instant selectors with an offset are readings of one
 /// counter, so a missing one is not zero.
 fn is_event_count(expr: &Expr) -> bool {
-    let selectors = expr.selectors();
+    let selectors = expr.all_selectors();
     let mut offsets = selectors.iter().map(|(selector, range)| (range, selector.modifiers.offset_ms));
     !selectors.is_empty() && offsets.all(|(range, offset)| range.is_some() || offset == 0)
 }
 
 fn is_zero_if_absent(operand: &Expr, other: &Expr, matching: &VectorMatching) -> bool {
     is_event_count(operand)
-        && narrowing_matchers(operand, other, matching).is_empty()
+        && matchers_restricting_other_operand(operand, other, matching).is_empty()
         && !has_filter(operand, false)
 }
 
 /// Returns the matchers of `operand` that also restrict `other` through vector matching. In
 /// `a - b{route="api"}`, only that route of `a` is used.
-fn narrowing_matchers<'e>(operand: &'e Expr, other: &Expr, matching: &VectorMatching) -> Vec<&'e Matcher> {
-    let mut matchers = exclusive_matchers(operand, other);
+fn matchers_restricting_other_operand<'e>(
+    operand: &'e Expr,
+    other: &Expr,
+    matching: &VectorMatching,
+) -> Vec<&'e Matcher> {
+    let mut matchers = matchers_only_in_operand(operand, other);
     matchers.retain(|matcher| {
         is_matching_label(matching, matcher.name()) && keeps_label(operand, matcher.name())
     });
@@ -215,12 +233,12 @@ fn is_matching_label(matching: &VectorMatching, name: &str) -> bool {
 }
 
 pub(super) fn has_matcher(expr: &Expr, matcher: &Matcher) -> bool {
-    expr.selectors().iter().any(|(selector, _)| selector.matchers.contains(matcher))
+    expr.all_selectors().iter().any(|(selector, _)| selector.matchers.contains(matcher))
 }
 
 /// Returns the label matchers that `operand` has and `other` lacks.
-fn exclusive_matchers<'e>(operand: &'e Expr, other: &Expr) -> Vec<&'e Matcher> {
-    let matchers = operand.selectors().into_iter().flat_map(|(selector, _)| &selector.matchers);
+fn matchers_only_in_operand<'e>(operand: &'e Expr, other: &Expr) -> Vec<&'e Matcher> {
+    let matchers = operand.all_selectors().into_iter().flat_map(|(selector, _)| &selector.matchers);
     matchers.filter(|matcher| matcher.name() != NAME_LABEL && !has_matcher(other, matcher)).collect()
 }
 
@@ -228,7 +246,7 @@ fn exclusive_matchers<'e>(operand: &'e Expr, other: &Expr) -> Vec<&'e Matcher> {
 fn keeps_label(expr: &Expr, name: &str) -> bool {
     let drops = match &expr.kind {
         ExprKind::Selector(_) | ExprKind::Matrix(_) => return true,
-        ExprKind::Aggregate(aggregate) if !selects_series(aggregate) => {
+        ExprKind::Aggregate(aggregate) if !returns_subset_of_input(aggregate) => {
             aggregate.grouping.iter().any(|label| label == name) == aggregate.without
         }
         ExprKind::Binary(binary) if binary.op != BinaryOp::Or => {
@@ -253,16 +271,18 @@ fn subtracted_ratio(binary: &Binary) -> Option<&Binary> {
 
 /// Returns whether `good` only selects a bucket of the histograms in `total`. Histograms expose
 /// their buckets even while these are empty.
-fn is_bucket_of(good: &Expr, total: &Expr) -> bool {
+fn selects_only_bucket_of_total(good: &Expr, total: &Expr) -> bool {
     let counts = counter_selectors(total);
     let is_same_as_total = |bucket| counts.iter().any(|count| is_same_histogram(count, bucket));
-    counter_selectors(good).into_iter().all(|selector| is_bucket(selector) && is_same_as_total(selector))
-        && exclusive_matchers(good, total).iter().all(|matcher| matcher.name() == BOUND_LABEL)
+    counter_selectors(good)
+        .into_iter()
+        .all(|selector| is_bucket_selector(selector) && is_same_as_total(selector))
+        && matchers_only_in_operand(good, total).iter().all(|matcher| matcher.name() == BOUND_LABEL)
 }
 
-/// Formats a sum as an aggregation. Filling with `or` would repeat the operands, and double the
-/// size with each further operand.
-fn sum_of_operands(binary: &Binary) -> String {
+/// Formats `a + b` as a `sum` aggregation, which tolerates an absent operand. Filling in zeros with
+/// `or` would repeat the operands, and double the query's size with each further operand.
+fn format_sum_as_aggregation(binary: &Binary) -> String {
     let is_on = binary.matching.as_ref().is_some_and(|matching| matching.on);
     let mut labels = binary.matching.as_ref().map(|matching| matching.labels.clone()).unwrap_or_default();
     let grouping = if is_on {
@@ -274,11 +294,11 @@ fn sum_of_operands(binary: &Binary) -> String {
 
     let left = format!(r#"label_replace({}, "{OPERAND_LABEL}", "left", "", "")"#, binary.lhs);
     let right = format!(r#"label_replace({}, "{OPERAND_LABEL}", "right", "", "")"#, binary.rhs);
-    format!("sum {grouping} ({}) ({left} or {right})", label_list(&labels))
+    format!("sum {grouping} ({}) ({left} or {right})", format_label_list(&labels))
 }
 
 /// Formats the right side of a difference, with a zero for each series that only the left side has.
-fn subtrahend_or_zero(binary: &Binary) -> String {
+fn format_subtrahend_with_zero_fill(binary: &Binary) -> String {
     // `a - b` has the same series as `a`, so only the innermost minuend is repeated. Otherwise the
     // size would double with each further operand.
     let mut minuend = &binary.lhs;

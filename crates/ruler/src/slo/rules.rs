@@ -11,7 +11,7 @@ use promql::{Expr, ParseOptions};
 
 use super::counting::{COUNTED_WINDOW, exact_rates_expr, pending_rates_expr, presence_expr, selector_text};
 use super::expiry::series_count_expr;
-use super::filters::label_list;
+use super::filters::format_label_list;
 use super::indicator::{Indicator, QueryAnalysis, parse_query};
 use super::inputs::Inputs;
 use super::operands::OPERAND_LABEL;
@@ -20,13 +20,14 @@ use crate::{Defaults, Group, GroupSpec, RuleFile, RuleScope, RuleSpec};
 
 pub(super) const ERRORS: &str = "slo:sli_errors:rate5m";
 pub(super) const EVENTS: &str = "slo:sli_events:rate5m";
-/// The amounts that the next four minutes will add to the summed rates for the events that have
-/// already occurred.
+/// The metrics for the amounts that past errors and events will still add to the summed 5-minute
+/// rates in the next four minutes.
 pub(super) const PENDING_ERRORS: &str = "slo:sli_errors_pending:rate5m";
 pub(super) const PENDING_EVENTS: &str = "slo:sli_events_pending:rate5m";
-/// Identifies the queries that produced the samples with the same timestamp.
+/// The metric whose value identifies the revision of the SLO's queries that produced the samples
+/// with the same timestamp.
 pub(super) const REVISION: &str = "slo:sli_revision:hash";
-/// The name prefix of the error ratio metrics. The window follows it.
+/// The name prefix of the error ratio metrics, which is followed by the window, such as `5m`.
 pub(super) const RATIO: &str = "slo:sli_error:ratio_rate";
 pub(super) const ABSENT: &str = "slo:sli_absent:bool";
 pub(super) const GROUP_ABSENT: &str = "slo:group_absent:info";
@@ -37,16 +38,18 @@ pub(super) const COVERAGE: &str = "slo:period_coverage:ratio";
 pub(super) const SHORT_WINDOWS: [&str; 3] = ["5m", "30m", "1h"];
 pub(super) const LONG_WINDOWS: [&str; 4] = ["2h", "6h", "1d", "3d"];
 
-/// The labels of [`SELECTOR_ABSENT`] and [`SELECTOR_SERIES`].
+/// The names of the labels that identify the query and the selector in [`SELECTOR_ABSENT`] and
+/// [`SELECTOR_SERIES`] series.
 pub(super) const QUERY_LABEL: &str = "sloth_query";
 pub(super) const SELECTOR_LABEL: &str = "sloth_selector";
 
-/// The default for how long a group without data is reported as missing, in ms. The group may have
-/// ended permanently.
+/// The default for how long a label group without data is reported as missing, in ms. The time is
+/// limited because the group may have ended permanently.
 pub(super) const GROUP_TIMEOUT: i64 = DAY;
 /// The default window in which a service without a sample counts as having no data, in ms.
 pub(super) const NO_DATA_WINDOW: i64 = 5 * MINUTE;
-/// Every evaluation reads this far back to bridge a gap, ms. Longer gaps are left to [`History`].
+/// The longest gap between two counter samples that a rule evaluation bridges, in ms. Longer gaps
+/// are left to the backfill ([`History`]).
 const MAX_GAP: i64 = HOUR;
 /// The fraction by which a ratio can leave its valid range because its counters are scraped at
 /// different times.
@@ -63,8 +66,8 @@ fn ratio_expr(errors: &str, total: &str) -> String {
 }
 
 impl Slo {
-    /// Returns the matchers for the SLO's own series. Another region may have a local SLO with the
-    /// id of a global one.
+    /// Returns the matchers for the SLO's own series. Those of a global SLO exclude other regions,
+    /// which may have a local SLO with the same id.
     pub(super) fn series_matchers(&self, scope: RuleScope) -> String {
         let region = if scope == RuleScope::Local { "" } else { r#", __region__="""# };
         format!("{SLO_ID_LABEL}={:?}{region}", self.id())
@@ -75,8 +78,8 @@ impl Slo {
         ((100.0 - self.objective) * 1e12).round() / 1e14
     }
 
-    /// Returns a positive hash of the SLO's queries that fits exactly in a float. It is stored, so
-    /// it must not depend on the rewrites.
+    /// Returns a positive hash of the SLO's queries that fits exactly in a float. The hash is
+    /// stored, so it must not depend on how the queries are rewritten.
     pub(super) fn query_revision(&self, options: &ParseOptions) -> Result<u64, String> {
         let mut queries = Labels::empty();
         for (key, template) in self.indicator.queries_by_key() {
@@ -97,13 +100,13 @@ impl Slo {
             rules: Vec::new(),
         };
 
-        recorder.record_counts(&indicator, options)?;
-        recorder.record_windows(options)?;
-        recorder.record_budget();
-        recorder.record_constants();
-        recorder.record_absence();
-        recorder.record_selectors();
-        recorder.record_validity();
+        recorder.add_count_rules(&indicator, options)?;
+        recorder.add_window_ratio_rules(options)?;
+        recorder.add_budget_rules();
+        recorder.add_constant_rules();
+        recorder.add_absence_rules();
+        recorder.add_selector_rules();
+        recorder.add_validity_rules();
 
         let alerts = self.alerting_rules(&recorder);
         let mut rules = recorder.rules;
@@ -119,7 +122,8 @@ impl Slo {
         mut defaults: Defaults,
         options: &ParseOptions,
     ) -> Result<Group, String> {
-        // The sums of the period need samples that are exactly one minute apart.
+        // The sums over the SLO period need samples exactly one minute apart, so the evaluation
+        // interval must divide a minute.
         if MINUTE % defaults.interval != 0 {
             defaults.interval = MINUTE;
         }
@@ -143,7 +147,7 @@ pub(super) struct Recorder<'s> {
 }
 
 impl Recorder<'_> {
-    pub(super) fn inputs(&self) -> &Inputs {
+    pub(super) fn query_inputs(&self) -> &Inputs {
         &self.analysis.inputs
     }
 
@@ -160,35 +164,36 @@ impl Recorder<'_> {
     }
 
     /// Returns an expression for the SLO's metric `name` without the configured labels. Editing
-    /// those starts new series, which must not start a new budget.
-    fn metric_expr(&self, name: &str) -> String {
+    /// those labels starts new series, which must not start a new error budget.
+    fn recorded_metric_expr(&self, name: &str) -> String {
         let configured: Vec<String> = self.slo.labels.keys().map(|name| golang::quote(name)).collect();
         format!("max without ({}) ({name}{{{}}})", configured.join(", "), self.slo_matchers)
     }
 
     fn error_ratio_expr(&self, window: &str) -> String {
-        self.metric_expr(&format!("{RATIO}{window}"))
+        self.recorded_metric_expr(&format!("{RATIO}{window}"))
     }
 
-    /// Like `metric_expr`, but excludes samples from other query revisions. Those are kept in
-    /// storage, so that an edit can be reverted.
+    /// Returns an expression for the SLO's metric `name` that excludes samples from other query
+    /// revisions. Such samples are kept in storage, so that an edit can be reverted.
     fn current_revision_expr(&self, name: &str) -> String {
         format!(
             "({} unless on () {REVISION}{{{}}} != {})",
-            self.metric_expr(name),
+            self.recorded_metric_expr(name),
             self.slo_matchers,
             self.revision
         )
     }
 
-    /// Returns the list of labels that the SLO's series have in addition to those of a group.
+    /// Returns the names of the labels that the SLO adds to the labels of its query results, as a
+    /// PromQL label list.
     pub(super) fn slo_label_list(&self) -> String {
         let generated = [SLO_ID_LABEL, "sloth_service", "sloth_slo", "sloth_window"].map(str::to_owned);
-        label_list(self.slo.labels.keys().chain(&generated))
+        format_label_list(self.slo.labels.keys().chain(&generated))
     }
 
-    /// Reduces `expr`, which reads the series of the SLO or of the service, to the labels with
-    /// which groups are recorded.
+    /// Wraps `expr`, which reads the series of the SLO or of the service, in an aggregation that
+    /// keeps only the labels that identify an SLO group.
     fn reduce_to_group_labels(&self, expr: &str) -> String {
         let slo_labels = self.slo_label_list();
         if self.scope == RuleScope::Local {
@@ -199,7 +204,8 @@ impl Recorder<'_> {
         format!("max without ({slo_labels}, {REGION_LABEL}) ({renamed})")
     }
 
-    /// Returns an expression that has a value for each group that is counted.
+    /// Returns an expression that has a value for each label group whose counts the current queries
+    /// have recorded.
     fn counted_groups_expr(&self) -> String {
         match self.slo.indicator {
             Indicator::Events { .. } => self.current_revision_expr(EVENTS),
@@ -217,8 +223,8 @@ impl Recorder<'_> {
         let at_last_minute = |name| format!("last_over_time({}[1m:1m])", self.current_revision_expr(name));
         let sum = |name, pending| {
             let minutes = format!("sum_over_time({}[{window}:1m])", self.current_revision_expr(name));
-            // The backfill records no pending values, so in the first minute the current value is
-            // used instead.
+            // The backfill records no pending amounts, so in the first minute of evaluations the
+            // current pending amount is used instead of the previous minute's.
             let first = format!(
                 "{} unless on () {}",
                 self.current_revision_expr(pending),
@@ -239,22 +245,25 @@ impl Recorder<'_> {
     /// in the range. Returns `None` if groups are never reported as missing.
     pub(super) fn missing_groups_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
         let timeout = self.slo.no_data.as_ref().map_or(GROUP_TIMEOUT, |alert| alert.group_timeout);
-        let reporting = self.inputs().reporting_groups_expr(range_ms, offset_ms).filter(|_| timeout > 0)?;
+        let reporting =
+            self.query_inputs().reporting_groups_expr(range_ms, offset_ms).filter(|_| timeout > 0)?;
         let recently = model::time::format_duration(self.no_data_window().saturating_add(timeout));
         let recent_groups = self.reduce_to_group_labels(&format!(
             "present_over_time({}[{recently}:1m])",
             self.counted_groups_expr()
         ));
-        // A series without labels comes from a guard and is not a group.
+        // Drop the series without labels: it comes from a fallback such as `or vector(0)` and is
+        // not a group.
         Some(format!("({recent_groups} unless {} unless vector(1))", self.reduce_to_group_labels(&reporting)))
     }
 
-    /// Returns the lowest plausible error ratio of the period.
+    /// Returns the lowest error ratio over the SLO period that is still considered valid. It is
+    /// slightly negative.
     fn min_valid_ratio(&self) -> f64 {
         -RATIO_TOLERANCE * self.slo.error_budget()
     }
 
-    fn record_counts(&mut self, indicator: &Indicator<Expr>, options: &ParseOptions) -> Result<(), String> {
+    fn add_count_rules(&mut self, indicator: &Indicator<Expr>, options: &ParseOptions) -> Result<(), String> {
         if let Indicator::Events { errors, total } = indicator {
             for (name, pending, query) in [(EVENTS, PENDING_EVENTS, total), (ERRORS, PENDING_ERRORS, errors)]
             {
@@ -263,7 +272,11 @@ impl Recorder<'_> {
                     (pending, pending_rates_expr(query, options)?),
                 ];
                 for (name, rates) in rates {
-                    self.add_recording_rule(name, self.inputs().require_buckets(rates, COUNTED_WINDOW), &[]);
+                    self.add_recording_rule(
+                        name,
+                        self.query_inputs().wrap_with_bucket_presence_check(rates, COUNTED_WINDOW),
+                        &[],
+                    );
                 }
             }
         }
@@ -271,31 +284,32 @@ impl Recorder<'_> {
         Ok(())
     }
 
-    fn record_windows(&mut self, options: &ParseOptions) -> Result<(), String> {
+    fn add_window_ratio_rules(&mut self, options: &ParseOptions) -> Result<(), String> {
         for window in SHORT_WINDOWS.into_iter().chain(LONG_WINDOWS) {
-            let of_window = match self.slo.indicator.normalize_for_window(window, options)?.0 {
+            let window_ratio = match self.slo.indicator.normalize_for_window(window, options)?.0 {
                 Indicator::Events { errors, total } => ratio_expr(&errors.to_string(), &total.to_string()),
                 Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
             };
 
             let window_ms = model::time::parse_duration(window).map_err(|error| error.to_string())?;
-            let mut expr = self.inputs().require_buckets(of_window.clone(), window_ms);
-            // A window that starts before a bucket existed falls back to the ratio of the time that
-            // could be counted.
-            if window_ms > COUNTED_WINDOW && !self.inputs().buckets.is_empty() {
-                let mut of_counted_time = self.reduce_to_group_labels(&self.recorded_ratio_expr(window));
+            let mut expr =
+                self.query_inputs().wrap_with_bucket_presence_check(window_ratio.clone(), window_ms);
+            // If a window starts before the histogram bucket existed, fall back to the ratio of the
+            // recorded counts in that window.
+            if window_ms > COUNTED_WINDOW && !self.query_inputs().buckets.is_empty() {
+                let mut recorded_ratio = self.reduce_to_group_labels(&self.recorded_ratio_expr(window));
                 if self.analysis.is_ratio_filtered {
-                    of_counted_time =
-                        format!("{of_counted_time} and {}", self.reduce_to_group_labels(&of_window));
+                    recorded_ratio =
+                        format!("{recorded_ratio} and {}", self.reduce_to_group_labels(&window_ratio));
                 }
-                expr = format!("{} or {of_counted_time}", self.reduce_to_group_labels(&expr));
+                expr = format!("{} or {recorded_ratio}", self.reduce_to_group_labels(&expr));
             }
             self.add_recording_rule(&format!("{RATIO}{window}"), expr, &[("sloth_window", window)]);
         }
         Ok(())
     }
 
-    fn record_budget(&mut self) {
+    fn add_budget_rules(&mut self) {
         let period = self.slo.period.window_name();
         self.add_recording_rule(
             &format!("{RATIO}{period}"),
@@ -317,18 +331,23 @@ impl Recorder<'_> {
             format!("{} / {budget}", self.error_ratio_expr("5m")),
             &[],
         );
-        // More good events than events must not show as a budget above 100 %.
+        // Drop a negative error ratio (more good events than total events), which would show as a
+        // budget above 100 %.
         let burn_rate =
             format!("({} >= {}) / {budget}", self.error_ratio_expr(&period), self.min_valid_ratio());
         self.add_recording_rule("slo:period_burn_rate:ratio", burn_rate.clone(), &[]);
         self.add_recording_rule("slo:period_error_budget_remaining:ratio", format!("1 - {burn_rate}"), &[]);
     }
 
-    fn record_constants(&mut self) {
+    fn add_constant_rules(&mut self) {
         let budget = self.slo.error_budget();
         self.add_recording_rule("slo:objective:ratio", format!("vector(1 - {budget})"), &[]);
         self.add_recording_rule("slo:error_budget:ratio", format!("vector({budget})"), &[]);
-        self.add_recording_rule("slo:time_period:days", format!("vector({})", self.slo.period.days()), &[]);
+        self.add_recording_rule(
+            "slo:time_period:days",
+            format!("vector({})", self.slo.period.length_in_days()),
+            &[],
+        );
 
         let objective = self.slo.objective.to_string();
         let info = [
@@ -339,10 +358,10 @@ impl Recorder<'_> {
         self.add_recording_rule("sloth_slo_info", "vector(1)".into(), &info);
     }
 
-    fn record_absence(&mut self) {
-        // This rule reads no recorded series, so it works however long ago the service was last
-        // seen.
-        if let Some(present) = self.inputs().presence_expr(self.no_data_window(), 0) {
+    fn add_absence_rules(&mut self) {
+        // The absence rule reads no recorded series, so it works however long ago the service was
+        // last seen.
+        if let Some(present) = self.query_inputs().presence_expr(self.no_data_window(), 0) {
             self.add_recording_rule(ABSENT, format!("0 * {present} or vector(1)"), &[]);
         }
         if let Some(missing) = self.missing_groups_expr(self.no_data_window(), 0) {
@@ -350,7 +369,7 @@ impl Recorder<'_> {
         }
     }
 
-    fn record_selectors(&mut self) {
+    fn add_selector_rules(&mut self) {
         for (key, selector) in &self.analysis.selectors {
             let text = selector_text(selector);
             let labels = [(QUERY_LABEL, *key), (SELECTOR_LABEL, &text)];
@@ -361,7 +380,7 @@ impl Recorder<'_> {
         }
     }
 
-    fn record_validity(&mut self) {
+    fn add_validity_rules(&mut self) {
         let highest = 1.0 + RATIO_TOLERANCE;
         let outside = |window: &str, lowest: f64| {
             let ratio = self.error_ratio_expr(window);
@@ -373,14 +392,18 @@ impl Recorder<'_> {
         self.add_recording_rule(INVALID, impossible, &[("sloth_problem", "impossible_ratio")]);
 
         if matches!(self.slo.indicator, Indicator::Events { .. }) && !self.analysis.is_total_filtered {
-            let unmatched =
-                format!("group({} > 0 unless {})", self.metric_expr(ERRORS), self.metric_expr(EVENTS));
+            let unmatched = format!(
+                "group({} > 0 unless {})",
+                self.recorded_metric_expr(ERRORS),
+                self.recorded_metric_expr(EVENTS)
+            );
             self.add_recording_rule(INVALID, unmatched, &[("sloth_problem", "unmatched_errors")]);
         }
 
-        // If there is no data at all, the no-data alert reports that instead.
+        // Do not report an invalid indicator if there is no data at all; the no-data alert covers
+        // that case.
         let with_data = format!("unless on () {ABSENT}{{{}}} == 1", self.slo_matchers);
-        if let Some(lacking) = self.inputs().groups_lacking_buckets() {
+        if let Some(lacking) = self.query_inputs().groups_lacking_buckets() {
             self.add_recording_rule(
                 INVALID,
                 format!("{lacking} {with_data}"),
@@ -389,7 +412,7 @@ impl Recorder<'_> {
         }
         if !self.analysis.absent_subtrahends.is_empty() {
             let errors = match self.slo.indicator {
-                Indicator::Events { .. } => self.metric_expr(ERRORS),
+                Indicator::Events { .. } => self.recorded_metric_expr(ERRORS),
                 Indicator::Ratio(_) => self.error_ratio_expr("5m"),
             };
             let absent = self.analysis.absent_subtrahends.join(" or ");

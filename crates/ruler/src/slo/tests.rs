@@ -23,7 +23,7 @@ fn expand_to_yaml(text: &str) -> Result<String, String> {
     let slos = parse_slos(text, SloPeriod::default(), &options).map_err(|errors| errors.join("\n"))?;
     let rules: String =
         slos.iter().map(|slo| slo.to_group_spec(RuleScope::Local, &options).unwrap().to_yaml(0)).collect();
-    crate::parse(&format!("groups:\n{rules}"), false, &options).unwrap();
+    crate::parse_rule_file(&format!("groups:\n{rules}"), false, &options).unwrap();
     Ok(rules)
 }
 
@@ -38,7 +38,7 @@ fn kubernetes_object_expands_like_a_file() {
 }
 
 #[test]
-fn errors_name_their_position() {
+fn slo_file_errors_include_line_and_column() {
     for (from, to, error) in [
         ("99.9", "100", "6:14: objective must be"),
         ("[{{.window}}]", "[5m]", "10:20: total_query: the query must contain {{.window}}"),
@@ -71,7 +71,7 @@ fn corrupted_file_is_rejected_or_expands_to_valid_rules() {
 }
 
 #[test]
-fn a_period_has_the_names_and_limits_of_sloth() {
+fn each_period_uses_sloth_metric_names_and_burn_rate_thresholds() {
     for (period, name, limit) in [("7d", "1w", "3.5"), ("4w", "4w", "5.6"), ("30d", "30d", "6")] {
         let rules = expand_to_yaml(&FILE.replace("99.9", &format!("99.9\n  period: {period}"))).unwrap();
         assert!(rules.contains(&format!("record: \"slo:sli_error:ratio_rate{name}\"")), "{rules}");
@@ -80,7 +80,7 @@ fn a_period_has_the_names_and_limits_of_sloth() {
 }
 
 #[test]
-fn the_no_data_alert_is_routed_like_the_most_urgent_other_one() {
+fn no_data_alert_inherits_labels_of_the_most_urgent_burn_rate_alert() {
     let severities = |alerting: &str| {
         let options = ParseOptions::default();
         let text =
@@ -104,7 +104,7 @@ fn the_no_data_alert_is_routed_like_the_most_urgent_other_one() {
 }
 
 #[test]
-fn a_ratio_as_objective_and_a_guard_that_invents_events_are_warnings() {
+fn lint_warns_about_fractional_objective_and_nonzero_fallback() {
     let warnings = |from, to| {
         let options = ParseOptions::default();
         parse_slos(&FILE.replace(from, to), SloPeriod::default(), &options).unwrap()[0]
@@ -139,7 +139,7 @@ fn the_revision_depends_only_on_the_meaning_of_the_queries() {
 }
 
 #[test]
-fn the_interval_divides_a_minute() {
+fn slo_evaluation_interval_divides_a_minute() {
     let options = ParseOptions::default();
     let slo = parse_slos(FILE, SloPeriod::default(), &options).unwrap().remove(0);
     let interval = |interval| {

@@ -16,7 +16,7 @@ pub struct TestFile {
     pub rule_files: Vec<String>,
     /// The files of global rules, in the same form as `rule_files`.
     pub global_rule_files: Vec<String>,
-    /// How often rules are evaluated.
+    /// The interval at which the rules are evaluated, in ms.
     pub interval: i64,
     /// The names of rule groups, in the order in which they are evaluated.
     pub order: Vec<String>,
@@ -36,9 +36,9 @@ pub struct TestGroup {
     pub interval: i64,
     /// The input series and their values, in the notation of PromQL tests.
     pub series: Vec<(String, String)>,
-    /// Expected alerts.
+    /// The assertions about firing alerts (`alert_rule_test`).
     pub alerts: Vec<AlertTest>,
-    /// Expected query results.
+    /// The assertions about query results (`promql_expr_test`).
     pub exprs: Vec<ExprTest>,
     /// The external labels that templates see.
     pub external_labels: Labels,
@@ -62,7 +62,7 @@ pub struct AlertTest {
 /// The expected result of an expression at a given time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExprTest {
-    /// The PromQL expression.
+    /// The PromQL expression whose result is checked.
     pub expr: String,
     /// The evaluation time, in ms since the start of the test.
     pub eval_time: i64,
@@ -70,18 +70,19 @@ pub struct ExprTest {
     pub expected: Vec<ExpectedSample>,
 }
 
-/// An expected sample.
+/// A sample that a rule unit test expects in a query result.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExpectedSample {
     /// The series in PromQL notation, such as `up{job="a"}`.
     pub labels: String,
     /// The expected float value. Ignored if `histogram` is set.
     pub value: f64,
-    /// The expected histogram as a literal, or empty.
+    /// The expected native histogram in the notation of input series, or empty if a float is
+    /// expected.
     pub histogram: String,
 }
 
-/// Parses a unit test file. Fails with all errors.
+/// Parses a rule unit test file. On failure, returns all errors that were found.
 pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
     const TYPE: &str = "main.unitTestFile";
     let root = yaml::parse(text).map_err(|error| vec![error.to_string()])?;
@@ -89,12 +90,12 @@ pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
     let mut file = TestFile::default();
 
     for (key, value) in decoder.mapping_pairs(&root, TYPE) {
-        match key.text().unwrap_or_default() {
-            "rule_files" => file.rule_files = decoder.string_list(value),
-            "global_rule_files" => file.global_rule_files = decoder.string_list(value),
-            "evaluation_interval" => file.interval = decoder.duration(value),
-            "group_eval_order" => file.order = decoder.string_list(value),
-            "fuzzy_compare" => file.fuzzy = decoder.bool(value),
+        match key.scalar_text().unwrap_or_default() {
+            "rule_files" => file.rule_files = decoder.decode_string_list(value),
+            "global_rule_files" => file.global_rule_files = decoder.decode_string_list(value),
+            "evaluation_interval" => file.interval = decoder.decode_duration(value),
+            "group_eval_order" => file.order = decoder.decode_string_list(value),
+            "fuzzy_compare" => file.fuzzy = decoder.decode_bool(value),
             "tests" => {
                 let groups = decoder.list_items(value, "[]main.testGroup");
                 file.groups = groups.iter().map(|group| read_test_group(&mut decoder, group)).collect();
@@ -107,7 +108,7 @@ pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
         file.interval = 60_000;
     }
 
-    let mut errors = decoder.finish();
+    let mut errors = decoder.into_errors();
     if let Some(name) = first_duplicate(&file.order) {
         errors.push(format!("group name repeated in evaluation order: {name}"));
     }
@@ -115,7 +116,7 @@ pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
 }
 
 fn read_float(decoder: &mut Decoder, node: &Node) -> f64 {
-    let text = node.text().unwrap_or("a mapping or list");
+    let text = node.scalar_text().unwrap_or("a mapping or list");
     match node.as_float().or_else(|| model::number::parse_float(text).ok()) {
         Some(value) => value,
         None if node.kind == Kind::Null => 0.0,
@@ -130,9 +131,9 @@ fn read_test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
     const TYPE: &str = "main.testGroup";
     let mut group = TestGroup::default();
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
-        match key.text().unwrap_or_default() {
-            "name" => group.name = decoder.string(value),
-            "interval" => group.interval = decoder.duration(value),
+        match key.scalar_text().unwrap_or_default() {
+            "name" => group.name = decoder.decode_string(value),
+            "interval" => group.interval = decoder.decode_duration(value),
             "input_series" => {
                 let series = decoder.list_items(value, "[]main.series");
                 group.series = series.iter().map(|series| read_input_series(decoder, series)).collect();
@@ -146,10 +147,10 @@ fn read_test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
                 group.exprs = tests.iter().map(|test| read_expr_test(decoder, test)).collect();
             }
             "external_labels" => {
-                let labels = decoder.string_map(value);
+                let labels = decoder.decode_string_map(value);
                 group.external_labels = Labels::from_pairs(&labels).unwrap_or_default();
             }
-            "external_url" => group.external_url = decoder.string(value),
+            "external_url" => group.external_url = decoder.decode_string(value),
             "start_timestamp" => group.start = read_timestamp(decoder, value),
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -162,7 +163,7 @@ fn read_timestamp(decoder: &mut Decoder, node: &Node) -> i64 {
     if node.kind == Kind::Null {
         return 0;
     }
-    let text = node.text().unwrap_or_default();
+    let text = node.scalar_text().unwrap_or_default();
     let seconds = || model::number::parse_float(text).ok().filter(|seconds| seconds.abs() < 9e15);
     match model::time::parse_rfc3339(text)
         .or_else(|| seconds().map(|seconds| (seconds * 1000.0).round() as i64))
@@ -179,9 +180,9 @@ fn read_input_series(decoder: &mut Decoder, node: &Node) -> (String, String) {
     const TYPE: &str = "main.series";
     let mut pair = (String::new(), String::new());
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
-        match key.text().unwrap_or_default() {
-            "series" => pair.0 = decoder.string(value),
-            "values" => pair.1 = decoder.string(value),
+        match key.scalar_text().unwrap_or_default() {
+            "series" => pair.0 = decoder.decode_string(value),
+            "values" => pair.1 = decoder.decode_string(value),
             _ => decoder.record_unknown_field(key, TYPE),
         }
     }
@@ -192,9 +193,9 @@ fn read_alert_test(decoder: &mut Decoder, node: &Node) -> AlertTest {
     const TYPE: &str = "main.alertTestCase";
     let mut test = AlertTest::default();
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
-        match key.text().unwrap_or_default() {
-            "eval_time" => test.eval_time = decoder.duration(value),
-            "alertname" => test.name = decoder.string(value),
+        match key.scalar_text().unwrap_or_default() {
+            "eval_time" => test.eval_time = decoder.decode_duration(value),
+            "alertname" => test.name = decoder.decode_string(value),
             "exp_alerts" => {
                 let alerts = decoder.list_items(value, "[]main.alert");
                 test.expected = alerts.iter().map(|alert| read_expected_alert(decoder, alert)).collect();
@@ -212,9 +213,9 @@ fn read_expected_alert(
     const TYPE: &str = "main.alert";
     let mut alert = (BTreeMap::new(), BTreeMap::new());
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
-        match key.text().unwrap_or_default() {
-            "exp_labels" => alert.0 = decoder.string_map(value),
-            "exp_annotations" => alert.1 = decoder.string_map(value),
+        match key.scalar_text().unwrap_or_default() {
+            "exp_labels" => alert.0 = decoder.decode_string_map(value),
+            "exp_annotations" => alert.1 = decoder.decode_string_map(value),
             _ => decoder.record_unknown_field(key, TYPE),
         }
     }
@@ -225,9 +226,9 @@ fn read_expr_test(decoder: &mut Decoder, node: &Node) -> ExprTest {
     const TYPE: &str = "main.promqlTestCase";
     let mut test = ExprTest::default();
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
-        match key.text().unwrap_or_default() {
-            "expr" => test.expr = decoder.string(value),
-            "eval_time" => test.eval_time = decoder.duration(value),
+        match key.scalar_text().unwrap_or_default() {
+            "expr" => test.expr = decoder.decode_string(value),
+            "eval_time" => test.eval_time = decoder.decode_duration(value),
             "exp_samples" => {
                 let samples = decoder.list_items(value, "[]main.sample");
                 test.expected = samples.iter().map(|sample| read_expected_sample(decoder, sample)).collect();
@@ -242,10 +243,10 @@ fn read_expected_sample(decoder: &mut Decoder, node: &Node) -> ExpectedSample {
     const TYPE: &str = "main.sample";
     let mut sample = ExpectedSample::default();
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
-        match key.text().unwrap_or_default() {
-            "labels" => sample.labels = decoder.string(value),
+        match key.scalar_text().unwrap_or_default() {
+            "labels" => sample.labels = decoder.decode_string(value),
             "value" => sample.value = read_float(decoder, value),
-            "histogram" => sample.histogram = decoder.string(value),
+            "histogram" => sample.histogram = decoder.decode_string(value),
             _ => decoder.record_unknown_field(key, TYPE),
         }
     }

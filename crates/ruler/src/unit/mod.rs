@@ -37,7 +37,7 @@ pub trait Engine {
         interval: i64,
     ) -> Result<Vec<Sample>, String>;
 
-    /// Returns `a + b`, or `a - b` if `subtract` is set.
+    /// Returns the sum of two native histograms, or `a - b` if `subtract` is set.
     fn combine_histograms(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String>;
 }
 
@@ -84,12 +84,12 @@ pub fn run_tests(
                 |errors: Vec<String>| errors.into_iter().map(|e| format!("{file}: {e}")).collect::<Vec<_>>();
             let parsed = read(path)
                 .map_err(|e| vec![e])
-                .and_then(|text| crate::parse(&text, test_options.lenient, options));
+                .and_then(|text| crate::parse_rule_file(&text, test_options.lenient, options));
             match parsed.map_err(with_file_name).and_then(|rules| {
                 Group::from_rule_file(&file, &rules, defaults, options).map_err(|e| vec![e])
             }) {
                 Ok(loaded) if *scope == RuleScope::Local => groups.extend(loaded),
-                Ok(loaded) => groups.extend(loaded.into_iter().map(Group::global_for_tests)),
+                Ok(loaded) => groups.extend(loaded.into_iter().map(Group::into_global_for_unit_tests)),
                 Err(load_errors) => {
                     results.push((name, load_errors));
                     return results;
@@ -97,7 +97,7 @@ pub fn run_tests(
             }
         }
 
-        // Groups that `group_eval_order` does not list get the first rank.
+        // Rule groups that `group_eval_order` does not list sort like its first entry.
         groups.sort_by_key(|group| {
             tests.order.iter().position(|name| *name == group.name).map_or(0, |index| index)
         });
@@ -143,7 +143,7 @@ impl TestGroup {
     }
 }
 
-/// An input sample that is not loaded yet.
+/// A sample of an input series that has not been added to the test's storage yet.
 struct PendingSample {
     labels: Labels,
     timestamp: i64,
@@ -159,7 +159,8 @@ struct TestRunner<'a> {
     engine: &'a dyn Engine,
     options: &'a ParseOptions,
     data: MemorySource,
-    /// The newest sample of each series whose newest sample is a histogram.
+    /// The newest histogram of each series, for computing counter reset hints. A float sample
+    /// removes the entry.
     last_histograms: BTreeMap<Labels, Arc<Histogram>>,
     /// The input samples that are not loaded yet, latest first.
     pending_samples: Vec<PendingSample>,
@@ -178,7 +179,7 @@ impl<'a> TestRunner<'a> {
         options: &'a ParseOptions,
     ) -> Result<Self, String> {
         let mut pending_samples = Vec::new();
-        // Samples after the last test are never loaded.
+        // Expand only the input samples up to the last assertion; later ones are never loaded.
         let needed_samples = (group.last_eval_time() / interval.max(1)).unsigned_abs() + 1;
 
         for (series, values) in &group.series {
@@ -187,7 +188,7 @@ impl<'a> TestRunner<'a> {
             let mut combine =
                 |a: &Histogram, b: &Histogram, subtract: bool| engine.combine_histograms(a, b, subtract);
             for (index, value) in parsed
-                .expand_first(needed_samples, &mut combine)
+                .expand_first_values(needed_samples, &mut combine)
                 .map_err(|error| format!("{series}: {error}"))?
                 .into_iter()
                 .enumerate()
@@ -206,7 +207,8 @@ impl<'a> TestRunner<'a> {
         Ok(Self {
             tests,
             group,
-            // Start as restored, so that `ALERTS` is written from the first evaluation.
+            // Mark the alert state as already restored, so that `ALERTS` is written from the first
+            // evaluation.
             states: groups.iter().map(|group| GroupState::new(group, true)).collect(),
             groups,
             engine,
@@ -224,7 +226,8 @@ impl<'a> TestRunner<'a> {
         })
     }
 
-    /// Formats the time of the last assertion, and all series up to that time.
+    /// Returns the formatted end time of the test, just after its last assertion, and a dump of all
+    /// series up to that time.
     fn dump_series(&self) -> (String, String) {
         let end = self.group.last_eval_time() / 1000 + 1;
         let request = SelectRequest {
@@ -295,7 +298,7 @@ impl<'a> TestRunner<'a> {
         let tests = &self.group.exprs;
         for test in tests {
             self.load_samples_until(start + test.eval_time);
-            self.check_expr(test, start + test.eval_time);
+            self.check_expr_result(test, start + test.eval_time);
         }
         std::mem::take(&mut self.errors)
     }
@@ -379,7 +382,8 @@ impl<'a> TestRunner<'a> {
         let to_label_sets = |(labels, annotations): &(BTreeMap<String, String>, BTreeMap<String, String>)| {
             let mut labels = labels.clone();
             labels.insert("alertname".into(), test.name.clone());
-            // The keys of a mapping are unique, and an empty name is not a valid label.
+            // Building the label sets cannot fail on duplicates, since mapping keys are unique. It
+            // fails for an empty label name, which is invalid.
             (
                 Labels::from_pairs(&labels).unwrap_or_default(),
                 Labels::from_pairs(annotations).unwrap_or_default(),
@@ -408,7 +412,7 @@ impl<'a> TestRunner<'a> {
         }
     }
 
-    fn check_expr(&mut self, test: &ExprTest, time: i64) {
+    fn check_expr_result(&mut self, test: &ExprTest, time: i64) {
         let prefix =
             format!("    expr: {}, time: {}", golang::quote(&test.expr), format_duration(test.eval_time));
         let got = match self.engine.evaluate_instant(&self.data, &test.expr, time, self.tests.interval) {

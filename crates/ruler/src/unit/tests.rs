@@ -19,7 +19,7 @@ impl Engine for Promql {
         let tree = promql::parse(expr, &ParseOptions::default()).map_err(|error| error.to_string())?;
         let ctx = EvalContext {
             subquery_step_ms: interval,
-            ..EvalContext::instant(TenantId::anonymous(), time, QueryBudget::unlimited())
+            ..EvalContext::for_instant_query(TenantId::anonymous(), time, QueryBudget::unlimited())
         };
         let result =
             evaluate(&tree, StepGrid::instant(time), data, &ctx).map_err(|error| error.to_string())?;
@@ -64,7 +64,7 @@ groups:
     expr: job:up:sum * 2
 "#;
 
-fn test_failures(tests: &str) -> Vec<String> {
+fn run_and_collect_failures(tests: &str) -> Vec<String> {
     let tests = parse(tests).unwrap();
     let read = |_: &PathBuf| Ok(RULES.to_owned());
     let results = run_tests(
@@ -107,7 +107,7 @@ tests:
     eval_time: 4m
     exp_samples: [{labels: '{}', value: NaN}]
 "#;
-    assert_eq!(test_failures(tests), Vec::<String>::new());
+    assert_eq!(run_and_collect_failures(tests), Vec::<String>::new());
 }
 
 #[test]
@@ -126,7 +126,7 @@ tests:
     exp_samples: [{labels: up, value: 1.5}]
 "#;
 
-    let errors = test_failures(tests);
+    let errors = run_and_collect_failures(tests);
     let expected = r#"    name: t,
     alertname: InstanceDown, time: 6m, 
         exp:[
@@ -214,7 +214,7 @@ tests:
     eval_time: 1m
     exp_samples: [{labels: h, histogram: '{{schema:1 count:3 sum:4 offset:1 counter_reset_hint:not_reset buckets:[1 0 2]}}'}]
 "#;
-    assert_eq!(test_failures(tests), Vec::<String>::new());
+    assert_eq!(run_and_collect_failures(tests), Vec::<String>::new());
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn test_file_errors_include_the_line_number() {
 
     let missing = "tests: [{name: t, alert_rule_test: [{eval_time: 1m}]}]";
     assert_eq!(
-        test_failures(missing),
+        run_and_collect_failures(missing),
         [
             "an item under alert_rule_test misses required attribute alertname at eval_time 1m (in TestGroup t)"
         ]

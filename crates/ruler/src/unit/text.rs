@@ -49,8 +49,8 @@ pub fn histogram_literal(h: &Histogram) -> String {
     format!("{{{{{}}}}}", parts.join(" "))
 }
 
-/// Merges all spans into one, without leading or trailing empty buckets. Returns its offset and its
-/// buckets.
+/// Merges the bucket spans of a native histogram into one span, without leading or trailing empty
+/// buckets. Returns that span's offset and buckets.
 fn merge_spans(spans: &[Span], buckets: &[f64]) -> (i64, Vec<f64>) {
     let mut non_empty: Vec<(i64, f64)> = Vec::new();
     let mut index = 0i64;
@@ -68,7 +68,8 @@ fn merge_spans(spans: &[Span], buckets: &[f64]) -> (i64, Vec<f64>) {
     let Some((first, last)) = non_empty.first().map(|f| f.0).zip(non_empty.last().map(|l| l.0)) else {
         return (0, Vec::new());
     };
-    // Literals are normally small. A very wide histogram is printed without its empty buckets.
+    // Histograms in tests are normally small. To bound memory, a very wide one is printed without
+    // its empty buckets.
     let Some(length) = usize::try_from(last - first + 1).ok().filter(|length| *length < 100_000) else {
         return (first, non_empty.into_iter().map(|(_, value)| value).collect());
     };
@@ -167,7 +168,7 @@ pub(super) fn format_series(data: &dyn SeriesSource, request: &SelectRequest) ->
     Ok(formatted.join("\n"))
 }
 
-/// Formats samples on one line.
+/// Formats the samples of a query result on one line, or `nil` if there are none.
 pub(super) fn format_samples(samples: &[Sample]) -> String {
     if samples.is_empty() {
         return "nil".into();

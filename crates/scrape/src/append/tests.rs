@@ -33,7 +33,7 @@ impl Fixture {
 
     /// Scrapes `body`. Returns one `series value` line per sample, then a line with the counts
     /// `scraped/after/added` and any error.
-    fn scrape(&mut self, body: impl AsRef<[u8]>) -> Vec<String> {
+    fn scrape_and_format(&mut self, body: impl AsRef<[u8]>) -> Vec<String> {
         let input = ScrapeInput {
             body: body.as_ref(),
             format: self.format,
@@ -95,10 +95,16 @@ fn relabel_rule(configure: impl FnOnce(&mut RelabelConfig)) -> Rule {
 fn series_added_counts_only_uncached_series() {
     let mut fixture = Fixture::new(|_| ());
     let body = "# TYPE a counter\na{x=\"1\"} 1\na{x=\"2\"} 2\nb 3\n";
-    assert_eq!(fixture.scrape(body), ["__name__=a,x=1 1", "__name__=a,x=2 2", "__name__=b 3", "3/3/3"]);
-    assert_eq!(fixture.scrape(body), ["__name__=a,x=1 1", "__name__=a,x=2 2", "__name__=b 3", "3/3/0"]);
-    assert_eq!(fixture.scrape("c 1\nb 3\n"), ["__name__=c 1", "__name__=b 3", "2/2/1"]);
-    assert_eq!(fixture.scrape("a{x=\"1\"} 1\n"), ["__name__=a,x=1 1", "1/1/1"]);
+    assert_eq!(
+        fixture.scrape_and_format(body),
+        ["__name__=a,x=1 1", "__name__=a,x=2 2", "__name__=b 3", "3/3/3"]
+    );
+    assert_eq!(
+        fixture.scrape_and_format(body),
+        ["__name__=a,x=1 1", "__name__=a,x=2 2", "__name__=b 3", "3/3/0"]
+    );
+    assert_eq!(fixture.scrape_and_format("c 1\nb 3\n"), ["__name__=c 1", "__name__=b 3", "2/2/1"]);
+    assert_eq!(fixture.scrape_and_format("a{x=\"1\"} 1\n"), ["__name__=a,x=1 1", "1/1/1"]);
 }
 
 #[test]
@@ -106,11 +112,11 @@ fn colliding_labels_get_exported_prefix_unless_honoured() {
     let body = "m{job=\"own\",exported_job=\"older\",instance=\"i2\"} 1\n";
     let mut fixture = Fixture::new(|_| ());
     assert_eq!(
-        fixture.scrape(body)[0],
+        fixture.scrape_and_format(body)[0],
         "__name__=m,exported_exported_job=own,exported_instance=i2,exported_job=older 1"
     );
     let mut fixture = Fixture::new(|job| job.honor_labels = true);
-    assert_eq!(fixture.scrape(body)[0], "__name__=m,exported_job=older,instance=i2,job=own 1");
+    assert_eq!(fixture.scrape_and_format(body)[0], "__name__=m,exported_job=older,instance=i2,job=own 1");
 }
 
 #[test]
@@ -118,7 +124,7 @@ fn honoured_empty_label_suppresses_target_label() {
     let body = "m{job=\"\",x=\"1\"} 1\n";
     let labels = |honor: bool| {
         let mut fixture = Fixture::new(|job| job.honor_labels = honor);
-        assert_eq!(fixture.scrape(body)[0], "__name__=m,x=1 1");
+        assert_eq!(fixture.scrape_and_format(body)[0], "__name__=m,x=1 1");
         let labels = Labels::from_canonical(fixture.cache.label_bytes()).unwrap();
         (labels.get("job").map(str::to_owned), labels.get("instance").map(str::to_owned))
     };
@@ -139,12 +145,12 @@ fn type_and_unit_are_added_as_labels() {
         "3/3/3",
     ];
 
-    assert_eq!(fixture.scrape(body), want);
-    assert_eq!(fixture.scrape(body)[3], "3/3/0");
+    assert_eq!(fixture.scrape_and_format(body), want);
+    assert_eq!(fixture.scrape_and_format(body)[3], "3/3/0");
 
     let other = body.replace("TYPE b gauge", "TYPE b info");
     assert_eq!(
-        fixture.scrape(other)[1],
+        fixture.scrape_and_format(other)[1],
         "__name__=b,__type__=info,__unit__=own 2",
         "the type is part of the cache key"
     );
@@ -156,11 +162,14 @@ fn exposed_timestamps_follow_job_settings() {
     let mut fixture = Fixture::new(|_| ());
     let want =
         ["__name__=a 1@5000 untracked", "__name__=a 2@6000 untracked", "__name__=b 1", "4/4/2 dup=0 far=1"];
-    assert_eq!(fixture.scrape(body), want);
+    assert_eq!(fixture.scrape_and_format(body), want);
     let mut fixture = Fixture::new(|job| job.track_timestamps_staleness = true);
-    assert_eq!(fixture.scrape(body)[0], "__name__=a 1@5000");
+    assert_eq!(fixture.scrape_and_format(body)[0], "__name__=a 1@5000");
     let mut fixture = Fixture::new(|job| job.honor_timestamps = false);
-    assert_eq!(fixture.scrape(body), ["__name__=a 1", "__name__=b 1", "__name__=far 1", "4/4/3 dup=1 far=0"]);
+    assert_eq!(
+        fixture.scrape_and_format(body),
+        ["__name__=a 1", "__name__=b 1", "__name__=far 1", "4/4/3 dup=1 far=0"]
+    );
 }
 
 #[test]
@@ -179,38 +188,41 @@ fn metric_relabelling_drops_and_renames_series() {
     });
 
     let body = "go_gc 1\nold_x 2\n";
-    assert_eq!(fixture.scrape(body), ["__name__=new_x 2", "2/1/1"]);
-    assert_eq!(fixture.scrape(body), ["__name__=new_x 2", "2/1/0"]);
+    assert_eq!(fixture.scrape_and_format(body), ["__name__=new_x 2", "2/1/1"]);
+    assert_eq!(fixture.scrape_and_format(body), ["__name__=new_x 2", "2/1/0"]);
 
     let mut fixture = Fixture::new(|job| {
         job.metric_relabel =
             vec![relabel_rule(|r| (r.regex, r.action) = ("__name__".into(), Action::LabelDrop))];
     });
-    assert_eq!(fixture.scrape("a 1\n"), ["1/0/0 missing metric name (__name__ label)"]);
+    assert_eq!(fixture.scrape_and_format("a 1\n"), ["1/0/0 missing metric name (__name__ label)"]);
 }
 
 #[test]
 fn sample_and_label_limits_fail_the_scrape() {
     let mut fixture = Fixture::new(|job| job.sample_limit = 2);
-    assert_eq!(fixture.scrape("a 1\nb 1\n").last().unwrap(), "2/2/2");
-    assert_eq!(fixture.scrape("a 1\nb 1\nc 1\nd 1\n").last().unwrap(), "4/4/0 sample limit exceeded");
+    assert_eq!(fixture.scrape_and_format("a 1\nb 1\n").last().unwrap(), "2/2/2");
+    assert_eq!(
+        fixture.scrape_and_format("a 1\nb 1\nc 1\nd 1\n").last().unwrap(),
+        "4/4/0 sample limit exceeded"
+    );
 
     let mut fixture = Fixture::new(|job| job.label_limit = 3);
-    assert_eq!(fixture.scrape("a 1\n").last().unwrap(), "1/1/1");
+    assert_eq!(fixture.scrape_and_format("a 1\n").last().unwrap(), "1/1/1");
     assert_eq!(
-        fixture.scrape("a{x=\"1\"} 1\n").last().unwrap(),
+        fixture.scrape_and_format("a{x=\"1\"} 1\n").last().unwrap(),
         "1/0/0 label_limit exceeded (metric: a, number of labels: 4, limit: 3)"
     );
 
     let mut fixture = Fixture::new(|job| job.label_name_length_limit = 8);
     assert_eq!(
-        fixture.scrape("a{too_long_a_name=\"1\"} 1\n").last().unwrap(),
+        fixture.scrape_and_format("a{too_long_a_name=\"1\"} 1\n").last().unwrap(),
         "1/0/0 label_name_length_limit exceeded (metric: a, label name: too_long_a_name, length: 15, limit: 8)"
     );
 
     let mut fixture = Fixture::new(|job| job.label_value_length_limit = 3);
     assert_eq!(
-        fixture.scrape("a{x=\"12345\"} 1\n").last().unwrap(),
+        fixture.scrape_and_format("a{x=\"12345\"} 1\n").last().unwrap(),
         "1/0/0 label_value_length_limit exceeded (metric: a, label name: x, value: \"12345\", length: 5, limit: 3)"
     );
 }
@@ -218,29 +230,32 @@ fn sample_and_label_limits_fail_the_scrape() {
 #[test]
 fn legacy_name_scheme_rejects_utf8_names() {
     let body = "{\"a.b\",\"x.y\"=\"1\"} 1\n";
-    assert_eq!(Fixture::new(|_| ()).scrape(body)[0], "__name__=a.b,x.y=1 1");
+    assert_eq!(Fixture::new(|_| ()).scrape_and_format(body)[0], "__name__=a.b,x.y=1 1");
     let mut fixture = Fixture::new(|job| job.name_scheme = NameScheme::Legacy);
-    assert!(fixture.scrape(body)[0].contains("invalid metric name or label names"));
+    assert!(fixture.scrape_and_format(body)[0].contains("invalid metric name or label names"));
 }
 
 #[test]
 fn malformed_body_fails_the_scrape() {
     let mut fixture = Fixture::new(|_| ());
-    assert!(fixture.scrape("a 1\n<html>\n")[1].starts_with("1/1/1 "));
-    assert!(fixture.scrape("a{x=\"1\",x=\"2\"} 1\n")[0].contains("\"x\" appears twice"));
+    assert!(fixture.scrape_and_format("a 1\n<html>\n")[1].starts_with("1/1/1 "));
+    assert!(fixture.scrape_and_format("a{x=\"1\",x=\"2\"} 1\n")[0].contains("\"x\" appears twice"));
 }
 
 #[test]
-fn openmetrics_with_exemplars_and_metadata() {
+fn openmetrics_exemplars_and_metadata_are_ingested() {
     let mut fixture = Fixture::new(|_| ());
     fixture.format = OpenMetrics;
     let body = "# TYPE req counter\n# UNIT req \n# HELP req Requests.\nreq_total 5 # {id=\"x\"} 1\n# EOF\n";
-    assert_eq!(fixture.scrape(body), ["__name__=req_total 5 +1", "1/1/1"]);
+    assert_eq!(fixture.scrape_and_format(body), ["__name__=req_total 5 +1", "1/1/1"]);
     let metadata = fixture.cache.take_unsent_metadata();
     assert_eq!((metadata[0].family.as_str(), metadata[0].help.as_str()), ("req", "Requests."));
-    assert!(fixture.scrape("a 1\n")[0].len() > 3);
+    assert!(fixture.scrape_and_format("a 1\n")[0].len() > 3);
     fixture.format = Prometheus;
-    assert_eq!(fixture.scrape("# TYPE h histogram\nh_bucket{le=\"1\"} 2\n")[0], "__name__=h_bucket,le=1.0 2");
+    assert_eq!(
+        fixture.scrape_and_format("# TYPE h histogram\nh_bucket{le=\"1\"} 2\n")[0],
+        "__name__=h_bucket,le=1.0 2"
+    );
 }
 
 /// Encodes a length-delimited metric family `h` with one histogram made of `fields`.
@@ -267,7 +282,8 @@ fn encode_varint(mut value: u64) -> Vec<u8> {
 
 /// A native histogram of schema 8 with 100 buckets of one observation each, created at 5 s.
 fn hundred_bucket_histogram() -> Vec<u8> {
-    // sample_count, schema, one span of 100, deltas 1, 0, 0 …, created timestamp.
+    // The protobuf fields: sample_count, schema, one span of 100 buckets, the deltas 1, 0, 0 …, and
+    // the created timestamp.
     let mut fields = vec![0x08, 100, 0x28, 16, 0x62, 4, 0x08, 0, 0x10, 100];
     fields.extend([0x6a, 100, 2]);
     fields.extend([0; 99]);
@@ -276,13 +292,13 @@ fn hundred_bucket_histogram() -> Vec<u8> {
 }
 
 #[test]
-fn protobuf_with_native_histograms() {
+fn protobuf_histograms_follow_native_histogram_settings_and_limits() {
     let body = encode_histogram_family(&hundred_bucket_histogram());
     let scrape = |native: bool, change: fn(&mut JobConfig)| {
         let mut fixture = Fixture::new(change);
         fixture.format = Protobuf;
         fixture.histograms.native = native;
-        fixture.scrape(&body)
+        fixture.scrape_and_format(&body)
     };
 
     assert_eq!(scrape(true, |_| ()), ["__name__=h 8/100/100 +0", "1/1/1"]);
@@ -314,7 +330,10 @@ fn protobuf_with_native_histograms() {
     result.unwrap();
     assert_eq!((out.histograms.len(), out.duplicates, out.starts.len()), (1, 1, 0));
     assert_eq!(fixture.cache.take_unsent_metadata()[0].kind, MetricKind::Histogram);
-    assert!(scrape(true, |_| ()).len() == 2 && fixture.scrape([9, 1])[0].contains("length beyond the end"));
+    assert!(
+        scrape(true, |_| ()).len() == 2
+            && fixture.scrape_and_format([9, 1])[0].contains("length beyond the end")
+    );
 }
 
 #[test]
@@ -341,13 +360,13 @@ fn classic_histograms_are_converted_to_custom_buckets() {
     let body = "# TYPE h histogram\nh_bucket{le=\"1\"} 2\nh_bucket{le=\"+Inf\"} 5\nh_sum 7\nh_count 5\n# TYPE g gauge\ng 1\n";
     let mut fixture = Fixture::new(|_| ());
     fixture.histograms.convert = true;
-    assert_eq!(fixture.scrape(body), ["__name__=h -53/5/2 +0", "__name__=g 1", "2/2/2"]);
-    assert_eq!(fixture.scrape(body), ["__name__=h -53/5/2 +0", "__name__=g 1", "2/2/0"]);
+    assert_eq!(fixture.scrape_and_format(body), ["__name__=h -53/5/2 +0", "__name__=g 1", "2/2/2"]);
+    assert_eq!(fixture.scrape_and_format(body), ["__name__=h -53/5/2 +0", "__name__=g 1", "2/2/0"]);
     fixture.histograms.keep_classic = true;
-    let kept = fixture.scrape(body);
+    let kept = fixture.scrape_and_format(body);
     assert_eq!(kept.len(), 7, "{kept:?}");
     assert_eq!(kept[4], "__name__=h -53/5/2 +0");
     let mut fixture = Fixture::new(|job| job.native_histogram_bucket_limit = 1);
     fixture.histograms.convert = true;
-    assert_eq!(fixture.scrape(body), ["__name__=g 1", "2/2/1 histogram bucket limit exceeded"]);
+    assert_eq!(fixture.scrape_and_format(body), ["__name__=g 1", "2/2/1 histogram bucket limit exceeded"]);
 }

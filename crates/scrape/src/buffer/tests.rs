@@ -11,7 +11,8 @@ use super::*;
 use crate::manager::Manager;
 use crate::options::Options;
 
-/// Storage that takes 10 s to fail while it is down, as a shard without a leader does.
+/// A mock storage whose writes take 10 s to fail while it is down, like those to a shard without a
+/// leader.
 #[derive(Default)]
 struct MockStorage {
     is_down: AtomicBool,
@@ -46,12 +47,13 @@ impl Fixture {
         Self { storage, forwarded, manager }
     }
 
-    /// Delivers a scrape with `series` series. A scrape without series is the target's end marker.
-    async fn scrape(&self, target: u64, timestamp: i64, series: usize) -> Delivery {
+    /// Delivers a scrape with `series_count` series. A scrape without series marks the target as
+    /// ended.
+    async fn deliver_test_scrape(&self, target: u64, timestamp: i64, series_count: usize) -> Delivery {
         let mut batch = WriteBatch::new(TenantId::anonymous());
         batch.scrape = Some(ScrapeMark { target, timestamp });
         batch.token = Some(FencingToken { bucket: 1, epoch: 2, due: timestamp });
-        for number in 0..series {
+        for number in 0..series_count {
             let labels = Labels::from_pairs([("__name__", format!("m{number}"))]).unwrap();
             batch.push(&labels, [Sample { timestamp, value: 1.0 }], []);
         }
@@ -82,7 +84,7 @@ async fn buffered_scrapes_are_forwarded_at_once_and_stored_later_in_order() {
     let fixture = Fixture::new(1 << 20, true);
     for timestamp in 0..30 {
         for target in [1, 2] {
-            assert!(matches!(fixture.scrape(target, timestamp, 3).await, Delivery::Buffered(_)));
+            assert!(matches!(fixture.deliver_test_scrape(target, timestamp, 3).await, Delivery::Buffered(_)));
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -108,11 +110,11 @@ async fn buffered_scrapes_are_forwarded_at_once_and_stored_later_in_order() {
 async fn overflow_is_counted_and_end_marker_is_kept() {
     let fixture = Fixture::new(20_000, true);
     for timestamp in 0..50 {
-        fixture.scrape(1, timestamp, 20).await;
+        fixture.deliver_test_scrape(1, timestamp, 20).await;
     }
     assert!(fixture.manager.shared_for_tests().metrics.buffer_bytes.get() <= 20_000);
 
-    fixture.scrape(1, 50, 0).await;
+    fixture.deliver_test_scrape(1, 50, 0).await;
     assert_eq!(fixture.forwarded.take_batches().len(), 51);
 
     fixture.recover_storage().await;
@@ -129,10 +131,10 @@ async fn a_fenced_scrape_is_not_forwarded_and_a_rejected_one_is_not_retried() {
     let fixture = Fixture::new(1 << 20, false);
     let fenced = WriteReport { rejected: [(RejectReason::Fenced, 1)].into(), ..WriteReport::default() };
     fixture.storage.stored.set_next_result(Ok(fenced));
-    assert!(matches!(fixture.scrape(1, 0, 1).await, Delivery::Fenced));
+    assert!(matches!(fixture.deliver_test_scrape(1, 0, 1).await, Delivery::Fenced));
     fixture.storage.stored.set_next_result(Err(Failure::invalid("never")));
-    assert!(matches!(fixture.scrape(1, 1, 1).await, Delivery::Dropped(_)));
-    assert!(matches!(fixture.scrape(1, 2, 1).await, Delivery::Stored(_)));
+    assert!(matches!(fixture.deliver_test_scrape(1, 1, 1).await, Delivery::Dropped(_)));
+    assert!(matches!(fixture.deliver_test_scrape(1, 2, 1).await, Delivery::Stored(_)));
     assert_eq!(scrape_timestamps(&fixture.storage.stored.take_batches(), 1), [0, 1, 2]);
     assert_eq!(scrape_timestamps(&fixture.forwarded.take_batches(), 1), [1, 2]);
     assert_eq!(fixture.dropped_count(DropReason::Rejected), 1);
@@ -144,7 +146,7 @@ async fn shutdown_flushes_buffer_and_counts_unstored_scrapes() {
         let fixture = Fixture::new(1 << 20, is_down);
         fixture.storage.stored.set_next_result(Err(Failure::unavailable("no leader", Duration::ZERO)));
         for timestamp in 0..3 {
-            assert!(matches!(fixture.scrape(1, timestamp, 1).await, Delivery::Buffered(_)));
+            assert!(matches!(fixture.deliver_test_scrape(1, timestamp, 1).await, Delivery::Buffered(_)));
         }
         fixture.manager.shutdown().await;
         assert_eq!(

@@ -22,7 +22,7 @@ struct ChannelSink(mpsc::UnboundedSender<WriteBatch>);
 
 impl SampleSink for ChannelSink {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
-        // The test may have dropped the receiver.
+        // A send error is ignored, because the test may have dropped the receiver.
         let _ = self.0.send(batch);
         Box::pin(async { Ok(WriteReport::default()) })
     }
@@ -42,7 +42,7 @@ impl Fixture {
         Self { manager, batches }
     }
 
-    async fn apply(&self, jobs: Vec<JobConfig>) -> Result<(), String> {
+    async fn apply_jobs(&self, jobs: Vec<JobConfig>) -> Result<(), String> {
         self.manager.apply_config(Config { jobs }).await.map_err(|e| e.to_string())
     }
 
@@ -86,15 +86,15 @@ fn drop_rule(source: &str, regex: &str) -> Rule {
 }
 
 #[tokio::test]
-async fn timed_targets_are_scraped_and_shown() {
+async fn timed_targets_are_scraped_and_listed_with_their_status() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut fixture = Fixture::new();
-    let targets = [server.host(), "dropped:1".into(), "dropped:2".into()];
+    let targets = [server.host_and_port(), "dropped:1".into(), "dropped:2".into()];
     let jobs = vec![static_job("j", &targets, |job| {
         job.relabel = vec![drop_rule("__address__", "dropped.*")];
         job.keep_dropped_targets = 1;
     })];
-    fixture.apply(jobs.clone()).await.unwrap();
+    fixture.apply_jobs(jobs.clone()).await.unwrap();
 
     let first = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await;
     let second = fixture.wait_for_batch(|b| has_sample(b, "scrape_series_added", 0.0)).await;
@@ -105,18 +105,18 @@ async fn timed_targets_are_scraped_and_shown() {
     assert_eq!((active.len(), active[0].health, active[0].scrape_pool.as_str()), (1, "up", "j"));
     assert_eq!(active[0].scrape_url, server.url("/metrics"));
     assert_eq!((active[0].interval_ms, active[0].timeout_ms), (40, 40));
-    assert_eq!(active[0].discovered_labels.get("__address__"), Some(server.host().as_str()));
+    assert_eq!(active[0].discovered_labels.get("__address__"), Some(server.host_and_port().as_str()));
     let (dropped, counts) = fixture.manager.dropped_targets();
     assert_eq!((dropped.len(), counts["j"]), (1, 2));
     assert_eq!(fixture.manager.scrape_pools(), ["j"]);
 
-    // The same configuration again changes nothing: the cache is still warm.
-    fixture.apply(jobs).await.unwrap();
+    // Applying the same configuration again keeps the scrape cache, so no series counts as added.
+    fixture.apply_jobs(jobs).await.unwrap();
     let next = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await;
     assert!(has_sample(&next, "scrape_series_added", 0.0));
 
     fixture.manager.shutdown().await;
-    assert!(fixture.apply(Vec::new()).await.is_err());
+    assert!(fixture.apply_jobs(Vec::new()).await.is_err());
     while fixture.batches.try_recv().is_ok_and(|batch| !batch.series.is_empty()) {}
     assert!(fixture.batches.try_recv().is_err(), "nothing is written at shutdown");
 }
@@ -125,17 +125,18 @@ async fn timed_targets_are_scraped_and_shown() {
 async fn a_reload_is_all_or_nothing() {
     let server = Server::start(|_| text_response("a 1\nb 2\n")).await;
     let mut fixture = Fixture::new();
-    fixture.apply(vec![static_job("j", &[server.host()], |_| ())]).await.unwrap();
+    fixture.apply_jobs(vec![static_job("j", &[server.host_and_port()], |_| ())]).await.unwrap();
     let target_id = fixture.wait_for_batch(|b| has_sample(b, "a", 1.0)).await.scrape.unwrap().target;
 
-    let changed =
-        static_job("j", &[server.host()], |job| job.metric_relabel = vec![drop_rule("__name__", "a")]);
-    let duplicate_error = fixture.apply(vec![changed.clone(), changed.clone()]).await.unwrap_err();
+    let changed = static_job("j", &[server.host_and_port()], |job| {
+        job.metric_relabel = vec![drop_rule("__name__", "a")]
+    });
+    let duplicate_error = fixture.apply_jobs(vec![changed.clone(), changed.clone()]).await.unwrap_err();
     assert!(duplicate_error.contains("found multiple scrape configs"), "{duplicate_error}");
     while fixture.batches.try_recv().is_ok() {}
     fixture.wait_for_batch(|b| has_sample(b, "a", 1.0)).await;
 
-    fixture.apply(vec![changed]).await.unwrap();
+    fixture.apply_jobs(vec![changed]).await.unwrap();
     let after = fixture.wait_for_batch(|b| has_sample(b, "b", 2.0) && !has_sample(b, "a", 1.0)).await;
     assert_eq!(after.scrape.unwrap().target, target_id, "the target is the same one");
     fixture.manager.shutdown().await;
@@ -146,8 +147,9 @@ async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let ca = tempfile::tempdir().unwrap().path().join("ca.pem");
-    let broken = static_job("broken", &[server.host()], |job| job.http.tls.ca = Some(Pem::File(ca.clone())));
-    fixture.apply(vec![static_job("good", &[server.host()], |_| ()), broken]).await.unwrap();
+    let broken =
+        static_job("broken", &[server.host_and_port()], |job| job.http.tls.ca = Some(Pem::File(ca.clone())));
+    fixture.apply_jobs(vec![static_job("good", &[server.host_and_port()], |_| ()), broken]).await.unwrap();
     fixture.wait_for_batch(|b| has_sample(b, "a", 1.0)).await;
     fixture.wait_for_batch(|b| has_sample(b, "up", 0.0)).await;
     let active = fixture.manager.active_targets();
@@ -157,22 +159,22 @@ async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
 }
 
 #[tokio::test]
-async fn removed_target_gets_end_marker_but_reconfigured_one_does_not() {
+async fn removed_target_is_marked_stale_but_reconfigured_target_is_not() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let jobs_with = |targets: &[String]| vec![static_job("j", targets, |_| ())];
-    fixture.apply(jobs_with(&[server.host()])).await.unwrap();
+    fixture.apply_jobs(jobs_with(&[server.host_and_port()])).await.unwrap();
     let id = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await.scrape.unwrap().target;
 
     // A new interval starts a new loop for the same target, which must not be marked as ended.
-    let slower = static_job("j", &[server.host()], |job| job.interval = Duration::from_millis(60));
-    fixture.apply(vec![slower]).await.unwrap();
+    let slower = static_job("j", &[server.host_and_port()], |job| job.interval = Duration::from_millis(60));
+    fixture.apply_jobs(vec![slower]).await.unwrap();
     for _ in 0..6 {
         let batch = fixture.wait_for_batch(|_| true).await;
         assert!(!batch.series.is_empty(), "no end marker is written");
     }
 
-    fixture.apply(jobs_with(&[])).await.unwrap();
+    fixture.apply_jobs(jobs_with(&[])).await.unwrap();
     let ended = fixture.wait_for_batch(|b| b.series.is_empty()).await;
     assert_eq!(ended.scrape.unwrap().target, id);
     assert!(fixture.manager.active_targets().is_empty());
@@ -183,8 +185,8 @@ async fn removed_target_gets_end_marker_but_reconfigured_one_does_not() {
 async fn too_many_targets_fail_all_scrapes_of_the_job() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut fixture = Fixture::new();
-    let targets = [server.host(), format!("localhost:{}", server.address.port())];
-    fixture.apply(vec![static_job("j", &targets, |job| job.target_limit = 1)]).await.unwrap();
+    let targets = [server.host_and_port(), format!("localhost:{}", server.address.port())];
+    fixture.apply_jobs(vec![static_job("j", &targets, |job| job.target_limit = 1)]).await.unwrap();
     fixture.wait_for_batch(|b| has_sample(b, "up", 0.0) && !has_sample(b, "a", 1.0)).await;
     let active = fixture.manager.active_targets();
     let down = active.iter().find(|t| t.health == "down").unwrap();
@@ -195,7 +197,7 @@ async fn too_many_targets_fail_all_scrapes_of_the_job() {
 #[tokio::test]
 async fn targets_are_discovered_over_http() {
     let server = Server::start(|_| text_response("a 1\n")).await;
-    let host = server.host();
+    let host = server.host_and_port();
     let count = AtomicUsize::new(0);
     let discovery = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
         0 => ok_response("text/html", "no"),
@@ -218,13 +220,13 @@ async fn targets_are_discovered_over_http() {
         }];
     })];
 
-    fixture.apply(jobs).await.unwrap();
+    fixture.apply_jobs(jobs).await.unwrap();
     let batch = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await;
     assert!(RecordingSink::float_samples(&batch).iter().all(|(labels, ..)| labels.get("from") == Some("sd")));
     let discovered_labels = fixture.manager.active_targets().remove(0).discovered_labels;
     assert_eq!(
         discovered_labels.get("__meta_url"),
-        Some(format!("http://u:xxxxx@{}/targets", discovery.host()).as_str())
+        Some(format!("http://u:xxxxx@{}/targets", discovery.host_and_port()).as_str())
     );
 
     fixture.wait_for_batch(|b| b.series.is_empty()).await;

@@ -1,9 +1,9 @@
 //! Selects the node that runs discovery for a job, so that only one node queries a costly service.
 //!
-//! All nodes agree on an order: first the node that assigns targets, then the others that have the job. The first one whose
-//! discovery works runs it, and every other node requests from it the targets that it may scrape. The second node receives
-//! all targets, so nothing is lost with the first. A node that reaches none of them keeps its targets and runs discovery
-//! itself.
+//! All nodes agree on an order: first the node that assigns targets, then the others that have the
+//! job. The first one whose discovery works runs it, and every other node requests from it the
+//! targets that it may scrape. The second node receives all targets, so no target is lost if the
+//! first fails. A node that reaches none of them keeps its targets and runs discovery itself.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,16 +34,18 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 const NOT_READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between polls of nodes that cannot discover the targets.
 const UNAVAILABLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The delay for batching changes, which arrive in bursts.
+/// How long the shared discovery loop waits after a change before acting on it, because changes
+/// arrive in bursts.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 
 /// The node that runs discovery for a job, from this node's point of view.
 enum DiscoveryNode {
-    /// That peer runs discovery, and this node has received its targets.
+    /// The given peer runs discovery, and this node has received the targets from it.
     Peer(NodeId),
-    /// This node must run discovery, since no node before it in the order can.
+    /// This node must run discovery, since no node with a higher preference can.
     Local,
-    /// The order is not settled, or an earlier node may be ready soon.
+    /// The discovery node is undecided: the order of preference is not settled, or a preferred node
+    /// may be ready soon.
     Pending,
 }
 
@@ -52,7 +54,7 @@ impl Pool {
     pub(super) async fn run_shared_discovery(self: Arc<Self>, store: Arc<dyn CoordinationStore>) {
         let mut store_changes = store.subscribe_changes();
         let mut reloads = self.reloads.subscribe();
-        let mut owned_buckets = self.shared.share.subscribe();
+        let mut owned_buckets = self.shared.share.subscribe_owned_buckets();
         let mut pending_since: Option<Instant> = None;
 
         loop {
@@ -73,7 +75,8 @@ impl Pool {
                 match discovery_node {
                     DiscoveryNode::Peer(node) => {
                         pending_since = None;
-                        // The response is ignored: the next iteration requests the changes.
+                        // Long-poll for a change of the targets. The response is ignored: the next
+                        // iteration requests the changes.
                         let _ = self
                             .request_targets(
                                 &*store,
@@ -109,11 +112,11 @@ impl Pool {
     /// Returns the nodes that have the job, in order of preference for running discovery, or `None`
     /// while the order is not settled.
     fn discovery_order(&self, store: &dyn CoordinationStore) -> Option<Vec<NodeId>> {
-        let assigner = store.assigner()?;
+        let assigner = store.assigner_node()?;
         let local_node = store.node_id();
         let owned_buckets = self.shared.share.owned_buckets();
         let job_nodes = owned_buckets.nodes_with_job(self.id);
-        let peers = store.peers();
+        let peers = store.reachable_nodes();
         if !peers.contains(&assigner) {
             return None;
         }
@@ -126,7 +129,8 @@ impl Pool {
         Some(order)
     }
 
-    /// Queries the nodes before this one in the order, until one of them supplies the targets.
+    /// Queries the nodes that are preferred over this one for running discovery, until one of them
+    /// supplies the targets.
     async fn select_discovery_node(&self, store: &dyn CoordinationStore) -> DiscoveryNode {
         let Some(order) = self.discovery_order(store) else { return DiscoveryNode::Pending };
         let mut is_settled = true;
@@ -143,8 +147,8 @@ impl Pool {
         if is_settled { DiscoveryNode::Local } else { DiscoveryNode::Pending }
     }
 
-    /// Fetches the full target list from a later node in the order if this node has started
-    /// discovery without it, so that no target has to wait for the discovery services.
+    /// Fetches the full target list from a less preferred node if this node has started discovery
+    /// without that list, so that no target has to wait for the discovery services.
     async fn backfill_targets(&self, store: &dyn CoordinationStore) {
         let order = self.discovery_order(store).unwrap_or_default();
         for node in order.into_iter().skip_while(|node| *node != store.node_id()).skip(1) {
@@ -166,7 +170,8 @@ impl Pool {
         let state = self.state.lock();
         let owned_buckets = self.shared.share.owned_buckets();
         let local_buckets = || {
-            let is_local = |bucket: &u16| owned_buckets.owner(self.id, *bucket) == Some(store.node_id());
+            let is_local =
+                |bucket: &u16| owned_buckets.target_owner(self.id, *bucket) == Some(store.node_id());
             (0..BUCKETS as u16).filter(is_local).collect()
         };
 
@@ -312,7 +317,8 @@ impl Pool {
         let mut guard = self.state.lock();
         let state: &mut State = &mut guard;
 
-        // Hand over the targets that other nodes own by now, so that they are not marked as ended.
+        // Hand over the targets that other nodes own by now, so that their series are not marked
+        // stale.
         self.reconcile_ownership(state);
         self.pool_shared.forced_error.store((!forced_error.is_empty()).then(|| Arc::new(forced_error)));
 
@@ -330,7 +336,8 @@ impl Pool {
             self.upsert_target(state, target, hash, true);
         }
 
-        // Activate new targets before ending old ones.
+        // Start new targets before removing old ones, so that the series of a changed target are
+        // not marked stale.
         self.reconcile_ownership(state);
         let obsolete: HashMap<u64, Option<u64>> =
             obsolete_hashes.into_iter().filter_map(|hash| state.received.remove_entry(&hash)).collect();

@@ -1,8 +1,8 @@
 //! Target updates from the node that runs discovery: each peer receives only changes, and only for targets that it may
 //! scrape.
 //!
-//! Both sides identify a target by a hash of its content. They compare the sums of the hashes first and then the hashes, so
-//! nothing depends on which node sent the previous update.
+//! Both sides identify a target by a hash of its content. They compare the sums of the hashes first
+//! and then the hashes, so an update does not depend on which node sent the previous one.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::{Pool, State};
 use crate::target::Target;
 
 /// How long a removed target is still reported to peers, in addition to three of its scrape
-/// intervals. The node that owns its bucket by then marks its series as ended.
+/// intervals. The node that owns its bucket by then marks its series stale.
 const REMOVED_TARGET_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Once a discovery source has been failing for this long, peers stop relying on this node.
 const SOURCE_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -27,7 +27,7 @@ const SOURCE_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A request for the targets of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TargetsRequest {
-    /// The job, see [`crate::sharding::job_id`].
+    /// The ID of the job whose targets are requested; see [`crate::sharding::job_id`].
     pub(crate) job: u64,
     /// The fingerprint of the requester's job configuration.
     pub(crate) fingerprint: u64,
@@ -60,15 +60,17 @@ impl Wire for TargetsRequest {
 /// The response to a [`TargetsRequest`].
 #[derive(Debug)]
 pub(crate) enum TargetsResponse {
-    /// The node does not have the same job, or cannot discover its targets.
+    /// The responding node has no job with the same configuration, or cannot discover the job's
+    /// targets.
     Unavailable,
     /// The node does not have all targets yet.
     NotReady,
-    /// The checksums match.
+    /// The requester's targets are up to date: their checksum matches the responder's.
     Unchanged,
-    /// The checksums differ. The requester must send its hashes to get the changes.
+    /// The checksums of the two nodes' targets differ. The requester must send its target hashes to
+    /// get the changes.
     ChecksumMismatch,
-    /// The changes relative to the requester's hashes.
+    /// The target changes relative to the hashes that the requester sent.
     Changes(TargetChanges),
 }
 
@@ -77,9 +79,10 @@ pub(crate) enum TargetsResponse {
 pub(crate) struct TargetChanges {
     /// The error with which all scrapes of the job currently fail; empty if there is none.
     pub(crate) forced_error: String,
-    /// The requester's hashes that the discovery node no longer has.
+    /// The hashes of the requester's targets that the discovery node no longer has.
     pub(crate) obsolete_hashes: Vec<u64>,
-    /// The labels before relabelling of new loopback targets, which each node builds for itself.
+    /// The discovered labels (before relabelling) of new loopback targets. Each node builds these
+    /// targets from the labels itself.
     pub(crate) node_local: Vec<Labels>,
     /// The new or changed targets.
     pub(crate) added: Vec<Arc<Target>>,
@@ -183,7 +186,7 @@ pub(super) struct RemovedTarget {
     pub(super) target: Arc<Target>,
     pub(super) bucket: u16,
     pub(super) hash: u64,
-    /// The time at which the entry expires, on the monotonic clock.
+    /// The monotonic clock time after which the removed target is no longer reported to peers.
     pub(super) expires_at: Duration,
 }
 
@@ -194,7 +197,8 @@ impl RemovedTarget {
     }
 }
 
-/// Returns an order-independent checksum of a node's target hashes and the job's forced error.
+/// Returns an order-independent checksum of a node's target hashes and of `forced_error`, the error
+/// with which all scrapes of the job fail.
 pub(super) fn targets_checksum(hashes: impl Iterator<Item = u64>, forced_error: &str) -> u64 {
     hashes.fold(xxh3_64(forced_error.as_bytes()), u64::wrapping_add)
 }

@@ -12,7 +12,7 @@ use crate::sharding::Ownership;
 use crate::target::{Target, redacted_labels};
 use crate::target_loop::Health;
 
-/// The fixed cost of a scrape, expressed as a number of samples.
+/// The fixed cost of a scrape for balancing load between nodes, expressed as a number of samples.
 const SCRAPE_OVERHEAD_SAMPLES: u64 = 50;
 /// The estimated number of samples of a target that has not been scraped yet.
 const ESTIMATED_SAMPLES: u64 = 500;
@@ -47,8 +47,9 @@ impl Pool {
         let to_status = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
             let status = match state.active.get(key) {
                 Some(active) => self.active_target_status(active),
-                None if bucket
-                    .is_some_and(|bucket| owned_buckets.ownership(self.id, bucket) == Ownership::Pending) =>
+                None if bucket.is_some_and(|bucket| {
+                    owned_buckets.target_ownership(self.id, bucket) == Ownership::Pending
+                }) =>
                 {
                     self.target_status(target, &Health::default())
                 }
@@ -74,7 +75,7 @@ impl Pool {
         let owned_buckets = self.shared.share.owned_buckets();
         let others = state.discovered.iter().filter(|(key, _)| !state.active.contains_key(*key));
         let with_owner = |(_, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
-            let owner = owned_buckets.owner(self.id, (*bucket)?);
+            let owner = owned_buckets.target_owner(self.id, (*bucket)?);
             Some((owner, self.target_status(target, &Health::default())))
         };
         others.filter_map(with_owner).collect()
@@ -89,7 +90,7 @@ impl Pool {
             let samples = match state.active.get(key) {
                 Some(active) => active.health.lock().samples,
                 // The target is moving to this node.
-                None if owned_buckets.ownership(self.id, (*bucket)?) == Ownership::Pending => None,
+                None if owned_buckets.target_ownership(self.id, (*bucket)?) == Ownership::Pending => None,
                 None => return None,
             };
             let scrapes_per_hour = 3_600_000 / target.interval.as_millis().clamp(1, 3_600_000) as u64;

@@ -23,7 +23,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// the node has scraped all targets of the bucket, so that the load is not an estimate.
 pub(crate) type BucketLoads = Vec<(u16, u64, u8)>;
 
-/// Assigns the targets whenever this node is the assigner, until the scraper is shut down.
+/// Assigns targets to nodes whenever this node is elected to do so, until the scraper is shut down.
 pub(crate) async fn run_assigner(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
     let mut changes = store.subscribe_changes();
     let mut loads = vec![0; BUCKETS];
@@ -73,12 +73,12 @@ pub(super) async fn publish_assignments(
     loads: &[u64],
 ) -> Result<bool, Failure> {
     let jobs = read_node_jobs(store)?;
-    let current_bytes = store.read(TABLE_KEY)?.into_iter().next().map(|(_, bytes)| bytes);
+    let current_bytes = store.read_prefix(TABLE_KEY)?.into_iter().next().map(|(_, bytes)| bytes);
     // A table that cannot be decoded is replaced.
     let table = current_bytes.as_deref().and_then(AssignmentTable::decode).unwrap_or_default();
-    let Some(next) = table.reassign(&jobs, loads, shared.clock.now_ms()) else { return Ok(false) };
-    // Compare and swap: a table derived from an outdated one would give buckets epochs that storage
-    // rejects permanently.
+    let Some(next) = table.reassign_buckets(&jobs, loads, shared.clock.now_ms()) else { return Ok(false) };
+    // Publish with compare-and-swap: a table derived from an outdated one would assign epochs that
+    // storage rejects permanently.
     if !store.compare_and_swap(TABLE_KEY.to_owned(), current_bytes, next.encode()).await? {
         return Ok(false);
     }
@@ -88,9 +88,9 @@ pub(super) async fn publish_assignments(
 
 /// Reads the jobs of the participating nodes: those that are reachable and have at least one job.
 fn read_node_jobs(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> {
-    let peers = store.peers();
+    let peers = store.reachable_nodes();
     let mut jobs_by_node = JobsByNode::new();
-    for (key, value) in store.read(JOBS_KEY_PREFIX)? {
+    for (key, value) in store.read_prefix(JOBS_KEY_PREFIX)? {
         let node =
             key.strip_prefix(JOBS_KEY_PREFIX).and_then(|node| u64::from_str_radix(node, 16).ok()).map(NodeId);
         let jobs: Option<Vec<u64>> = decode(JOBS_VERSION, &value);
@@ -106,7 +106,7 @@ fn read_node_jobs(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> 
 
 /// Requests the load of each bucket from all nodes. Returns `None` if any node does not respond.
 async fn fetch_bucket_loads(store: &dyn CoordinationStore, previous: &[u64]) -> Option<Vec<u64>> {
-    let requests = store.peers().into_iter().map(|node| async move {
+    let requests = store.reachable_nodes().into_iter().map(|node| async move {
         let response =
             tokio::time::timeout(RPC_TIMEOUT, store.send_request(node, PeerRequest::Loads.encode()))
                 .await

@@ -14,27 +14,29 @@ pub trait CoordinationStore: Send + Sync {
     fn cluster_seed(&self) -> u64;
 
     /// Returns the reachable nodes that take part in scraping.
-    fn peers(&self) -> Vec<NodeId>;
+    fn reachable_nodes(&self) -> Vec<NodeId>;
 
     /// Returns all nodes of the cluster with their names, whether reachable or not.
-    fn members(&self) -> Vec<(NodeId, String)>;
+    fn member_names(&self) -> Vec<(NodeId, String)>;
 
-    /// Returns the node that assigns the targets, as last seen by this node. It also runs the
-    /// discovery of jobs that share it.
-    fn assigner(&self) -> Option<NodeId>;
+    /// Returns the node that assigns the targets, as last seen by this node. That node also runs
+    /// service discovery for the jobs whose discovery is shared.
+    fn assigner_node(&self) -> Option<NodeId>;
 
     /// Returns whether this node assigns the targets.
     fn is_assigner(&self) -> bool;
 
     /// Returns the key-value pairs whose key begins with `prefix`, from this node's view of the
     /// store.
-    fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
+    fn read_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
 
-    /// Writes a key that only this node writes.
+    /// Stores `value` under a key that no other node writes, such as the key of this node's job
+    /// list.
     fn write_node_key(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>>;
 
-    /// Writes a key of the assigner if its value is still `expected`, and returns whether it did.
-    /// [`CoordinationStore::read`] may lag behind even this node's own writes.
+    /// Stores `value` under `key` if the current value is still `expected`, and returns whether it
+    /// did. Used by the node that assigns targets, because [`CoordinationStore::read_prefix`] may
+    /// lag behind even this node's own writes.
     fn compare_and_swap(
         &self,
         key: String,
@@ -42,12 +44,13 @@ pub trait CoordinationStore: Send + Sync {
         value: Vec<u8>,
     ) -> BoxFuture<'_, Result<bool, Failure>>;
 
-    /// Returns a counter that is incremented whenever the result of [`CoordinationStore::read`],
-    /// [`CoordinationStore::peers`] or [`CoordinationStore::is_assigner`] may have changed.
+    /// Returns a counter that is incremented whenever the result of
+    /// [`CoordinationStore::read_prefix`], [`CoordinationStore::reachable_nodes`] or
+    /// [`CoordinationStore::is_assigner`] may have changed.
     fn subscribe_changes(&self) -> watch::Receiver<u64>;
 
-    /// Makes storage reject the writes of former owners. Returns `Ok` once every shard has the
-    /// fence.
+    /// Makes storage reject writes from the former owners of the fence's buckets. Returns `Ok` once
+    /// every shard has the fence.
     fn install_fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>>;
 
     /// Sends a request to another node, which handles it with

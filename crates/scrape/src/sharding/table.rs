@@ -14,13 +14,13 @@ use topology::buckets::{BUCKETS, assign_buckets, preferred_node};
 const VERSION: u8 = 1;
 
 /// The delay in milliseconds before a reassignment takes effect. It gives the former owner time to
-/// learn of it, and the new owner time to install its fence.
+/// receive the new table, and the new owner time to install its fence.
 pub(crate) const HANDOVER_DELAY_MS: i64 = 500;
 
 /// The start of a bucket's current ownership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OwnedSince {
-    /// Increases with each change of owner.
+    /// The fencing epoch of the bucket, which increases with each change of owner.
     pub(crate) epoch: u64,
     /// The time at which the ownership begins, in milliseconds.
     pub(crate) from: i64,
@@ -39,8 +39,8 @@ pub(crate) struct AssignmentTable {
     nodes: Vec<NodeId>,
     /// The owner of each bucket; empty before the first assignment.
     owners: Vec<NodeId>,
-    /// The start of each bucket's ownership. It also advances if the owner changes only for a job
-    /// that some nodes lack.
+    /// The epoch and start time of each bucket's ownership. They also advance if the bucket's owner
+    /// changes only for a job that some nodes lack.
     since: Vec<OwnedSince>,
     /// The nodes that have each job, for the jobs that some nodes lack.
     partial_jobs: BTreeMap<u64, Vec<NodeId>>,
@@ -49,11 +49,11 @@ pub(crate) struct AssignmentTable {
 impl AssignmentTable {
     /// Returns the node that scrapes the targets of `job` in `bucket`, or `None` before the first
     /// assignment.
-    pub(crate) fn owner(&self, job: u64, bucket: u16) -> Option<NodeId> {
-        self.owner_among(self.partial_jobs.get(&job), bucket)
+    pub(crate) fn target_owner(&self, job: u64, bucket: u16) -> Option<NodeId> {
+        self.owner_among_job_nodes(self.partial_jobs.get(&job), bucket)
     }
 
-    fn owner_among(&self, job_nodes: JobNodes<'_>, bucket: u16) -> Option<NodeId> {
+    fn owner_among_job_nodes(&self, job_nodes: JobNodes<'_>, bucket: u16) -> Option<NodeId> {
         let owner = *self.owners.get(usize::from(bucket))?;
         match job_nodes {
             Some(job_nodes) if !job_nodes.contains(&owner) => preferred_node(bucket, job_nodes),
@@ -75,16 +75,17 @@ impl AssignmentTable {
     pub(super) fn buckets_owned_by(&self, node: NodeId) -> Vec<u16> {
         let node_sets: BTreeSet<&Vec<NodeId>> = self.partial_jobs.values().collect();
         let is_owned = |bucket: &u16| {
-            let owns_among =
-                |job_nodes: &&Vec<NodeId>| self.owner_among(Some(*job_nodes), *bucket) == Some(node);
-            self.owner_among(None, *bucket) == Some(node) || node_sets.iter().any(owns_among)
+            let owns_among = |job_nodes: &&Vec<NodeId>| {
+                self.owner_among_job_nodes(Some(*job_nodes), *bucket) == Some(node)
+            };
+            self.owner_among_job_nodes(None, *bucket) == Some(node) || node_sets.iter().any(owns_among)
         };
         (0..self.owners.len() as u16).filter(is_owned).collect()
     }
 
     /// Computes the next table from the participating nodes (`jobs`) and the load of each bucket.
     /// Returns `None` if nothing changes or no node participates.
-    pub(super) fn reassign(&self, jobs: &JobsByNode, loads: &[u64], now_ms: i64) -> Option<Self> {
+    pub(super) fn reassign_buckets(&self, jobs: &JobsByNode, loads: &[u64], now_ms: i64) -> Option<Self> {
         let nodes: Vec<NodeId> = jobs.keys().copied().collect();
         if nodes.is_empty() {
             return None;
@@ -117,7 +118,7 @@ impl AssignmentTable {
         let cases: BTreeSet<(JobNodes<'_>, JobNodes<'_>)> = cases.chain([(None, None)]).collect();
         let keeps_owner = |bucket: u16| {
             let same = |(old, new): &(JobNodes<'_>, JobNodes<'_>)| {
-                self.owner_among(*old, bucket) == next.owner_among(*new, bucket)
+                self.owner_among_job_nodes(*old, bucket) == next.owner_among_job_nodes(*new, bucket)
             };
             cases.iter().all(same)
         };
@@ -148,8 +149,8 @@ impl AssignmentTable {
     /// Decodes a table. Returns `None` if it is corrupt or has another version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         type EncodedTable = ((Vec<NodeId>, Vec<(u64, i64)>), Vec<(u16, u16)>, BTreeMap<u64, Vec<NodeId>>);
-        let ((nodes, times), rows, partial): EncodedTable = decode(VERSION, bytes)?;
-        let mut table = Self { nodes, partial_jobs: partial, ..Self::default() };
+        let ((nodes, times), rows, partial_jobs): EncodedTable = decode(VERSION, bytes)?;
+        let mut table = Self { nodes, partial_jobs, ..Self::default() };
         for (node, time) in rows {
             let (epoch, from) = *times.get(usize::from(time))?;
             table.owners.push(*table.nodes.get(usize::from(node))?);
@@ -172,21 +173,23 @@ mod tests {
     }
 
     fn owned_bucket_count(table: &AssignmentTable, job: u64, node: NodeId) -> usize {
-        (0..BUCKETS as u16).filter(|bucket| table.owner(job, *bucket) == Some(node)).count()
+        (0..BUCKETS as u16).filter(|bucket| table.target_owner(job, *bucket) == Some(node)).count()
     }
 
     #[test]
     fn only_moved_buckets_get_a_new_epoch() {
-        let first =
-            AssignmentTable::default().reassign(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 1000).unwrap();
+        let first = AssignmentTable::default()
+            .reassign_buckets(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 1000)
+            .unwrap();
         assert_eq!(first.owned_since(5), Some(OwnedSince { epoch: 1000, from: 1000 }));
-        assert_eq!(first.reassign(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 2000), None);
+        assert_eq!(first.reassign_buckets(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 2000), None);
 
         // Epochs still increase if the clock is behind.
-        let second = first.reassign(&jobs_by_node(&[(A, &[1]), (B, &[1]), (C, &[1])]), &[], 500).unwrap();
+        let second =
+            first.reassign_buckets(&jobs_by_node(&[(A, &[1]), (B, &[1]), (C, &[1])]), &[], 500).unwrap();
         for bucket in 0..BUCKETS as u16 {
-            let moved = first.owner(1, bucket) != second.owner(1, bucket);
-            assert!(!moved || second.owner(1, bucket) == Some(C), "buckets move only to the new node");
+            let moved = first.target_owner(1, bucket) != second.target_owner(1, bucket);
+            assert!(!moved || second.target_owner(1, bucket) == Some(C), "buckets move only to the new node");
             let since = if moved {
                 OwnedSince { epoch: 1001, from: 500 + HANDOVER_DELAY_MS }
             } else {
@@ -198,7 +201,7 @@ mod tests {
 
         assert_eq!(AssignmentTable::decode(&second.encode()), Some(second.clone()));
         assert_eq!(
-            second.reassign(&JobsByNode::new(), &[], 3000),
+            second.reassign_buckets(&JobsByNode::new(), &[], 3000),
             None,
             "the table is kept if no node participates"
         );
@@ -209,20 +212,21 @@ mod tests {
     #[test]
     fn job_is_assigned_only_to_nodes_that_have_it() {
         let table = AssignmentTable::default()
-            .reassign(&jobs_by_node(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]), &[], 0)
+            .reassign_buckets(&jobs_by_node(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]), &[], 0)
             .unwrap();
         assert_eq!((owned_bucket_count(&table, 2, B), owned_bucket_count(&table, 3, C)), (0, BUCKETS));
         assert!(owned_bucket_count(&table, 2, A) > 1500 && owned_bucket_count(&table, 2, C) > 1500);
         assert_eq!(table.nodes_with_job(2), Some(&[A, C][..]));
         assert_eq!((table.nodes_with_job(1), table.buckets_owned_by(C).len()), (None, BUCKETS));
 
-        // B gets job 2, too: its buckets move, the others do not.
-        let next =
-            table.reassign(&jobs_by_node(&[(A, &[1, 2]), (B, &[1, 2]), (C, &[1, 2, 3])]), &[], 9).unwrap();
+        // Node B gains job 2. Only the buckets in which that job moves to B get a new epoch.
+        let next = table
+            .reassign_buckets(&jobs_by_node(&[(A, &[1, 2]), (B, &[1, 2]), (C, &[1, 2, 3])]), &[], 9)
+            .unwrap();
         for bucket in 0..BUCKETS as u16 {
             let is_new = next.owned_since(bucket) != table.owned_since(bucket);
-            assert_eq!(is_new, next.owner(2, bucket) == Some(B));
-            assert_eq!(next.owner(1, bucket), table.owner(1, bucket));
+            assert_eq!(is_new, next.target_owner(2, bucket) == Some(B));
+            assert_eq!(next.target_owner(1, bucket), table.target_owner(1, bucket));
         }
         assert_eq!(AssignmentTable::decode(&next.encode()), Some(next));
     }

@@ -26,7 +26,7 @@ pub(crate) struct MockClusterState {
     stale_snapshot: Mutex<Option<BTreeMap<String, Vec<u8>>>>,
     peers: Mutex<Vec<NodeId>>,
     changes: watch::Sender<u64>,
-    /// The fences, in the order in which they were installed.
+    /// The fences that the nodes have installed, in order of installation.
     fences: Mutex<Vec<Fence>>,
     /// Whether installing a fence fails, as if a shard did not respond.
     fence_fails: AtomicBool,
@@ -51,23 +51,23 @@ impl CoordinationStore for MockStore {
         7
     }
 
-    fn peers(&self) -> Vec<NodeId> {
+    fn reachable_nodes(&self) -> Vec<NodeId> {
         self.0.peers.lock().clone()
     }
 
-    fn members(&self) -> Vec<(NodeId, String)> {
+    fn member_names(&self) -> Vec<(NodeId, String)> {
         NODES.into_iter().zip(["a", "b", "c"]).map(|(node, name)| (node, name.to_owned())).collect()
     }
 
-    fn assigner(&self) -> Option<NodeId> {
+    fn assigner_node(&self) -> Option<NodeId> {
         self.0.peers.lock().first().copied()
     }
 
     fn is_assigner(&self) -> bool {
-        self.assigner() == Some(self.1)
+        self.assigner_node() == Some(self.1)
     }
 
-    fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn read_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         let table = self.0.stale_snapshot.lock().clone().unwrap_or_else(|| self.0.table.lock().clone());
         let pairs = table.iter().filter(|(key, _)| key.starts_with(prefix));
         Ok(pairs.map(|(key, value)| (key.clone(), value.clone())).collect())
@@ -107,12 +107,13 @@ impl CoordinationStore for MockStore {
 
     fn send_request(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let manager = self.0.managers.lock().get(&node).and_then(Weak::upgrade);
-        let gone = || Failure::unavailable("the node is gone", RETRY_DELAY);
-        Box::pin(async move { manager.ok_or_else(gone)?.handle_peer_request(&request).await })
+        let stopped_error = || Failure::unavailable("the node is gone", RETRY_DELAY);
+        Box::pin(async move { manager.ok_or_else(stopped_error)?.handle_peer_request(&request).await })
     }
 
     fn announce_leave(&self) -> BoxFuture<'_, ()> {
-        let remaining: Vec<NodeId> = self.peers().into_iter().filter(|node| *node != self.1).collect();
+        let remaining: Vec<NodeId> =
+            self.reachable_nodes().into_iter().filter(|node| *node != self.1).collect();
         self.0.set_peers(&remaining);
         Box::pin(std::future::ready(()))
     }
@@ -128,7 +129,7 @@ impl SampleSink for ChannelSink {
         let floats = model::seam::fake::RecordingSink::float_samples(&batch);
         let instance =
             floats.first().and_then(|(labels, ..)| labels.get("instance")).unwrap_or("").to_owned();
-        // The test may have dropped the receiver.
+        // A send error is ignored, because the test may have dropped the receiver.
         let _ = self.1.send((self.0, instance, batch.token));
         Box::pin(async { Ok(WriteReport::default()) })
     }
@@ -143,7 +144,7 @@ pub(crate) struct TestCluster {
 impl TestCluster {
     async fn new(server: &Server) -> Self {
         let group = |n: usize| TargetGroup {
-            targets: vec![server.host()],
+            targets: vec![server.host_and_port()],
             labels: [("instance", format!("t{n}"))].into_iter().collect(),
             ..TargetGroup::default()
         };
@@ -201,7 +202,8 @@ impl TestCluster {
                     "the fence is installed before the write"
                 );
 
-                // An end marker has no series, and thus no `instance` label.
+                // Skip the empty batch that marks a target's series stale: it has no `instance`
+                // label.
                 if !target.is_empty() {
                     owners.insert(target, node);
                 }
@@ -213,7 +215,9 @@ impl TestCluster {
             }
         };
 
-        tokio::time::timeout(Duration::from_secs(30), search).await.expect("the targets are shared")
+        tokio::time::timeout(Duration::from_secs(30), search)
+            .await
+            .expect("the targets are sharded across the nodes")
     }
 }
 
@@ -268,7 +272,8 @@ async fn fence_is_retried_for_an_unresponsive_shard() {
     cluster.state.fence_fails.store(true, Ordering::Relaxed);
     let fences_before = cluster.state.fences.lock().len();
     cluster.state.set_peers(&NODES[..1]);
-    // Scraping continues meanwhile, since an unresponsive shard stores no samples either.
+    // The new owner starts scraping although its fence cannot be installed, since an unresponsive
+    // shard stores no samples either.
     let owns_all_targets = async {
         while cluster.nodes[0].active_targets().len() < TARGETS {
             cluster.written.recv().await.expect("the scrapers run");

@@ -1,4 +1,5 @@
-//! Whole scrapes of an HTTP server on this machine, without timers: checks the samples that reach the sink.
+//! Tests of whole scrapes of a local HTTP server, without timers. They check the samples that reach
+//! the sink.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -29,7 +30,7 @@ impl Fixture {
         configure(&mut job);
         let group = TargetGroup { targets: vec![host.into()], ..TargetGroup::default() };
         let TargetOutcome::Kept(target) = build_group_targets(&group, &job).remove(0).ok().unwrap() else {
-            panic!("kept")
+            panic!("expected relabelling to keep the target")
         };
 
         let sink = Arc::new(RecordingSink::default());
@@ -38,7 +39,7 @@ impl Fixture {
         let shared = manager.shared_for_tests();
         let pool = PoolShared::for_tests(&job, &shared);
 
-        let ownership = Arc::new(OwnershipPeriod::node_local());
+        let ownership = Arc::new(OwnershipPeriod::for_node_local_target());
         let target_loop = TargetLoop {
             shared,
             pool,
@@ -50,17 +51,17 @@ impl Fixture {
         Self { sink, scraper: Scraper::new(&target_loop).unwrap(), _manager: manager }
     }
 
-    async fn scrape(&mut self, timestamp: i64) -> WriteBatch {
-        self.scraper.scrape(timestamp, None).await;
+    async fn scrape_into_batch(&mut self, timestamp: i64) -> WriteBatch {
+        self.scraper.scrape_and_store(timestamp, None).await;
         let mut batches = self.sink.take_batches();
         assert_eq!(batches.len(), 1);
         batches.remove(0)
     }
 
-    /// Scrapes once, and returns `name value` for each series in order. The scrape duration has no
-    /// value.
+    /// Scrapes once, and returns `name value` for each series in order. The value of
+    /// `scrape_duration_seconds` is omitted.
     async fn scrape_as_text(&mut self) -> String {
-        let batch = self.scrape(7000).await;
+        let batch = self.scrape_into_batch(7000).await;
         assert_eq!(batch.scrape.unwrap().timestamp, 7000);
         let rendered = RecordingSink::float_samples(&batch).into_iter().map(|(labels, timestamp, value)| {
             assert_eq!((timestamp, labels.get("job")), (7000, Some("j")));
@@ -81,11 +82,11 @@ const REPORT_DOWN: &str = "up 0, scrape_duration_seconds, scrape_samples_scraped
 #[tokio::test]
 async fn successful_scrape_writes_samples_and_report() {
     let server = Server::start(|_| text_response("# HELP a A.\na 1\nb{x=\"1\"} 2\n")).await;
-    let mut fixture = Fixture::new(&server.host(), |job| job.scheme = "http".into());
-    let batch = fixture.scrape(7000).await;
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| job.scheme = "http".into());
+    let batch = fixture.scrape_into_batch(7000).await;
     let floats = RecordingSink::float_samples(&batch);
     let labels = |pairs: &[(&str, &str)]| {
-        let host = server.host();
+        let host = server.host_and_port();
         Labels::from_pairs(pairs.iter().copied().chain([("job", "j"), ("instance", host.as_str())])).unwrap()
     };
 
@@ -114,7 +115,7 @@ async fn successful_scrape_writes_samples_and_report() {
 }
 
 #[tokio::test]
-async fn failed_scrape_writes_only_the_report() {
+async fn failed_scrape_writes_only_report_series() {
     let count = AtomicUsize::new(0);
     let server = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
         0 => text_response("a 1\n"),
@@ -130,7 +131,7 @@ async fn failed_scrape_writes_only_the_report() {
     })
     .await;
 
-    let mut fixture = Fixture::new(&server.host(), |_| ());
+    let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     assert!(fixture.scrape_as_text().await.starts_with("a 1, up 1"));
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
     assert_eq!(fixture.last_error(), "server returned HTTP status 500 Internal Server Error");
@@ -157,7 +158,7 @@ async fn unreachable_target_is_reported_down() {
 }
 
 #[tokio::test]
-async fn hostile_bodies_are_bounded() {
+async fn endless_gzip_bomb_and_stalled_bodies_fail_the_scrape() {
     let server = Server::start(|request| match request.uri.as_str() {
         "/endless" => endless_response(b"a 1\n"),
         "/bomb" => gzip_response(&vec![b'#'; 8 << 20]),
@@ -167,7 +168,7 @@ async fn hostile_bodies_are_bounded() {
     .await;
 
     for path in ["/endless", "/bomb"] {
-        let mut fixture = Fixture::new(&server.host(), |job| {
+        let mut fixture = Fixture::new(&server.host_and_port(), |job| {
             job.metrics_path = path.into();
             job.body_size_limit = 1 << 20;
             job.extra_scrape_metrics = true;
@@ -180,7 +181,7 @@ async fn hostile_bodies_are_bounded() {
         assert_eq!(fixture.last_error(), "body size limit exceeded");
     }
 
-    let mut fixture = Fixture::new(&server.host(), |job| {
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| {
         job.metrics_path = "/stuck".into();
         job.timeout = Duration::from_millis(50);
     });
@@ -200,7 +201,7 @@ async fn oversized_target_is_read_in_full_only_after_backoff() {
     })
     .await;
 
-    let mut fixture = Fixture::new(&server.host(), |job| job.body_size_limit = 3 << 20);
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| job.body_size_limit = 3 << 20);
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
 
     // The body now fits the limit, but only the ninth scrape reads it in full.
@@ -231,7 +232,7 @@ async fn job_settings_are_applied_to_the_request() {
         }
     })
     .await;
-    let mut fixture = Fixture::new(&server.host(), |job| {
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| {
         job.params.insert("module".into(), vec!["x y".into()]);
         job.metrics_path = "/probe".into();
         job.enable_compression = false;
@@ -247,14 +248,14 @@ async fn job_settings_are_applied_to_the_request() {
     assert_eq!(request.header("accept"), "text/plain;version=0.0.4;q=0.6,*/*;q=0.5");
     assert_eq!(request.header("x-prometheus-scrape-timeout-seconds"), "2.5");
 
-    let mut fixture = Fixture::new(&server.host(), |_| ());
+    let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     assert!(fixture.scrape_as_text().await.starts_with("z 1, up 1"));
 }
 
 #[tokio::test]
-async fn limits_fail_the_scrape_but_are_counted() {
+async fn exceeding_sample_limit_fails_the_scrape_but_reports_sample_counts() {
     let server = Server::start(|_| text_response("a 1\nb 1\nc 1\n")).await;
-    let mut fixture = Fixture::new(&server.host(), |job| {
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| {
         job.sample_limit = 2;
         job.extra_scrape_metrics = true;
     });
@@ -270,9 +271,9 @@ async fn limits_fail_the_scrape_but_are_counted() {
 async fn large_body_parsed_on_blocking_thread_gives_same_result() {
     let body: String = (0..20_000).map(|i| format!("m{{i=\"{i}\"}} {i}\n")).collect();
     let server = Server::start(move |_| text_response(body.clone())).await;
-    let mut fixture = Fixture::new(&server.host(), |_| ());
+    let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     for added in [20_000.0, 0.0] {
-        let floats = RecordingSink::float_samples(&fixture.scrape(7000).await);
+        let floats = RecordingSink::float_samples(&fixture.scrape_into_batch(7000).await);
         assert_eq!(floats.len(), 20_005);
         assert_eq!(floats[20_004].2, added);
     }
@@ -281,16 +282,18 @@ async fn large_body_parsed_on_blocking_thread_gives_same_result() {
 #[tokio::test]
 async fn fallback_protocol_applies_without_content_type() {
     let server = Server::start(|_| ok_response("", "a 1\n")).await;
-    let mut fixture = Fixture::new(&server.host(), |_| ());
+    let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
     assert!(fixture.last_error().contains("blank Content-Type"));
-    let mut fixture =
-        Fixture::new(&server.host(), |job| job.fallback_protocol = Some(ScrapeProtocol::PrometheusText0_0_4));
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| {
+        job.fallback_protocol = Some(ScrapeProtocol::PrometheusText0_0_4)
+    });
     assert!(fixture.scrape_as_text().await.starts_with("a 1, up 1"));
     let _ = test_server::redirect_response("/");
 }
 
-/// A length-delimited family `h`: two observations in native bucket 1 of schema 0, created at 5 s.
+/// A protobuf scrape body with one histogram family `h`: two observations in native bucket 1 of
+/// schema 0, created at 5 s.
 const NATIVE_HISTOGRAM_BODY: &[u8] =
     b"\x21\x0a\x01h\x18\x04\x22\x1a\x3a\x18\x08\x02\x11\x00\x00\x00\x00\x00\x00\x08\x40\
                         \x62\x04\x08\x02\x10\x01\x6a\x01\x04\x7a\x02\x08\x05";
@@ -308,29 +311,30 @@ async fn native_histograms_are_requested_and_stored() {
     })
     .await;
 
-    let mut fixture = Fixture::new(&server.host(), |job| {
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| {
         job.scrape_native_histograms = true;
         job.protocols = ScrapeProtocol::PROTOBUF_FIRST.to_vec();
     });
-    let batch = fixture.scrape(7000).await;
+    let batch = fixture.scrape_into_batch(7000).await;
     assert_eq!(fixture.last_error(), "");
     let (timestamp, histogram) = &batch.histograms[0];
     assert_eq!((*timestamp, histogram.count, histogram.sum, histogram.schema), (7000, 2.0, 3.0, 0));
     assert_eq!(histogram.positive_buckets, [2.0]);
     assert_eq!((batch.series[0].histograms.clone(), batch.series[0].samples.len()), (0..1, 0));
 
-    // The same body parsed as a classic histogram, with its start timestamp.
+    // Without `scrape_native_histograms`, the body is parsed as a classic histogram, with its start
+    // timestamp.
     let mut fixture =
-        Fixture::new(&server.host(), |job| job.protocols = ScrapeProtocol::PROTOBUF_FIRST.to_vec());
-    let batch = fixture.scrape(7000).await;
+        Fixture::new(&server.host_and_port(), |job| job.protocols = ScrapeProtocol::PROTOBUF_FIRST.to_vec());
+    let batch = fixture.scrape_into_batch(7000).await;
     assert_eq!(batch.histograms.len(), 0);
     assert_eq!(batch.starts, [5000, 5000, 5000, 0, 0, 0, 0, 0]);
     let names =
         RecordingSink::float_samples(&batch).into_iter().map(|(labels, ..)| labels.metric_name().to_owned());
     assert_eq!(names.take(4).collect::<Vec<_>>(), ["h_count", "h_sum", "h_bucket", "up"]);
 
-    // The setting is read from the target's labels, so relabelling can change it.
-    let mut fixture = Fixture::new(&server.host(), |job| {
+    // `scrape_native_histograms` is read from the target's labels, so relabelling can change it.
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| {
         job.protocols = ScrapeProtocol::PROTOBUF_FIRST.to_vec();
         let config = model::relabel::RelabelConfig {
             target_label: "__scrape_native_histograms__".into(),
@@ -339,7 +343,7 @@ async fn native_histograms_are_requested_and_stored() {
         };
         job.relabel = vec![model::relabel::Rule::new(config, model::relabel::NameScheme::Utf8).unwrap()];
     });
-    assert_eq!(fixture.scrape(7000).await.histograms.len(), 1);
+    assert_eq!(fixture.scrape_into_batch(7000).await.histograms.len(), 1);
 }
 
 #[tokio::test]
@@ -350,7 +354,7 @@ async fn truncated_protobuf_body_fails_the_scrape() {
         _ => ok_response("application/vnd.google.protobuf", &NATIVE_HISTOGRAM_BODY[..20]),
     })
     .await;
-    let mut fixture = Fixture::new(&server.host(), |_| ());
+    let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     assert!(fixture.scrape_as_text().await.starts_with("h_count 2, h_sum 3, h_bucket 2, up 1"));
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
     assert!(
@@ -369,14 +373,14 @@ async fn rejected_samples_appear_in_target_warning() {
     .await;
     let warning = |fixture: &Fixture| fixture.scraper.health.lock().warning.clone();
 
-    let mut fixture = Fixture::new(&server.host(), |job| job.metrics_path = "/twice".into());
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| job.metrics_path = "/twice".into());
     assert!(fixture.scrape_as_text().await.starts_with("a 1, b 3, up 1"));
     assert_eq!(
         warning(&fixture),
         "1 of 8 samples were not stored (duplicate_timestamp): a series appears more than once in the scrape"
     );
 
-    let mut fixture = Fixture::new(&server.host(), |_| ());
+    let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     let rejected = |reason, count, text: &str| WriteReport {
         rejected: [(reason, count)].into(),
         first_reasons: vec![text.into()],
@@ -387,7 +391,7 @@ async fn rejected_samples_appear_in_target_warning() {
         2,
         "sample at 7 of a{} is over the limit",
     )));
-    fixture.scrape(7000).await;
+    fixture.scrape_into_batch(7000).await;
     assert_eq!(
         warning(&fixture),
         "2 of 6 samples were not stored (series_limit): sample at 7 of a{} is over the limit"
@@ -398,11 +402,11 @@ async fn rejected_samples_appear_in_target_warning() {
         1,
         "exemplar at 7 of a{} is older",
     )));
-    fixture.scrape(8000).await;
+    fixture.scrape_into_batch(8000).await;
     assert_eq!(warning(&fixture), "");
 
     fixture.sink.set_next_result(Err(model::Failure::invalid("no room")));
-    fixture.scrape(9000).await;
+    fixture.scrape_into_batch(9000).await;
     assert_eq!(
         (warning(&fixture).as_str(), fixture.last_error().as_str()),
         ("nothing of the scrape was stored: no room", "")

@@ -29,44 +29,45 @@ impl Mode for Agent {
     const STORE: NoStore = NoStore::Agent;
     const NAME: &str = "agent";
 
-    async fn apply(
+    async fn apply_config(
         &self,
         loaded: &mut LoadedConfig,
         reload_web: impl FnOnce() -> Result<(), String> + Send,
     ) -> Result<(), String> {
         config::check_agent_config(loaded)?;
         start::merge_operator_objects(&self.operator, loaded, &self.parse_options);
-        let endpoints = self.remote_write.prepare(&loaded.remote_write)?;
+        let endpoints = self.remote_write.prepare_endpoints(&loaded.remote_write)?;
         reload_web()?;
-        // Configure the endpoints before the scrapes that produce their samples.
-        self.remote_write.apply(endpoints).await?;
+        // Configure the remote-write endpoints before starting the scrapes that produce their
+        // samples.
+        self.remote_write.apply_endpoints(endpoints).await?;
         self.scraper.apply_config(loaded.scrape.clone()).await.map_err(|error| error.to_string())?;
         self.operator.set_config(loaded.isobar.operator.as_ref());
         Ok(())
     }
 
-    fn operator(&self) -> Option<&Operator> {
+    fn operator_watcher(&self) -> Option<&Operator> {
         Some(&self.operator)
     }
 }
 
 /// Runs the agent until it receives a request to stop.
-pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
+pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let opened = start::bind_and_load(&mut flags)?;
-    let enabled = opened.enabled;
-    let loaded = &opened.loaded;
+    let startup = start::bind_ports_and_load_config(&mut flags)?;
+    let enabled = startup.enabled;
+    let loaded = &startup.loaded;
     config::check_agent_config(loaded).map_err(anyhow::Error::msg)?;
 
     let mut settings = api_settings(&flags, &url_path(&flags.external_url), loaded)?;
     settings.type_and_unit_labels = enabled.engine.type_and_unit_labels;
-    let delta_mode = enabled.delta_mode(true).map_err(anyhow::Error::msg)?;
+    let delta_mode = enabled.otlp_delta_mode(true).map_err(anyhow::Error::msg)?;
     settings.delta_mode = delta_mode;
     if enabled.otlp_accumulate {
         tracing::warn!("feature otlp-deltatocumulative has no effect on an agent: it rejects OTLP deltas");
     }
 
-    let signals = Signals::install()?;
+    let signals = Signals::install_handlers()?;
     let _lock = lock_agent_dir(&flags)?;
 
     let mut registry = Registry::default();
@@ -98,7 +99,8 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let federation = Arc::new(query::Federation::new(Arc::new(NoStore::Agent)));
     let components =
         Components { settings, frontend, federation, sink, scraper, registry, final_registry, clock };
-    Box::pin(standalone::serve(Arc::clone(&agent), flags, opened, components, signals)).await?;
+    Box::pin(standalone::serve_until_stopped(Arc::clone(&agent), flags, startup, components, signals))
+        .await?;
 
     agent.remote_write.shutdown().await;
     tracing::info!("stopped; unsent samples are sent after the next start");

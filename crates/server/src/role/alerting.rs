@@ -1,6 +1,7 @@
 //! Alerting on a node: reads alertmanager.yml and its templates, accepts the alerts of rules and sends notifications.
 //!
-//! `crates/alert` decides on notifications; this module connects it to files and the HTTP client.
+//! `crates/alert` decides when to notify; this module connects that crate to the configuration
+//! files and the HTTP client.
 
 mod cluster;
 mod regions;
@@ -38,7 +39,7 @@ pub(super) struct Alerting {
     stop: CancellationToken,
     /// Whether this node has the `alert` role.
     pub(super) has_role: bool,
-    /// The external labels; `None` until the first configuration is applied.
+    /// The configured `global.external_labels`; `None` until the first configuration is applied.
     pub(super) external_labels: Arc<ArcSwapOption<Labels>>,
     /// Cancelled when the node begins to stop, so that a cluster shutdown is not reported as a lost
     /// quorum.
@@ -50,15 +51,16 @@ pub(super) struct PreparedAlerting {
     config: Config,
     templates: NotificationTemplates,
     clients: ClientsByConfig,
-    /// The digest by which nodes compare their configurations; `None` without a configuration.
+    /// The digest by which nodes compare their Alertmanager configurations; `None` if this node has
+    /// none.
     pub(super) digest: Option<String>,
     pub(super) limits: Arc<model::LimitTable>,
     external_labels: Labels,
 }
 
 impl Alerting {
-    /// Creates the component. Alerting starts with the first configuration, and runs only while
-    /// `may_alert` is true. Must be called inside a runtime.
+    /// Creates the alerting component. Alerting starts with the first configuration, and runs only
+    /// while `may_alert` is true. Must be called inside a Tokio runtime.
     pub(super) fn new(
         flags: &ServeFlags,
         has_role: bool,
@@ -119,8 +121,8 @@ impl Alerting {
         )));
     }
 
-    /// Sets the names of the global alerts.
-    pub(super) fn set_global_alerts(&self, names: BTreeSet<String>) {
+    /// Sets the names of the global alerts, whose notifications are coordinated between regions.
+    pub(super) fn set_global_alert_names(&self, names: BTreeSet<String>) {
         self.alerting.with_global_alerts(|global| {
             if global.names != names {
                 *global = alert::GlobalAlerts { names, standby: alert::Standby::default() };
@@ -140,7 +142,7 @@ impl Alerting {
 
     /// Returns the client through which the API forwards requests when another node holds the
     /// alerting lease.
-    pub(super) fn lease_holder(&self) -> Arc<dyn api::AlertingLeaseHolder> {
+    pub(super) fn lease_holder_client(&self) -> Arc<dyn api::AlertingLeaseHolder> {
         Arc::new(RemoteLeaseHolder(self.coordinator.clone()))
     }
 
@@ -149,9 +151,9 @@ impl Alerting {
         cluster::register_forward_handler(&self.coordinator, handler);
     }
 
-    /// Reads and validates the alerting files that a configuration names. The error lists all
-    /// problems found. Blocks.
-    pub(super) fn prepare(&self, loaded: &LoadedConfig) -> Result<PreparedAlerting, String> {
+    /// Reads and validates the Alertmanager configuration and templates that `loaded` refers to.
+    /// The error lists all problems found. Performs blocking I/O.
+    pub(super) fn prepare_config(&self, loaded: &LoadedConfig) -> Result<PreparedAlerting, String> {
         let (config, templates) = config::alertmanager::load_config_from_sources(
             &loaded.sources,
             loaded.isobar.alertmanager_file.as_deref(),
@@ -179,17 +181,17 @@ impl Alerting {
         })
     }
 
-    /// Activates a prepared configuration.
-    pub(super) fn apply(&self, prepared: PreparedAlerting) {
+    /// Activates an alerting configuration that `prepare_config` has validated.
+    pub(super) fn apply_config(&self, prepared: PreparedAlerting) {
         self.tenants.refresh_configs(Some(&prepared.limits));
         self.senders.set_clients(prepared.clients);
         self.alerting.apply_config(prepared.config, prepared.templates);
         self.external_labels.store(Some(Arc::new(prepared.external_labels)));
     }
 
-    /// Activates a prepared configuration for built-in alerts only, without offering this node for
-    /// the lease.
-    pub(super) fn apply_to_built_in(&self, prepared: PreparedAlerting) {
+    /// Activates a validated alerting configuration for Isobar's built-in alerts only, without
+    /// making this node a candidate for the alerting lease.
+    pub(super) fn apply_config_to_built_in_alerts(&self, prepared: PreparedAlerting) {
         self.tenants.refresh_configs(Some(&prepared.limits));
         self.senders.set_clients(prepared.clients);
         self.alerting.apply_config_to_built_in(prepared.config, prepared.templates);
@@ -207,7 +209,7 @@ impl Alerting {
         };
         let records =
             tokio::task::spawn_blocking(read).await.map_err(|e| Failure::internal(e.to_string()))??;
-        self.alerting.show_replica(Some(records)).await;
+        self.alerting.serve_from_replica(Some(records)).await;
         Ok(())
     }
 
@@ -237,7 +239,7 @@ impl Alerting {
 /// set, otherwise one built from the host name.
 pub(super) fn external_url(flags: &ServeFlags) -> String {
     if !flags.external_url.is_empty() {
-        return link_base(&flags.external_url);
+        return normalize_external_url(&flags.external_url);
     }
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let port = flags.listen.first().map_or(9090, SocketAddr::port);
@@ -246,7 +248,7 @@ pub(super) fn external_url(flags: &ServeFlags) -> String {
 
 /// Returns the base URL of links for a value of `--web.external-url`, adding a missing scheme.
 /// Prometheus accepts a value without a scheme, but Alertmanagers reject alerts that link to it.
-fn link_base(flag: &str) -> String {
+fn normalize_external_url(flag: &str) -> String {
     let url = flag.trim_matches(['"', '\'', ' ']).trim_end_matches('/');
     if url.is_empty() || url.starts_with('/') || url.contains("://") {
         url.to_owned()
@@ -258,7 +260,7 @@ fn link_base(flag: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn links_get_a_scheme() {
+    fn external_url_without_scheme_defaults_to_http() {
         for (flag, base) in [
             ("isobar.example", "http://isobar.example"),
             ("isobar:9090/p/", "http://isobar:9090/p"),
@@ -266,7 +268,7 @@ mod tests {
             ("/p/", "/p"),
             ("/", ""),
         ] {
-            assert_eq!(super::link_base(flag), base);
+            assert_eq!(super::normalize_external_url(flag), base);
         }
     }
 }

@@ -16,15 +16,17 @@ use parking_lot::Mutex;
 use replication::Replication;
 use replication::coordination::Responder;
 
-/// The name of the handler through which nodes request each other's spans.
+/// The name of the RPC handler through which nodes request each other's periods of ingestion
+/// availability.
 const HANDLER_NAME: &str = "availability";
-/// The interval between two observations.
+/// The interval between two checks of whether ingestion is available.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest gap that does not count as an outage, in ms. Senders wait this long for an election.
+/// The longest gap in ingestion availability that does not count as an outage, in ms. Remote-write
+/// senders wait this long for a leader election.
 const TOLERATED_GAP_MS: i64 = 3_000;
-/// The maximum number of spans that a node keeps.
+/// The maximum number of availability periods (spans) that a node keeps.
 const MAX_SPANS: usize = 64;
-/// How long another node may take to respond.
+/// The timeout for fetching the availability periods of another node.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of consecutive observations without a quorum after which the web UI shows the banner.
 const BANNER_AFTER: u32 = 4;
@@ -39,17 +41,19 @@ const QUORUM_LOST: &str = "Quorum lost: this node cannot reach a quorum of the r
 struct Spans(VecDeque<(i64, i64)>);
 
 impl Spans {
-    /// Returns whether the last span reaches `now`, allowing for a tolerated gap.
-    fn is_open(&self, now: i64) -> bool {
+    /// Returns whether the last availability period is still ongoing at `now`, allowing for the
+    /// tolerated gap.
+    fn is_last_span_ongoing(&self, now: i64) -> bool {
         self.0.back().is_some_and(|(_, last)| (now - last).abs() <= TOLERATED_GAP_MS)
     }
 
     /// Records that ingestion is available at `now`.
     fn record_available(&mut self, now: i64) {
-        match self.is_open(now).then(|| self.0.back_mut()).flatten() {
+        match self.is_last_span_ongoing(now).then(|| self.0.back_mut()).flatten() {
             Some((_, last)) => *last = now.max(*last),
             None => {
-                // Spans in the future come from a clock that was wrong.
+                // Discard availability periods that lie in the future: they were recorded while the
+                // clock was wrong.
                 self.0.retain(|(_, last)| *last < now);
                 self.0.push_back((now, now));
                 self.0.drain(..self.0.len().saturating_sub(MAX_SPANS));
@@ -57,10 +61,10 @@ impl Spans {
         }
     }
 
-    /// Returns the spans as of `now`. An open span is assumed to continue.
-    fn snapshot_at(&self, now: i64) -> Vec<(i64, i64)> {
+    /// Returns the availability periods as of `now`. An ongoing period is assumed to continue.
+    fn spans_as_of(&self, now: i64) -> Vec<(i64, i64)> {
         let mut spans = Vec::from(self.0.clone());
-        if let Some((_, last)) = spans.last_mut().filter(|_| self.is_open(now)) {
+        if let Some((_, last)) = spans.last_mut().filter(|_| self.is_last_span_ongoing(now)) {
             *last = now + TOLERATED_GAP_MS;
         }
         spans
@@ -71,18 +75,23 @@ fn any_span_contains(spans: &[(i64, i64)], time: i64) -> bool {
     spans.iter().any(|(first, last)| (*first..=*last).contains(&time))
 }
 
-/// The availability that this node has observed, and the last reports of the other nodes.
+/// The periods of ingestion availability that this node has observed, and those that the other
+/// nodes last reported.
 pub(super) struct Availability {
     replication: Weak<Replication>,
     clock: Arc<dyn Clock>,
     local_spans: Mutex<Spans>,
-    /// The spans of all other nodes, and the time at which they were fetched, in ms.
+    /// The availability periods of all other nodes, and the time at which they were fetched, in ms.
     peer_spans: tokio::sync::Mutex<(Vec<(i64, i64)>, i64)>,
 }
 
 impl Availability {
-    /// Starts observing the availability until the node stops. Must be called inside a runtime.
-    pub(super) fn start(replication: &Arc<Replication>, notifications: Arc<Notifications>) -> Arc<Self> {
+    /// Starts tracking whether ingestion is available, until the node stops. Must be called inside
+    /// a Tokio runtime.
+    pub(super) fn start_tracking(
+        replication: &Arc<Replication>,
+        notifications: Arc<Notifications>,
+    ) -> Arc<Self> {
         let availability = Arc::new(Self {
             replication: Arc::downgrade(replication),
             clock: replication.agreed_clock(),
@@ -90,16 +99,16 @@ impl Availability {
             peer_spans: tokio::sync::Mutex::default(),
         });
         replication.coordinator().register_handler(HANDLER_NAME, Arc::clone(&availability) as _);
-        tokio::spawn(Arc::clone(&availability).observe_periodically(notifications));
+        tokio::spawn(Arc::clone(&availability).check_availability_periodically(notifications));
         availability
     }
 
-    async fn observe_periodically(self: Arc<Self>, notifications: Arc<Notifications>) {
+    async fn check_availability_periodically(self: Arc<Self>, notifications: Arc<Notifications>) {
         let mut checks_without_quorum = 0u32;
         while let Some(replication) = self.replication.upgrade() {
             let now = self.clock.now_ms();
-            let is_open = self.local_spans.lock().is_open(now);
-            // After an outage, a new span starts only once the shards have leaders.
+            let is_open = self.local_spans.lock().is_last_span_ongoing(now);
+            // After an outage, a new availability period starts only once the shards have leaders.
             if replication.can_ingest() && (is_open || replication.is_caught_up()) {
                 self.local_spans.lock().record_available(now);
             }
@@ -113,7 +122,7 @@ impl Availability {
     }
 
     fn current_local_spans(&self) -> Vec<(i64, i64)> {
-        self.local_spans.lock().snapshot_at(self.clock.now_ms())
+        self.local_spans.lock().spans_as_of(self.clock.now_ms())
     }
 
     /// Returns whether any node observed that ingestion was available at `time`, in ms.
@@ -129,7 +138,7 @@ impl Availability {
             let coordinator = replication.coordinator();
             let members =
                 replication.member_names().into_iter().filter(|(node, _)| *node != replication.node_id());
-            // A node that does not respond contributes no spans.
+            // A node that does not respond contributes no availability periods.
             let responses = members.map(|(node, _)| {
                 let response =
                     tokio::time::timeout(TIMEOUT, coordinator.request_node(node, HANDLER_NAME, Vec::new()));
@@ -161,12 +170,12 @@ mod tests {
     fn only_a_gap_longer_than_an_election_is_an_outage() {
         let mut spans = Spans::default();
         [1_000, 1_500, 4_000].into_iter().for_each(|now| spans.record_available(now));
-        assert!(any_span_contains(&spans.snapshot_at(6_000), 5_500));
+        assert!(any_span_contains(&spans.spans_as_of(6_000), 5_500));
         // A process that resumes after a freeze reports the outage even before its next
         // observation.
-        assert!(!any_span_contains(&spans.snapshot_at(40_000), 5_500));
+        assert!(!any_span_contains(&spans.spans_as_of(40_000), 5_500));
         spans.record_available(40_000);
-        let seen = [500, 3_000, 39_000, 40_500].map(|at| any_span_contains(&spans.snapshot_at(41_000), at));
+        let seen = [500, 3_000, 39_000, 40_500].map(|at| any_span_contains(&spans.spans_as_of(41_000), at));
         assert_eq!(seen, [false, true, false, true]);
     }
 

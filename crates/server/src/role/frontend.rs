@@ -23,7 +23,7 @@ impl Mode for StandaloneFrontend {
     const STORE: NoStore = NoStore::Frontend;
     const NAME: &str = "frontend";
 
-    async fn apply(
+    async fn apply_config(
         &self,
         loaded: &mut LoadedConfig,
         reload_web: impl FnOnce() -> Result<(), String> + Send,
@@ -33,26 +33,26 @@ impl Mode for StandaloneFrontend {
         let log = loaded.global.query_log.as_deref();
         self.frontend.set_query_log(log).map_err(|error| format!("global.query_log_file: {error}"))?;
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);
-        self.frontend.set_limits(&loaded.isobar.limits);
+        self.frontend.set_tenant_limits(&loaded.isobar.limits);
         self.regions.apply_config(&loaded.isobar.regions);
         Ok(())
     }
 }
 
 /// Runs the frontend until it receives a request to stop.
-pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
+pub(super) async fn run_frontend(mut flags: ServeFlags) -> Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let opened = start::bind_and_load(&mut flags)?;
-    config::check_frontend_config(&opened.loaded).map_err(anyhow::Error::msg)?;
-    let settings = api_settings(&flags, &url_path(&flags.external_url), &opened.loaded)?;
+    let startup = start::bind_ports_and_load_config(&mut flags)?;
+    config::check_frontend_config(&startup.loaded).map_err(anyhow::Error::msg)?;
+    let settings = api_settings(&flags, &url_path(&flags.external_url), &startup.loaded)?;
 
-    let signals = Signals::install()?;
+    let signals = Signals::install_handlers()?;
     let mut registry = Registry::default();
     let store = || Arc::new(NoStore::Frontend);
-    let queries = query::Config { active_file: None, ..query_config(&flags, opened.enabled) };
+    let queries = query::Config { active_file: None, ..query_config(&flags, startup.enabled) };
     let frontend = Frontend::new(store(), queries, Arc::clone(&clock), &mut registry);
     let local = LocalCluster { name: None, id: Arc::new(|| None) };
-    let tenancy = Tenancy { is_enabled: settings.tenancy, default: settings.default_tenant.clone() };
+    let tenancy = Tenancy { is_enabled: settings.tenancy_enabled, default: settings.default_tenant.clone() };
     let regions = Regions::new(store(), local, tenancy, frontend.config(), &clock, &mut registry);
 
     // The scraper gets no jobs, so the frontend lists no targets of its own.
@@ -66,7 +66,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let components = Components {
         settings,
         frontend: frontend.clone(),
-        federation: regions.reader(),
+        federation: regions.shard_reader(),
         sink: store(),
         scraper,
         registry,
@@ -74,8 +74,14 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
         clock,
     };
 
-    standalone::serve(Arc::new(StandaloneFrontend { frontend, regions }), flags, opened, components, signals)
-        .await?;
+    standalone::serve_until_stopped(
+        Arc::new(StandaloneFrontend { frontend, regions }),
+        flags,
+        startup,
+        components,
+        signals,
+    )
+    .await?;
     tracing::info!("stopped");
     Ok(())
 }

@@ -57,7 +57,7 @@ fn seeded_bug() -> Option<replication::SeededBug> {
 
 /// Runs a node until it receives a request to stop (SIGTERM, SIGINT, `/-/quit`). An error at
 /// startup is fatal.
-pub fn run(flags: ServeFlags) -> anyhow::Result<()> {
+pub fn run_server(flags: ServeFlags) -> anyhow::Result<()> {
     let roles = roles::Roles::from_flags(&flags).map_err(anyhow::Error::msg)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -66,11 +66,11 @@ pub fn run(flags: ServeFlags) -> anyhow::Result<()> {
         .build()?;
 
     let result = if roles.agent {
-        runtime.block_on(agent::run(flags)).map(|()| node::ExitReason::Stopped)
+        runtime.block_on(agent::run_agent(flags)).map(|()| node::ExitReason::Stopped)
     } else if roles.is_query_only() && flags.cluster.join.is_empty() {
-        runtime.block_on(frontend::run(flags)).map(|()| node::ExitReason::Stopped)
+        runtime.block_on(frontend::run_frontend(flags)).map(|()| node::ExitReason::Stopped)
     } else {
-        runtime.block_on(node::run(flags, roles))
+        runtime.block_on(node::run_node(flags, roles))
     };
 
     // Evaluations that are still on the blocking pool have been cancelled, so there is no need to

@@ -34,7 +34,7 @@ impl NoStore {
 }
 
 impl SampleSink for NoStore {
-    /// Retryable, so that a misdirected sender keeps its samples.
+    /// Rejects the write with a retryable error, so that a misdirected sender keeps its samples.
     fn write(&self, _: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         Box::pin(std::future::ready(Err(Failure::new(Code::Unavailable, self.rejection_message()))))
     }
@@ -42,7 +42,7 @@ impl SampleSink for NoStore {
 
 impl ShardReader for NoStore {
     /// Returns one shard, so that every query reaches `snapshot` and is rejected there.
-    fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
+    fn shards_for_selector(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         vec![ShardId(0)]
     }
 
@@ -52,7 +52,11 @@ impl ShardReader for NoStore {
 }
 
 impl StorageView for NoStore {
-    fn status<'a>(&'a self, _: &'a TenantId, _: usize) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
+    fn storage_status<'a>(
+        &'a self,
+        _: &'a TenantId,
+        _: usize,
+    ) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
         Box::pin(async {
             Ok(StorageStatus { min_time: i64::MAX, max_time: i64::MIN, ..StorageStatus::default() })
         })
@@ -67,7 +71,7 @@ impl StorageView for NoStore {
         self.reject_request()
     }
 
-    fn clean_deleted(&self) -> BoxFuture<'_, Result<(), Failure>> {
+    fn purge_deleted_samples(&self) -> BoxFuture<'_, Result<(), Failure>> {
         self.reject_request()
     }
 
@@ -77,7 +81,7 @@ impl StorageView for NoStore {
 }
 
 impl ClusterView for NoStore {
-    fn status(&self) -> BoxFuture<'_, ClusterStatus> {
+    fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus> {
         Box::pin(std::future::ready(ClusterStatus {
             name: String::new(),
             id: 0,

@@ -55,7 +55,7 @@ struct RunningNode {
     flags: ServeFlags,
     roles: Roles,
     current: ArcSwap<LoadedConfig>,
-    /// Held while a configuration is applied.
+    /// The lock that ensures that only one configuration is applied at a time.
     apply_lock: tokio::sync::Mutex<()>,
     config_comparison: Arc<ConfigComparison>,
     readiness: Arc<Readiness>,
@@ -98,20 +98,20 @@ pub(super) enum ExitReason {
 }
 
 /// Runs the node until it receives a request to stop, or must restart.
-pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReason> {
+pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<ExitReason> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let start_ms = clock.now_ms();
-    // Check this first: the Prometheus that owns the directory may still hold the port, and a
-    // stateless node would open a subdirectory.
+    // Check for a Prometheus data directory first: the Prometheus that owns it may still hold the
+    // port, and a stateless node would open a subdirectory.
     replication::data_dir::reject_prometheus_dir(&flags.data_dir)?;
     let Startup { enabled, web, listeners, initial_fingerprint, mut loaded } =
-        start::bind_and_load(&mut flags)?;
+        start::bind_ports_and_load_config(&mut flags)?;
     let external_path = url_path(&flags.external_url);
     let type_and_unit_labels = enabled.engine.type_and_unit_labels;
-    let delta_mode = enabled.delta_mode(false).map_err(anyhow::Error::msg)?;
+    let delta_mode = enabled.otlp_delta_mode(false).map_err(anyhow::Error::msg)?;
     let settings =
         Settings { type_and_unit_labels, delta_mode, ..api_settings(&flags, &external_path, &loaded)? };
-    flags.tenancy = settings.tenancy;
+    flags.tenancy = settings.tenancy_enabled;
 
     let mut registry = Registry::default();
     anyhow::ensure!(
@@ -123,13 +123,13 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     let config = replication_config(&flags, roles, &loaded, &settings.default_tenant)?;
 
     // From here on, a stop signal leads to a clean shutdown.
-    let signals = Signals::install()?;
+    let signals = Signals::install_handlers()?;
     let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
 
     let queries = query_config(&flags, enabled);
     tokio::spawn(queries.memory.clone().watch_memory_pressure());
     let query_memory = queries.memory.clone();
-    let limiter = Limiter::start(
+    let limiter = Limiter::start_limiter(
         &replication,
         Arc::clone(&loaded.isobar.limits),
         flags.sizes.resolve_sizes().memory_limit,
@@ -148,7 +148,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     ingest.set_max_connections(flags.max_connections);
     // Apply the HA settings before the first write, which would otherwise be stored with its
     // replica label.
-    ingest.set_ha(&loaded.isobar.ha);
+    ingest.set_ha_config(&loaded.isobar.ha);
     ingest.set_tenant_limits(&loaded.isobar.limits);
 
     let (horizon_known_sender, horizon_known) = tokio::sync::oneshot::channel();
@@ -165,16 +165,16 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     let remote_write = Arc::new(RemoteWriteRole::new(&flags, queue, &clock, &mut registry));
     // Set up remote write now, so that samples that arrive before the configuration is applied are
     // forwarded too.
-    let endpoints = remote_write.prepare(&loaded.remote_write).or_else(|error| {
+    let endpoints = remote_write.prepare_endpoints(&loaded.remote_write).or_else(|error| {
         loaded = start::load_last_good_config(&flags, &web, error)?;
         restore_guard.restrict_config(&mut loaded);
-        remote_write.prepare(&loaded.remote_write).map_err(anyhow::Error::msg)
+        remote_write.prepare_endpoints(&loaded.remote_write).map_err(anyhow::Error::msg)
     })?;
-    remote_write.apply(endpoints).await.map_err(anyhow::Error::msg)?;
+    remote_write.apply_endpoints(endpoints).await.map_err(anyhow::Error::msg)?;
     let sink = remote_write.forwarding_sink(Some(Arc::clone(&ingest) as _), settings.default_tenant.clone());
 
     let frontend = Frontend::new(reader, queries, Arc::clone(&clock), &mut registry);
-    frontend.set_limits(&loaded.isobar.limits);
+    frontend.set_tenant_limits(&loaded.isobar.limits);
     replication.set_fragment_runner(Arc::new(query::Leaf::new(frontend.clone())));
 
     // The registry is complete only when all components are built. No scrape starts before that.
@@ -207,14 +207,14 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     );
     let regions = build_regions(&replication, frontend.config(), &settings, &clock, &mut registry);
     let cluster = ClusterServices {
-        federation: regions.reader(),
+        federation: regions.shard_reader(),
         coordinator: replication.coordinator(),
         clock: replication.agreed_clock(),
-        availability: Availability::start(&replication, Arc::clone(&notifications)),
+        availability: Availability::start_tracking(&replication, Arc::clone(&notifications)),
         restore_guard: Arc::clone(&restore_guard),
-        may_alert: config_comparison.may_alert(),
-        suspended: config_comparison.suspended(),
-        rules_unassigned: config_comparison.rules_unassigned(),
+        may_alert: config_comparison.watch_alerting_eligibility(),
+        suspended: config_comparison.watch_suspended(),
+        rules_unassigned: config_comparison.watch_rules_unassigned(),
     };
 
     let tenant = settings.default_tenant.clone();
@@ -257,9 +257,9 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     });
 
     let parts = api_state::ApiComponents::new(&node, registry, sink, settings, start_ms);
-    // This cannot fail: the cell is set only here.
+    // Setting the final registry cannot fail, because the cell is set only here.
     let _ = final_registry.set(Arc::clone(&parts.registry));
-    Box::pin(serve(&node, parts, listeners, signals, horizon_known)).await
+    Box::pin(serve_until_exit(&node, parts, listeners, signals, horizon_known)).await
 }
 
 /// Returns the StatefulSet that `flags` name, if any. Its size replaces
@@ -284,7 +284,7 @@ async fn open_statefulset(flags: &mut ClusterFlags, registry: &mut Registry) -> 
 
 /// Serves HTTP, becomes ready once the node has caught up, and shuts everything down when the node
 /// must stop or restart.
-async fn serve(
+async fn serve_until_exit(
     node: &Arc<RunningNode>,
     parts: api_state::ApiComponents,
     listeners: Vec<tokio::net::TcpListener>,
@@ -303,8 +303,8 @@ async fn serve(
     let first_address = flags.listen.first().map_or(String::new(), SocketAddr::to_string);
     tracing::info!(address = %first_address, "serving HTTP; not ready yet");
     // Notify systemd before the node is ready: a cluster node waits for its peers, and the command
-    // that starts it must not.
-    super::systemd::send_state("READY=1");
+    // that starts the service must not block that long.
+    super::systemd::notify_service_manager("READY=1");
 
     let started = async {
         tokio::select! {
@@ -312,15 +312,18 @@ async fn serve(
             never = rules.enable_quorum_alert_on_slow_start(&node.current, &node.scraper) => match never {},
         }
         node.config_comparison.publish_at_startup().await;
-        node.apply_at_startup().await?;
+        node.apply_config_at_startup().await?;
         if tokio::time::timeout(retention::HORIZON_TIMEOUT, horizon_known).await.is_err() {
             tracing::warn!(
                 "too few members report their time; samples of any age are accepted until they do"
             );
         }
 
-        retention::log_policy(&retention::requested_settings(flags, &node.current.load()), replication);
-        readiness.set(ReadyState::Ready);
+        retention::log_retention_policy(
+            &retention::requested_retention_settings(flags, &node.current.load()),
+            replication,
+        );
+        readiness.set_state(ReadyState::Ready);
         let addresses = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
         tracing::info!(address = %first_address, all = %addresses, "ready to serve");
         anyhow::Ok(())
@@ -340,7 +343,7 @@ async fn serve(
         failed = async { match started.await { Ok(()) => match tokio::join!(node.run_background_tasks(), Box::pin(node.backups.run_backups(backup_schedule))).0 {}, Err(error) => error } } => Err(failed),
     };
 
-    readiness.set(ReadyState::Stopping);
+    readiness.set_state(ReadyState::Stopping);
     rules.stop_quorum_alert();
     let will_restart = matches!(outcome, Ok(ExitReason::Restart));
     match node.shut_down(server, &drained, will_restart).await {
@@ -357,7 +360,7 @@ async fn serve(
 async fn wait_until_caught_up(replication: &Replication) {
     while !replication.wait_caught_up(Duration::from_secs(2)).await {
         let progress = replication.startup_progress();
-        if progress.waits_for.is_empty() && progress.ready + progress.failed.len() >= progress.groups {
+        if progress.waiting_reason.is_empty() && progress.ready + progress.failed.len() >= progress.groups {
             for (group, reason) in &progress.failed {
                 tracing::error!(%group, %reason, "failed to start a Raft group; its data is not served");
             }
@@ -367,7 +370,7 @@ async fn wait_until_caught_up(replication: &Replication) {
         let ready = progress.ready;
         let groups = progress.groups;
         let left = progress.entries_left;
-        tracing::info!(ready, groups, entries_left = left, waits_for = %progress.waits_for, "not caught up yet");
+        tracing::info!(ready, groups, entries_left = left, waits_for = %progress.waiting_reason, "not caught up yet");
         if !progress.failed.is_empty() {
             // With a failed group, `wait_caught_up` returns immediately, so sleep to avoid a busy
             // loop.
@@ -376,8 +379,8 @@ async fn wait_until_caught_up(replication: &Replication) {
     }
 }
 
-/// The signals that the node handles. After [`Signals::install`] they no longer terminate the
-/// process by themselves.
+/// The Unix signals that the node handles. After [`Signals::install_handlers`] they no longer
+/// terminate the process by themselves.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -385,7 +388,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    pub(super) fn install() -> Result<Self> {
+    pub(super) fn install_handlers() -> Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -417,8 +420,8 @@ async fn wait_for_stop(
     let reloads = async {
         loop {
             reload_requested.notified().await;
-            // `reload` logs and counts its own outcome.
-            let _ = node.reload().await;
+            // The result can be ignored, because `reload_config` logs and counts it.
+            let _ = node.reload_config().await;
         }
     };
 
@@ -447,12 +450,13 @@ fn build_regions(
     registry: &mut Registry,
 ) -> query::Regions {
     let replication = Arc::downgrade(local_cluster);
-    let id = Arc::new(move || match replication.upgrade()?.identity().standing {
+    let id = Arc::new(move || match replication.upgrade()?.identity().membership {
         MembershipState::Member { cluster_id, .. } => Some(cluster_id),
         MembershipState::Empty | MembershipState::Bootstrapping(_) => None,
     });
     let local = query::LocalCluster { name: settings.region.clone(), id };
-    let tenancy = query::Tenancy { is_enabled: settings.tenancy, default: settings.default_tenant.clone() };
+    let tenancy =
+        query::Tenancy { is_enabled: settings.tenancy_enabled, default: settings.default_tenant.clone() };
     query::Regions::new(Arc::clone(local_cluster) as _, local, tenancy, queries, clock, registry)
 }
 
@@ -474,7 +478,9 @@ pub(super) fn api_settings(
     let default_tenant = loaded.isobar.default_tenant.clone().filter(|_| tenancy);
     let cors_origin = match flags.cors_origin.as_str() {
         "" => None,
-        pattern => Some(Regex::anchored(pattern).map_err(|e| anyhow::anyhow!("--web.cors.origin: {e}"))?),
+        pattern => {
+            Some(Regex::compile_anchored(pattern).map_err(|e| anyhow::anyhow!("--web.cors.origin: {e}"))?)
+        }
     };
     let prefix = flags.route_prefix.as_deref().unwrap_or(external_path);
 
@@ -483,9 +489,9 @@ pub(super) fn api_settings(
         external_path: external_path.to_owned(),
         region: flags.region.clone().or_else(|| loaded.isobar.region.clone()).filter(|name| !name.is_empty()),
         cors_origin,
-        lifecycle: flags.enable_lifecycle,
-        admin: flags.enable_admin_api,
-        tenancy,
+        lifecycle_enabled: flags.enable_lifecycle,
+        admin_enabled: flags.enable_admin_api,
+        tenancy_enabled: tenancy,
         default_tenant: default_tenant.unwrap_or_else(TenantId::anonymous),
         // Percent-encoding at most triples the length of a query.
         max_form_bytes: Settings::default()
@@ -567,11 +573,11 @@ fn replication_config(
         round_trip: Duration::from_millis(flags.cluster.round_trip.0.unsigned_abs()),
         scrub_every: Duration::from_millis(flags.scrub_interval.0.unsigned_abs()),
         repair_after: Duration::from_millis(flags.cluster.repair_after.0.unsigned_abs()),
-        settings: retention::requested_settings(flags, loaded),
-        retention_rules: retention::rules_with_slo_minimum(loaded, default_tenant),
+        settings: retention::requested_retention_settings(flags, loaded),
+        retention_rules: retention::retention_rules_with_slo_minimum(loaded, default_tenant),
         format: flags.storage_format,
-        flush_bytes: sizes.flush,
-        log_bytes: sizes.wal,
+        flush_bytes: sizes.flush_size,
+        log_bytes: sizes.wal_size,
         log_follows_disk: flags.sizes.wal_size.is_none(),
         apply_threads: sizes.apply_threads,
         ..replication::ReplicationConfig::default()
@@ -686,7 +692,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_of_urls_have_a_leading_and_no_trailing_slash() {
+    fn url_paths_have_a_leading_but_no_trailing_slash() {
         assert_eq!(url_path("http://host:9090/prom/"), "/prom");
         assert_eq!(url_path("http://host:9090"), "");
         assert_eq!(url_path(""), "");

@@ -27,8 +27,8 @@ pub(super) async fn bind_peer_port(flags: &ServeFlags) -> Result<Peering> {
 
     let secret = match &cluster.secret_file {
         Some(file) => PeerSecret::File(file.clone()),
-        // If the HTTP port requires authentication, the peer port must not let the same clients in
-        // as nodes.
+        // If the HTTP port requires authentication, the peer port needs a secret too, or an
+        // unauthenticated client could connect as a node.
         None if requires_client_auth(flags)? => PeerSecret::Own,
         None => PeerSecret::None,
     };

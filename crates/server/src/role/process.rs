@@ -1,4 +1,5 @@
-//! Process memory, and the process and configuration metrics under their conventional names, collected on request.
+//! Tunes the memory allocators, and exports the process and configuration reload metrics under
+//! their conventional Prometheus names. The metrics are collected on request.
 
 use std::os::unix::process::CommandExt as _;
 use std::sync::Arc;
@@ -10,10 +11,11 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 
-/// A size in bytes above the threshold at which jemalloc treats an allocation as large.
+/// An allocation size in bytes that is big enough for jemalloc to treat it as a large allocation.
 const LARGE_ALLOCATION_BYTES: usize = 16 << 20;
 
-/// The size in bytes from which blocks that RocksDB frees are returned to the system.
+/// The mmap threshold of the system allocator, in bytes: when RocksDB frees a block of at least
+/// this size, it is returned to the operating system.
 const MMAP_THRESHOLD_BYTES: libc::c_int = 256 << 10;
 
 /// Configures the allocators to return freed memory to the system: large buffers immediately, the
@@ -41,7 +43,7 @@ pub(super) fn configure_allocators() {
 pub(super) fn purge_unused_pages() {
     use std::ptr::null_mut;
 
-    // 4096 is `MALLCTL_ARENAS_ALL`.
+    // The arena index 4096 is jemalloc's `MALLCTL_ARENAS_ALL`, which selects all arenas.
     let command = c"arena.4096.purge";
     #[allow(unsafe_code, reason = "tikv-jemalloc-ctl cannot send a command without a value")]
     // SAFETY: the name ends with a zero byte, and the command neither reads nor writes a value.
@@ -70,7 +72,7 @@ pub(super) struct ReloadState {
 
 impl ReloadState {
     /// Records the outcome of a configuration load.
-    pub(super) fn record_outcome(&self, outcome: &Result<(), String>, now_ms: i64) {
+    pub(super) fn record_reload_outcome(&self, outcome: &Result<(), String>, now_ms: i64) {
         let successful = outcome.is_ok();
         *self.error.lock() = outcome.clone().err().unwrap_or_default();
         self.successful.store(successful, Ordering::Relaxed);
@@ -79,13 +81,14 @@ impl ReloadState {
         }
     }
 
-    /// Returns the error of the last load, or an empty string if it succeeded.
-    pub(super) fn error(&self) -> String {
+    /// Returns the error of the last configuration load, or an empty string if it succeeded.
+    pub(super) fn last_reload_error(&self) -> String {
         self.error.lock().clone()
     }
 
-    /// Returns whether the last load succeeded, and the time of the last successful load in ms.
-    pub(super) fn status(&self) -> (bool, i64) {
+    /// Returns whether the last configuration load succeeded, and the time of the last successful
+    /// load in ms.
+    pub(super) fn last_reload_status(&self) -> (bool, i64) {
         (self.successful.load(Ordering::Relaxed), self.last_success_ms.load(Ordering::Relaxed))
     }
 }
@@ -97,7 +100,7 @@ pub(super) struct ProcessMetrics {
     /// The outcome of the last configuration load.
     pub(super) reload: Arc<ReloadState>,
     /// Counts the configuration settings that have no effect.
-    pub(super) not_active: Box<dyn Fn() -> usize + Send + Sync>,
+    pub(super) count_inactive_settings: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
 impl std::fmt::Debug for ProcessMetrics {
@@ -119,7 +122,7 @@ struct ProcessStats {
 }
 
 impl ProcessStats {
-    fn read() -> Self {
+    fn read_from_proc() -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let stat = text("/proc/self/stat");
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
@@ -152,7 +155,7 @@ fn allocated_bytes() -> u64 {
 
 impl Collector for ProcessMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let stats = ProcessStats::read();
+        let stats = ProcessStats::read_from_proc();
         let cpu = ConstCounter::new(stats.cpu_seconds);
         cpu.encode(encoder.encode_descriptor(
             "process_cpu",
@@ -161,7 +164,7 @@ impl Collector for ProcessMetrics {
             cpu.metric_type(),
         )?)?;
 
-        let (successful, last_ms) = self.reload.status();
+        let (successful, last_ms) = self.reload.last_reload_status();
         let gauges: [(&str, &str, f64); 10] = [
             ("process_resident_memory_bytes", "Resident memory", stats.resident_bytes as f64),
             (
@@ -191,7 +194,7 @@ impl Collector for ProcessMetrics {
             (
                 "isobar_config_not_active",
                 "Configuration settings that have no effect in this version",
-                (self.not_active)() as f64,
+                (self.count_inactive_settings)() as f64,
             ),
         ];
 

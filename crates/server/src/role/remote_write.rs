@@ -32,12 +32,12 @@ pub(super) struct RemoteWriteRole {
     endpoints: Mutex<Vec<(RemoteWrite, Arc<EndpointTransport>)>>,
 }
 
-/// Endpoints that have been validated, but not applied yet.
+/// Remote-write endpoints whose configuration has been validated, but not applied yet.
 pub(super) struct PreparedEndpoints(Vec<(RemoteWrite, Arc<EndpointTransport>)>);
 
 impl RemoteWriteRole {
-    /// Creates the role without any endpoints. The queue is stored in `dir`. For an agent,
-    /// `cluster` is `None`.
+    /// Creates the remote-write component without any endpoints. Its queue is stored in `dir`. For
+    /// an agent, `cluster` is `None`.
     pub(super) fn new(
         flags: &ServeFlags,
         (dir, cluster): (PathBuf, Option<&Arc<Replication>>),
@@ -45,9 +45,13 @@ impl RemoteWriteRole {
         registry: &mut Registry,
     ) -> Self {
         http_client::auth::register_metrics(registry);
-        let alone = cluster.is_none();
-        let limits =
-            Limits { dir, max_bytes: flags.queue_size.0, max_age: flags.queue_age.0, is_sole_scraper: alone };
+        let is_standalone = cluster.is_none();
+        let limits = Limits {
+            dir,
+            max_bytes: flags.queue_size.0,
+            max_age: flags.queue_age.0,
+            is_sole_scraper: is_standalone,
+        };
         let peer_cluster = cluster.map(|cluster| Arc::new(peers::ClusterPeers::new(cluster)) as _);
 
         // Use the cluster's clock, because nodes compare the times at which they received samples.
@@ -69,14 +73,14 @@ impl RemoteWriteRole {
         Arc::new(Tap::new(Arc::clone(&self.remote), store, tenant))
     }
 
-    /// Returns a sink that forwards samples without storing them.
+    /// Returns a sink that forwards samples to the remote-write endpoints without storing them.
     pub(super) fn forward_only_sink(&self) -> Arc<dyn SampleSink> {
         Arc::new(Forwarder(Arc::clone(&self.remote)))
     }
 
-    /// Builds the transports for `configs`, reusing unchanged ones. Fails on invalid headers.
-    /// Blocks.
-    pub(super) fn prepare(&self, configs: &[RemoteWrite]) -> Result<PreparedEndpoints, String> {
+    /// Builds the HTTP transports for the remote-write `configs`, reusing those whose configuration
+    /// is unchanged. Fails on invalid headers. This call blocks.
+    pub(super) fn prepare_endpoints(&self, configs: &[RemoteWrite]) -> Result<PreparedEndpoints, String> {
         let existing = self.endpoints.lock().clone();
         let prepare_endpoint =
             |config: &RemoteWrite| -> Result<(RemoteWrite, Arc<EndpointTransport>), String> {
@@ -95,8 +99,11 @@ impl RemoteWriteRole {
         configs.iter().map(prepare_endpoint).collect::<Result<_, String>>().map(PreparedEndpoints)
     }
 
-    /// Activates prepared endpoints, which receive all samples from now on.
-    pub(super) async fn apply(&self, PreparedEndpoints(endpoints): PreparedEndpoints) -> Result<(), String> {
+    /// Activates the prepared remote-write endpoints, which receive all samples from now on.
+    pub(super) async fn apply_endpoints(
+        &self,
+        PreparedEndpoints(endpoints): PreparedEndpoints,
+    ) -> Result<(), String> {
         let to = |(to, transport): &(RemoteWrite, Arc<EndpointTransport>)| Destination {
             settings: to.settings.clone(),
             transport: Arc::clone(transport) as _,
@@ -110,7 +117,7 @@ impl RemoteWriteRole {
         Ok(())
     }
 
-    /// Stops sending. Samples that are still queued are sent after the next start.
+    /// Stops remote write. Samples that are still queued are sent after the next start.
     pub(super) async fn shutdown(&self) {
         self.remote.shutdown().await;
     }
@@ -176,7 +183,7 @@ fn secret_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), S
 }
 
 impl remote::Transport for EndpointTransport {
-    fn send(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>> {
+    fn send_request(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>> {
         Box::pin(async move {
             let outbound = OutboundRequest {
                 method: Method::POST,
@@ -186,22 +193,22 @@ impl remote::Transport for EndpointTransport {
                 response_limit: MAX_RESPONSE_BYTES,
                 timeout: self.timeout,
             };
-            let delivered = self.client.deliver(outbound).await;
+            let delivered = self.client.deliver_request(outbound).await;
             let (response, credentials) =
-                delivered.map_err(|error| self.redactor.redact(&error.to_string()))?;
+                delivered.map_err(|error| self.redactor.redact_secrets(&error.to_string()))?;
 
             let mut text = String::from_utf8_lossy(&response.body).into_owned();
             if !text.is_empty() {
                 let mut redactor = self.redactor.clone();
                 credentials.iter().for_each(|secret| redactor.add_secret(secret.expose()));
-                text = redactor.redact(&text);
+                text = redactor.redact_secrets(&text);
             }
 
             let retry_after = response.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
             Ok(EndpointResponse {
                 status: response.status,
                 retry_after: retry_after.unwrap_or_default().to_owned(),
-                written: written_counts(&response.headers),
+                written: parse_written_count_headers(&response.headers),
                 text,
             })
         })
@@ -210,7 +217,7 @@ impl remote::Transport for EndpointTransport {
 
 /// Returns the numbers of samples, histograms and exemplars that the endpoint reports as written. A
 /// missing header counts as 0; returns `None` if all are missing.
-fn written_counts(headers: &HeaderMap) -> Option<[u64; 3]> {
+fn parse_written_count_headers(headers: &HeaderMap) -> Option<[u64; 3]> {
     let names = ["samples", "histograms", "exemplars"];
     let values = names.map(|kind| headers.get(format!("x-prometheus-remote-write-{kind}-written")));
     let number =

@@ -1,4 +1,5 @@
-//! Keeps a restored cluster from acting as production before it is one.
+//! Keeps a cluster that was restored from a backup from acting as the production cluster until it
+//! is in use.
 //!
 //! A restored cluster has the rules, receivers and firing alerts of the original, but no current
 //! samples: it would resolve real incidents and page about absent series. Its rules run, and `hold`
@@ -31,7 +32,8 @@ use self::hold::{AlertFacts, NotificationHold};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DRILL_BANNER: &str =
     "This cluster is a restore drill: it sends no notifications, forwards no samples and makes no backups.";
-/// The banner for held notifications. It names no tenants, because all tenants see it.
+/// The web UI banner shown while notifications are held after a restore. It names no tenants,
+/// because all tenants see it.
 const HOLD_BANNER: &str = "This cluster was restored: each tenant's notifications are held until its samples arrive again \
                     (isobar_restore_notifications_held). `isobar cluster settings restore-mode=off` releases them all.";
 
@@ -56,7 +58,8 @@ impl RestoreGuard {
         registry: &mut Registry,
     ) -> Arc<Self> {
         let clock = replication.agreed_clock();
-        let hold = NotificationHold::new(settings.default_tenant.clone(), settings.tenancy, clock.now_ms());
+        let hold =
+            NotificationHold::new(settings.default_tenant.clone(), settings.tenancy_enabled, clock.now_ms());
         let guard = Self {
             replication: Arc::downgrade(replication),
             clock,
@@ -110,7 +113,7 @@ impl RestoreGuard {
     ) {
         let guard = Arc::clone(self);
         alerting.set_hold_predicate(Arc::new(move |alert, now| {
-            guard.should_hold(&AlertFacts {
+            guard.should_hold_notification(&AlertFacts {
                 labels: &alert.labels,
                 owner: alert.owner.as_deref(),
                 starts_at: alert.starts_at,
@@ -121,8 +124,8 @@ impl RestoreGuard {
         }));
 
         let guard = Arc::clone(self);
-        external.set_hold_predicate(Arc::new(move |alert| {
-            let is_held = guard.should_hold(&AlertFacts {
+        external.set_hold_back_predicate(Arc::new(move |alert| {
+            let is_held = guard.should_hold_notification(&AlertFacts {
                 labels: &alert.labels,
                 owner: alert.owner.as_ref().map(TenantId::as_str),
                 starts_at: alert.starts_at,
@@ -135,25 +138,27 @@ impl RestoreGuard {
         }));
     }
 
-    fn should_hold(&self, alert: &AlertFacts<'_>) -> bool {
+    fn should_hold_notification(&self, alert: &AlertFacts<'_>) -> bool {
         match self.restore_mode() {
             None => false,
             Some(RestoreMode::Drill) => true,
-            Some(RestoreMode::Hold) => self.hold.read().should_hold(alert, self.clock.now_ms()),
+            Some(RestoreMode::Hold) => self.hold.read().should_hold_notification(alert, self.clock.now_ms()),
         }
     }
 
-    /// Sets the rule groups of all tenants, and the global `scrape_interval` in ms. Unless the list `is_complete`, this node
-    /// does not end the hold.
+    /// Sets the rule groups of all tenants, and the global `scrape_interval` in ms. If
+    /// `is_complete` is false, groups may be missing, so this node does not release the
+    /// notifications held after a restore.
     pub(super) fn set_rules(&self, groups: &[ruler::Group], scrape_interval: i64, is_complete: bool) {
         self.hold.write().set_rules(groups, scrape_interval);
         self.has_all_rules.store(is_complete, Ordering::Relaxed);
     }
 
-    /// Records the tenants whose samples arrive again, and shows the restrictions as banners. Only
-    /// a node that `evaluates_rules` has the full list of tenants to wait for, so only such a node
-    /// ends the hold after the last one.
-    pub(super) async fn run(
+    /// Periodically records the tenants whose samples arrive again after a restore, and shows the
+    /// restrictions as web UI banners. Only a node that `evaluates_rules` has the full list of
+    /// tenants to wait for, so only such a node stops holding notifications once the last tenant
+    /// has resumed.
+    pub(super) async fn monitor_restored_cluster(
         &self,
         replication: &Arc<Replication>,
         banners: &Notifications,
@@ -165,7 +170,7 @@ impl RestoreGuard {
             if replication.set_status_note("restore", note) {
                 tracing::warn!("{}", note.unwrap_or("notifications are no longer held after the restore"));
             }
-            banners.replace_topic(
+            banners.replace_banners_of_topic(
                 "restore",
                 note.into_iter().map(str::to_owned).collect(),
                 self.clock.now_ms(),
@@ -174,15 +179,19 @@ impl RestoreGuard {
 
             if mode != Some(RestoreMode::Hold) {
                 self.held_tenants.clear();
-            } else if let Err(error) = self.update_hold(replication, evaluates_rules).await {
+            } else if let Err(error) = self.update_notification_hold(replication, evaluates_rules).await {
                 tracing::warn!(%error, "failed to update which tenants' notifications are held; will retry");
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn update_hold(&self, replication: &Arc<Replication>, may_end: bool) -> Result<(), Failure> {
-        let MembershipState::Member { cluster_id, .. } = replication.identity().standing else {
+    async fn update_notification_hold(
+        &self,
+        replication: &Arc<Replication>,
+        may_end: bool,
+    ) -> Result<(), Failure> {
+        let MembershipState::Member { cluster_id, .. } = replication.identity().membership else {
             return Ok(());
         };
         let prefix = format!("restored/{cluster_id:016x}/");
@@ -193,14 +202,14 @@ impl RestoreGuard {
             let tenant = TenantId::new(std::str::from_utf8(&key[prefix.len()..]).ok()?).ok()?;
             Some((tenant, String::from_utf8(time).ok()?.parse().ok()?))
         };
-        let returned: BTreeMap<TenantId, i64> =
+        let resumed_at: BTreeMap<TenantId, i64> =
             coordinator.scan_prefix(prefix.as_bytes())?.into_iter().filter_map(parse).collect();
         let mut unrecorded = self.first_write_times.lock().clone();
-        unrecorded.retain(|tenant, _| !returned.contains_key(tenant));
-        self.hold.write().resumed_at = returned;
+        unrecorded.retain(|tenant, _| !resumed_at.contains_key(tenant));
+        self.hold.write().resumed_at = resumed_at;
 
         self.held_tenants.clear();
-        for tenant in self.hold.read().waiting_tenants() {
+        for tenant in self.hold.read().tenants_awaiting_samples() {
             self.held_tenants.get_or_create(&[("tenant", tenant.to_string())]).set(1);
         }
 
@@ -214,7 +223,10 @@ impl RestoreGuard {
             }
         }
 
-        if may_end && self.has_all_rules.load(Ordering::Relaxed) && self.hold.read().is_over(now) {
+        if may_end
+            && self.has_all_rules.load(Ordering::Relaxed)
+            && self.hold.read().can_release_all_notifications(now)
+        {
             let off = vec![(RestoreMode::SETTING.to_owned(), "off".to_owned())];
             Operator(Arc::clone(replication)).change_settings(off).await?;
         }

@@ -36,24 +36,25 @@ use super::availability::Availability;
 use super::restore_guard::RestoreGuard;
 use super::roles::Roles;
 
-/// How long applying a configuration waits for the cluster to record the identities of new rule
-/// files.
+/// How long applying a configuration waits for the cluster to record the cluster-wide names of new
+/// rule files.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of attempts to record rule files while other nodes do so concurrently, and the delay
-/// before a retry.
+/// The number of attempts to register rule files in the coordination store while other nodes do so
+/// concurrently, and the delay before a retry.
 const RECORD_TRIES: (usize, Duration) = (10, Duration::from_millis(100));
 
 /// The cluster services that rules and alerting depend on.
 pub(super) struct ClusterServices {
     pub(super) coordinator: Coordinator,
-    /// The clock on which most nodes agree.
+    /// The cluster's clock: the time on which most nodes agree.
     pub(super) clock: Arc<dyn Clock>,
     pub(super) availability: Arc<Availability>,
     pub(super) federation: Arc<query::Federation>,
     pub(super) restore_guard: Arc<RestoreGuard>,
     /// Whether this node may hold the alerting lease.
     pub(super) may_alert: watch::Receiver<bool>,
-    /// Whether this node must not evaluate rule files.
+    /// Whether this node must not evaluate rule files, because its default tenant differs from the
+    /// cluster's.
     pub(super) suspended: watch::Receiver<bool>,
     /// Whether no running node evaluates the cluster's rules.
     pub(super) rules_unassigned: watch::Receiver<bool>,
@@ -63,13 +64,13 @@ pub(super) struct ClusterServices {
 pub(super) struct Rules {
     running: Arc<RunningGroups>,
     coordination: Arc<RuleCoordination>,
-    /// Whether this node evaluates rules. The rules that other nodes evaluate are listed here
-    /// either way.
+    /// Whether this node evaluates rules. Either way, its API also lists the rules that other nodes
+    /// evaluate.
     evaluates_rules: bool,
     external_alertmanagers: Arc<Alertmanagers>,
     alerting: Alerting,
     global_groups: Arc<GlobalGroups>,
-    /// The default tenant.
+    /// The default tenant, which owns the rule groups from rule files.
     pub(super) tenant: TenantId,
     options: ParseOptions,
     external_url: String,
@@ -82,7 +83,7 @@ struct RunningGroups {
     manager: Arc<ruler::Manager>,
     stored: StoredRuleGroups,
     coordinator: Coordinator,
-    /// The tenant that owns the groups from files.
+    /// The tenant that owns the rule groups from rule files.
     tenant: TenantId,
     suspended: watch::Receiver<bool>,
     restore_guard: Arc<RestoreGuard>,
@@ -95,7 +96,7 @@ struct RunningGroups {
 struct RuleConfig {
     files: Vec<RuleFile>,
     groups: Vec<Group>,
-    /// Whether the cluster has recorded the identities of all files.
+    /// Whether the coordination store has a cluster-wide name for each of the rule files.
     is_recorded: bool,
     defaults: Defaults,
     scrape_interval: i64,
@@ -144,8 +145,9 @@ impl RunningGroups {
         self.manager.apply_groups(groups, config.template_env.clone()).await;
     }
 
-    /// Records this node's rule files and returns the identities of all the cluster's files.
-    /// Without a quorum, new files keep this node's spelling.
+    /// Registers this node's rule files in the coordination store, and returns the cluster-wide
+    /// names of all rule files. Without a quorum, a new file keeps the path as this node's
+    /// configuration spells it.
     async fn record_file_aliases(&self, config: &mut RuleConfig) -> RuleFileAliases {
         let (tries, retry_delay) = RECORD_TRIES;
         let deadline = tokio::time::Instant::now() + RECORD_TIMEOUT;
@@ -164,16 +166,18 @@ impl RunningGroups {
         aliases
     }
 
-    /// Reapplies the groups when stored groups or file identities change, on this node or another,
-    /// until the node stops.
-    async fn watch_changes(running: std::sync::Weak<Self>, coordinator: Coordinator) {
+    /// Reapplies the rule groups whenever any node changes the stored groups or the cluster-wide
+    /// names of rule files, until this node stops.
+    async fn reapply_groups_on_change(running: std::sync::Weak<Self>, coordinator: Coordinator) {
         let mut changes = coordinator.watch_changes();
         let mut applied_version = None;
         while changes.changed().await.is_ok()
             && let Some(running) = running.upgrade()
         {
-            let version =
-                Some((running.stored.version(), coordinator.get(file_aliases::VERSION_KEY).ok().flatten()));
+            let version = Some((
+                running.stored.groups_version(),
+                coordinator.get(file_aliases::VERSION_KEY).ok().flatten(),
+            ));
             if let Some(config) = &mut *running.config.lock().await
                 && (version != applied_version || !config.is_recorded)
             {
@@ -220,7 +224,7 @@ impl Rules {
             concurrency: flags.rules_concurrency,
             tenancy: flags.tenancy,
             #[cfg(feature = "seeded_bugs")]
-            forgets: super::has_seeded_bug("forgotten-for"),
+            loses_alert_start_times: super::has_seeded_bug("forgotten-for"),
         };
 
         let external_url = external_url(flags);
@@ -237,7 +241,7 @@ impl Rules {
             ruler::notifier::Limits { queue_capacity: flags.alert_queue, max_batch_size: flags.alert_batch };
         let external_alertmanagers = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
         restore_guard.install_notification_hold(&alerting.api_handle(), &external_alertmanagers);
-        quorum_alert::start(
+        quorum_alert::start_quorum_watcher(
             &alerting,
             &external_alertmanagers,
             coordinator.clone(),
@@ -278,7 +282,7 @@ impl Rules {
 
         let global_groups = Arc::new(GlobalGroups::new(&running.manager));
         alerting.start_region_sync(federation, Arc::clone(&global_groups), registry);
-        tokio::spawn(RunningGroups::watch_changes(Arc::downgrade(&running), coordinator));
+        tokio::spawn(RunningGroups::reapply_groups_on_change(Arc::downgrade(&running), coordinator));
 
         let config_dir =
             flags.config_path().as_deref().and_then(Path::parent).map(Path::to_owned).unwrap_or_default();
@@ -298,7 +302,7 @@ impl Rules {
     }
 
     /// Returns the summary of the active configuration, which nodes compare.
-    pub(super) fn summary(&self) -> ConfigSummary {
+    pub(super) fn config_summary(&self) -> ConfigSummary {
         self.running.summary.lock().clone()
     }
 
@@ -311,7 +315,7 @@ impl Rules {
             alerting: self.alerting.api_handle(),
             configs: self.alerting.tenant_config_store(),
             alertmanagers: Arc::new(move || external_alertmanagers.active_and_dropped_urls()),
-            lease_holder: self.alerting.lease_holder(),
+            lease_holder: self.alerting.lease_holder_client(),
         }
     }
 
@@ -330,19 +334,19 @@ impl Rules {
         self.alerting.register_forward_handler(handler);
     }
 
-    /// Reads and validates the rule and alerting files that a configuration names. The error lists
-    /// all problems found. Blocks.
-    pub(super) fn prepare(&self, loaded: &LoadedConfig) -> Result<PreparedRules, String> {
+    /// Reads and validates the rule and alerting files that a configuration refers to. The error
+    /// lists all problems found. Performs blocking I/O.
+    pub(super) fn prepare_config(&self, loaded: &LoadedConfig) -> Result<PreparedRules, String> {
         let (mut files, mut groups) = loaded.load_rules(&self.options)?;
         let global = &loaded.global;
-        let defaults = loaded.rule_defaults();
+        let defaults = loaded.rule_group_defaults();
         for (title, text) in &loaded.rule_texts {
-            let parsed = ruler::load_text(title, text, defaults, &self.options);
+            let parsed = ruler::load_rule_groups_from_text(title, text, defaults, &self.options);
             groups.extend(parsed.map_err(|errors| errors.join("; "))?);
         }
         files.extend(loaded.load_slos(&mut groups, &self.options)?);
 
-        for warning in groups.iter().flat_map(Group::region_warnings) {
+        for warning in groups.iter().flat_map(Group::region_label_warnings) {
             tracing::warn!("{warning}");
         }
         let aggregations = loaded.isobar.aggregations.iter().map(|entry| entry.to_rule_group(&self.tenant));
@@ -350,7 +354,7 @@ impl Rules {
         let groups = groups.chain(aggregations).collect::<Result<_, _>>()?;
 
         let notifier = self.external_alertmanagers.prepare_config(&loaded.alerting)?;
-        let alerting = self.alerting.prepare(loaded)?;
+        let alerting = self.alerting.prepare_config(loaded)?;
         let external_labels = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
         let template_env = TemplateEnvironment {
             external_url: self.external_url.clone(),
@@ -377,18 +381,18 @@ impl Rules {
         })
     }
 
-    /// Activates a prepared configuration.
-    pub(super) async fn apply(&self, prepared: PreparedRules, scraper: &scrape::Manager) {
+    /// Activates a rule and alerting configuration that `prepare_config` has validated.
+    pub(super) async fn apply_config(&self, prepared: PreparedRules, scraper: &scrape::Manager) {
         // Configure the destinations of alerts before the rules that produce them.
         self.external_alertmanagers.apply_config(prepared.notifier, scraper.discovery_context());
         self.running.summary.lock().alertmanager = prepared.alerting.digest.clone();
         self.running.stored.limits.store(Arc::clone(&prepared.alerting.limits));
 
         let global = prepared.config.groups.iter().filter(|group| group.scope != RuleScope::Local);
-        self.global_groups.set(global.clone().cloned().collect());
+        self.global_groups.set_groups(global.clone().cloned().collect());
         let alerts = global.flat_map(|group| group.rules.iter()).filter(|rule| rule.is_alerting());
-        self.alerting.set_global_alerts(alerts.map(|rule| rule.name.clone()).collect());
-        self.alerting.apply(prepared.alerting);
+        self.alerting.set_global_alert_names(alerts.map(|rule| rule.name.clone()).collect());
+        self.alerting.apply_config(prepared.alerting);
 
         let mut config = self.running.config.lock().await;
         self.running.apply_groups(config.insert(prepared.config)).await;
@@ -408,8 +412,8 @@ impl Rules {
     /// Stops the rules, and then the notifications.
     pub(super) async fn shutdown(&self) {
         self.running.manager.shutdown().await;
-        // Leave only after the rules have stopped, so that other nodes continue from the completed
-        // evaluations.
+        // Deregister as a rule evaluator only after the rules have stopped, so that other nodes
+        // continue from the completed evaluations.
         tokio::join!(
             self.coordination.leave_evaluators(),
             self.external_alertmanagers.shutdown(),

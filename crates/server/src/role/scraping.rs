@@ -15,7 +15,7 @@ use tokio::sync::watch;
 const LEASE_NAME: &str = "scrape";
 /// The key prefix of the scraper's records in the coordination store.
 const PREFIX: &str = "scrape/";
-/// The suggested delay before a change that lost a race is retried.
+/// The retry delay suggested to a caller whose write conflicted with a concurrent one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The scraper's view of this cluster's coordination store.
@@ -28,7 +28,8 @@ pub(super) struct ScrapeCoordination {
 }
 
 impl ScrapeCoordination {
-    /// Creates the view. This node is not a participant until it joins.
+    /// Creates the scraper's client of the coordination store. This node takes no part in
+    /// distributed scraping until `join_scrapers` is called.
     pub(super) fn new(replication: &Arc<Replication>) -> Arc<Self> {
         let coordinator = replication.coordinator();
         let peers = coordinator.watch_participants(LEASE_NAME);
@@ -59,21 +60,21 @@ impl scrape::CoordinationStore for ScrapeCoordination {
     }
 
     fn cluster_seed(&self) -> u64 {
-        match self.replication.identity().standing {
+        match self.replication.identity().membership {
             MembershipState::Member { cluster_id, .. } => cluster_id,
             MembershipState::Empty | MembershipState::Bootstrapping(_) => 0,
         }
     }
 
-    fn peers(&self) -> Vec<NodeId> {
+    fn reachable_nodes(&self) -> Vec<NodeId> {
         self.peers.borrow().iter().map(|participant| participant.node).collect()
     }
 
-    fn members(&self) -> Vec<(NodeId, String)> {
+    fn member_names(&self) -> Vec<(NodeId, String)> {
         self.replication.member_names()
     }
 
-    fn assigner(&self) -> Option<NodeId> {
+    fn assigner_node(&self) -> Option<NodeId> {
         self.coordinator.lease_holder(LEASE_NAME)
     }
 
@@ -81,7 +82,7 @@ impl scrape::CoordinationStore for ScrapeCoordination {
         self.current_lease().is_some()
     }
 
-    fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn read_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         let pairs = self.coordinator.scan_prefix(&prefixed_key(prefix))?;
         let name = |key: Vec<u8>| String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
         Ok(pairs.into_iter().map(|(key, value)| (name(key), value)).collect())

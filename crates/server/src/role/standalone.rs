@@ -1,4 +1,5 @@
-//! A process that belongs to no cluster: its reloads, its HTTP API and its shutdown.
+//! Runs a process that belongs to no cluster (an agent or a standalone frontend): configuration
+//! reloads, the HTTP API and shutdown.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -28,13 +29,13 @@ pub(super) trait Mode: Send + Sync + 'static {
     const NAME: &str;
 
     /// Checks a configuration, calls `reload_web`, and applies the configuration.
-    fn apply(
+    fn apply_config(
         &self,
         loaded: &mut LoadedConfig,
         reload_web: impl FnOnce() -> Result<(), String> + Send,
     ) -> impl Future<Output = Result<(), String>> + Send;
 
-    fn operator(&self) -> Option<&Operator> {
+    fn operator_watcher(&self) -> Option<&Operator> {
         None
     }
 }
@@ -65,9 +66,9 @@ struct Standalone<M> {
 
 impl<M: Mode> Standalone<M> {
     /// Reloads the configuration file, all or nothing.
-    async fn reload(&self) -> Result<(), String> {
-        let outcome = self.load_and_apply().await;
-        self.reload_state.record_outcome(&outcome, self.clock.now_ms());
+    async fn reload_config(&self) -> Result<(), String> {
+        let outcome = self.load_and_apply_config().await;
+        self.reload_state.record_reload_outcome(&outcome, self.clock.now_ms());
         self.notifications.set_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
@@ -78,11 +79,13 @@ impl<M: Mode> Standalone<M> {
         outcome
     }
 
-    async fn load_and_apply(&self) -> Result<(), String> {
+    async fn load_and_apply_config(&self) -> Result<(), String> {
         let mut loaded = load_config(&self.flags, &self.web, config::ConfigSources::default())
             .map_err(|error| error.to_string())?;
         self.mode
-            .apply(&mut loaded, || web::reload(self.flags.web_config.as_deref(), &self.web).map(drop))
+            .apply_config(&mut loaded, || {
+                web::reload_web_config(self.flags.web_config.as_deref(), &self.web).map(drop)
+            })
             .await?;
         self.current.store(Arc::new(loaded));
         Ok(())
@@ -100,19 +103,21 @@ impl<M: Mode> Standalone<M> {
                 && let Some(file) = self.flags.config_path()
             {
                 let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
-                config::reload_on_change(file, initial_fingerprint, interval, || self.reload()).await;
+                config::reload_on_change(file, initial_fingerprint, interval, || self.reload_config()).await;
             }
             std::future::pending::<()>().await;
         };
 
         let stopped = async {
             while signals.wait_for_reload_or_stop(stop).await {
-                // `reload` logs and counts its own outcome.
-                let _ = self.reload().await;
+                // The result can be ignored, because `reload_config` logs and counts it.
+                let _ = self.reload_config().await;
             }
         };
         let objects = OptionFuture::from(
-            self.mode.operator().map(|operator| operator.watch_and_report(|| self.reload())),
+            self.mode
+                .operator_watcher()
+                .map(|operator| operator.watch_objects_and_report_rejections(|| self.reload_config())),
         );
 
         tokio::select! {
@@ -125,14 +130,14 @@ impl<M: Mode> Standalone<M> {
 
 /// Serves HTTP until the process receives a request to stop.
 #[allow(clippy::too_many_lines, reason = "this function wires up a standalone process, in order")]
-pub(super) async fn serve<M: Mode>(
+pub(super) async fn serve_until_stopped<M: Mode>(
     mode: Arc<M>,
     flags: ServeFlags,
-    opened: Startup,
+    startup: Startup,
     components: Components,
     signals: Signals,
 ) -> Result<()> {
-    let Startup { enabled, web, listeners, initial_fingerprint, loaded } = opened;
+    let Startup { enabled, web, listeners, initial_fingerprint, loaded } = startup;
     let Components { settings, frontend, federation, sink, scraper, mut registry, final_registry, clock } =
         components;
     let start_ms = clock.now_ms();
@@ -151,13 +156,13 @@ pub(super) async fn serve<M: Mode>(
     registry.register_collector(Box::new(ProcessMetrics {
         start_ms,
         reload: Arc::clone(&running.reload_state),
-        not_active: {
+        count_inactive_settings: {
             let running = Arc::clone(&running);
             Box::new(move || running.current.load().inactive_keys.len())
         },
     }));
     let registry = Arc::new(registry);
-    // This cannot fail: the cell is set only here.
+    // Setting the final registry cannot fail, because the cell is set only here.
     let _ = final_registry.set(Arc::clone(&registry));
 
     let stop = CancellationToken::new();
@@ -188,14 +193,14 @@ pub(super) async fn serve<M: Mode>(
         external_labels: config_reader(&running, external_labels),
         web: Arc::clone(&web),
         notifications: Arc::clone(&running.notifications),
-        read_permits: start::read_permits(&flags),
+        read_permits: start::remote_read_permits(&flags),
         write_permits: WritePermits::default(),
         rejections: Arc::default(),
         ha: None,
         recent_queries: Arc::default(),
         recover: None,
         usage: None,
-        ui: Some(super::ui::new_source(config_reader(&running, |loaded| loaded.isobar.ui.clone()))),
+        ui: Some(super::ui::new_ui_source(config_reader(&running, |loaded| loaded.isobar.ui.clone()))),
         otlp_settings: {
             let type_and_unit_labels = enabled.engine.type_and_unit_labels;
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
@@ -208,10 +213,10 @@ pub(super) async fn serve<M: Mode>(
             let running = Arc::clone(&running);
             let process = process_info(start_ms);
             Arc::new(move || {
-                let (reload_success, last_config_ms) = running.reload_state.status();
+                let (reload_success, last_config_ms) = running.reload_state.last_reload_status();
                 RuntimeInfo {
                     reload_success,
-                    reload_error: running.reload_state.error(),
+                    reload_error: running.reload_state.last_reload_error(),
                     last_config_ms,
                     ..process.clone()
                 }
@@ -223,7 +228,7 @@ pub(super) async fn serve<M: Mode>(
             let running = Arc::clone(&running);
             Arc::new(move || {
                 let running = Arc::clone(&running);
-                Box::pin(async move { running.reload().await })
+                Box::pin(async move { running.reload_config().await })
             })
         },
         quit: {
@@ -232,21 +237,21 @@ pub(super) async fn serve<M: Mode>(
         },
     };
 
-    running.reload().await.map_err(anyhow::Error::msg)?;
+    running.reload_config().await.map_err(anyhow::Error::msg)?;
     let drained = CancellationToken::new();
     let server = start::spawn_http_server(listeners, state, metrics, &flags, &web, &drained);
-    readiness.set(ReadyState::Ready);
-    systemd::send_state("READY=1");
+    readiness.set_state(ReadyState::Ready);
+    systemd::notify_service_manager("READY=1");
     let addresses = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>();
     tracing::info!(address = %addresses.first().map_or("", String::as_str), all = %addresses.join(","), "ready to serve in {} mode", M::NAME);
     running.reload_until_stopped(signals, &stop, initial_fingerprint).await;
 
     tracing::info!("stopping: no new scrapes and requests");
-    readiness.set(ReadyState::Stopping);
-    systemd::send_state("STOPPING=1");
+    readiness.set_state(ReadyState::Stopping);
+    systemd::notify_service_manager("STOPPING=1");
     running.notifications.set_active(STOPPING, true, clock.now_ms());
     scraper.shutdown().await;
-    running.notifications.close();
+    running.notifications.close_streams();
     drained.cancel();
     server.await.context("the HTTP server")?.context("the HTTP server")?;
 

@@ -1,4 +1,5 @@
-//! Startup shared by all modes: their ports, the configuration, and the HTTP server.
+//! The startup steps that nodes, agents and frontends share: binding the ports, loading the
+//! configuration and starting the HTTP server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -51,7 +52,7 @@ pub(super) fn load_config(
             loaded
         }),
         None => {
-            let scheme = if web.load().tls().is_some() { "https" } else { "http" };
+            let scheme = if web.load().tls_config().is_some() { "https" } else { "http" };
             config::builtin_config(scheme, flags.listen.first().map_or(9090, SocketAddr::port))
         }
     }
@@ -60,24 +61,25 @@ pub(super) fn load_config(
 /// Binds the HTTP ports and loads the configuration. The ports come first, so that one in use fails
 /// immediately. Updates `flags` with the bound addresses and with the settings that feature flags
 /// enable.
-pub(super) fn bind_and_load(flags: &mut ServeFlags) -> Result<Startup> {
+pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Startup> {
     process::configure_allocators();
     let (enabled, warnings) = features::parse_feature_names(&flags.features);
     for warning in warnings {
         tracing::warn!("{warning}");
     }
 
-    let web = web::load(flags.web_config.as_deref())?;
+    let web = web::load_initial_web_config(flags.web_config.as_deref())?;
     let mut listeners = Vec::new();
     for address in &flags.listen {
-        listeners.push(api::listen::bind(*address).with_context(|| format!("listening on {address}"))?);
+        listeners
+            .push(api::listen::bind_listener(*address).with_context(|| format!("listening on {address}"))?);
     }
     flags.listen = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
-    log_start(flags, &web);
+    log_startup_summary(flags, &web);
 
     flags.auto_reload |= enabled.auto_reload;
     let watched_file = flags.config_path().filter(|_| flags.auto_reload);
-    let initial_fingerprint = watched_file.and_then(|file| config::fingerprint(&file).ok());
+    let initial_fingerprint = watched_file.and_then(|file| config::config_fingerprint(&file).ok());
     let loaded = match load_config(flags, &web, ConfigSources::default()) {
         Ok(loaded) => loaded,
         Err(error) => load_last_good_config(flags, &web, error.to_string())?,
@@ -99,7 +101,8 @@ pub(super) fn load_last_good_config(
     let file = flags
         .config_path()
         .filter(|_| Roles::from_flags(flags).is_ok_and(|roles| roles.store && !roles.agent));
-    let Some(saved) = file.and_then(|file| ConfigSources::load_last_good(&flags.data_dir, &file)) else {
+    let Some(saved) = file.and_then(|file| ConfigSources::load_last_good_config(&flags.data_dir, &file))
+    else {
         anyhow::bail!(error);
     };
     tracing::error!(%error, "the configuration is invalid; starting with the last good one");
@@ -107,7 +110,7 @@ pub(super) fn load_last_good_config(
         .with_context(|| format!("{error}; the last good configuration is invalid too"))
 }
 
-fn log_start(flags: &ServeFlags, web: &WebSource) {
+fn log_startup_summary(flags: &ServeFlags, web: &WebSource) {
     let config_file = flags.config_path().map_or("built-in".to_owned(), |path| path.display().to_string());
     let is_agent = Roles::from_flags(flags).is_ok_and(|roles| roles.agent);
     let data_dir = if is_agent { &flags.agent_dir } else { &flags.data_dir };
@@ -119,7 +122,7 @@ fn log_start(flags: &ServeFlags, web: &WebSource) {
 
     let url = match flags.listen.first() {
         Some(address) if flags.external_url.is_empty() => {
-            let scheme = if web.load().tls().is_some() { "https" } else { "http" };
+            let scheme = if web.load().tls_config().is_some() { "https" } else { "http" };
             let host = if address.ip().is_unspecified() {
                 format!("localhost:{}", address.port())
             } else {
@@ -147,21 +150,28 @@ pub(super) fn spawn_http_server(
         head_timeout: Duration::from_millis(flags.read_timeout.0.unsigned_abs()),
         ..ListenLimits::default()
     };
-    let tls: Option<TlsSource> = web.load().tls().map(|first| -> TlsSource {
+    let tls: Option<TlsSource> = web.load().tls_config().map(|first| -> TlsSource {
         let web = Arc::clone(web);
-        Arc::new(move || web.load().tls().unwrap_or_else(|| Arc::clone(&first)))
+        Arc::new(move || web.load().tls_config().unwrap_or_else(|| Arc::clone(&first)))
     });
 
     if let Some(file) = flags.web_config.clone() {
-        tokio::spawn(web::watch_files(file, Arc::clone(web), drained.clone()));
+        tokio::spawn(web::watch_web_config_files(file, Arc::clone(web), drained.clone()));
     }
-    tokio::spawn(api::serve(listeners, api::build_router(state), tls, limits, metrics, drained.clone()))
+    tokio::spawn(api::serve_listeners(
+        listeners,
+        api::build_router(state),
+        tls,
+        limits,
+        metrics,
+        drained.clone(),
+    ))
 }
 
 /// Returns the permits that limit the number of concurrent remote reads.
-pub(super) fn read_permits(flags: &ServeFlags) -> api::ReadPermits {
+pub(super) fn remote_read_permits(flags: &ServeFlags) -> api::ReadPermits {
     api::ReadPermits::new(match flags.read_concurrency {
-        // As in Prometheus, 0 means no limit.
+        // As in Prometheus, a concurrency limit of 0 means no limit.
         0 => tokio::sync::Semaphore::MAX_PERMITS,
         limit => limit.min(tokio::sync::Semaphore::MAX_PERMITS),
     })

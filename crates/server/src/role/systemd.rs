@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Sends `state`, such as `READY=1`, to the service manager if there is one.
-pub(super) fn send_state(state: &str) {
+pub(super) fn notify_service_manager(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send_to_socket(socket.as_bytes(), state) {
         tracing::warn!(%error, %state, "failed to notify the service manager");

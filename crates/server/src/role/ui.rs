@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long a list of ConfigMaps is reused.
+/// How long the dashboards read from Kubernetes ConfigMaps are cached.
 const MAX_AGE: Duration = Duration::from_secs(15);
 
 struct Ui {
@@ -21,7 +21,7 @@ struct Ui {
     config_map_cache: Mutex<Option<(Instant, Vec<DashboardFile>)>>,
 }
 
-pub(super) fn new_source(config: Arc<dyn Fn() -> UiConfig + Send + Sync>) -> Arc<dyn UiSource> {
+pub(super) fn new_ui_source(config: Arc<dyn Fn() -> UiConfig + Send + Sync>) -> Arc<dyn UiSource> {
     Arc::new(Ui { config, config_map_cache: Mutex::default() })
 }
 
@@ -38,7 +38,7 @@ impl UiSource for Ui {
         json!((self.config)())
     }
 
-    fn manual_page(&self, page: &str) -> Option<&'static str> {
+    fn documentation_page(&self, page: &str) -> Option<&'static str> {
         web_ui::find_manual_page(page)
     }
 
@@ -70,7 +70,8 @@ impl Ui {
             match list_dashboards(config, &namespace).await {
                 Ok(found) => files.extend(found),
                 Err(error) => {
-                    // Dashboards are needed most while the API server is down.
+                    // Keep the cached dashboards, because they are needed most while the Kubernetes
+                    // API server is down.
                     tracing::warn!(%error, "failed to list the ConfigMaps with dashboards; keeping the last known ones");
                     let prefix =
                         if namespace.is_empty() { String::new() } else { format!("ConfigMap {namespace}/") };

@@ -11,19 +11,19 @@ use api::web::{Web, WebSettings, WebSource};
 use arc_swap::ArcSwap;
 use tokio_util::sync::CancellationToken;
 
-/// How often the files are checked for changes.
+/// How often the files of the web configuration are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Loads the web configuration from `file`. Without a file, the server uses plain HTTP and no
 /// authentication.
-pub(super) fn load(file: Option<&Path>) -> Result<WebSource> {
+pub(super) fn load_initial_web_config(file: Option<&Path>) -> Result<WebSource> {
     let web = match file {
         None => Web::new(WebSettings::default()).map_err(anyhow::Error::msg)?,
         Some(file) => config::load_web_config(file)?,
     };
     if let Some(file) = file
         && !web.settings().requires_credentials()
-        && web.tls().is_none()
+        && web.tls_config().is_none()
     {
         tracing::warn!(file = %file.display(), "the web configuration has neither users nor TLS: access is unrestricted");
     }
@@ -32,7 +32,7 @@ pub(super) fn load(file: Option<&Path>) -> Result<WebSource> {
 
 /// Reloads and activates the web configuration. Returns whether it changed. A change that would
 /// admit clients that were locked out is rejected; see [`api::web::apply_reloaded_config`].
-pub(super) fn reload(file: Option<&Path>, web: &WebSource) -> Result<bool, String> {
+pub(super) fn reload_web_config(file: Option<&Path>, web: &WebSource) -> Result<bool, String> {
     let Some(file) = file else { return Ok(false) };
     let loaded = config::load_web_config(file).map_err(|error| error.to_string());
     let needs_file_name = loaded.is_ok();
@@ -53,7 +53,7 @@ fn file_fingerprints(file: &Path) -> Vec<(PathBuf, FileFingerprint)> {
 }
 
 /// Reloads the web configuration whenever one of its files changes, until `stop` is cancelled.
-pub(super) async fn watch_files(file: PathBuf, web: WebSource, stop: CancellationToken) {
+pub(super) async fn watch_web_config_files(file: PathBuf, web: WebSource, stop: CancellationToken) {
     let mut last_seen: Option<Vec<(PathBuf, FileFingerprint)>> = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -70,7 +70,7 @@ pub(super) async fn watch_files(file: PathBuf, web: WebSource, stop: Cancellatio
         let check = tokio::task::spawn_blocking(move || {
             let current = file_fingerprints(&path);
             if before.is_some_and(|before| before != current) {
-                match reload(Some(&path), &source) {
+                match reload_web_config(Some(&path), &source) {
                     Ok(_) => tracing::info!(file = %path.display(), "web configuration loaded"),
                     Err(error) => {
                         tracing::error!(%error, "failed to reload the web configuration; keeping the previous one");

@@ -1,5 +1,6 @@
-//! The node's caches for sealed days. Each cache evicts single entries. Blocks have a separate
-//! cache, so that a large query does not evict the indexes, which cost more to load.
+//! The node's caches for the data of sealed days. Each cache evicts entries individually. Data
+//! blocks have a separate cache, so that a large query does not evict the label indexes, which cost
+//! more to load.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -27,14 +28,14 @@ pub(crate) struct LoadedIndex {
 }
 
 impl LoadedIndex {
-    pub(crate) fn with_size(self) -> (Self, usize) {
-        let bytes = self.index.memory() + size_of_val(&*self.locations);
+    pub(crate) fn with_memory_size(self) -> (Self, usize) {
+        let bytes = self.index.memory_bytes() + size_of_val(&*self.locations);
         (self, bytes)
     }
 }
 
-/// A cache key: a file's hash or an id from [`DayCache::new_owner_id`], and the number of a part.
-/// The value of a key never changes.
+/// A cache key: the owner, which is a day file's hash or an id from [`DayCache::new_owner_id`], and
+/// the number of a block or index within it. The value of a key never changes.
 type PartKey = (u128, u64);
 type SizedValue = (Arc<dyn Any + Send + Sync>, usize);
 
@@ -47,7 +48,7 @@ impl Weighter<PartKey, SizedValue> for SizeWeighter {
     }
 }
 
-/// A cache of decoded parts of sealed days.
+/// A cache of decoded blocks or indexes of sealed days.
 #[derive(Debug)]
 pub(crate) struct PartCache {
     parts: Cache<PartKey, SizedValue, SizeWeighter, hashbrown::DefaultHashBuilder>,
@@ -87,9 +88,10 @@ impl PartCache {
 
 #[derive(Debug)]
 pub(crate) struct DayCache {
-    /// Label indexes and the directories of files.
+    /// The cache of label indexes and of the block directories of day files.
     pub(crate) indexes: PartCache,
-    /// Blocks of samples, pages of series tables, and the series that selectors match.
+    /// The cache of sample blocks, of pages of series tables, and of the sets of series that
+    /// selectors match.
     pub(crate) blocks: PartCache,
     next_owner_id: AtomicU64,
 }
@@ -97,7 +99,7 @@ pub(crate) struct DayCache {
 impl DayCache {
     pub(crate) fn new(index_bytes: usize, block_bytes: usize, metrics: &Metrics) -> Arc<Self> {
         Arc::new(Self {
-            // An entry must fit into one shard of the cache.
+            // The index cache is not sharded, because a cache entry must fit into one cache shard.
             indexes: PartCache::new(index_bytes, 1, &metrics.index_cache_misses),
             blocks: PartCache::new(block_bytes, 8, &metrics.block_cache_misses),
             next_owner_id: AtomicU64::new(0),
@@ -110,15 +112,15 @@ impl DayCache {
         self.next_owner_id.fetch_add(1, Ordering::Relaxed).into()
     }
 
-    /// Evicts the cached parts of files or indexes that no longer exist.
-    pub(crate) fn evict_owners(&self, owners: &[u128]) {
+    /// Evicts everything that is cached for the given day files or indexes, which no longer exist.
+    pub(crate) fn evict_entries_of_owners(&self, owners: &[u128]) {
         for cache in [&self.indexes, &self.blocks].into_iter().filter(|_| !owners.is_empty()) {
             cache.parts.retain(|(owner, _), _| !owners.contains(owner));
         }
     }
 
-    /// Returns the memory in use in bytes.
-    pub(crate) fn memory(&self) -> u64 {
+    /// Returns the memory that the index and block caches use, in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.indexes.parts.weight() + self.blocks.parts.weight()
     }
 }

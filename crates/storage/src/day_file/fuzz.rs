@@ -5,12 +5,12 @@ use model::seam::{SeriesData, Windows};
 
 use super::samples::{ChunkScratch, Timeline};
 use super::{VERSION, layout};
-use crate::codec::{Reader, seal_record};
+use crate::codec::{Reader, encode_checksummed_record};
 
 /// Decodes `data` as each kind of block and record, and as a length-prefixed timeline followed by
 /// the chunks of a series.
-pub fn fuzz(data: &[u8]) {
-    let block = seal_record(VERSION, data);
+pub fn fuzz_decoders(data: &[u8]) {
+    let block = encode_checksummed_record(VERSION, data);
     let _ = layout::FileDirectory::decode(&block, 145);
     let _ = layout::RecordBlock::decode(&block, 0..3);
     let _ = layout::decode_table_page(data);
@@ -22,7 +22,12 @@ pub fn fuzz(data: &[u8]) {
         let Ok(mut timeline) = reader.read_bytes().and_then(Timeline::decode) else { return };
         windows.is_increase = is_increase;
         if timeline
-            .read(reader, (TimeRange::ALL, Some(&windows)), &mut ChunkScratch::default(), &mut samples)
+            .read_samples(
+                reader,
+                (TimeRange::ALL, Some(&windows)),
+                &mut ChunkScratch::default(),
+                &mut samples,
+            )
             .is_ok()
         {
             assert_eq!(samples.timestamps.len(), samples.values.len());

@@ -6,7 +6,9 @@ use std::ops::Range;
 use librocksdb_sys::zstd;
 
 use super::{SeriesLocation, VERSION};
-use crate::codec::{DecodeError, Reader, open_record, put_signed, put_varint, seal_record};
+use crate::codec::{
+    DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_signed_varint, put_varint,
+};
 
 /// The number of series in a page of the series table.
 pub(super) const PAGE_SERIES: usize = 1024;
@@ -23,14 +25,14 @@ pub(super) fn encode_block(contents: &[u8]) -> Vec<u8> {
     let mut body = Vec::with_capacity(contents.len() + 8);
     put_varint(&mut body, frame.as_ref().map_or(0, |_| contents.len() as u64));
     body.extend_from_slice(frame.as_deref().unwrap_or(contents));
-    seal_record(VERSION, &body)
+    encode_checksummed_record(VERSION, &body)
 }
 
 pub(super) fn decode_block(block: &[u8]) -> Result<Vec<u8>, DecodeError> {
-    let mut reader = Reader::new(open_record(VERSION, block)?);
+    let mut reader = Reader::new(decode_checksummed_record(VERSION, block)?);
     let contents = match reader.read_varint()? as usize {
         0 => Some(reader.remaining_bytes().to_vec()),
-        len if len <= reader.remaining() * MAX_COMPRESSION_RATIO => {
+        len if len <= reader.remaining_len() * MAX_COMPRESSION_RATIO => {
             zstd::decompress(reader.remaining_bytes(), len)
         }
         _ => None,
@@ -39,16 +41,16 @@ pub(super) fn decode_block(block: &[u8]) -> Result<Vec<u8>, DecodeError> {
 }
 
 pub(super) fn encode_trailer(directory_offset: u64) -> Vec<u8> {
-    seal_record(VERSION, &[&directory_offset.to_le_bytes(), MAGIC].concat())
+    encode_checksummed_record(VERSION, &[&directory_offset.to_le_bytes(), MAGIC].concat())
 }
 
 pub(super) fn decode_trailer(trailer: &[u8]) -> Result<u64, DecodeError> {
-    let mut reader = Reader::new(open_record(VERSION, trailer)?);
+    let mut reader = Reader::new(decode_checksummed_record(VERSION, trailer)?);
     let offset = reader.read_u64()?;
     if reader.remaining_bytes() == MAGIC { Ok(offset) } else { Err(reader.invalid_field("magic number")) }
 }
 
-/// A decoded block of records.
+/// A decompressed block of a day file, with the byte range of each record in it.
 #[derive(Debug, Default)]
 pub(super) struct RecordBlock {
     first_record: u32,
@@ -63,7 +65,7 @@ impl RecordBlock {
         let mut records = Vec::new();
         for _ in record_numbers.clone() {
             let len = reader.read_bytes()?.len();
-            let end = contents.len() - reader.remaining();
+            let end = contents.len() - reader.remaining_len();
             records.push(end - len..end);
         }
         Ok(Self { first_record: record_numbers.start, contents, records })
@@ -77,7 +79,7 @@ impl RecordBlock {
         self.contents.len()
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         self.contents.len() + size_of_val(&*self.records)
     }
 }
@@ -99,7 +101,7 @@ pub(super) fn encode_table_page(entries: impl Iterator<Item = TableEntry>) -> Ve
         numbers
             .iter()
             .zip(previous)
-            .for_each(|(number, previous)| put_signed(&mut out, number.wrapping_sub(previous)));
+            .for_each(|(number, previous)| put_signed_varint(&mut out, number.wrapping_sub(previous)));
         previous = numbers;
     }
     out
@@ -111,7 +113,7 @@ pub(super) fn decode_table_page(record: &[u8]) -> Result<Vec<TableEntry>, Decode
     let mut entries = Vec::with_capacity(PAGE_SERIES.min(record.len() / 4));
     while !reader.is_empty() {
         for number in &mut numbers {
-            *number = number.wrapping_add(reader.read_signed()?);
+            *number = number.wrapping_add(reader.read_signed_varint()?);
         }
         let [source, slot, reference, record] = numbers;
         let location = (source as u32, slot as u32, reference.cast_unsigned());
@@ -120,7 +122,7 @@ pub(super) fn decode_table_page(record: &[u8]) -> Result<Vec<TableEntry>, Decode
     Ok(entries)
 }
 
-/// A tenant with series in the file.
+/// The directory entry of a tenant that has series in a day file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TenantEntry {
     pub(super) number: u32,
@@ -134,12 +136,14 @@ pub(super) struct TenantEntry {
 pub(super) struct FileDirectory {
     pub(super) shard: u32,
     pub(super) day: i64,
-    /// For each block, the number of the first record after it and the offset of its end.
+    /// For each block of the day file, the number of the first record after it and the byte offset
+    /// at which it ends.
     pub(super) block_ends: Vec<(u32, u64)>,
     pub(super) n_series: u32,
-    /// For each page of the series table, the source and slot of its first series and its record.
+    /// For each page of the series table, the source and slot of its first series, and the number
+    /// of the record that holds the page.
     pub(super) pages: Vec<((u32, u32), u32)>,
-    /// The tenants, in ascending order of their numbers.
+    /// The tenants that have series in the day file, in ascending order of their numbers.
     pub(super) tenants: Vec<TenantEntry>,
 }
 
@@ -163,7 +167,7 @@ impl FileDirectory {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_varint(&mut out, self.shard.into());
-        put_signed(&mut out, self.day);
+        put_signed_varint(&mut out, self.day);
 
         put_varint(&mut out, self.block_ends.len() as u64);
         for (records, bytes) in (0..).map_while(|at| self.block_ranges(at)) {
@@ -178,18 +182,22 @@ impl FileDirectory {
         for tenant in &self.tenants {
             put_varint(&mut out, tenant.number.into());
             put_varint(&mut out, tenant.index_record.into());
-            put_signed(&mut out, tenant.min_time);
+            put_signed_varint(&mut out, tenant.min_time);
         }
 
         encode_block(&out)
     }
 
-    /// Decodes the directory that begins at `offset` of its file.
+    /// Decodes the block directory of a day file. `offset` is the position in the file at which the
+    /// directory begins.
     pub(super) fn decode(block: &[u8], offset: u64) -> Result<Self, DecodeError> {
         let contents = decode_block(block)?;
         let mut reader = Reader::new(&contents);
-        let mut directory =
-            Self { shard: reader.read_varint32("shard")?, day: reader.read_signed()?, ..Self::default() };
+        let mut directory = Self {
+            shard: reader.read_varint32("shard")?,
+            day: reader.read_signed_varint()?,
+            ..Self::default()
+        };
 
         let mut end = (0u32, 0u64);
         for _ in 0..reader.read_count(2)? {
@@ -215,13 +223,13 @@ impl FileDirectory {
             directory.tenants.push(TenantEntry {
                 number,
                 index_record: index,
-                min_time: reader.read_signed()?,
+                min_time: reader.read_signed_varint()?,
             });
         }
         Ok(directory)
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&*self.block_ends) + size_of_val(&*self.pages) + size_of_val(&*self.tenants)
     }
 }

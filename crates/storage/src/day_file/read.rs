@@ -11,10 +11,11 @@ use super::layout::{self, FileDirectory, PAGE_SERIES, RecordBlock, TRAILER_BYTES
 use super::samples::{ChunkScratch, Timeline};
 use super::{DayFile, LoadedIndex, SeriesIdentity, SeriesLocation, VERSION};
 use crate::StorageError;
-use crate::codec::{Reader, open_record};
+use crate::codec::{Reader, decode_checksummed_record};
 use crate::index::{SealedIndex, SeriesIndex as _};
 
-/// The cache key of the directory. Other parts are keyed by the number of their first record.
+/// The cache key of a day file's block directory. Blocks and indexes are keyed by the number of
+/// their first record.
 const DIRECTORY_KEY: u64 = u64::MAX;
 /// The maximum number of blocks to read ahead.
 const MAX_READAHEAD_BLOCKS: usize = 16;
@@ -35,7 +36,7 @@ impl DayFile {
             if (directory.shard, directory.day) != (self.shard.shard.0, self.day) {
                 return Err(self.report_corruption(&"it belongs to another shard or day"));
             }
-            let bytes = directory.memory();
+            let bytes = directory.memory_bytes();
             Ok((directory, bytes))
         })
     }
@@ -62,7 +63,7 @@ impl DayFile {
             .map_err(|error| self.report_corruption(&format!("block at offset {start}: {error}")))
     }
 
-    /// Reads a record that is stored in a separate block.
+    /// Reads a record that has a block of the day file to itself.
     fn read_record(&self, directory: &FileDirectory, record: u32) -> Result<Vec<u8>, StorageError> {
         Ok(self
             .read_block(directory, directory.block_index_of(record), 0)?
@@ -90,7 +91,7 @@ impl DayFile {
         let load = || {
             let index = SealedIndex::open(self.read_record(&directory, record)?)
                 .map_err(|error| self.report_corruption(&error))?;
-            Ok(LoadedIndex { index, locations: Vec::new() }.with_size())
+            Ok(LoadedIndex { index, locations: Vec::new() }.with_memory_size())
         };
         self.shard.cache.indexes.get_or_load((self.record.id.hash, record.into()), load).map(Some)
     }
@@ -119,7 +120,7 @@ impl DayFile {
         let bytes = self.read_at(start, (bounds[bounds.len() - 1] - start) as usize, 0)?;
         let slice = |from: u64, until: u64| &bytes[(from - start) as usize..(until - start) as usize];
         for block in bounds.windows(2) {
-            open_record(VERSION, slice(block[0], block[1]))
+            decode_checksummed_record(VERSION, slice(block[0], block[1]))
                 .map_err(|error| self.report_corruption(&format!("block at offset {}: {error}", block[0])))?;
         }
         Ok(slice(offset, until).to_vec())
@@ -131,13 +132,15 @@ impl DayFile {
     }
 }
 
-/// A reader's current block of one kind, and its readahead state.
+/// The block of series or of timestamps that a day file reader currently holds, and its readahead
+/// state.
 #[derive(Debug, Default)]
 struct BlockCursor {
     block: Option<Arc<RecordBlock>>,
     /// The run of consecutively read blocks that ends with `block`.
     sequential_run: Range<usize>,
-    /// The first block that has not been requested from the disk yet.
+    /// The index of the first block that has not been requested from the disk yet, by a read or by
+    /// readahead.
     requested_until: usize,
 }
 
@@ -157,7 +160,8 @@ impl BlockCursor {
 
             let key = (file.record.id.hash, file.locate_block(directory, block_index)?.0.start.into());
             self.block = Some(file.shard.cache.blocks.get_or_load(key, || {
-                // Wasted readahead is at most half the length of the sequential run.
+                // Read ahead at most half as many blocks as were read sequentially, which bounds
+                // the wasted I/O.
                 let readahead_blocks = if block_index < self.requested_until {
                     0
                 } else {
@@ -165,7 +169,7 @@ impl BlockCursor {
                 };
                 self.requested_until = self.requested_until.max(block_index + readahead_blocks + 1);
                 let block = file.read_block(directory, block_index, readahead_blocks)?;
-                let bytes = block.memory();
+                let bytes = block.memory_bytes();
                 Ok((block, bytes))
             })?);
         }
@@ -173,16 +177,17 @@ impl BlockCursor {
     }
 }
 
-/// Reads series of a file; fastest in the order of source and slot.
+/// Reads series from a day file. It is fastest if they are requested in the order of source and
+/// slot.
 #[derive(Debug)]
 pub(crate) struct DayReader {
     pub(crate) file: Arc<DayFile>,
     directory: Arc<FileDirectory>,
     page: Option<(usize, Arc<Vec<TableEntry>>)>,
-    /// A range of locations that the file does not contain. Under churn, most series of a long
-    /// query are absent from most days.
+    /// A range of series locations that the day file is known not to contain. It saves lookups,
+    /// because under churn most series of a long query are absent from most days.
     absent: Range<SeriesLocation>,
-    /// The position in the page after the last series that was found.
+    /// The position in the current page of the series table that follows the last series found.
     next_position: usize,
     series_cursor: BlockCursor,
     timeline_cursor: BlockCursor,
@@ -191,7 +196,7 @@ pub(crate) struct DayReader {
 }
 
 impl DayReader {
-    /// The approximate memory use of a reader, in bytes.
+    /// The approximate memory use of a day file reader, in bytes.
     pub(crate) const MEMORY: u64 = 64 << 10;
 
     pub(crate) fn new(file: &Arc<DayFile>) -> Result<Self, StorageError> {
@@ -208,7 +213,7 @@ impl DayReader {
         })
     }
 
-    pub(crate) fn n_series(&self) -> u32 {
+    pub(crate) fn series_count(&self) -> u32 {
         self.directory.n_series
     }
 
@@ -229,7 +234,7 @@ impl DayReader {
     }
 
     /// Returns the location of the series that has `ordinal` in a label index.
-    pub(crate) fn locate_ordinal(&mut self, ordinal: u32) -> Result<SeriesLocation, StorageError> {
+    pub(crate) fn location_of_ordinal(&mut self, ordinal: u32) -> Result<SeriesLocation, StorageError> {
         let entry = self
             .load_table_page(ordinal as usize / PAGE_SERIES)?
             .get(ordinal as usize % PAGE_SERIES)
@@ -274,14 +279,14 @@ impl DayReader {
         Ok((record_bytes * (stored.end - stored.start)).div_ceil(block_bytes.max(1)))
     }
 
-    /// Estimates these series' share of the file size from the sizes of their blocks. Reads no
-    /// samples.
+    /// Estimates how many bytes of the day file the series with the given `ordinals` occupy, from
+    /// the sizes of their blocks. Reads no samples.
     pub(crate) fn estimate_bytes(&mut self, ordinals: &RoaringBitmap) -> Result<u64, StorageError> {
         let size = self.file.record.id.size;
         if ordinals.is_empty() {
             return Ok(0);
         }
-        if ordinals.len() == u64::from(self.n_series()) {
+        if ordinals.len() == u64::from(self.series_count()) {
             return Ok(size);
         }
 
@@ -304,9 +309,10 @@ impl DayReader {
         Ok((size as f64 * (selected / total)).ceil() as u64)
     }
 
-    /// Appends the samples of a series in `range`. With `windows`, samples that they do not need
-    /// may be skipped. All calls with windows must pass the same range and windows.
-    pub(crate) fn read(
+    /// Appends the samples of a series in `range` to `out`. If the query's evaluation `windows` are
+    /// given, samples that it does not need may be skipped. All calls with windows must pass the
+    /// same range and windows.
+    pub(crate) fn read_samples(
         &mut self,
         location: SeriesLocation,
         range: TimeRange,
@@ -335,7 +341,9 @@ impl DayReader {
             }
         };
 
-        timeline.read(reader, (range, windows), scratch, out).map_err(|error| file.report_corruption(&error))
+        timeline
+            .read_samples(reader, (range, windows), scratch, out)
+            .map_err(|error| file.report_corruption(&error))
     }
 }
 
@@ -357,12 +365,12 @@ impl SeriesScan {
         for tenant in tenants {
             indexes.extend(file.load_index(*tenant)?.map(|index| (*tenant, index)));
         }
-        Ok(Self { ordinals: 0..reader.n_series(), reader, indexes })
+        Ok(Self { ordinals: 0..reader.series_count(), reader, indexes })
     }
 
     /// Returns the location of the next series without advancing.
-    pub(crate) fn peek(&mut self) -> Result<Option<SeriesLocation>, StorageError> {
-        self.ordinals.clone().next().map(|ordinal| self.reader.locate_ordinal(ordinal)).transpose()
+    pub(crate) fn peek_location(&mut self) -> Result<Option<SeriesLocation>, StorageError> {
+        self.ordinals.clone().next().map(|ordinal| self.reader.location_of_ordinal(ordinal)).transpose()
     }
 
     /// Returns the next series and replaces the contents of `out` with its samples. After an error,
@@ -374,12 +382,15 @@ impl SeriesScan {
             self.indexes.iter().position(|(_, loaded)| loaded.index.all_series().contains(ordinal));
         self.indexes.swap(0, position.ok_or_else(|| file.report_corruption(&"a series has no labels"))?);
         let (tenant, loaded) = &self.indexes[0];
-        let labels =
-            loaded.index.labels(ordinal).map_err(|error| file.report_corruption(&error))?.unwrap_or_default();
+        let labels = loaded
+            .index
+            .get_labels(ordinal)
+            .map_err(|error| file.report_corruption(&error))?
+            .unwrap_or_default();
 
-        let location = self.reader.locate_ordinal(ordinal)?;
+        let location = self.reader.location_of_ordinal(ordinal)?;
         out.clear();
-        self.reader.read(location, TimeRange::ALL, None, out)?;
+        self.reader.read_samples(location, TimeRange::ALL, None, out)?;
         Ok(Some(SeriesIdentity { tenant: *tenant, labels, location }))
     }
 }

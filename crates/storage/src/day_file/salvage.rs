@@ -11,7 +11,7 @@ use crate::StorageError;
 use crate::kv::{Batch, Family, Kv};
 use crate::metrics::Metrics;
 use crate::salvage::SalvagedRecord;
-use crate::shard::file_key;
+use crate::shard::day_file_key;
 
 const CACHE_BYTES: usize = 64 << 20;
 const STEP_BYTES: u64 = 4 << 20;
@@ -25,8 +25,8 @@ fn open_day_file(kv: &dyn Kv, (shard, day, record): RecordedFile) -> Arc<DayFile
     DayFile::new(&ShardFiles::new(shard, kv.day_files(), cache, metrics.corruptions), day, record)
 }
 
-/// Verifies a file. With `repair`, a corrupt file is rewritten, and the original is kept under
-/// another name.
+/// Verifies the checksums of a day file. With `repair`, a corrupt file is rewritten, and the
+/// original is kept under another name.
 pub(crate) fn salvage_file(
     kv: &dyn Kv,
     recorded: RecordedFile,
@@ -45,7 +45,7 @@ pub(crate) fn salvage_file(
             format!("; {lost} of its series are lost")
         });
 
-        let key = file_key(file.day, recorded.0);
+        let key = day_file_key(file.day, recorded.0);
         let mut batch = Batch::default();
         match id {
             Some(id) => batch.put(Family::Index, key, FileRecord { id, ..file.record }.encode()),
@@ -56,7 +56,9 @@ pub(crate) fn salvage_file(
 
         if id != Some(file.record.id) && kv.day_files().file_size(&file.name).is_ok() {
             let renamed = kv.day_files().rename_durably(&file.name, &format!("corrupt_{}.old", file.name));
-            renamed.map_err(|error| StorageError::io(format!("rename day file {}", file.name), &error))?;
+            renamed.map_err(|error| {
+                StorageError::from_io_error(format!("rename day file {}", file.name), &error)
+            })?;
         }
     }
 
@@ -84,22 +86,22 @@ fn copy_intact_series(file: &Arc<DayFile>) -> Result<(Option<FileId>, Option<u64
     loop {
         match none_if_corrupt(scan.next(&mut data))? {
             Some(Some(series)) => _ = writer.add_series(&series, &data)?,
-            Some(None) => return Ok((writer.finish()?, Some(lost))),
+            Some(None) => return Ok((writer.finish_file()?, Some(lost))),
             None => lost += 1,
         }
     }
 }
 
-/// Finds, by file name, the files of days that are missing from `recorded`. Every deletion that is
-/// still recorded applies to these files.
+/// Finds the day files on disk whose shard and day are missing from `recorded`, by their file
+/// names. Every deletion that is still recorded applies to these files.
 pub(crate) fn find_unrecorded_files(
     kv: &dyn Kv,
     recorded: &[RecordedFile],
 ) -> Result<Vec<RecordedFile>, StorageError> {
-    let list_error = |error| StorageError::io("list day files".to_owned(), &error);
+    let list_error = |error| StorageError::from_io_error("list day files".to_owned(), &error);
     let mut days: BTreeSet<_> = recorded.iter().map(|(shard, day, _)| (*shard, *day)).collect();
     let mut found = Vec::new();
-    for name in kv.day_files().list("").map_err(list_error)? {
+    for name in kv.day_files().list_names("").map_err(list_error)? {
         let Some((shard, day, hash)) = parse_file_name(&name) else { continue };
         if days.insert((shard, day)) {
             let id = FileId { hash, size: kv.day_files().file_size(&name).map_err(list_error)? };

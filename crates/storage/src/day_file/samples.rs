@@ -1,5 +1,6 @@
-//! The records that hold samples. A *timeline* has the timestamps that series of a source share, in chunks. A series has
-//! its values for each chunk of its timeline, so that a reader can skip chunks without decoding either.
+//! The records of a day file that hold samples. A *timeline* is the list of timestamps that series
+//! of one source share, divided into chunks. A series stores its values per chunk of its timeline,
+//! so that a reader can skip a chunk without decoding its timestamps or values.
 //!
 //! A chunk is *rising* if its values never decrease up to the first value of the next chunk. `rate`
 //! and `increase` need only the number of such samples, unless a window begins or ends among them.
@@ -10,7 +11,7 @@ use chunk::{ChunkError, Encoder};
 use model::TimeRange;
 use model::seam::{SeriesData, Windows};
 
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_varint};
+use crate::codec::{DecodeError, Reader, put_bytes, put_signed_varint, put_varint};
 
 /// The number of rows in a chunk. The last chunk may have fewer.
 const CHUNK_ROWS: usize = 480;
@@ -41,14 +42,15 @@ pub(super) fn encode_timeline(timestamps: &[i64], encoder: &mut Encoder) -> Vec<
     put_varint(&mut out, timestamps.len() as u64);
     for chunk in timestamps.chunks(CHUNK_ROWS) {
         for timestamp in [chunk[0], chunk[chunk.len() - 1]] {
-            put_signed(&mut out, timestamp.wrapping_sub(std::mem::replace(&mut last, timestamp)));
+            put_signed_varint(&mut out, timestamp.wrapping_sub(std::mem::replace(&mut last, timestamp)));
         }
         put_length_prefixed(&mut out, |part| encoder.encode_timestamps(chunk, part));
     }
     out
 }
 
-/// Appends the chunks of a series, all of whose timestamps are in `timeline`.
+/// Appends the encoded chunks of a series to `out`. All its timestamps must be in the shared
+/// timestamp list `timeline`.
 pub(super) fn encode_series(data: &SeriesData, timeline: &[i64], encoder: &mut Encoder, out: &mut Vec<u8>) {
     let mut body = Vec::new();
     let mut from = 0;
@@ -105,8 +107,8 @@ fn encode_chunk(
             .iter()
             .map(|(at, histogram)| (i64::from(*at) - rows.start as i64, &**histogram))
             .unzip();
-        // The floats at histogram positions are meaningless and depend on the replica's page
-        // boundaries.
+        // Zero the float values at histogram positions: they are meaningless, and would differ
+        // between replicas because they depend on page boundaries.
         positions.iter().for_each(|at| values.to_mut()[*at as usize] = 0.0);
         put_varint(out, positions.len() as u64);
         put_length_prefixed(out, |part| encoder.encode_timestamps(&positions, part));
@@ -122,7 +124,8 @@ fn encode_chunk(
     flags
 }
 
-/// A timeline whose chunks are decoded on demand. All reads with windows must use the same range and windows.
+/// A list of timestamps that several series share, whose chunks are decoded on demand. All reads
+/// with evaluation windows must use the same range and windows.
 #[derive(Debug)]
 pub(super) struct Timeline(Vec<TimeChunk>);
 
@@ -133,11 +136,12 @@ struct TimeChunk {
     rows: usize,
     encoded: Vec<u8>,
     timestamps: Vec<i64>,
-    /// The rows within the windows, and their timestamps.
+    /// The cached ranges of rows that lie within the query's evaluation windows, and the timestamps
+    /// of those rows.
     in_windows: Option<(Vec<Range<usize>>, Vec<i64>)>,
 }
 
-/// Scratch memory for decoding.
+/// Reusable buffers for decoding the chunks of a day file.
 #[derive(Debug, Default)]
 pub(super) struct ChunkScratch {
     timestamps: Vec<i64>,
@@ -151,8 +155,8 @@ impl Timeline {
         let mut last = 0i64;
         let mut chunks = Vec::new();
         while remaining_rows > 0 {
-            let first = last.wrapping_add(reader.read_signed()?);
-            last = first.wrapping_add(reader.read_signed()?);
+            let first = last.wrapping_add(reader.read_signed_varint()?);
+            last = first.wrapping_add(reader.read_signed_varint()?);
             let rows = remaining_rows.min(CHUNK_ROWS);
             let encoded = reader.read_bytes()?.to_vec();
             chunks.push(TimeChunk { first, last, rows, encoded, timestamps: Vec::new(), in_windows: None });
@@ -161,9 +165,9 @@ impl Timeline {
         Ok(Self(chunks))
     }
 
-    /// Appends the samples in `range` of the series whose chunks are in `reader`. With `windows`,
-    /// samples that they do not need may be skipped.
-    pub(super) fn read(
+    /// Appends to `out` the samples in `range` of the series whose chunks are in `reader`. If the
+    /// query's evaluation `windows` are given, samples that it does not need may be skipped.
+    pub(super) fn read_samples(
         &mut self,
         mut reader: Reader<'_>,
         (range, windows): (TimeRange, Option<&Windows>),
@@ -174,7 +178,7 @@ impl Timeline {
             let next_chunk_start = self.0.get(chunk_index + 1).map(|next_chunk_start| next_chunk_start.first);
             let chunk = &mut self.0[chunk_index];
             let flags = reader.read_varint()?;
-            let mut body = Reader::new(reader.take((flags >> FLAG_BITS) as usize)?);
+            let mut body = Reader::new(reader.take_bytes((flags >> FLAG_BITS) as usize)?);
 
             let is_wanted = chunk.last > range.after
                 && chunk.first <= range.until
@@ -193,13 +197,13 @@ impl Timeline {
                     windows.is_increase && !windows.has_edge_between(chunk.first, end)
                 });
             if can_use_summary {
-                chunk.read_summary(flags, body, last_value, out)?;
+                chunk.read_first_sample_and_count(flags, body, last_value, out)?;
             } else if let Some(windows) =
                 windows.filter(|windows| flags & (SPARSE | HISTOGRAMS | STARTS) == 0 && windows.has_gaps())
             {
-                chunk.read_windows(&body, range, windows, out)?;
+                chunk.read_samples_in_windows(&body, range, windows, out)?;
             } else {
-                chunk.read(flags, body, range, scratch, out)?;
+                chunk.read_samples_in_range(flags, body, range, scratch, out)?;
             }
 
             if !out.starts.is_empty() {
@@ -211,9 +215,9 @@ impl Timeline {
 }
 
 impl TimeChunk {
-    /// Appends the first sample of a rising chunk, and its last sample if it is the day's last
-    /// chunk. The other samples are only counted.
-    fn read_summary(
+    /// Appends the first sample of a chunk whose values never decrease, and also its last sample if
+    /// it is the day's last chunk. The other samples are only counted.
+    fn read_first_sample_and_count(
         &self,
         flags: u64,
         mut body: Reader<'_>,
@@ -235,8 +239,9 @@ impl TimeChunk {
         Ok(())
     }
 
-    /// Appends the samples within `windows` of a chunk that has a float in each row and nothing else.
-    fn read_windows(
+    /// Appends the samples of a chunk that lie within the query's evaluation `windows`. The chunk
+    /// must have a float in each row, and no histograms or start timestamps.
+    fn read_samples_in_windows(
         &mut self,
         body: &Reader<'_>,
         range: TimeRange,
@@ -246,11 +251,11 @@ impl TimeChunk {
         let (runs, timestamps) = match &mut self.in_windows {
             Some(cached) => cached,
             uncached => {
-                // Decodes into the end of `out`, which is in the CPU cache, unlike a separate
-                // buffer for each day.
+                // Use the end of `out` as a temporary buffer for the timestamps: it is already in
+                // the CPU cache, unlike a separate buffer for each day.
                 let old_len = out.timestamps.len();
                 chunk::decode_timestamps(&self.encoded, self.rows, &mut out.timestamps)?;
-                let selected = runs_in_windows(&out.timestamps[old_len..], range, windows);
+                let selected = row_ranges_in_windows(&out.timestamps[old_len..], range, windows);
                 out.timestamps.truncate(old_len);
                 if !selected.1.is_sorted_by(|a, b| a < b) {
                     return Err(body.invalid_field("order of timestamps").into());
@@ -259,10 +264,10 @@ impl TimeChunk {
             }
         };
         out.timestamps.extend_from_slice(timestamps);
-        Ok(chunk::decode_runs(body.remaining_bytes(), self.rows, runs, &mut out.values)?)
+        Ok(chunk::decode_row_ranges(body.remaining_bytes(), self.rows, runs, &mut out.values)?)
     }
 
-    fn read(
+    fn read_samples_in_range(
         &mut self,
         flags: u64,
         mut body: Reader<'_>,
@@ -282,7 +287,7 @@ impl TimeChunk {
         let timestamps = if flags & SPARSE == 0 {
             &self.timestamps
         } else {
-            read_positions(&mut body, self.rows, timestamps)?;
+            read_row_positions(&mut body, self.rows, timestamps)?;
             timestamps.iter_mut().for_each(|position| *position = self.timestamps[*position as usize]);
             timestamps
         };
@@ -290,7 +295,7 @@ impl TimeChunk {
         let old_len = out.timestamps.len();
 
         if flags & HISTOGRAMS != 0 {
-            read_positions(&mut body, timestamps.len(), numbers)?;
+            read_row_positions(&mut body, timestamps.len(), numbers)?;
             let mut histograms = Vec::new();
             chunk::decode_histograms(body.read_bytes()?, numbers.len(), &mut histograms)?;
             let within =
@@ -311,8 +316,13 @@ impl TimeChunk {
     }
 }
 
-/// Reads a count and that many ascending positions below `rows`.
-fn read_positions(body: &mut Reader<'_>, rows: usize, positions: &mut Vec<i64>) -> Result<(), SamplesError> {
+/// Reads a count followed by that many row positions, and checks that they are ascending and less
+/// than `rows`.
+fn read_row_positions(
+    body: &mut Reader<'_>,
+    rows: usize,
+    positions: &mut Vec<i64>,
+) -> Result<(), SamplesError> {
     let count = body.read_varint()? as usize;
     positions.clear();
     chunk::decode_timestamps(body.read_bytes()?, count, positions)?;
@@ -327,12 +337,18 @@ fn rows_in_range(timestamps: &[i64], range: TimeRange) -> Range<usize> {
     start..timestamps.partition_point(|timestamp| *timestamp <= range.until).max(start)
 }
 
-/// Returns the runs of rows that lie in both `range` and a window, and their timestamps.
-fn runs_in_windows(timestamps: &[i64], range: TimeRange, windows: &Windows) -> (Vec<Range<usize>>, Vec<i64>) {
+/// Returns the ranges of consecutive rows that lie in both `range` and one of the query's
+/// evaluation windows, and the timestamps of those rows.
+fn row_ranges_in_windows(
+    timestamps: &[i64],
+    range: TimeRange,
+    windows: &Windows,
+) -> (Vec<Range<usize>>, Vec<i64>) {
     let mut rows = rows_in_range(timestamps, range);
     let mut runs = Vec::with_capacity(16);
-    while let Some(window) =
-        timestamps[rows.clone()].first().and_then(|timestamp| windows.first_ending_from(*timestamp))
+    while let Some(window) = timestamps[rows.clone()]
+        .first()
+        .and_then(|timestamp| windows.first_window_ending_at_or_after(*timestamp))
     {
         let start =
             rows.start + timestamps[rows.clone()].partition_point(|timestamp| *timestamp <= window.after);

@@ -10,14 +10,16 @@ use super::*;
 use crate::kv::MemoryFiles;
 use crate::metrics::Metrics;
 
-/// Generates a timeline with jitter, and a counter on it with a few resets, gaps and NaNs.
+/// Generates a list of timestamps with jitter, and a counter series over them with a few resets,
+/// gaps and NaNs.
 fn arbitrary_counter() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
     (1usize..2500, prop::collection::vec((0usize..2500, 0u8..3), 0..4), 0u32..3).prop_map(
         |(rows, events, slope)| {
             let timeline: Vec<i64> = (0..rows as i64).map(|row| row * 10 + row * row % 3).collect();
             let mut data = SeriesData::default();
             let mut value = 5.0;
-            // Events at the edges of chunks are the interesting ones.
+            // Move half of the resets, gaps and NaNs to chunk boundaries, which are the interesting
+            // cases.
             let has_event = |row: usize, kind| {
                 events.iter().any(|(at, event_kind)| {
                     *event_kind == kind && row == if at % 2 == 0 { at / 480 * 480 } else { *at }
@@ -33,13 +35,13 @@ fn arbitrary_counter() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
     )
 }
 
-fn encode((timeline, data): &(Vec<i64>, SeriesData)) -> [Vec<u8>; 2] {
+fn encode_timeline_and_series((timeline, data): &(Vec<i64>, SeriesData)) -> [Vec<u8>; 2] {
     let mut series = Vec::new();
     encode_series(data, timeline, &mut Encoder::new(), &mut series);
     [encode_timeline(timeline, &mut Encoder::new()), series]
 }
 
-fn decode(
+fn decode_series_samples(
     [timeline, series]: &[Vec<u8>; 2],
     range: TimeRange,
     windows: Option<&Windows>,
@@ -47,7 +49,7 @@ fn decode(
     let mut out = SeriesData::default();
     Timeline::decode(timeline)
         .ok()?
-        .read(Reader::new(series), (range, windows), &mut ChunkScratch::default(), &mut out)
+        .read_samples(Reader::new(series), (range, windows), &mut ChunkScratch::default(), &mut out)
         .ok()?;
     Some(out)
 }
@@ -77,13 +79,13 @@ proptest! {
     fn windowed_reads_return_all_needed_samples(
         series in arbitrary_counter(), end in -100i64..30_000, step in 1i64..12_000, width in 1i64..30_000, count in 1i64..9, is_increase: bool,
     ) {
-        let encoded = encode(&series);
+        let encoded = encode_timeline_and_series(&series);
         let last = end + step * (count - 1);
-        prop_assert_eq!(samples_in_window(&decode(&encoded, TimeRange::ALL, None).unwrap(), TimeRange::ALL), samples_in_window(&series.1, TimeRange::ALL));
+        prop_assert_eq!(samples_in_window(&decode_series_samples(&encoded, TimeRange::ALL, None).unwrap(), TimeRange::ALL), samples_in_window(&series.1, TimeRange::ALL));
         for width in [width, width / 50 + 1] {
             let mut windows = Windows::new((end, last), step, width).unwrap();
             windows.is_increase = is_increase;
-            let read = decode(&encoded, TimeRange { after: end - width, until: last }, Some(&windows)).unwrap();
+            let read = decode_series_samples(&encoded, TimeRange { after: end - width, until: last }, Some(&windows)).unwrap();
             for window in (end..=last).step_by(step as usize).map(|until| TimeRange { after: until - width, until }) {
                 prop_assert_eq!(increase_inputs(&read, window), increase_inputs(&series.1, window));
                 prop_assert!(is_increase || samples_in_window(&read, window) == samples_in_window(&series.1, window));
@@ -94,27 +96,27 @@ proptest! {
     #[test]
     fn corrupt_records_yield_errors_or_consistent_samples(series in arbitrary_counter(), changes: [(bool, usize, u8); 24]) {
         for (is_series, at, byte) in changes {
-            let mut encoded = encode(&series);
+            let mut encoded = encode_timeline_and_series(&series);
             let record = &mut encoded[usize::from(is_series)];
             let at = at % record.len().min(if byte % 2 == 0 { 16 } else { usize::MAX });
             record[at] = byte;
             let mut data = Vec::new();
             crate::codec::put_bytes(&mut data, &encoded[0]);
-            fuzz::fuzz(&[&data[..], &encoded[1]].concat());
+            fuzz::fuzz_decoders(&[&data[..], &encoded[1]].concat());
         }
     }
 }
 
 #[test]
-fn samples_between_windows_and_in_rising_chunks_are_skipped() {
+fn reads_skip_samples_outside_windows_and_inside_monotonic_chunks() {
     let timestamps: Vec<i64> = (1..=1440).collect();
     let data = SeriesData {
         values: timestamps.iter().map(|t| *t as f64).collect(),
         timestamps,
         ..SeriesData::default()
     };
-    let encoded = encode(&(data.timestamps.clone(), data));
-    let read = |windows| decode(&encoded, TimeRange::ALL, Some(&windows)).unwrap();
+    let encoded = encode_timeline_and_series(&(data.timestamps.clone(), data));
+    let read = |windows| decode_series_samples(&encoded, TimeRange::ALL, Some(&windows)).unwrap();
 
     assert_eq!(read(Windows::new((100, 1100), 1000, 2).unwrap()).values, [99.0, 100.0, 1099.0, 1100.0]);
     let mut whole = Windows::new((2000, 2000), 0, 2000).unwrap();
@@ -123,8 +125,8 @@ fn samples_between_windows_and_in_rising_chunks_are_skipped() {
     assert_eq!(read(whole).omitted, [(1, 479), (481, 479), (961, 478)]);
 }
 
-/// If the same samples were encoded differently, backups and replicas of different versions would
-/// copy days that they already have.
+/// Pins the byte encoding of day files. If the same samples were encoded differently, backups and
+/// replicas of different versions would copy days that they already have.
 #[test]
 fn format_md_example_matches_writer_and_reader() {
     let metrics = Metrics::default();
@@ -147,7 +149,8 @@ fn format_md_example_matches_writer_and_reader() {
 
     let mut writer = DayWriter::new(&shard, 0).unwrap();
     writer.add_series(&series, &data).unwrap();
-    let file = DayFile::new(&shard, 0, FileRecord { id: writer.finish().unwrap().unwrap(), sequence: 0 });
+    let file =
+        DayFile::new(&shard, 0, FileRecord { id: writer.finish_file().unwrap().unwrap(), sequence: 0 });
     let bytes = file.read_verified(0, u64::MAX).unwrap();
     assert!(bytes == crate::page::example::example_bytes("day file"), "{bytes:02x?}");
 

@@ -11,57 +11,65 @@ use model::seam::SeriesData;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::layout::{self, FileDirectory, PAGE_SERIES, TableEntry, TenantEntry};
-use super::{FileId, SeriesIdentity, ShardFiles, file_name, format_date, name_prefix, samples};
+use super::{
+    FileId, SeriesIdentity, ShardFiles, day_file_name, format_date, samples, shard_file_name_prefix,
+};
 use crate::StorageError;
 use crate::codec::{put_bytes, put_varint};
 use crate::index::MemIndex;
 
-/// The size in bytes at which a block of series ends.
+/// The size in bytes at which a block of series records is closed.
 const SERIES_BLOCK_BYTES: usize = 16 << 10;
-/// Blocks of timelines are smaller than blocks of series, because a query needs the timelines of
-/// few sources.
+/// The size in bytes at which a block of shared timestamp lists (timelines) is closed. It is
+/// smaller than that of a block of series, because a query needs the timelines of only a few
+/// sources.
 const TIMELINE_BLOCK_BYTES: usize = 1 << 10;
-/// Metrics share a block up to this size, which a disk reads anyway.
+/// The size in bytes up to which different metrics share a block, since a disk reads this much
+/// anyway.
 const SHARED_BLOCK_BYTES: usize = 4 << 10;
 /// The size of one file write in bytes.
 const WRITE_BYTES: usize = 4 << 20;
 /// The size in bytes of a run of series that is sorted in memory. It does not affect the resulting
 /// file.
 const RUN_BYTES: usize = if cfg!(test) { 16 << 10 } else { 16 << 20 };
-/// The maximum number of a source's timestamps that are kept for sharing, besides those of its
-/// newest timeline.
+/// The maximum total number of timestamps in the cached timestamp lists (timelines) that later
+/// series of a source may share, not counting the newest list.
 const MAX_SHARED_TIMESTAMPS: usize = 1 << 20;
-/// The maximum number of timelines that are kept for sharing. A kubelet has one for each container.
+/// The maximum number of timestamp lists (timelines) that are cached for later series of a source
+/// to share. A kubelet has one for each container.
 const MAX_SHARED_TIMELINES: usize = 256;
 
 /// An encoded series that is not written to the output file yet.
 struct PendingSeries {
     entry: TableEntry,
     metric: usize,
-    /// The byte range of the series in the current run, or in the file of runs once its run was
-    /// spilled.
+    /// The byte range of the encoded series in the in-memory sort buffer, or in the temporary spill
+    /// file once that buffer was spilled.
     bytes: Range<u64>,
     checksum: u32,
 }
 
 pub(crate) struct DayWriter {
     shard: Arc<ShardFiles>,
-    /// The names of the temporary files: the output and the runs.
+    /// The names of the two temporary files: the unfinished day file, and the spill file with the
+    /// sorted runs.
     temp_files: [String; 2],
     output: BlockWriter,
     encoder: Encoder,
-    /// The timelines of the current source with their record numbers, most recently used first.
+    /// The cached timestamp lists (timelines) of the current source with their record numbers, most
+    /// recently used first.
     timelines: VecDeque<(u32, Vec<i64>)>,
-    /// Positions in `metric_bytes`, by tenant and name.
+    /// The index of each metric in `metric_bytes`, keyed by tenant and metric name.
     metrics: BTreeMap<(u32, String), usize>,
     metric_bytes: Vec<usize>,
-    /// The label index and the oldest sample of each tenant.
+    /// The label index and the timestamp of the oldest sample of each tenant.
     tenants: BTreeMap<u32, (MemIndex, i64)>,
     series: Vec<PendingSeries>,
     run: Vec<u8>,
-    /// The number of series and bytes in the file of runs.
+    /// The number of series and of bytes that have been written to the temporary spill file.
     spilled: (usize, u64),
-    /// The positions of the series that are not in the output yet. Set once all series were added.
+    /// The indexes of the series that are not yet written to the day file, in output order. Set
+    /// once all series have been added.
     pending_order: Option<std::vec::IntoIter<usize>>,
 }
 
@@ -94,13 +102,13 @@ impl BlockWriter {
 
     fn end_block(&mut self) {
         if !self.block.is_empty() {
-            self.push(&layout::encode_block(&self.block));
+            self.append_bytes(&layout::encode_block(&self.block));
             self.directory.block_ends.push((self.records, self.size));
             self.block.clear();
         }
     }
 
-    fn push(&mut self, bytes: &[u8]) {
+    fn append_bytes(&mut self, bytes: &[u8]) {
         self.hasher.update(bytes);
         self.size += bytes.len() as u64;
         self.unwritten.extend_from_slice(bytes);
@@ -108,13 +116,13 @@ impl BlockWriter {
 }
 
 impl DayWriter {
-    /// Creates a writer. At most one writer per shard and day may exist at a time.
+    /// Creates a writer of a day file. At most one writer per shard and day may exist at a time.
     pub(crate) fn new(shard: &Arc<ShardFiles>, day: i64) -> Result<Self, StorageError> {
         let directory = FileDirectory { shard: shard.shard.0, day, ..FileDirectory::default() };
         let writer = Self {
             shard: Arc::clone(shard),
             temp_files: ["tmp", "runs"]
-                .map(|kind| format!("{}{}.{kind}", name_prefix(shard.shard), format_date(day))),
+                .map(|kind| format!("{}{}.{kind}", shard_file_name_prefix(shard.shard), format_date(day))),
             output: BlockWriter { directory, ..BlockWriter::default() },
             encoder: Encoder::new(),
             timelines: VecDeque::new(),
@@ -142,7 +150,7 @@ impl DayWriter {
             self.timelines.clear();
         }
 
-        self.select_timeline(&data.timestamps);
+        self.find_or_create_timeline(&data.timestamps);
         let (timeline, timestamps) = &self.timelines[0];
         let start = self.run.len();
         put_varint(&mut self.run, (*timeline).into());
@@ -165,15 +173,15 @@ impl DayWriter {
         self.series.push(PendingSeries { entry, metric, bytes, checksum: crc32c::crc32c(record) });
 
         if self.run.len() >= RUN_BYTES {
-            self.spill_run()?;
+            self.spill_sorted_run()?;
         }
-        self.flush_if_at_least(WRITE_BYTES)?;
+        self.flush_if_buffered_at_least(WRITE_BYTES)?;
         Ok(size)
     }
 
-    /// Moves a timeline that contains all of `timestamps` to the front, and creates one if there is
-    /// none.
-    fn select_timeline(&mut self, timestamps: &[i64]) {
+    /// Moves a cached timestamp list (timeline) that contains all of `timestamps` to the front of
+    /// the cache, and creates one if there is none.
+    fn find_or_create_timeline(&mut self, timestamps: &[i64]) {
         let equal = self.timelines.iter().position(|(_, candidate)| candidate == timestamps);
         let found = equal
             .or_else(|| self.timelines.iter().position(|(_, candidate)| is_subset(timestamps, candidate)));
@@ -190,8 +198,8 @@ impl DayWriter {
         self.timelines.push_front(timeline);
     }
 
-    /// Returns the positions of the series from `first` on, sorted by tenant and metric name.
-    fn positions_by_metric(&self, first: usize) -> Vec<usize> {
+    /// Returns the indexes of the added series from `first` on, sorted by tenant and metric name.
+    fn series_indexes_sorted_by_metric(&self, first: usize) -> Vec<usize> {
         let mut ranks = vec![0; self.metrics.len()];
         self.metrics.values().enumerate().for_each(|(rank, metric)| ranks[*metric] = rank);
         let mut order: Vec<usize> = (first..self.series.len()).collect();
@@ -199,9 +207,9 @@ impl DayWriter {
         order
     }
 
-    fn spill_run(&mut self) -> Result<(), StorageError> {
+    fn spill_sorted_run(&mut self) -> Result<(), StorageError> {
         let mut sorted = Vec::with_capacity(self.run.len());
-        for position in self.positions_by_metric(self.spilled.0) {
+        for position in self.series_indexes_sorted_by_metric(self.spilled.0) {
             let bytes = &mut self.series[position].bytes;
             let start = self.spilled.1 + sorted.len() as u64;
             sorted.extend_from_slice(&self.run[bytes.start as usize..bytes.end as usize]);
@@ -209,22 +217,22 @@ impl DayWriter {
         }
         self.run.clear();
         self.spilled = (self.series.len(), self.spilled.1 + sorted.len() as u64);
-        self.shard.files.append(&self.temp_files[1], &sorted).map_err(|error| self.write_error(&error))
+        self.shard.files.append(&self.temp_files[1], &sorted).map_err(|error| self.wrap_write_error(&error))
     }
 
-    /// Moves about `max_bytes` of series to the output, and returns whether all are written. No
-    /// series may be added afterwards.
+    /// Writes about `max_bytes` of the added series to the day file in metric order, and returns
+    /// whether all are written. No series may be added afterwards.
     pub(crate) fn write_sorted_series(&mut self, max_bytes: u64) -> Result<bool, StorageError> {
         let mut order = self.pending_order.take().unwrap_or_else(|| {
             self.output.end_block();
-            self.positions_by_metric(0).into_iter()
+            self.series_indexes_sorted_by_metric(0).into_iter()
         });
 
         let mut moved_bytes = 0;
         while moved_bytes <= max_bytes
             && let [first, ..] = *order.as_slice()
         {
-            // Series that follow each other in a run are read together.
+            // Series that are adjacent in a sorted run are fetched with a single read.
             let is_spilled = |at: usize| at < self.spilled.0;
             let Range { start, mut end } = self.series[first].bytes;
             let mut count = 1;
@@ -236,8 +244,8 @@ impl DayWriter {
             }
 
             let records = if is_spilled(first) {
-                let read = self.shard.files.read(&self.temp_files[1], start, (end - start) as usize, 0);
-                read.map_err(|error| self.write_error(&error))?
+                let read = self.shard.files.read_range(&self.temp_files[1], start, (end - start) as usize, 0);
+                read.map_err(|error| self.wrap_write_error(&error))?
             } else {
                 self.run[start as usize..end as usize].to_vec()
             };
@@ -263,18 +271,19 @@ impl DayWriter {
             ));
         }
 
-        // Zero except for the first series of a metric.
+        // This is the metric's total size for its first series, and zero for the others, so only a
+        // new metric can start a new block here.
         let metric_bytes = std::mem::take(&mut self.metric_bytes[series.metric]);
         if metric_bytes > 0 && self.output.block.len() + metric_bytes > SHARED_BLOCK_BYTES {
             self.output.end_block();
         }
         series.entry.record = self.output.add_record(record, SERIES_BLOCK_BYTES);
-        self.flush_if_at_least(WRITE_BYTES)
+        self.flush_if_buffered_at_least(WRITE_BYTES)
     }
 
     /// Completes the file, which is durable under its final name when this returns. Returns `None`
     /// and creates no file if there are no series.
-    pub(crate) fn finish(mut self) -> Result<Option<FileId>, StorageError> {
+    pub(crate) fn finish_file(mut self) -> Result<Option<FileId>, StorageError> {
         if self.series.is_empty() {
             return Ok(None);
         }
@@ -298,34 +307,34 @@ impl DayWriter {
             output.directory.tenants.push(TenantEntry { number, index_record: index, min_time });
         }
 
-        output.push(&[output.directory.encode(), layout::encode_trailer(output.size)].concat());
+        output.append_bytes(&[output.directory.encode(), layout::encode_trailer(output.size)].concat());
         let id = FileId { hash: output.hasher.digest128(), size: output.size };
-        self.flush_if_at_least(0)?;
-        let name = file_name(self.shard.shard, self.output.directory.day, id);
+        self.flush_if_buffered_at_least(0)?;
+        let name = day_file_name(self.shard.shard, self.output.directory.day, id);
         self.shard
             .files
             .rename_durably(&self.temp_files[0], &name)
-            .map_err(|error| self.write_error(&error))?;
+            .map_err(|error| self.wrap_write_error(&error))?;
         Ok(Some(id))
     }
 
-    fn flush_if_at_least(&mut self, min_bytes: usize) -> Result<(), StorageError> {
+    fn flush_if_buffered_at_least(&mut self, min_bytes: usize) -> Result<(), StorageError> {
         if self.output.unwritten.len() < min_bytes {
             return Ok(());
         }
         let bytes = std::mem::take(&mut self.output.unwritten);
-        self.shard.files.append(&self.temp_files[0], &bytes).map_err(|error| self.write_error(&error))
+        self.shard.files.append(&self.temp_files[0], &bytes).map_err(|error| self.wrap_write_error(&error))
     }
 
     fn remove_temp_files(&self) -> Result<(), StorageError> {
         self.temp_files
             .iter()
             .try_for_each(|name| self.shard.files.remove(name))
-            .map_err(|error| self.write_error(&error))
+            .map_err(|error| self.wrap_write_error(&error))
     }
 
-    fn write_error(&self, error: &std::io::Error) -> StorageError {
-        StorageError::io(format!("write day file {}", self.temp_files[0]), error)
+    fn wrap_write_error(&self, error: &std::io::Error) -> StorageError {
+        StorageError::from_io_error(format!("write day file {}", self.temp_files[0]), error)
     }
 }
 

@@ -1,5 +1,6 @@
-//! Encoding of a native histogram relative to the previous one of its slot: the layout only if it differs, then zero count,
-//! count, sum and buckets like the values of a row.
+//! Encodes a native histogram relative to the previous histogram of its series. The bucket layout
+//! is written only if it differs; the zero count, count, sum and buckets are encoded like the
+//! values of a row.
 
 use model::Histogram;
 use model::histogram::ResetHint;
@@ -7,12 +8,12 @@ use model::histogram::ResetHint;
 use super::values::{self, ValueScratch};
 use crate::codec::{DecodeError, Reader};
 
-/// The bits of the first byte that hold the reset hint. The next bit is set if the layout equals
-/// that of the base.
+/// The bits of an encoded histogram's first byte that hold the counter reset hint. The next bit is
+/// set if the bucket layout equals that of the previous histogram.
 const HINT: u8 = 3;
 const SAME_LAYOUT: u8 = 4;
 
-/// The maximum number of positive or of negative buckets.
+/// The maximum number of buckets on the positive or on the negative side of a decoded histogram.
 const MAX_BUCKETS: usize = 1 << 17;
 
 /// Appends `histogram`, encoded relative to `base`.
@@ -22,8 +23,8 @@ pub(crate) fn put_histogram(base: Option<&Histogram>, histogram: &Histogram, out
     if base.is_none() {
         chunk::encode_layout(histogram, out);
     }
-    let numbers: Vec<u64> = value_bits(histogram).collect();
-    let bases = base.map_or_else(|| vec![0; numbers.len()], |base| value_bits(base).collect());
+    let numbers: Vec<u64> = histogram_value_bits(histogram).collect();
+    let bases = base.map_or_else(|| vec![0; numbers.len()], |base| histogram_value_bits(base).collect());
     values::encode(&bases, &numbers, &mut ValueScratch::default(), out);
 }
 
@@ -35,13 +36,13 @@ pub(crate) fn read_histogram(
     let flags = reader.read_u8()?;
     let (mut histogram, bases) = if flags & SAME_LAYOUT != 0 {
         let base = base.ok_or_else(|| reader.invalid_field("base of a histogram"))?;
-        (base.clone(), value_bits(base).collect())
+        (base.clone(), histogram_value_bits(base).collect())
     } else {
         let rest = reader.remaining_bytes();
         let (histogram, layout_len) =
             chunk::decode_layout(rest, MAX_BUCKETS.min(rest.len().saturating_mul(8)))
                 .map_err(|_| reader.invalid_field("layout of a histogram"))?;
-        reader.take(layout_len)?;
+        reader.take_bytes(layout_len)?;
         let bases = vec![0; 3 + histogram.positive_buckets.len() + histogram.negative_buckets.len()];
         (histogram, bases)
     };
@@ -66,7 +67,7 @@ pub(crate) fn read_histogram(
 }
 
 /// Returns the bits of the values that change between samples: zero count, count, sum and buckets.
-pub(crate) fn value_bits(histogram: &Histogram) -> impl Iterator<Item = u64> + '_ {
+pub(crate) fn histogram_value_bits(histogram: &Histogram) -> impl Iterator<Item = u64> + '_ {
     [histogram.zero_count, histogram.count, histogram.sum]
         .into_iter()
         .chain(histogram.positive_buckets.iter().copied())

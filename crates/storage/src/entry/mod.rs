@@ -17,12 +17,12 @@ use std::sync::Arc;
 use model::{Exemplar, Histogram, LabelError, Labels, MetricKind, MetricMetadata};
 
 pub use crate::codec::DecodeError;
-use crate::codec::{Reader, put_bytes, put_signed, put_varint};
+use crate::codec::{Reader, put_bytes, put_signed_varint, put_varint};
 use crate::retention::SeriesFloors;
 pub(crate) use histogram::{put_histogram, read_histogram};
 use model::seam::{Counts, Fence};
 pub(crate) use records::{HistogramRecord, RecordEncoder, RowStarts};
-use records::{RecordReader, read_starts};
+use records::{RecordReader, read_start_timestamps};
 pub(crate) use rows::{Base, RowEncoder, RowHeader, RowSet, fold_hash};
 pub(crate) use values::decode as decode_values;
 
@@ -34,10 +34,11 @@ pub(crate) fn encode_values(bases: &[u64], values: &[u64], out: &mut Vec<u8>) {
 /// The entry format version that this binary writes and reads.
 pub const ENTRY_VERSION: u8 = 2;
 
-/// The version of fence entries. An older binary then reports an unsupported version instead of
-/// corruption.
+/// The format version of fence entries. It is higher than [`ENTRY_VERSION`], so that an older
+/// binary reports an unsupported version instead of corruption.
 const FENCE_VERSION: u8 = 3;
-/// The version of the entry kinds added in data format 3, for the same reason as [`FENCE_VERSION`].
+/// The format version of the entry kinds added in data format 3. It is higher again, so that an
+/// older binary reports an unsupported version instead of corruption.
 const RETIRE_VERSION: u8 = 4;
 
 const PREFIX_BYTES: usize = 6;
@@ -50,7 +51,7 @@ pub enum EntryKind {
     Write = 1,
     /// Deletes the samples of some series in a time range.
     Delete = 2,
-    /// Moves the retention floor.
+    /// Moves the retention floor, the oldest timestamp that the shard keeps.
     Retention = 3,
     /// Evicts series from the head, or finalizes earlier evictions.
     Evict = 4,
@@ -58,9 +59,9 @@ pub enum EntryKind {
     Range = 5,
     /// Assigns buckets of scrape targets to a new owner.
     Fence = 6,
-    /// Retires sources, and closes tiles of complete days.
+    /// Retires sources that have no series left, and closes the open tiles of days that have ended.
     Retire = 7,
-    /// Sets the retention floors of series.
+    /// Sets the oldest retained timestamps of the series that retention rules select.
     SeriesFloors = 8,
 }
 
@@ -78,9 +79,9 @@ fn version_for_kind(kind: u8) -> u8 {
 pub(crate) struct EntryHeader {
     /// The shard's epoch when the entry was planned.
     pub(crate) epoch: u64,
-    /// The incarnation of the leader's planner.
+    /// The incarnation of the shard leader that planned the entry.
     pub(crate) incarnation: u64,
-    /// The number of the plan within the incarnation.
+    /// The sequence number of the entry's write plan within the leader's incarnation.
     pub(crate) plan: u64,
     /// The leader's wall clock in ms, which becomes the shard's clock.
     pub(crate) now_ms: i64,
@@ -91,20 +92,20 @@ impl EntryHeader {
         put_varint(out, self.epoch);
         put_varint(out, self.incarnation);
         put_varint(out, self.plan);
-        put_signed(out, self.now_ms);
+        put_signed_varint(out, self.now_ms);
     }
 
-    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn decode_from(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             epoch: reader.read_varint()?,
             incarnation: reader.read_varint()?,
             plan: reader.read_varint()?,
-            now_ms: reader.read_signed()?,
+            now_ms: reader.read_signed_varint()?,
         })
     }
 }
 
-/// A source that the entry defines.
+/// The definition of a new source (the series of one target) in a write entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SourceDef {
     pub(crate) id: u32,
@@ -112,7 +113,7 @@ pub(crate) struct SourceDef {
     pub(crate) key: u128,
 }
 
-/// A series that the entry defines.
+/// The definition of a new series in a write entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SeriesDef {
     pub(crate) reference: u64,
@@ -129,7 +130,7 @@ pub(crate) type SlotId = (u32, u32);
 pub(crate) struct ScrapeMarkRecord {
     pub(crate) target: u64,
     pub(crate) timestamp: i64,
-    /// Slots that were in the scrape but have no sample in the entry.
+    /// The slots of the series that were in the scrape but have no sample in this log entry.
     pub(crate) present: Vec<SlotId>,
     /// Slots whose samples are in the entry, but that are left out of staleness tracking.
     pub(crate) untracked: Vec<SlotId>,
@@ -138,18 +139,20 @@ pub(crate) struct ScrapeMarkRecord {
 /// One batch of a write entry, without its rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
-    /// The counts of data that was already applied and is therefore omitted from the entry.
+    /// The numbers of samples, histograms and exemplars that were already applied and are therefore
+    /// omitted from the log entry.
     pub(crate) already_applied: Counts,
     /// Samples that the leader rejected: (reason number, count).
     pub(crate) rejected: Vec<(u8, u64)>,
     pub(crate) mark: Option<ScrapeMarkRecord>,
     pub(crate) metadata: Vec<MetricMetadata>,
     pub(crate) tenant: String,
-    /// The start timestamps, by row. Filled only when decoding.
+    /// The start timestamps of the batch's samples, by row. This field is filled only when an entry
+    /// is decoded.
     pub(crate) starts: Vec<RowStarts>,
 }
 
-/// Builds a write entry.
+/// Builds a log entry of the kind `Write`.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuilder {
     sources: Vec<u8>,
@@ -203,7 +206,7 @@ impl WriteBuilder {
             Some(mark) => {
                 out.push(1);
                 out.extend_from_slice(&mark.target.to_le_bytes());
-                put_signed(out, mark.timestamp);
+                put_signed_varint(out, mark.timestamp);
                 for slots in [&mark.present, &mark.untracked] {
                     put_varint(out, slots.len() as u64);
                     for (source, slot) in slots {
@@ -227,7 +230,7 @@ impl WriteBuilder {
         self.records.drain_histograms_and_exemplars(out);
     }
 
-    pub(crate) fn finish(mut self, header: &EntryHeader) -> Vec<u8> {
+    pub(crate) fn into_entry_bytes(mut self, header: &EntryHeader) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.sources.len() + self.series.len() + self.batches.len() + 64);
         out.resize(PREFIX_BYTES, 0);
         header.encode_into(&mut out);
@@ -257,7 +260,8 @@ pub(crate) enum Decision {
     Retention {
         floor: i64,
     },
-    /// Evicts series. With no refs, finalizes the earlier evictions.
+    /// Evicts the series in `refs` from the head. If `refs` is empty, finalizes the earlier
+    /// evictions instead.
     Evict {
         refs: Vec<u64>,
     },
@@ -269,7 +273,7 @@ pub(crate) enum Decision {
     Fence(Fence),
     Retire {
         sources: Vec<u32>,
-        /// Sources whose open tiles are closed.
+        /// The ids of the sources whose open tiles this entry closes.
         closed: Vec<u32>,
     },
     SeriesFloors(SeriesFloors),
@@ -291,13 +295,13 @@ impl Decision {
 
         let kind = match self {
             Self::Delete { refs, after, until } => {
-                put_signed(&mut out, *after);
-                put_signed(&mut out, *until);
+                put_signed_varint(&mut out, *after);
+                put_signed_varint(&mut out, *until);
                 put_refs(&mut out, refs);
                 EntryKind::Delete
             }
             Self::Retention { floor } => {
-                put_signed(&mut out, *floor);
+                put_signed_varint(&mut out, *floor);
                 EntryKind::Retention
             }
             Self::Evict { refs } => {
@@ -312,7 +316,7 @@ impl Decision {
             }
             Self::Fence(fence) => {
                 put_varint(&mut out, fence.epoch);
-                put_signed(&mut out, fence.from);
+                put_signed_varint(&mut out, fence.from);
                 put_varint(&mut out, fence.buckets.len() as u64);
                 for bucket in &fence.buckets {
                     put_varint(&mut out, u64::from(*bucket));
@@ -350,7 +354,7 @@ pub(crate) enum Entry<'a> {
 }
 
 /// Returns the end of the deleted range if `bytes` encode a deletion of expired samples.
-pub(crate) fn expiry_range_end(bytes: &[u8]) -> Option<i64> {
+pub(crate) fn expired_deletion_end_time(bytes: &[u8]) -> Option<i64> {
     if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
         return None;
     }
@@ -360,7 +364,7 @@ pub(crate) fn expiry_range_end(bytes: &[u8]) -> Option<i64> {
     }
 }
 
-/// Returns the last ref of the entry if `bytes` encode a deletion.
+/// Returns the last of the deleted series refs if `bytes` encode a deletion entry.
 pub(crate) fn last_deleted_ref(bytes: &[u8]) -> Option<u64> {
     if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
         return None;
@@ -371,7 +375,8 @@ pub(crate) fn last_deleted_ref(bytes: &[u8]) -> Option<u64> {
     }
 }
 
-/// Verifies the version and checksum of `bytes` and decodes everything that precedes the batches.
+/// Verifies the version and checksum of the log entry in `bytes`, and decodes everything that
+/// precedes its batches.
 pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeError> {
     let (Some(&[version, kind]), Some(checksum), Some(body)) =
         (bytes.first_chunk::<2>(), bytes.get(2..PREFIX_BYTES), bytes.get(PREFIX_BYTES..))
@@ -386,19 +391,19 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
     }
 
     let mut reader = Reader::new(body);
-    let header = EntryHeader::read(&mut reader)?;
+    let header = EntryHeader::decode_from(&mut reader)?;
     if kind == EntryKind::Write as u8 {
-        return Ok((header, Entry::Write(WriteReader::read(reader)?)));
+        return Ok((header, Entry::Write(WriteReader::decode_definitions(reader)?)));
     }
 
     let decision = if kind == EntryKind::Delete as u8 {
-        let after = reader.read_signed()?;
-        let until = reader.read_signed()?;
-        Decision::Delete { refs: read_refs(&mut reader)?, after, until }
+        let after = reader.read_signed_varint()?;
+        let until = reader.read_signed_varint()?;
+        Decision::Delete { refs: read_delta_encoded_refs(&mut reader)?, after, until }
     } else if kind == EntryKind::Retention as u8 {
-        Decision::Retention { floor: reader.read_signed()? }
+        Decision::Retention { floor: reader.read_signed_varint()? }
     } else if kind == EntryKind::Evict as u8 {
-        Decision::Evict { refs: read_refs(&mut reader)? }
+        Decision::Evict { refs: read_delta_encoded_refs(&mut reader)? }
     } else if kind == EntryKind::Range as u8 {
         Decision::Range {
             epoch: reader.read_varint()?,
@@ -408,9 +413,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
     } else if kind == EntryKind::Fence as u8 {
         Decision::Fence(read_fence(&mut reader)?)
     } else if kind == EntryKind::Retire as u8 {
-        Decision::Retire { sources: read_sources(&mut reader)?, closed: read_sources(&mut reader)? }
+        Decision::Retire { sources: read_source_ids(&mut reader)?, closed: read_source_ids(&mut reader)? }
     } else if kind == EntryKind::SeriesFloors as u8 {
-        Decision::SeriesFloors(SeriesFloors::read(&mut reader)?)
+        Decision::SeriesFloors(SeriesFloors::decode_from(&mut reader)?)
     } else {
         return Err(reader.invalid_field("entry kind"));
     };
@@ -423,7 +428,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
 
 fn read_fence(reader: &mut Reader<'_>) -> Result<Fence, DecodeError> {
     let epoch = reader.read_varint()?;
-    let from = reader.read_signed()?;
+    let from = reader.read_signed_varint()?;
     let count = reader.read_count(1)?;
     let buckets = (0..count).map(|_| read_bucket(reader)).collect::<Result<_, _>>()?;
     Ok(Fence { buckets, epoch, from })
@@ -434,14 +439,14 @@ pub(crate) fn read_bucket(reader: &mut Reader<'_>) -> Result<u16, DecodeError> {
     u16::try_from(reader.read_varint()?).map_err(|_| reader.invalid_field("bucket"))
 }
 
-fn read_sources(reader: &mut Reader<'_>) -> Result<Vec<u32>, DecodeError> {
-    read_refs(reader)?
+fn read_source_ids(reader: &mut Reader<'_>) -> Result<Vec<u32>, DecodeError> {
+    read_delta_encoded_refs(reader)?
         .into_iter()
         .map(|id| id.try_into().map_err(|_| reader.invalid_field("source")))
         .collect()
 }
 
-fn read_refs(reader: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
+fn read_delta_encoded_refs(reader: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
     let count = reader.read_count(1)?;
     let mut last = 0u64;
     (0..count)
@@ -463,7 +468,7 @@ pub(crate) struct WriteReader<'a> {
 }
 
 impl<'a> WriteReader<'a> {
-    fn read(mut reader: Reader<'a>) -> Result<Self, DecodeError> {
+    fn decode_definitions(mut reader: Reader<'a>) -> Result<Self, DecodeError> {
         let n_sources = reader.read_count(18)?;
         let mut sources = Vec::with_capacity(n_sources);
         for _ in 0..n_sources {
@@ -507,7 +512,7 @@ impl<'a> WriteReader<'a> {
             0 => None,
             1 => {
                 let target = reader.read_u64()?;
-                let timestamp = reader.read_signed()?;
+                let timestamp = reader.read_signed_varint()?;
                 let mut slots = || -> Result<Vec<SlotId>, DecodeError> {
                     let count = reader.read_count(2)?;
                     (0..count)
@@ -532,7 +537,7 @@ impl<'a> WriteReader<'a> {
             });
         }
 
-        let starts = read_starts(reader)?;
+        let starts = read_start_timestamps(reader)?;
         let n_rows = reader.read_count(4)?;
         Ok((BatchHeader { already_applied, rejected, mark, metadata, tenant, starts }, n_rows))
     }
@@ -568,7 +573,7 @@ impl<'a> WriteReader<'a> {
 
     /// Finishes the entry by verifying the hash of the decoded values, which combines `rows_hash`
     /// with the hash of the histograms.
-    pub(crate) fn finish(mut self, rows_hash: u64) -> Result<(), DecodeError> {
+    pub(crate) fn verify_hash_and_finish(mut self, rows_hash: u64) -> Result<(), DecodeError> {
         let stored_hash = self.reader.read_u64()?;
         if stored_hash != fold_hash(rows_hash, self.records.check_hash()) {
             return Err(self.reader.invalid_field("check hash: the decoded values differ"));
@@ -587,7 +592,7 @@ mod tests {
     const HEADER: EntryHeader = EntryHeader { epoch: 3, incarnation: 9, plan: 2, now_ms: 1_000 };
 
     #[test]
-    fn decisions_round_trip() {
+    fn non_write_entries_round_trip() {
         for decision in [
             Decision::Delete { refs: vec![3, 7, 900], after: i64::MIN, until: 5 },
             Decision::Retention { floor: -4 },
@@ -609,7 +614,7 @@ mod tests {
         let labels = Labels::from_pairs([("__name__", "up")]).unwrap();
         builder.define_series(&SeriesDef { reference: 5, source: 1, slot: 0, labels });
         builder.end_batch(&BatchHeader { tenant: "t".into(), ..BatchHeader::default() });
-        let bytes = builder.finish(&HEADER);
+        let bytes = builder.into_entry_bytes(&HEADER);
         assert!(decode(&bytes).is_ok());
 
         for at in 0..bytes.len() {

@@ -11,13 +11,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::histogram::{put_histogram, read_histogram};
 use super::{SlotId, fold_hash};
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_varint};
+use crate::codec::{DecodeError, Reader, put_bytes, put_signed_varint, put_varint};
 
 const BASE_NONE: u8 = 0;
 const BASE_APPLIED: u8 = 1;
 const BASE_ENTRY: u8 = 2;
 
-/// The start timestamps of a row.
+/// The start timestamps of the samples in one row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RowStarts {
     /// The index of the row in the batch.
@@ -25,7 +25,8 @@ pub(crate) struct RowStarts {
     /// Whether unlisted samples inherit the start timestamp of their slot's newest sample.
     /// Otherwise they have none.
     pub(crate) inherit: bool,
-    /// Pairs of position in the row and start timestamp.
+    /// The start timestamps that are stored explicitly, each as (position of the sample in the row,
+    /// start timestamp).
     pub(crate) listed: Vec<(u32, i64)>,
 }
 
@@ -38,18 +39,18 @@ impl RowStarts {
             differing.map(|(at, start)| (at as u32, *start)).collect()
         };
 
-        let plain = Self { row, inherit: false, listed: list_differing(&|_, start| start != 0) };
-        if plain.listed.is_empty() {
+        let absolute = Self { row, inherit: false, listed: list_differing(&|_, start| start != 0) };
+        if absolute.listed.is_empty() {
             return None;
         }
 
-        let Some(inherited) = inherited else { return Some(plain) };
+        let Some(inherited) = inherited else { return Some(absolute) };
         let relative = Self {
             row,
             inherit: true,
             listed: list_differing(&|at, start| inherited.get(at) != Some(&start)),
         };
-        Some(if relative.listed.len() < plain.listed.len() { relative } else { plain })
+        Some(if relative.listed.len() < absolute.listed.len() { relative } else { absolute })
     }
 
     /// Computes the start timestamp of each sample in the row of `slots`. `inherited` returns the
@@ -75,22 +76,22 @@ impl RowStarts {
     }
 }
 
-/// A histogram of an entry.
+/// A native histogram sample in a log entry.
 #[derive(Clone, Debug)]
 pub(crate) struct HistogramRecord {
     pub(crate) slot: SlotId,
     pub(crate) timestamp: i64,
-    /// Start timestamp, 0 = unknown.
+    /// The start timestamp of the sample, or 0 if it is unknown.
     pub(crate) start: i64,
     pub(crate) histogram: Arc<Histogram>,
 }
 
-/// The newest histogram of each slot in an entry, which is the base for encoding the slot's next
-/// one.
+/// The newest histogram of each slot within one log entry. The slot's next histogram is
+/// delta-encoded against it.
 type PreviousHistograms = HashMap<SlotId, Arc<Histogram>>;
 
-/// Encodes the records of a batch. The delta encoding state carries over to the later batches of
-/// the entry.
+/// Encodes the start timestamps, histograms and exemplars of a batch. The delta encoding state
+/// carries over to the later batches of the log entry.
 #[derive(Debug, Default)]
 pub(crate) struct RecordEncoder {
     starts: Vec<RowStarts>,
@@ -117,8 +118,8 @@ impl RecordEncoder {
         let out = &mut self.histograms;
         put_varint(out, u64::from(slot.0));
         put_varint(out, u64::from(slot.1));
-        put_signed(out, timestamp.wrapping_sub(self.last_timestamp_and_start.0));
-        put_signed(out, start.wrapping_sub(self.last_timestamp_and_start.1));
+        put_signed_varint(out, timestamp.wrapping_sub(self.last_timestamp_and_start.0));
+        put_signed_varint(out, start.wrapping_sub(self.last_timestamp_and_start.1));
         self.last_timestamp_and_start = (*timestamp, *start);
 
         let previous = self.previous_histograms.insert(*slot, Arc::clone(histogram));
@@ -137,7 +138,7 @@ impl RecordEncoder {
         let out = &mut self.exemplars;
         put_varint(out, u64::from(slot.0));
         put_varint(out, u64::from(slot.1));
-        put_signed(out, exemplar.timestamp.wrapping_sub(self.last_exemplar_timestamp));
+        put_signed_varint(out, exemplar.timestamp.wrapping_sub(self.last_exemplar_timestamp));
         self.last_exemplar_timestamp = exemplar.timestamp;
         out.extend_from_slice(&exemplar.value.to_bits().to_le_bytes());
         put_bytes(out, exemplar.labels.as_bytes());
@@ -148,7 +149,7 @@ impl RecordEncoder {
         self.n_histograms == 0 && self.n_exemplars == 0
     }
 
-    /// Returns the hash over all histograms of the entry.
+    /// Returns the checksum of all histograms added to the log entry.
     pub(super) fn check_hash(&self) -> u64 {
         self.check_hash
     }
@@ -166,7 +167,7 @@ impl RecordEncoder {
             let mut last_start = 0i64;
             for (position, start) in listed {
                 put_varint(out, u64::from(position - last_position));
-                put_signed(out, start.wrapping_sub(last_start));
+                put_signed_varint(out, start.wrapping_sub(last_start));
                 (last_position, last_start) = (position, start);
             }
         }
@@ -182,7 +183,7 @@ impl RecordEncoder {
     }
 }
 
-/// Reads the records of an entry, batch after batch.
+/// Decodes the histograms and exemplars of a log entry, batch after batch.
 #[derive(Debug, Default)]
 pub(crate) struct RecordReader {
     last_timestamp_and_start: (i64, i64),
@@ -192,20 +193,21 @@ pub(crate) struct RecordReader {
 }
 
 impl RecordReader {
-    /// Returns the hash over all histograms read so far.
+    /// Returns the checksum of all histograms read so far.
     pub(super) fn check_hash(&self) -> u64 {
         self.check_hash
     }
 
-    /// Reads the next histogram. `applied` returns the newest applied histogram of a slot.
+    /// Decodes the next histogram. `applied` returns a slot's newest histogram in the shard's
+    /// state, which may be the base of the delta.
     pub(super) fn next_histogram(
         &mut self,
         reader: &mut Reader<'_>,
         applied: impl Fn(SlotId) -> Option<Arc<Histogram>>,
     ) -> Result<HistogramRecord, DecodeError> {
         let slot = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
-        let timestamp = self.last_timestamp_and_start.0.wrapping_add(reader.read_signed()?);
-        let start = self.last_timestamp_and_start.1.wrapping_add(reader.read_signed()?);
+        let timestamp = self.last_timestamp_and_start.0.wrapping_add(reader.read_signed_varint()?);
+        let start = self.last_timestamp_and_start.1.wrapping_add(reader.read_signed_varint()?);
         self.last_timestamp_and_start = (timestamp, start);
 
         let base = match reader.read_u8()? {
@@ -227,7 +229,7 @@ impl RecordReader {
         reader: &mut Reader<'_>,
     ) -> Result<(SlotId, Exemplar), DecodeError> {
         let slot = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
-        let timestamp = self.last_exemplar_timestamp.wrapping_add(reader.read_signed()?);
+        let timestamp = self.last_exemplar_timestamp.wrapping_add(reader.read_signed_varint()?);
         self.last_exemplar_timestamp = timestamp;
         let value = f64::from_bits(reader.read_u64()?);
         let labels = Labels::from_canonical(reader.read_bytes()?)
@@ -237,7 +239,7 @@ impl RecordReader {
 }
 
 /// Decodes the output of [`RecordEncoder::drain_starts_into`].
-pub(super) fn read_starts(reader: &mut Reader<'_>) -> Result<Vec<RowStarts>, DecodeError> {
+pub(super) fn read_start_timestamps(reader: &mut Reader<'_>) -> Result<Vec<RowStarts>, DecodeError> {
     let mut rows = Vec::new();
     let mut row = 0u32;
     for _ in 0..reader.read_count(3)? {
@@ -255,7 +257,7 @@ pub(super) fn read_starts(reader: &mut Reader<'_>) -> Result<Vec<RowStarts>, Dec
         for _ in 0..count {
             let step = reader.read_varint32("position")?;
             position = position.checked_add(step).ok_or_else(|| reader.invalid_field("position"))?;
-            start = start.wrapping_add(reader.read_signed()?);
+            start = start.wrapping_add(reader.read_signed_varint()?);
             listed.push((position, start));
         }
         rows.push(RowStarts { row, inherit, listed });
@@ -322,7 +324,7 @@ mod tests {
             let mut reader = Reader::new(&bytes);
             let mut records = RecordReader::default();
             for (histograms, exemplars, rows) in &batches {
-                let starts = read_starts(&mut reader).unwrap();
+                let starts = read_start_timestamps(&mut reader).unwrap();
                 for (row, expected) in (0..).zip(rows) {
                     let slots: Vec<u32> = (0..expected.len() as u32).collect();
                     let mut found = vec![0; expected.len()];

@@ -1,32 +1,33 @@
 //! The encoding of rows. A row has one source, one timestamp, a set of slots, and their values
 //! relative to a base.
 
-use crate::codec::{DecodeError, Reader, put_signed, put_varint};
+use crate::codec::{DecodeError, Reader, put_signed_varint, put_varint};
 
 use super::values::{self, ValueScratch};
 
-/// The base relative to which a row's values are encoded.
+/// The base values against which a row's values are delta-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Base {
-    /// Values are relative to 0.
+    /// The row's values are encoded in full, as deltas from 0.
     Absolute,
-    /// Values are relative to each slot's last applied value, after `revision` rows were applied to
-    /// the source.
+    /// The row's values are deltas from each slot's last applied value, as of the time when
+    /// `revision` rows had been applied to the source.
     Applied {
-        /// Number of rows applied to the source before this one.
+        /// The number of rows applied to the source before this row.
         revision: u64,
     },
-    /// Values are relative to the previous row of the entry, which has the same source. The base is
-    /// 0 for slots that it lacks.
+    /// The row's values are deltas from the previous row of the log entry, which has the same
+    /// source. Slots that are missing from that row have the base 0.
     Previous,
 }
 
 /// The set of slots in a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RowSet {
-    /// The same slots as the last row applied to the source (only with [`Base::Applied`]).
+    /// The row has the same slots as the last row applied to the source. Only valid with
+    /// [`Base::Applied`].
     Same,
-    /// An explicit list of slots, ascending.
+    /// The row lists its slots explicitly, in ascending order.
     Slots(Vec<u32>),
 }
 
@@ -74,7 +75,7 @@ impl RowEncoder {
         self.count += 1;
         let out = &mut self.bytes;
         put_varint(out, u64::from(source));
-        put_signed(out, timestamp.wrapping_sub(self.last_timestamp));
+        put_signed_varint(out, timestamp.wrapping_sub(self.last_timestamp));
         self.last_timestamp = timestamp;
 
         let first = slots.first().copied().unwrap_or(0);
@@ -136,8 +137,8 @@ impl RowEncoder {
         self.count as u32
     }
 
-    /// Adds the start timestamps of the last row to the hash.
-    pub(crate) fn hash_starts(&mut self, starts: &[i64]) {
+    /// Adds the start timestamps of the most recently added row to the checksum.
+    pub(crate) fn hash_start_timestamps(&mut self, starts: &[i64]) {
         self.check_hash = starts.iter().fold(self.check_hash, |check, start| fold_hash(check, *start as u64));
     }
 
@@ -148,7 +149,7 @@ impl RowEncoder {
         self.count = 0;
     }
 
-    /// Returns the hash over all rows of the entry.
+    /// Returns the checksum of all rows added to the log entry.
     pub(super) fn check_hash(&self) -> u64 {
         self.check_hash
     }
@@ -162,9 +163,9 @@ impl RowEncoder {
 impl RowHeader {
     /// Reads the header of the next row. `last_timestamp` is that of the previous row in the entry,
     /// or 0 for the first row.
-    pub(crate) fn read(reader: &mut Reader<'_>, last_timestamp: i64) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>, last_timestamp: i64) -> Result<Self, DecodeError> {
         let source = reader.read_varint32("source")?;
-        let timestamp = last_timestamp.wrapping_add(reader.read_signed()?);
+        let timestamp = last_timestamp.wrapping_add(reader.read_signed_varint()?);
         let flags = reader.read_u8()?;
         let base = match flags & 3 {
             0 => Base::Absolute,
@@ -208,8 +209,9 @@ impl RowHeader {
             SET_SPAN => {
                 let first = reader.read_varint32("slot")?;
                 let count = reader.read_varint32("slot count")?;
-                // Each slot needs at least its "changed" bit in the remaining input.
-                if count as usize > reader.remaining().saturating_mul(8) {
+                // Bounds the count by the input size: each slot takes at least one bit in the
+                // bitmap of changed values.
+                if count as usize > reader.remaining_len().saturating_mul(8) {
                     return Err(reader.invalid_field("slot count"));
                 }
                 let end = first.checked_add(count).ok_or_else(|| reader.invalid_field("slot"))?;
@@ -254,7 +256,7 @@ mod tests {
             prop_assert_eq!(reader.read_varint().unwrap(), rows.len() as u64);
             let mut last = 0;
             for (source, timestamp, kind, cells) in &rows {
-                let header = RowHeader::read(&mut reader, last).unwrap();
+                let header = RowHeader::decode(&mut reader, last).unwrap();
                 last = header.timestamp;
                 let slots: Vec<u32> = cells.keys().copied().collect();
                 let bases = vec![5; slots.len()];

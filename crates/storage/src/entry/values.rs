@@ -9,14 +9,14 @@
 //! | 10-12 | low bytes of the exclusive or | 6, 7, 8 |
 //! | 13-15 | high bytes of the exclusive or, the rest 0 | 2, 4, 6 |
 
-use model::varint::push_sized;
+use model::varint::push_le_uint;
 
 use crate::codec::{DecodeError, Reader, unzigzag, zigzag};
 
 const PAYLOAD_LENGTHS: [u8; 16] = [1, 2, 3, 4, 7, 1, 2, 4, 3, 5, 6, 7, 8, 2, 4, 6];
 const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
-/// Scratch memory of [`encode`].
+/// Buffers that [`encode`] reuses between rows.
 #[derive(Debug, Default)]
 pub(crate) struct ValueScratch {
     codes: Vec<u8>,
@@ -35,7 +35,7 @@ pub(crate) fn encode(bases: &[u64], values: &[u64], scratch: &mut ValueScratch, 
             out[bitmap_at + i / 8] |= 1 << (i % 8);
             let (code, bytes) = encode_delta(base, value);
             scratch.codes.push(code);
-            push_sized(&mut scratch.payload, bytes, usize::from(PAYLOAD_LENGTHS[usize::from(code)]));
+            push_le_uint(&mut scratch.payload, bytes, usize::from(PAYLOAD_LENGTHS[usize::from(code)]));
         }
     }
 
@@ -48,9 +48,9 @@ pub(crate) fn encode(bases: &[u64], values: &[u64], scratch: &mut ValueScratch, 
 /// Decodes `bases.len()` values that were encoded relative to `bases`, and appends their bits to
 /// `out`.
 pub(crate) fn decode(reader: &mut Reader<'_>, bases: &[u64], out: &mut Vec<u64>) -> Result<(), DecodeError> {
-    let bitmap = reader.take(bases.len().div_ceil(8))?;
+    let bitmap = reader.take_bytes(bases.len().div_ceil(8))?;
     let changed: usize = bitmap.iter().map(|b| b.count_ones() as usize).sum();
-    let codes = reader.take(changed.div_ceil(2))?;
+    let codes = reader.take_bytes(changed.div_ceil(2))?;
 
     let mut n_decoded = 0;
     for (i, &base) in bases.iter().enumerate() {
@@ -75,9 +75,9 @@ pub(crate) fn decode(reader: &mut Reader<'_>, bases: &[u64], out: &mut Vec<u64>)
 }
 
 fn encode_delta(base: u64, value: u64) -> (u8, u64) {
-    let b = f64::from_bits(base);
-    let v = f64::from_bits(value);
-    if let (Some(from), Some(to)) = (as_exact_integer(b), as_exact_integer(v)) {
+    let base_float = f64::from_bits(base);
+    let value_float = f64::from_bits(value);
+    if let (Some(from), Some(to)) = (as_exact_integer(base_float), as_exact_integer(value_float)) {
         let delta = zigzag(to - from);
         match significant_bytes(delta) {
             0..=1 => return (0, delta),
@@ -88,7 +88,9 @@ fn encode_delta(base: u64, value: u64) -> (u8, u64) {
             _ => {}
         }
     } else {
-        if let (Some(from), Some(to)) = (as_scaled_integer(b, 1e3), as_scaled_integer(v, 1e3)) {
+        if let (Some(from), Some(to)) =
+            (as_scaled_integer(base_float, 1e3), as_scaled_integer(value_float, 1e3))
+        {
             let delta = zigzag(to - from);
             match significant_bytes(delta) {
                 0..=1 => return (5, delta),
@@ -97,7 +99,9 @@ fn encode_delta(base: u64, value: u64) -> (u8, u64) {
                 _ => {}
             }
         }
-        if let (Some(from), Some(to)) = (as_scaled_integer(b, 1e6), as_scaled_integer(v, 1e6)) {
+        if let (Some(from), Some(to)) =
+            (as_scaled_integer(base_float, 1e6), as_scaled_integer(value_float, 1e6))
+        {
             let delta = zigzag(to - from);
             match significant_bytes(delta) {
                 0..=3 => return (8, delta),
@@ -119,15 +123,16 @@ fn encode_delta(base: u64, value: u64) -> (u8, u64) {
 }
 
 fn apply_delta(base: u64, code: u8, payload: u64) -> u64 {
-    let b = f64::from_bits(base);
+    let base_float = f64::from_bits(base);
     let add_delta = |from: Option<i64>, scale: f64| {
-        // If the base does not match the code, the entry's check hash detects it.
+        // A base that does not fit the delta's code yields a wrong value, which the log entry's
+        // checksum detects.
         (from.unwrap_or(0).wrapping_add(unzigzag(payload)) as f64 / scale).to_bits()
     };
     match code {
-        0..=4 => add_delta(as_exact_integer(b), 1.0),
-        5..=7 => add_delta(as_scaled_integer(b, 1e3), 1e3),
-        8..=9 => add_delta(as_scaled_integer(b, 1e6), 1e6),
+        0..=4 => add_delta(as_exact_integer(base_float), 1.0),
+        5..=7 => add_delta(as_scaled_integer(base_float, 1e3), 1e3),
+        8..=9 => add_delta(as_scaled_integer(base_float, 1e6), 1e6),
         13 => base ^ payload << 48,
         14 => base ^ payload << 32,
         15 => base ^ payload << 16,
@@ -145,8 +150,8 @@ fn as_exact_integer(value: f64) -> Option<i64> {
 }
 
 fn as_scaled_integer(value: f64, scale: f64) -> Option<i64> {
-    // `f64::round` without its call into the C library: adds the largest float below 0.5, then
-    // truncates towards zero.
+    // Rounds like `f64::round`, but without calling the C library: adds the largest float below
+    // 0.5, then truncates towards zero.
     let product = value * scale;
     let int = (product + 0.5f64.next_down().copysign(product)) as i64;
     (product.abs() < MAX_EXACT_INTEGER && (int as f64 / scale).to_bits() == value.to_bits()).then_some(int)
@@ -203,11 +208,11 @@ mod tests {
     }
 
     proptest! {
-        /// Entries of earlier versions were encoded with `f64::round`.
+        /// Rounding must match `f64::round`, with which earlier versions encoded their log entries.
         #[test]
         fn scaling_matches_f64_round(number: i64, shift in 0..64u32) {
-            for (scale, by) in [(1e3, 1e3), (1e3, 2e3), (1e6, 1e6), (1e6, 2e6)] {
-                for value in [(number >> shift) as f64 / by, (number >> 11) as f64 / by, f64::from_bits(number as u64), -0.0] {
+            for (scale, divisor) in [(1e3, 1e3), (1e3, 2e3), (1e6, 1e6), (1e6, 2e6)] {
+                for value in [(number >> shift) as f64 / divisor, (number >> 11) as f64 / divisor, f64::from_bits(number as u64), -0.0] {
                     let int = (value * scale).round();
                     let is_exact = int.abs() < MAX_EXACT_INTEGER && ((int as i64) as f64 / scale).to_bits() == value.to_bits();
                     prop_assert_eq!(as_scaled_integer(value, scale), is_exact.then_some(int as i64));
@@ -216,7 +221,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bits_round_trip(pairs in proptest::collection::vec((any::<u64>(), any::<u64>()), 0..40)) {
+        fn arbitrary_float_bits_round_trip(pairs in proptest::collection::vec((any::<u64>(), any::<u64>()), 0..40)) {
             let (bases, values): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
             assert_round_trip(&bases, &values);
         }

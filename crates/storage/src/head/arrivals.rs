@@ -11,15 +11,17 @@ use super::{Head, day_of, is_far_future};
 /// A sample that is older than this on arrival, in ms, counts as delayed. For other samples, the
 /// timestamp approximates the arrival time.
 const DELAYED_MS: i64 = 60_000;
-/// A day is quiet after this time without delayed samples, in ms.
+/// The time in ms without delayed samples after which a day is assumed to receive no more writes.
 pub(crate) const QUIET_MS: i64 = 600_000;
 
-/// The last arrival of a delayed sample, by the day of its timestamp.
+/// For each day, the shard's clock when the last delayed sample with a timestamp in that day
+/// arrived.
 #[derive(Debug, Default)]
 pub(crate) struct DayArrivals(BTreeMap<i64, i64>);
 
 impl Head {
-    /// Records that samples of `slots` with this `timestamp` arrive at `clock`.
+    /// Records that samples of `slots` with this `timestamp` arrived at `clock`, if they are
+    /// delayed.
     pub(crate) fn record_arrival(&mut self, source: u32, slots: &[u32], timestamp: i64, clock: i64) {
         if timestamp >= clock.saturating_sub(DELAYED_MS) {
             return;
@@ -46,12 +48,12 @@ impl Head {
     /// The arrival time no longer counts once an import has moved past the series. Otherwise the
     /// head would hold all series that ever existed in the months of history that are imported
     /// within the idle timeout.
-    pub(crate) fn last_written(&self, source: u32, slot: usize) -> i64 {
+    pub(crate) fn last_write_time(&self, source: u32, slot: usize) -> i64 {
         let source = &self.sources[source];
         let last = source.slots[slot].last_timestamp;
         match source.arrivals.get(slot) {
             Some(&arrived) if arrived > last && !is_far_future(arrived, self.clock) => {
-                if self.day_arrivals.has_moved_past(day_of(last), arrived) { last } else { arrived }
+                if self.day_arrivals.has_import_moved_past(day_of(last), arrived) { last } else { arrived }
             }
             _ => last,
         }
@@ -59,7 +61,7 @@ impl Head {
 }
 
 impl DayArrivals {
-    pub(crate) fn days(&self) -> impl Iterator<Item = i64> {
+    pub(crate) fn days_with_delayed_samples(&self) -> impl Iterator<Item = i64> {
         self.0.keys().copied()
     }
 
@@ -67,9 +69,9 @@ impl DayArrivals {
         self.0 = self.0.split_off(&day);
     }
 
-    /// Returns whether writes have moved past the days in which a series could continue. Its newest
-    /// sample is in `day` and arrived at `arrived`.
-    fn has_moved_past(&self, day: i64, arrived: i64) -> bool {
+    /// Returns whether an import has moved on to later days, so that a series whose newest sample
+    /// is in `day` and arrived at time `arrived` will not get more samples.
+    fn has_import_moved_past(&self, day: i64, arrived: i64) -> bool {
         let last_nearby_arrival = self.0.range(day..=day + 1).map(|(_, at)| *at).fold(arrived, i64::max);
         self.0.range(day + 2..).any(|(_, at)| *at >= last_nearby_arrival.saturating_add(QUIET_MS))
     }

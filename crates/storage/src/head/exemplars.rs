@@ -28,33 +28,33 @@ impl ExemplarBudget {
         Arc::new(Self { max: AtomicUsize::new(max), used: AtomicUsize::new(0), shards: AtomicUsize::new(0) })
     }
 
-    /// Changes the limit. Shards above their share drop exemplars on their next insert and in the
-    /// background.
-    pub(crate) fn set_max(&self, max: usize) {
+    /// Changes the node-wide exemplar limit. Shards above their share drop exemplars on their next
+    /// insert and in the background.
+    pub(crate) fn set_limit(&self, max: usize) {
         self.max.store(max, Ordering::Relaxed);
     }
 
-    /// Returns whether a shard with `shard_count` exemplars must drop some: the node is over the
-    /// limit, and the shard has more than an equal share.
-    fn is_exceeded_by(&self, shard_count: usize) -> bool {
+    /// Returns whether a shard with `shard_exemplars` exemplars must drop some: the node is over
+    /// the limit, and the shard has more than an equal share.
+    fn is_exceeded_by(&self, shard_exemplars: usize) -> bool {
         let max = self.max.load(Ordering::Relaxed);
         let used = self.used.load(Ordering::Relaxed);
-        used > max && shard_count > max / self.shards.load(Ordering::Relaxed).max(1)
+        used > max && shard_exemplars > max / self.shards.load(Ordering::Relaxed).max(1)
     }
 }
 
-/// An exemplar with its number (counted over the tenant's exemplars) and its series.
+/// An exemplar with the ref of its series and its sequence number among the tenant's exemplars.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct NumberedExemplar {
     pub(crate) number: u64,
-    pub(crate) reference: u64,
+    pub(crate) series_ref: u64,
     pub(crate) exemplar: Exemplar,
 }
 
 /// The result of checking an incoming exemplar against the stored ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExemplarDecision {
-    /// The exemplar is new.
+    /// The exemplar is neither a duplicate nor out of order, and can be stored.
     New,
     /// The exemplar is already stored.
     Duplicate,
@@ -71,7 +71,7 @@ pub(crate) struct Exemplars {
     tenants: BTreeMap<u32, TenantExemplars>,
     /// The numbers of the exemplars that are visible to queries, ascending for each owner.
     visible: HashMap<Owner, VecDeque<u64>>,
-    /// The owners in `visible`, ordered by their number of exemplars.
+    /// The keys of `visible` (tenant and source), ordered by their number of visible exemplars.
     by_size: BTreeSet<(usize, Owner)>,
     n_visible: usize,
     /// The tenant and number of each exemplar removed since the last flush.
@@ -83,7 +83,8 @@ pub(crate) struct Exemplars {
 struct TenantExemplars {
     next_number: u64,
     by_number: BTreeMap<u64, StoredExemplar>,
-    /// The exemplar numbers of each series, ascending in both number and time.
+    /// The exemplar numbers of each series, ascending. Timestamps are only guaranteed to ascend
+    /// among the tenant's last [`WINDOW`] exemplars.
     by_series: HashMap<u64, VecDeque<u64>>,
 }
 
@@ -96,13 +97,13 @@ struct StoredExemplar {
 impl TenantExemplars {
     fn remove(&mut self, number: u64) {
         let Some(stored) = self.by_number.remove(&number) else { return };
-        let reference = stored.numbered.reference;
-        if let Some(numbers) = self.by_series.get_mut(&reference) {
+        let series_ref = stored.numbered.series_ref;
+        if let Some(numbers) = self.by_series.get_mut(&series_ref) {
             if let Ok(at) = numbers.binary_search(&number) {
                 numbers.remove(at);
             }
             if numbers.is_empty() {
-                self.by_series.remove(&reference);
+                self.by_series.remove(&series_ref);
             }
         }
     }
@@ -135,17 +136,17 @@ impl Exemplars {
         Self { tenants, visible, by_size, n_visible: 0, removed: Vec::new(), budget }
     }
 
-    /// Classifies `exemplar` of series `reference`. It is a duplicate if the series has an equal
+    /// Classifies `exemplar` of series `series_ref`. It is a duplicate if the series has an equal
     /// one, and out of order if the series' newest exemplar sorts after it by (time, value,
-    /// labels).
+    /// labels). Only the tenant's last [`WINDOW`] exemplars are considered.
     pub(crate) fn classify_exemplar(
         &self,
         tenant: u32,
-        reference: u64,
+        series_ref: u64,
         exemplar: &Exemplar,
     ) -> ExemplarDecision {
         let Some(tenant_exemplars) = self.tenants.get(&tenant) else { return ExemplarDecision::New };
-        let Some(numbers) = tenant_exemplars.by_series.get(&reference) else { return ExemplarDecision::New };
+        let Some(numbers) = tenant_exemplars.by_series.get(&series_ref) else { return ExemplarDecision::New };
         let window_start = tenant_exemplars.window_start();
         let newest_first = || {
             let in_window = numbers.iter().rev().take_while(move |number| **number >= window_start);
@@ -172,20 +173,21 @@ impl Exemplars {
     }
 
     /// Adds a new exemplar to a series of `source` and returns its number.
-    pub(crate) fn push(&mut self, tenant: u32, source: u32, reference: u64, exemplar: Exemplar) -> u64 {
+    pub(crate) fn push(&mut self, tenant: u32, source: u32, series_ref: u64, exemplar: Exemplar) -> u64 {
         let number = self.tenants.entry(tenant).or_default().next_number;
-        self.insert_numbered((tenant, source), NumberedExemplar { number, reference, exemplar });
+        self.insert_numbered_exemplar((tenant, source), NumberedExemplar { number, series_ref, exemplar });
         number
     }
 
-    fn insert_numbered(&mut self, owner: Owner, numbered: NumberedExemplar) {
+    fn insert_numbered_exemplar(&mut self, owner: Owner, numbered: NumberedExemplar) {
         let tenant_exemplars = self.tenants.entry(owner.0).or_default();
         let number = numbered.number;
         tenant_exemplars.next_number = number + 1;
-        tenant_exemplars.by_series.entry(numbered.reference).or_default().push_back(number);
+        tenant_exemplars.by_series.entry(numbered.series_ref).or_default().push_back(number);
         tenant_exemplars.by_number.insert(number, StoredExemplar { numbered, is_visible: true });
 
-        // Removes the exemplar that just left the window, unless it is visible to queries.
+        // Removes the exemplar that is now too old for duplicate and order checks, unless it is
+        // still visible to queries.
         let expired = tenant_exemplars.window_start().checked_sub(1);
         if let Some(expired) = expired.filter(|expired| {
             tenant_exemplars.by_number.get(expired).is_some_and(|stored| !stored.is_visible)
@@ -194,7 +196,7 @@ impl Exemplars {
             self.removed.push((owner.0, expired));
         }
 
-        self.update_visible(owner, |numbers| numbers.push_back(number));
+        self.update_visible_exemplars(owner, |numbers| numbers.push_back(number));
         self.n_visible += 1;
         self.budget.used.fetch_add(1, Ordering::Relaxed);
         self.trim_to_budget();
@@ -206,7 +208,7 @@ impl Exemplars {
         while self.budget.is_exceeded_by(self.n_visible) {
             let Some((_, owner)) = self.by_size.last().copied() else { return };
             let mut oldest = None;
-            self.update_visible(owner, |numbers| oldest = numbers.pop_front());
+            self.update_visible_exemplars(owner, |numbers| oldest = numbers.pop_front());
             self.n_visible -= 1;
             self.budget.used.fetch_sub(1, Ordering::Relaxed);
 
@@ -222,7 +224,7 @@ impl Exemplars {
         }
     }
 
-    fn update_visible(&mut self, owner: Owner, change: impl FnOnce(&mut VecDeque<u64>)) {
+    fn update_visible_exemplars(&mut self, owner: Owner, change: impl FnOnce(&mut VecDeque<u64>)) {
         let numbers = self.visible.entry(owner).or_default();
         self.by_size.remove(&(numbers.len(), owner));
         change(numbers);
@@ -239,9 +241,14 @@ impl Exemplars {
     }
 
     /// Returns the visible exemplars of `tenant` with timestamps in `range`, in arrival order.
-    pub(crate) fn in_range(&self, tenant: u32, range: TimeRange) -> impl Iterator<Item = &NumberedExemplar> {
-        let all = self.tenants.get(&tenant).into_iter().flat_map(|exemplars| exemplars.by_number.values());
-        let visible = all.filter(|stored| stored.is_visible).map(|stored| &stored.numbered);
+    pub(crate) fn visible_in_range(
+        &self,
+        tenant: u32,
+        range: TimeRange,
+    ) -> impl Iterator<Item = &NumberedExemplar> {
+        let stored_exemplars =
+            self.tenants.get(&tenant).into_iter().flat_map(|exemplars| exemplars.by_number.values());
+        let visible = stored_exemplars.filter(|stored| stored.is_visible).map(|stored| &stored.numbered);
         visible.filter(move |numbered| range.contains(numbered.exemplar.timestamp))
     }
 
@@ -257,23 +264,23 @@ impl Exemplars {
     }
 
     /// Loads all exemplars of a tenant, in any order, each with the source of its series.
-    pub(crate) fn load(&mut self, tenant: u32, mut exemplars: Vec<(u32, NumberedExemplar)>) {
+    pub(crate) fn load_tenant_exemplars(&mut self, tenant: u32, mut exemplars: Vec<(u32, NumberedExemplar)>) {
         exemplars.sort_by_key(|(_, numbered)| numbered.number);
         for (source, numbered) in exemplars {
-            self.insert_numbered((tenant, source), numbered);
+            self.insert_numbered_exemplar((tenant, source), numbered);
         }
     }
 
     /// Returns the approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        let of_tenant = |of_tenant: &TenantExemplars| {
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let tenant_bytes = |tenant_bytes: &TenantExemplars| {
             let exemplar_bytes = |stored: &StoredExemplar| {
                 size_of::<StoredExemplar>() + stored.numbered.exemplar.labels.as_bytes().len() + 40
             };
-            of_tenant.by_number.values().map(exemplar_bytes).sum::<usize>()
-                + of_tenant.by_series.capacity() * 48
+            tenant_bytes.by_number.values().map(exemplar_bytes).sum::<usize>()
+                + tenant_bytes.by_series.capacity() * 48
         };
-        self.tenants.values().map(of_tenant).sum()
+        self.tenants.values().map(tenant_bytes).sum()
     }
 }
 
@@ -283,32 +290,44 @@ mod tests {
 
     use super::*;
 
-    fn exemplar(timestamp: i64, value: f64, id: &str) -> Exemplar {
+    fn exemplar_with_id(timestamp: i64, value: f64, id: &str) -> Exemplar {
         Exemplar { labels: Labels::from_pairs([("id", id)]).unwrap(), value, timestamp }
     }
 
     fn visible_timestamps(exemplars: &Exemplars, tenant: u32) -> Vec<i64> {
-        exemplars.in_range(tenant, TimeRange::ALL).map(|n| n.exemplar.timestamp).collect()
+        exemplars.visible_in_range(tenant, TimeRange::ALL).map(|n| n.exemplar.timestamp).collect()
     }
 
     #[test]
     fn duplicate_and_out_of_order_exemplars_are_detected() {
         let mut exemplars = Exemplars::default();
-        let first = exemplar(10, 1.0, "a");
+        let first = exemplar_with_id(10, 1.0, "a");
         assert_eq!(exemplars.classify_exemplar(0, 7, &first), ExemplarDecision::New);
         exemplars.push(0, 1, 7, first.clone());
-        exemplars.push(0, 1, 7, exemplar(20, 5.0, "b"));
+        exemplars.push(0, 1, 7, exemplar_with_id(20, 5.0, "b"));
 
         assert_eq!(
             exemplars.classify_exemplar(0, 7, &first),
             ExemplarDecision::Duplicate,
             "an older duplicate is detected too"
         );
-        assert_eq!(exemplars.classify_exemplar(0, 7, &exemplar(20, 5.0, "b")), ExemplarDecision::Duplicate);
-        assert_eq!(exemplars.classify_exemplar(0, 7, &exemplar(10, 2.0, "a")), ExemplarDecision::OutOfOrder);
-        assert_eq!(exemplars.classify_exemplar(0, 7, &exemplar(20, 4.0, "b")), ExemplarDecision::OutOfOrder);
-        assert_eq!(exemplars.classify_exemplar(0, 7, &exemplar(20, 5.0, "a")), ExemplarDecision::OutOfOrder);
-        assert_eq!(exemplars.classify_exemplar(0, 7, &exemplar(20, 6.0, "a")), ExemplarDecision::New);
+        assert_eq!(
+            exemplars.classify_exemplar(0, 7, &exemplar_with_id(20, 5.0, "b")),
+            ExemplarDecision::Duplicate
+        );
+        assert_eq!(
+            exemplars.classify_exemplar(0, 7, &exemplar_with_id(10, 2.0, "a")),
+            ExemplarDecision::OutOfOrder
+        );
+        assert_eq!(
+            exemplars.classify_exemplar(0, 7, &exemplar_with_id(20, 4.0, "b")),
+            ExemplarDecision::OutOfOrder
+        );
+        assert_eq!(
+            exemplars.classify_exemplar(0, 7, &exemplar_with_id(20, 5.0, "a")),
+            ExemplarDecision::OutOfOrder
+        );
+        assert_eq!(exemplars.classify_exemplar(0, 7, &exemplar_with_id(20, 6.0, "a")), ExemplarDecision::New);
         assert_eq!(
             exemplars.classify_exemplar(0, 8, &first),
             ExemplarDecision::New,
@@ -328,7 +347,7 @@ mod tests {
         let mut replicas = budgets.map(Exemplars::new);
         for i in 0..WINDOW as i64 * 2 {
             let reference = (i % 7) as u64;
-            let next = exemplar(i / 3, 0.0, "x");
+            let next = exemplar_with_id(i / 3, 0.0, "x");
             let decisions: Vec<ExemplarDecision> =
                 replicas.iter().map(|e| e.classify_exemplar(0, reference, &next)).collect();
             assert!(decisions.iter().all(|j| *j == decisions[0]), "{i}: {decisions:?}");
@@ -339,20 +358,21 @@ mod tests {
             }
         }
 
-        // The exemplar of series 99 is outside the window, so no replica checks against it.
-        let old = exemplar(i64::MAX, 0.0, "x");
+        // An exemplar older than the last `WINDOW` ones (series 99) is ignored by the order check
+        // on every replica.
+        let old = exemplar_with_id(i64::MAX, 0.0, "x");
         let mut replicas = [0, usize::MAX].map(|max| Exemplars::new(ExemplarBudget::new(max)));
         for e in &mut replicas {
             e.push(0, 1, 99, old.clone());
             for i in 0..WINDOW as i64 {
-                e.push(0, 1, 1, exemplar(i, 0.0, "x"));
+                e.push(0, 1, 1, exemplar_with_id(i, 0.0, "x"));
             }
-            assert_eq!(e.classify_exemplar(0, 99, &exemplar(5, 0.0, "x")), ExemplarDecision::New);
+            assert_eq!(e.classify_exemplar(0, 99, &exemplar_with_id(5, 0.0, "x")), ExemplarDecision::New);
         }
         assert_eq!(
             visible_timestamps(&replicas[1], 0).len() as u64,
             WINDOW + 1,
-            "it stays visible if the budget allows"
+            "an exemplar outside the window stays visible if the budget allows"
         );
         assert_eq!(visible_timestamps(&replicas[0], 0).len(), 0);
     }
@@ -361,30 +381,30 @@ mod tests {
     fn busy_source_does_not_evict_exemplars_of_quiet_ones() {
         let budget = ExemplarBudget::new(100);
         let mut exemplars = Exemplars::new(Arc::clone(&budget));
-        exemplars.push(0, 1, 1, exemplar(0, 0.0, "quiet"));
+        exemplars.push(0, 1, 1, exemplar_with_id(0, 0.0, "quiet"));
         for i in 1..1000 {
-            exemplars.push(0, 2, 2, exemplar(i, 0.0, "busy"));
+            exemplars.push(0, 2, 2, exemplar_with_id(i, 0.0, "busy"));
         }
         let remaining = visible_timestamps(&exemplars, 0);
         assert_eq!((remaining.len(), remaining[0], remaining[1]), (100, 0, 901));
 
-        // With a second shard, the two share the limit and each is guaranteed half.
+        // Two shards share the exemplar limit, and each is guaranteed half of it.
         let mut other = Exemplars::new(Arc::clone(&budget));
         for i in 0..60 {
-            other.push(0, 1, 1, exemplar(i, 0.0, "x"));
+            other.push(0, 1, 1, exemplar_with_id(i, 0.0, "x"));
         }
         exemplars.trim_to_budget();
         other.trim_to_budget();
         assert_eq!((visible_timestamps(&exemplars, 0).len(), visible_timestamps(&other, 0).len()), (50, 50));
 
-        budget.set_max(10);
+        budget.set_limit(10);
         exemplars.trim_to_budget();
         other.trim_to_budget();
         assert_eq!((visible_timestamps(&exemplars, 0).len(), visible_timestamps(&other, 0).len()), (5, 5));
 
         drop(other);
         for i in 0..9 {
-            exemplars.push(0, 1, 1, exemplar(2000 + i, 0.0, "x"));
+            exemplars.push(0, 1, 1, exemplar_with_id(2000 + i, 0.0, "x"));
         }
         assert_eq!(visible_timestamps(&exemplars, 0).len(), 10);
     }
@@ -393,19 +413,19 @@ mod tests {
     fn loaded_exemplars_equal_the_stored_ones() {
         let mut exemplars = Exemplars::default();
         for i in 0..WINDOW as i64 + 3 {
-            exemplars.push(0, 0, u64::from(i >= 2), exemplar(i, 0.0, "x"));
+            exemplars.push(0, 0, u64::from(i >= 2), exemplar_with_id(i, 0.0, "x"));
         }
 
         let mut stored: Vec<(u32, NumberedExemplar)> =
-            exemplars.in_range(0, TimeRange::ALL).map(|n| (0, n.clone())).collect();
+            exemplars.visible_in_range(0, TimeRange::ALL).map(|n| (0, n.clone())).collect();
         stored.reverse();
         let mut loaded = Exemplars::default();
-        loaded.load(0, stored);
+        loaded.load_tenant_exemplars(0, stored);
 
         assert_eq!(visible_timestamps(&loaded, 0), visible_timestamps(&exemplars, 0));
-        assert_eq!(loaded.push(0, 0, 9, exemplar(1, 1.0, "y")), WINDOW + 3);
+        assert_eq!(loaded.push(0, 0, 9, exemplar_with_id(1, 1.0, "y")), WINDOW + 3);
         assert_eq!(
-            loaded.classify_exemplar(0, 0, &exemplar(-5, 0.0, "x")),
+            loaded.classify_exemplar(0, 0, &exemplar_with_id(-5, 0.0, "x")),
             ExemplarDecision::New,
             "no exemplar of that series is in the window"
         );

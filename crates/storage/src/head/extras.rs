@@ -16,10 +16,10 @@ use super::slots::iter_set_bits;
 /// row count.
 const MAX_OPEN_BYTES: usize = 4 << 20;
 
-/// Histograms and start timestamps of a source.
+/// The native histograms and start timestamps of a source's samples.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extras {
-    /// The extras of each slot, indexed by slot.
+    /// The histograms and start timestamps of each series, indexed by slot.
     slots: Vec<Option<Box<SlotExtras>>>,
     /// The memory used by the open tile's histograms, in bytes.
     open_bytes: usize,
@@ -27,32 +27,32 @@ pub(crate) struct Extras {
 
 #[derive(Clone, Debug, Default)]
 struct SlotExtras {
-    /// Start timestamp of the newest sample, 0 = unknown.
+    /// The start timestamp of the slot's newest sample, or 0 if it is unknown.
     start: i64,
-    /// The newest sample, if it is a histogram.
-    newest: Option<Arc<Histogram>>,
+    /// The slot's newest sample if it is a histogram, or `None` if it is a float.
+    newest_histogram: Option<Arc<Histogram>>,
     /// The changes of the start timestamp in the open tile, as (sample timestamp, new start). The
     /// start is 0 before the first change.
-    starts: Vec<(i64, i64)>,
+    start_changes: Vec<(i64, i64)>,
     /// The histograms of the open tile, ascending by timestamp.
     histograms: Vec<(i64, Arc<Histogram>)>,
 }
 
 impl SlotExtras {
-    fn record_start(&mut self, timestamp: i64, start: i64) {
+    fn record_start_timestamp(&mut self, timestamp: i64, start: i64) {
         self.start = start;
-        if self.starts.last().map_or(0, |(_, start)| *start) != start {
-            self.starts.push((timestamp, start));
+        if self.start_changes.last().map_or(0, |(_, start)| *start) != start {
+            self.start_changes.push((timestamp, start));
         }
     }
 }
 
 impl Extras {
-    fn slot(&self, slot: u32) -> Option<&SlotExtras> {
+    fn slot_extras(&self, slot: u32) -> Option<&SlotExtras> {
         self.slots.get(slot as usize)?.as_deref()
     }
 
-    fn slot_mut(&mut self, slot: u32) -> &mut SlotExtras {
+    fn slot_extras_mut(&mut self, slot: u32) -> &mut SlotExtras {
         let at = slot as usize;
         if at >= self.slots.len() {
             self.slots.resize_with(at + 1, || None);
@@ -62,15 +62,15 @@ impl Extras {
 
     /// Records that the slot's newest sample is a float, which is stored in the tile.
     pub(crate) fn record_float(&mut self, slot: u32, timestamp: i64, start: i64) {
-        if start == 0 && self.slot(slot).is_none() {
+        if start == 0 && self.slot_extras(slot).is_none() {
             return;
         }
-        let state = self.slot_mut(slot);
-        state.newest = None;
-        state.record_start(timestamp, start);
+        let state = self.slot_extras_mut(slot);
+        state.newest_histogram = None;
+        state.record_start_timestamp(timestamp, start);
     }
 
-    /// Adds the slot's newest sample, which is a histogram.
+    /// Appends a histogram as the slot's newest sample.
     pub(crate) fn append_histogram(
         &mut self,
         slot: u32,
@@ -79,33 +79,34 @@ impl Extras {
         start: i64,
     ) {
         self.open_bytes += histogram.memory_bytes();
-        let state = self.slot_mut(slot);
-        state.record_start(timestamp, start);
-        state.newest = Some(Arc::clone(&histogram));
+        let state = self.slot_extras_mut(slot);
+        state.record_start_timestamp(timestamp, start);
+        state.newest_histogram = Some(Arc::clone(&histogram));
         state.histograms.push((timestamp, histogram));
     }
 
     /// Returns the slot's newest sample if it is a histogram.
     pub(crate) fn newest_histogram(&self, slot: u32) -> Option<&Arc<Histogram>> {
-        self.slot(slot)?.newest.as_ref()
+        self.slot_extras(slot)?.newest_histogram.as_ref()
     }
 
     /// Returns the start timestamp of the slot's newest sample, or 0 if it is unknown.
-    pub(crate) fn newest_start(&self, slot: u32) -> i64 {
-        self.slot(slot).map_or(0, |state| state.start)
+    pub(crate) fn newest_start_timestamp(&self, slot: u32) -> i64 {
+        self.slot_extras(slot).map_or(0, |state| state.start)
     }
 
     /// Returns the start timestamp of the open tile's sample at (`slot`, `timestamp`), or 0 if it
     /// is unknown.
-    pub(crate) fn start_at(&self, slot: u32, timestamp: i64) -> i64 {
-        let change =
-            self.slot(slot).and_then(|state| state.starts.iter().rfind(|(from, _)| *from <= timestamp));
+    pub(crate) fn start_timestamp_at(&self, slot: u32, timestamp: i64) -> i64 {
+        let change = self
+            .slot_extras(slot)
+            .and_then(|state| state.start_changes.iter().rfind(|(from, _)| *from <= timestamp));
         change.map_or(0, |(_, start)| *start)
     }
 
     /// Returns the histogram of the open tile at (`slot`, `timestamp`).
     pub(crate) fn histogram_at(&self, slot: u32, timestamp: i64) -> Option<&Arc<Histogram>> {
-        let histograms = &self.slot(slot)?.histograms;
+        let histograms = &self.slot_extras(slot)?.histograms;
         let position = histograms.binary_search_by_key(&timestamp, |(t, _)| *t).ok()?;
         Some(&histograms[position].1)
     }
@@ -113,7 +114,7 @@ impl Extras {
     /// Adds histograms and start timestamps to the samples of `slot` in `out`, which were read from
     /// the open tile and begin at position `from`.
     pub(crate) fn attach_to_samples(&self, slot: u32, from: usize, out: &mut SeriesData) {
-        let Some(state) = self.slot(slot) else { return };
+        let Some(state) = self.slot_extras(slot) else { return };
         let (Some(first), Some(last)) = (out.timestamps.get(from).copied(), out.timestamps.last().copied())
         else {
             return;
@@ -130,12 +131,14 @@ impl Extras {
             }
         }
 
-        if !state.starts.is_empty() {
+        if !state.start_changes.is_empty() {
             out.starts.resize(from, 0);
             let mut next = 0;
             let mut start = 0;
             for row_timestamp in &out.timestamps[from..] {
-                while let Some((_, changed)) = state.starts.get(next).filter(|(t, _)| t <= row_timestamp) {
+                while let Some((_, changed)) =
+                    state.start_changes.get(next).filter(|(t, _)| t <= row_timestamp)
+                {
                     start = *changed;
                     next += 1;
                 }
@@ -144,8 +147,8 @@ impl Extras {
         }
     }
 
-    /// Removes the histograms in `range` of the slots whose bits are set.
-    pub(crate) fn remove(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
+    /// Removes the histograms with timestamps in `range` from the slots in the bitmap `slots`.
+    pub(crate) fn remove_histograms(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
         for slot in iter_set_bits(slots) {
             let Some(state) = self.slots.get_mut(slot as usize) else { break };
             if let Some(state) = state {
@@ -155,11 +158,12 @@ impl Extras {
         self.recompute_open_bytes();
     }
 
-    /// Returns a copy without the data of the open tile, for use after the tile is closed.
+    /// Returns a copy that keeps only the histogram and start timestamp of each slot's newest
+    /// sample, to carry over to the next tile.
     pub(crate) fn without_open_tile(&self) -> Self {
         let newest_only = |state: &SlotExtras| {
-            let newest = state.newest.clone();
-            Box::new(SlotExtras { start: state.start, newest, ..SlotExtras::default() })
+            let newest_histogram = state.newest_histogram.clone();
+            Box::new(SlotExtras { start: state.start, newest_histogram, ..SlotExtras::default() })
         };
         let slots = self.slots.iter().map(|state| state.as_deref().map(newest_only)).collect();
         Self { slots, open_bytes: 0 }
@@ -173,28 +177,29 @@ impl Extras {
     /// Returns the state that is persisted with the open tile: each slot with the start timestamp
     /// and histogram of its newest sample.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, i64, Option<&Histogram>)> {
-        (0u32..)
-            .zip(&self.slots)
-            .filter_map(|(slot, state)| state.as_ref().map(|s| (slot, s.start, s.newest.as_deref())))
+        (0u32..).zip(&self.slots).filter_map(|(slot, state)| {
+            state.as_ref().map(|s| (slot, s.start, s.newest_histogram.as_deref()))
+        })
     }
 
-    /// Restores an item returned by [`Extras::iter`].
-    pub(crate) fn load_newest(&mut self, slot: u32, start: i64, newest: Option<Arc<Histogram>>) {
-        let state = self.slot_mut(slot);
-        (state.start, state.newest) = (start, newest);
+    /// Restores the start timestamp and histogram of a slot's newest sample, as persisted from
+    /// [`Extras::iter`].
+    pub(crate) fn load_newest_sample(&mut self, slot: u32, start: i64, newest: Option<Arc<Histogram>>) {
+        let state = self.slot_extras_mut(slot);
+        (state.start, state.newest_histogram) = (start, newest);
     }
 
     /// Restores the histograms and start timestamps of the open tile's samples of `slot`.
     pub(crate) fn load_open_tile(&mut self, slot: u32, data: &SeriesData) {
         let has_only_floats = data.histograms.is_empty() && data.starts.is_empty();
-        if has_only_floats && self.slot(slot).is_none_or(|state| state.starts.is_empty()) {
+        if has_only_floats && self.slot_extras(slot).is_none_or(|state| state.start_changes.is_empty()) {
             return;
         }
 
-        let state = self.slot_mut(slot);
+        let state = self.slot_extras_mut(slot);
         let newest_start = state.start;
         for (row, timestamp) in data.timestamps.iter().enumerate() {
-            state.record_start(*timestamp, data.starts.get(row).copied().unwrap_or(0));
+            state.record_start_timestamp(*timestamp, data.starts.get(row).copied().unwrap_or(0));
         }
         state.start = newest_start;
 
@@ -212,12 +217,12 @@ impl Extras {
     }
 
     /// Returns the approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let slot_bytes = |state: &SlotExtras| {
             size_of::<SlotExtras>()
-                + state.starts.capacity() * 16
+                + state.start_changes.capacity() * 16
                 + state.histograms.capacity() * 16
-                + state.newest.as_ref().map_or(0, |h| h.memory_bytes())
+                + state.newest_histogram.as_ref().map_or(0, |h| h.memory_bytes())
         };
         self.slots.capacity() * 8
             + self.slots.iter().flatten().map(|state| slot_bytes(state)).sum::<usize>()
@@ -229,11 +234,11 @@ impl Extras {
 mod tests {
     use super::*;
 
-    fn histogram(count: f64) -> Arc<Histogram> {
+    fn histogram_with_count(count: f64) -> Arc<Histogram> {
         Arc::new(Histogram { count, ..Histogram::default() })
     }
 
-    fn zero_samples(timestamps: &[i64]) -> SeriesData {
+    fn zero_valued_samples(timestamps: &[i64]) -> SeriesData {
         SeriesData {
             timestamps: timestamps.to_vec(),
             values: vec![0.0; timestamps.len()],
@@ -242,18 +247,18 @@ mod tests {
     }
 
     #[test]
-    fn histograms_and_starts_are_attached_to_tile_rows() {
+    fn histograms_and_start_timestamps_are_attached_to_tile_rows() {
         let mut extras = Extras::default();
         extras.record_float(0, 5, 0);
-        assert!(extras.slot(0).is_none(), "plain floats allocate no extras");
+        assert!(extras.slot_extras(0).is_none(), "plain floats allocate no extras");
 
-        extras.append_histogram(3, 10, histogram(1.0), 7);
-        extras.append_histogram(3, 20, histogram(2.0), 7);
+        extras.append_histogram(3, 10, histogram_with_count(1.0), 7);
+        extras.append_histogram(3, 20, histogram_with_count(2.0), 7);
         extras.record_float(3, 30, 7);
         extras.record_float(3, 40, 0);
-        assert_eq!((extras.newest_histogram(3).is_none(), extras.newest_start(3)), (true, 0));
+        assert_eq!((extras.newest_histogram(3).is_none(), extras.newest_start_timestamp(3)), (true, 0));
 
-        let mut out = zero_samples(&[1, 10, 20, 30, 40]);
+        let mut out = zero_valued_samples(&[1, 10, 20, 30, 40]);
         extras.attach_to_samples(3, 1, &mut out);
         assert_eq!(
             out.histograms.iter().map(|(at, h)| (*at, h.count)).collect::<Vec<_>>(),
@@ -261,19 +266,19 @@ mod tests {
         );
         assert_eq!(out.starts, [0, 7, 7, 7, 0]);
 
-        let mut part = zero_samples(&[20, 30]);
+        let mut part = zero_valued_samples(&[20, 30]);
         extras.attach_to_samples(3, 0, &mut part);
         assert_eq!((part.histograms.len(), part.histograms[0].0), (1, 0));
         assert_eq!(part.starts, [7, 7]);
 
-        extras.remove(&[1 << 3], &(15..=25));
+        extras.remove_histograms(&[1 << 3], &(15..=25));
         assert!(extras.histogram_at(3, 20).is_none() && extras.histogram_at(3, 10).is_some());
-        assert_eq!(extras.open_bytes, histogram(0.0).memory_bytes());
+        assert_eq!(extras.open_bytes, histogram_with_count(0.0).memory_bytes());
 
         let mut extras = extras.without_open_tile();
         assert_eq!((extras.histogram_at(3, 10).is_none(), extras.open_bytes), (true, 0));
-        extras.append_histogram(3, 50, histogram(9.0), 7);
-        let mut after = zero_samples(&[50]);
+        extras.append_histogram(3, 50, histogram_with_count(9.0), 7);
+        let mut after = zero_valued_samples(&[50]);
         extras.attach_to_samples(3, 0, &mut after);
         assert_eq!((after.histograms[0].1.count, after.starts[0]), (9.0, 7));
     }
@@ -281,16 +286,16 @@ mod tests {
     #[test]
     fn persisted_extras_round_trip() {
         let mut extras = Extras::default();
-        extras.append_histogram(1, 10, histogram(1.0), 5);
+        extras.append_histogram(1, 10, histogram_with_count(1.0), 5);
         extras.record_float(1, 20, 6);
-        extras.append_histogram(2, 20, histogram(2.0), 0);
+        extras.append_histogram(2, 20, histogram_with_count(2.0), 0);
 
         let mut loaded = Extras::default();
         for (slot, start, newest) in extras.iter() {
-            loaded.load_newest(slot, start, newest.cloned().map(Arc::new));
+            loaded.load_newest_sample(slot, start, newest.cloned().map(Arc::new));
         }
         for (slot, timestamps) in [(1, vec![10, 20]), (2, vec![20])] {
-            let mut data = zero_samples(&timestamps);
+            let mut data = zero_valued_samples(&timestamps);
             extras.attach_to_samples(slot, 0, &mut data);
             loaded.load_open_tile(slot, &data);
         }

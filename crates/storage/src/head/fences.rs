@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 
 use model::seam::{Fence, FencingToken};
 
-/// The number of ownership changes that are kept per bucket. Beyond it, the oldest ones are merged.
+/// The number of ownership changes that are kept per bucket of scrape targets. Beyond this limit,
+/// the oldest fences are merged.
 const MAX_FENCES_PER_BUCKET: usize = 4;
 
-/// The fences of a shard.
+/// The fences of a shard, which reject scrapes by the former owners of a bucket of targets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fences {
     /// For each bucket, the epoch and start time in ms of each owner, ascending by epoch.
@@ -61,54 +62,62 @@ impl Fences {
 mod tests {
     use super::*;
 
-    fn fence(epoch: u64, from: i64) -> Fence {
+    fn fence_for_bucket_7(epoch: u64, from: i64) -> Fence {
         Fence { buckets: vec![7], epoch, from }
     }
 
-    fn is_rejected(fences: &Fences, epoch: u64, due: i64) -> bool {
+    fn is_scrape_rejected(fences: &Fences, epoch: u64, due: i64) -> bool {
         fences.rejects_token(&FencingToken { bucket: 7, epoch, due })
     }
 
     #[test]
     fn older_owners_may_write_scrapes_due_before_the_fence() {
         let mut fences = Fences::default();
-        assert!(!is_rejected(&fences, 0, 1000));
-        fences.add_fence(&fence(5, 100));
+        assert!(!is_scrape_rejected(&fences, 0, 1000));
+        fences.add_fence(&fence_for_bucket_7(5, 100));
         assert!(
-            is_rejected(&fences, 4, 100) && !is_rejected(&fences, 4, 99) && !is_rejected(&fences, 5, 100)
+            is_scrape_rejected(&fences, 4, 100)
+                && !is_scrape_rejected(&fences, 4, 99)
+                && !is_scrape_rejected(&fences, 5, 100)
         );
         assert!(!fences.rejects_token(&FencingToken { bucket: 8, epoch: 0, due: 1000 }), "another bucket");
-        // An owner older than both fences is rejected from the first fence on.
-        fences.add_fence(&fence(9, 200));
+        // A scraper whose epoch is below those of both fences is rejected from the start time of
+        // the earlier fence.
+        fences.add_fence(&fence_for_bucket_7(9, 200));
         assert!(
-            is_rejected(&fences, 4, 150) && !is_rejected(&fences, 5, 150) && is_rejected(&fences, 5, 200)
+            is_scrape_rejected(&fences, 4, 150)
+                && !is_scrape_rejected(&fences, 5, 150)
+                && is_scrape_rejected(&fences, 5, 200)
         );
     }
 
     #[test]
     fn fences_never_become_weaker() {
         let mut fences = Fences::default();
-        fences.add_fence(&fence(5, 100));
+        fences.add_fence(&fence_for_bucket_7(5, 100));
         assert!(
-            fences.contains_fence(&fence(5, 100))
-                && fences.contains_fence(&fence(5, 120))
-                && !fences.contains_fence(&fence(5, 90))
+            fences.contains_fence(&fence_for_bucket_7(5, 100))
+                && fences.contains_fence(&fence_for_bucket_7(5, 120))
+                && !fences.contains_fence(&fence_for_bucket_7(5, 90))
         );
         assert!(
-            !fences.contains_fence(&fence(6, 120))
-                && !fences.contains_fence(&Fence { buckets: vec![7, 8], ..fence(5, 100) })
+            !fences.contains_fence(&fence_for_bucket_7(6, 120))
+                && !fences.contains_fence(&Fence { buckets: vec![7, 8], ..fence_for_bucket_7(5, 100) })
         );
-        fences.add_fence(&fence(5, 120));
-        assert!(is_rejected(&fences, 4, 100));
+        fences.add_fence(&fence_for_bucket_7(5, 120));
+        assert!(is_scrape_rejected(&fences, 4, 100));
         for epoch in 6..20 {
-            fences.add_fence(&fence(epoch, epoch as i64 * 100));
+            fences.add_fence(&fence_for_bucket_7(epoch, epoch as i64 * 100));
         }
         assert_eq!(fences.iter().count(), MAX_FENCES_PER_BUCKET);
-        assert!(is_rejected(&fences, 4, 100), "however many owners there were since");
         assert!(
-            !is_rejected(&fences, 19, i64::MAX)
-                && is_rejected(&fences, 18, 1900)
-                && !is_rejected(&fences, 18, 1899)
+            is_scrape_rejected(&fences, 4, 100),
+            "an old owner stays fenced after any number of ownership changes"
+        );
+        assert!(
+            !is_scrape_rejected(&fences, 19, i64::MAX)
+                && is_scrape_rejected(&fences, 18, 1900)
+                && !is_scrape_rejected(&fences, 18, 1899)
         );
     }
 }

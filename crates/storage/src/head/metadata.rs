@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 
 use model::MetricMetadata;
 
-/// The maximum number of families in a shard. Further families are ignored.
+/// The maximum number of metric families for which a shard keeps metadata. Further families are
+/// ignored.
 const MAX_FAMILIES: usize = 1 << 20;
-/// The maximum number of entries in a family, as in Mimir. A further entry replaces the oldest.
+/// The maximum number of distinct metadata entries per metric family, as in Mimir. A further entry
+/// replaces the oldest.
 const MAX_ENTRIES: usize = 10;
 
-/// The entries of each tenant's families, newest first.
+/// The metadata entries (type, help, unit) of each tenant's metric families, newest first.
 #[derive(Debug, Default)]
 pub(crate) struct MetadataTable {
     families: BTreeMap<(u32, String), Vec<MetricMetadata>>,
-    /// The number of entries, by tenant.
+    /// The number of metadata entries of each tenant.
     counts: BTreeMap<u32, usize>,
 }
 
@@ -28,7 +30,7 @@ impl MetadataTable {
             .flat_map(|(_, entries)| entries)
     }
 
-    /// Returns the number of entries of a tenant.
+    /// Returns the number of metadata entries of a tenant.
     pub(crate) fn entry_count(&self, tenant: u32) -> usize {
         self.counts.get(&tenant).copied().unwrap_or(0)
     }
@@ -37,7 +39,7 @@ impl MetadataTable {
         self.family_entries(tenant, &item.family).contains(item)
     }
 
-    /// Adds an entry to its family, and returns whether the table changed.
+    /// Adds a metadata entry to its metric family, and returns whether the table changed.
     pub(crate) fn add_entry(&mut self, tenant: u32, item: MetricMetadata) -> bool {
         let existing = self.family_entries(tenant, &item.family);
         if existing.contains(&item) || (existing.is_empty() && self.families.len() >= MAX_FAMILIES) {
@@ -51,8 +53,9 @@ impl MetadataTable {
         true
     }
 
-    /// Restores the entries returned by [`Self::family_entries`].
-    pub(crate) fn load(&mut self, tenant: u32, family: &str, entries: Vec<MetricMetadata>) {
+    /// Restores the persisted metadata entries of a metric family, as returned by
+    /// [`Self::family_entries`].
+    pub(crate) fn load_family(&mut self, tenant: u32, family: &str, entries: Vec<MetricMetadata>) {
         let count = self.counts.entry(tenant).or_default();
         *count += entries.len();
         *count -= self.families.insert((tenant, family.to_owned()), entries).map_or(0, |old| old.len());
@@ -64,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_family_keeps_its_newest_distinct_entries() {
+    fn metric_family_keeps_its_newest_distinct_metadata_entries() {
         let item =
             |help: usize| MetricMetadata { family: "a".into(), help: help.to_string(), ..Default::default() };
         let mut table = MetadataTable::default();

@@ -87,12 +87,12 @@ pub(crate) struct Tombstone {
 }
 
 impl Tombstone {
-    /// Returns whether the tombstone hides the sample of series `reference` at `timestamp` on a
-    /// page sealed at `sequence`.
-    pub(crate) fn hides_sample(&self, reference: u64, sequence: u64, timestamp: i64) -> bool {
+    /// Returns whether the tombstone hides the sample of series `series_ref` at `timestamp` on a
+    /// page sealed at log index `sequence`.
+    pub(crate) fn hides_sample(&self, series_ref: u64, sequence: u64, timestamp: i64) -> bool {
         sequence <= self.index
             && self.range.contains(timestamp)
-            && self.refs.binary_search(&reference).is_ok()
+            && self.refs.binary_search(&series_ref).is_ok()
     }
 }
 
@@ -110,50 +110,56 @@ pub(crate) struct Head {
     pub(crate) fences: Fences,
     pub(crate) metadata: MetadataTable,
     pub(crate) exemplars: Exemplars,
-    /// Ordered by log index, and shared with readers that do not hold the shard's lock.
+    /// The tombstones of deletions, ordered by log index. They are shared with readers that do not
+    /// hold the shard's lock.
     pub(crate) tombstones: Arc<Vec<Tombstone>>,
     pub(crate) next_ref: u64,
     /// The shard's clock in ms: the newest leader time in the applied entries.
     pub(crate) clock: i64,
     /// The retention floor in ms. Older samples are expired.
     pub(crate) floor: i64,
-    /// The floors of series with a shorter retention.
+    /// The retention cutoffs of series that have a shorter retention than the shard.
     pub(crate) series_floors: Arc<SeriesFloors>,
     pub(crate) epoch: u64,
-    /// First and last placement key; `None` before the first range entry.
+    /// The first and last placement key that the shard owns, or `None` until a log entry assigns
+    /// the range.
     pub(crate) range: Option<(u64, u64)>,
     /// A rolling hash over the applied entries and their outcomes.
     pub(crate) hash: u64,
-    /// The shard's clock at the last eviction, until an entry finalizes it.
+    /// The shard's clock at the last series eviction, or `None` once a log entry has finalized that
+    /// eviction.
     pub(crate) evicted_at: Option<i64>,
     pub(crate) day_arrivals: arrivals::DayArrivals,
-    /// Changes since the last flush.
+    /// The parts of the head that changed since the last flush.
     pub(crate) changes: Changes,
-    /// The source ids of the closed tiles, in the order in which the tiles were closed.
+    /// The queue of closed tiles that wait to be sealed into pages, each given by its source id,
+    /// oldest first.
     pub(crate) closed_queue: VecDeque<u32>,
 }
 
-/// The changes that the next flush must write, besides the marks.
+/// The changes to the head that the next flush must write. The Raft state is always written and is
+/// not tracked here.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    /// Sources whose `changed` flag is set.
+    /// The ids of the sources that changed since the last flush, and so have their `changed` flag
+    /// set.
     pub(crate) sources: Vec<u32>,
     /// The positions in the series table of series that were created or evicted.
     pub(crate) series: Vec<u32>,
-    /// The number of evicted series in `series`.
+    /// The number of series evicted since the last flush, which are also listed in `series`.
     pub(crate) n_evicted: usize,
     pub(crate) targets: bool,
     pub(crate) fences: bool,
     pub(crate) retired: bool,
     pub(crate) series_floors: bool,
-    /// Whether a complete day needs this flush before it can be sealed.
+    /// Whether a past day is waiting for the next flush before its day file can be written.
     pub(crate) completes_day: bool,
     pub(crate) metadata: Vec<(u32, String)>,
-    /// The tenant and number of each new exemplar.
+    /// The tenant number and exemplar number of each exemplar added since the last flush.
     pub(crate) exemplars: Vec<(u32, u64)>,
     /// The keys of exemplars that are stored in the key format of earlier versions.
     pub(crate) legacy_exemplar_keys: Vec<Vec<u8>>,
-    /// The log indexes of new tombstones.
+    /// The log indexes of the tombstones added since the last flush.
     pub(crate) tombstones: Vec<u64>,
     /// The total size of the sealed pages in memory, in bytes.
     pub(crate) sealed_bytes: u64,
@@ -166,10 +172,10 @@ impl Head {
         Self { next_ref: 1, floor: i64::MIN, clock: i64::MIN, exemplars, ..Self::default() }
     }
 
-    /// Returns whether `reference` is so far beyond all assigned refs that it must be corrupt.
-    /// Small gaps are normal: plans that were never applied skip refs.
-    pub(crate) fn is_implausible_ref(&self, reference: u64) -> bool {
-        reference > self.next_ref.saturating_add(1 << 26)
+    /// Returns whether `series_ref` is so far beyond all assigned refs that it must be corrupt.
+    /// Small gaps are normal: writes that were planned but never applied skip refs.
+    pub(crate) fn is_implausible_ref(&self, series_ref: u64) -> bool {
+        series_ref > self.next_ref.saturating_add(1 << 26)
     }
 
     /// Returns the number of tenant `name`, and adds the tenant if it is new.
@@ -217,13 +223,14 @@ impl Head {
             return;
         }
 
-        for id in self.sources.ids() {
+        for id in self.sources.sorted_ids() {
             let source = &self.sources[id];
-            // The absolute difference also covers tiles that were opened while the clock was in the
-            // future.
-            if source.tile.is_some() && self.clock.abs_diff(source.opened) >= MAX_TILE_AGE_MS {
+            // The tile's age is an absolute difference, so that tiles opened while the clock was
+            // wrongly in the future are closed too.
+            if source.tile.is_some() && self.clock.abs_diff(source.tile_opened_at) >= MAX_TILE_AGE_MS {
                 self.close_tile(id, index);
-                // After a downtime, any entry may be the one that closes the tiles of the days that have ended.
+                // After downtime, any log entry can advance the clock past midnight and close the
+                // last tiles of past days.
                 self.changes.completes_day |= day_of(previous_clock) < day_of(self.clock);
             }
         }
@@ -278,7 +285,7 @@ impl Head {
         true
     }
 
-    /// Adds an entry to a family's metadata.
+    /// Adds a type, help and unit entry to the metadata of its metric family.
     pub(crate) fn add_metadata(&mut self, tenant: u32, item: MetricMetadata) {
         let key = (tenant, item.family.clone());
         if self.metadata.add_entry(tenant, item) {
@@ -293,14 +300,15 @@ impl Head {
         let tenant = state.tenant;
         let sid = state.slots[slot as usize].series;
         if sid == NO_SERIES {
-            // The series is no longer in memory, so its exemplars are not queried any more.
+            // The series is no longer in memory, so queries could not return the exemplar. It is
+            // dropped.
             return ExemplarDecision::OutOfOrder;
         }
 
-        let reference = self.series.reference(sid);
-        let decision = self.exemplars.classify_exemplar(tenant, reference, &exemplar);
+        let series_ref = self.series.series_ref(sid);
+        let decision = self.exemplars.classify_exemplar(tenant, series_ref, &exemplar);
         if decision == ExemplarDecision::New {
-            let number = self.exemplars.push(tenant, source, reference, exemplar);
+            let number = self.exemplars.push(tenant, source, series_ref, exemplar);
             self.changes.exemplars.push((tenant, number));
         }
         decision
@@ -327,10 +335,10 @@ impl Head {
         self.changes.tombstones.push(index);
     }
 
-    /// Returns whether a tombstone hides the sample of series `reference` at `timestamp` on a page
-    /// sealed at `sequence`.
-    pub(crate) fn is_sample_deleted(&self, reference: u64, sequence: u64, timestamp: i64) -> bool {
-        self.tombstones.iter().any(|t| t.hides_sample(reference, sequence, timestamp))
+    /// Returns whether a tombstone hides the sample of series `series_ref` at `timestamp` on a page
+    /// sealed at log index `sequence`.
+    pub(crate) fn is_sample_deleted(&self, series_ref: u64, sequence: u64, timestamp: i64) -> bool {
+        self.tombstones.iter().any(|t| t.hides_sample(series_ref, sequence, timestamp))
     }
 
     /// Evicts series from the head at shard time `now`. They accept no more samples but stay
@@ -338,11 +346,11 @@ impl Head {
     pub(crate) fn evict_series(&mut self, refs: &[u64], now: i64) {
         self.evicted_at = Some(now);
         self.changes.n_evicted += refs.len();
-        for reference in refs {
-            let Some(sid) = self.series.find_active_by_ref(*reference) else { continue };
+        for series_ref in refs {
+            let Some(sid) = self.series.find_active_by_ref(*series_ref) else { continue };
             let (source, slot) = self.series.source_and_slot(sid);
             self.mark_source_changed(source);
-            self.sources[source].evicted += 1;
+            self.sources[source].n_evicted += 1;
             let target = std::mem::take(&mut self.sources[source].slots[slot as usize].target);
             self.targets.release_slot(target);
             self.series.evict(sid);
@@ -350,7 +358,8 @@ impl Head {
         }
     }
 
-    /// Returns whether the entry that finalizes the last evictions is due at `now`.
+    /// Returns whether it is time to propose the log entry that finalizes the last series
+    /// evictions.
     pub(crate) fn should_finalize_evictions(&self, now: i64) -> bool {
         self.evicted_at.is_some_and(|at| now >= at.saturating_add(EVICTION_FINALIZE_DELAY_MS))
     }
@@ -360,9 +369,9 @@ impl Head {
     /// series are therefore closed.
     pub(crate) fn finalize_evictions(&mut self, index: u64) {
         self.evicted_at = None;
-        for id in self.sources.ids() {
+        for id in self.sources.sorted_ids() {
             let source = &self.sources[id];
-            if source.evicted == 0 {
+            if source.n_evicted == 0 {
                 continue;
             }
             let Some((tile_start, _)) = source.tile.as_ref().and_then(|tile| tile.time_range()) else {
@@ -373,8 +382,8 @@ impl Head {
             let mut n_evicted = 0;
             for slot in source.slots.iter().filter(|slot| slot.last_timestamp >= tile_start) {
                 n_in_tile += 1;
-                // The result must not depend on whether this replica still has the series in
-                // memory.
+                // Series that have left memory count as evicted, so that all replicas reach the
+                // same count.
                 n_evicted += usize::from(slot.series == NO_SERIES || self.series.is_evicted(slot.series));
             }
 
@@ -386,25 +395,25 @@ impl Head {
 
     /// Finds the active series of `tenant` with `labels`, whose hash is `hash`.
     pub(crate) fn find_series(&self, tenant: u32, hash: u128, labels: &Labels) -> Option<u32> {
-        self.series.find_by_hash(tenant, hash, |sid| self.labels(sid) == *labels)
+        self.series.find_by_hash(tenant, hash, |sid| self.series_labels(sid) == *labels)
     }
 
     /// Returns the labels of the series at position `sid` of the series table.
-    pub(crate) fn labels(&self, sid: u32) -> Labels {
-        self.indexes[self.series.tenant(sid) as usize].labels(sid)
+    pub(crate) fn series_labels(&self, sid: u32) -> Labels {
+        self.indexes[self.series.tenant_number(sid) as usize].series_labels(sid)
     }
 
     /// Returns the approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        self.series.memory()
-            + self.indexes.iter().map(|index| index.memory()).sum::<usize>()
-            + self.sources.iter().map(Source::memory).sum::<usize>()
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.series.memory_bytes()
+            + self.indexes.iter().map(|index| index.memory_bytes()).sum::<usize>()
+            + self.sources.iter().map(Source::memory_bytes).sum::<usize>()
             + self.source_by_key.capacity() * 28
-            + self.exemplars.memory()
+            + self.exemplars.memory_bytes()
     }
 
     /// Returns the number of series that still accept samples.
-    pub(crate) fn n_active(&self) -> usize {
-        self.series.n_active()
+    pub(crate) fn active_series_count(&self) -> usize {
+        self.series.active_series_count()
     }
 }

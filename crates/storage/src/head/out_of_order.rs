@@ -11,7 +11,7 @@ use model::seam::SeriesData;
 pub(crate) struct OutOfOrderSample {
     pub(crate) slot: u32,
     pub(crate) timestamp: i64,
-    /// The bits of the float value. Meaningless for a histogram.
+    /// The bits of the sample's float value. They are meaningless if the sample is a histogram.
     pub(crate) bits: u64,
     /// The log index of the entry that wrote the sample.
     pub(crate) sequence: u64,
@@ -23,7 +23,7 @@ pub(crate) struct OutOfOrderSample {
 #[derive(Debug)]
 pub(crate) struct OutOfOrderExtras {
     pub(crate) histogram: Option<Arc<Histogram>>,
-    /// Start timestamp, 0 = unknown.
+    /// The start timestamp of the sample, or 0 if it is unknown.
     pub(crate) start: i64,
 }
 
@@ -47,7 +47,7 @@ impl OutOfOrderSample {
 /// The out-of-order samples of a source that are not flushed yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OutOfOrderSamples {
-    /// The samples in arrival order.
+    /// The out-of-order samples in arrival order.
     samples: Vec<OutOfOrderSample>,
     /// The position of the first sample for each slot and timestamp, which wins over later ones.
     first_position: HashMap<(u32, i64), u32>,
@@ -77,7 +77,7 @@ impl OutOfOrderSamples {
     }
 
     /// Returns the approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.samples.capacity() * size_of::<OutOfOrderSample>() + self.first_position.capacity() * 25
     }
 }

@@ -16,11 +16,11 @@ pub(crate) struct RowOutcome {
     /// The number of samples that were stored, or already existed with the same value.
     pub(crate) written: u64,
     pub(crate) out_of_order: u64,
-    /// Slots whose sample was rejected.
+    /// The slots whose sample was rejected, each with the reason.
     pub(crate) rejected: Vec<(u32, RejectReason)>,
 }
 
-/// Scratch memory of [`apply_row`].
+/// Buffers that [`apply_row`] reuses between rows.
 #[derive(Debug, Default)]
 pub(crate) struct RowScratch {
     cells: Vec<Cell>,
@@ -51,8 +51,8 @@ pub(crate) fn apply_row(
         if timestamp > state.last_timestamp {
             state.last_timestamp = timestamp;
             state.bits = bits;
-            if !source.gone.is_empty() {
-                source.gone.remove(&slot);
+            if !source.slots_with_newest_deleted.is_empty() {
+                source.slots_with_newest_deleted.remove(&slot);
             }
             scratch.cells.push((slot, bits));
             continue;
@@ -62,7 +62,7 @@ pub(crate) fn apply_row(
         #[cfg(feature = "seeded_bugs")]
         if scratch.appends_twice && timestamp == state.last_timestamp && bits == state.bits {
             outcome.written += 1;
-            source.open_tile(clock).append_duplicate(timestamp, (slot, bits));
+            source.get_or_open_tile(clock).append_duplicate(timestamp, (slot, bits));
             continue;
         }
         match source.find_recent_sample(slot, timestamp) {
@@ -71,7 +71,7 @@ pub(crate) fn apply_row(
             None => {
                 outcome.written += 1;
                 outcome.out_of_order += 1;
-                let start = starts.map_or(0, |starts| start_for_slot(slot, slots, starts));
+                let start = starts.map_or(0, |starts| start_timestamp_for_slot(slot, slots, starts));
                 let extras = (start != 0).then(|| Arc::new(OutOfOrderExtras { histogram: None, start }));
                 source.push_out_of_order(OutOfOrderSample { slot, timestamp, bits, sequence: index, extras });
             }
@@ -81,29 +81,29 @@ pub(crate) fn apply_row(
     outcome.written += scratch.cells.len() as u64;
     if !scratch.cells.is_empty() {
         let n_slots = source.slots.len();
-        source.open_tile(clock).insert_row(timestamp, n_slots, &scratch.cells);
+        source.get_or_open_tile(clock).insert_row(timestamp, n_slots, &scratch.cells);
         if starts.is_some() || source.extras.is_some() {
             let extras = source.extras_mut();
             for (slot, _) in &scratch.cells {
                 extras.record_float(
                     *slot,
                     timestamp,
-                    starts.map_or(0, |starts| start_for_slot(*slot, slots, starts)),
+                    starts.map_or(0, |starts| start_timestamp_for_slot(*slot, slots, starts)),
                 );
             }
         }
     }
 
     source.revision += 1;
-    source.last_set.clear();
-    source.last_set.resize(slots.last().map_or(0, |last| *last as usize / 64 + 1), 0);
+    source.last_row_slots.clear();
+    source.last_row_slots.resize(slots.last().map_or(0, |last| *last as usize / 64 + 1), 0);
     for slot in slots {
-        source.last_set[*slot as usize / 64] |= 1 << (slot % 64);
+        source.last_row_slots[*slot as usize / 64] |= 1 << (slot % 64);
     }
     outcome
 }
 
-fn start_for_slot(slot: u32, slots: &[u32], starts: &[i64]) -> i64 {
+fn start_timestamp_for_slot(slot: u32, slots: &[u32], starts: &[i64]) -> i64 {
     slots.binary_search(&slot).ok().and_then(|at| starts.get(at)).copied().unwrap_or(0)
 }
 
@@ -120,17 +120,18 @@ pub(crate) fn apply_histogram(
     let state = &mut source.slots[slot as usize];
     if timestamp > state.last_timestamp {
         state.last_timestamp = timestamp;
-        // Staleness of the newest sample is determined from the slot's bits.
+        // A stale histogram sets the slot's float bits to the staleness marker, because staleness
+        // checks read only those bits.
         state.bits = if histogram.is_stale() { STALE_NAN_BITS } else { 0 };
         let cell = (slot, state.bits);
-        source.gone.remove(&slot);
+        source.slots_with_newest_deleted.remove(&slot);
         let n_slots = source.slots.len();
-        source.open_tile(clock).insert_row(timestamp, n_slots, &[cell]);
+        source.get_or_open_tile(clock).insert_row(timestamp, n_slots, &[cell]);
 
         let extras = source.extras_mut();
         let hint = histogram.reset_hint_after(extras.newest_histogram(slot).map(|newest| &**newest));
-        // The computed hint replaces the sender's, except that a sender's `Reset` is kept over
-        // `Unknown`.
+        // The computed counter reset hint replaces the sender's, except that a sender's `Reset` is
+        // kept over `Unknown`.
         if hint != histogram.reset_hint
             && (hint, histogram.reset_hint) != (ResetHint::Unknown, ResetHint::Reset)
         {

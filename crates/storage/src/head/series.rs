@@ -14,7 +14,7 @@ const REF_BLOCK_LEN: usize = 512;
 struct Series {
     /// The low and high halves of `Labels::hash128`.
     hash: [u64; 2],
-    reference: u64,
+    series_ref: u64,
     source: u32,
     slot: u32,
     tenant: u32,
@@ -49,17 +49,17 @@ impl SeriesTable {
     pub(crate) fn insert(
         &mut self,
         series: (u32, &Labels),
-        reference: u64,
+        series_ref: u64,
         slot_id: (u32, u32),
         evicted: bool,
     ) -> u32 {
-        let sid = self.insert_inactive(series, reference, slot_id, evicted);
+        let sid = self.insert_inactive(series, series_ref, slot_id, evicted);
         self.activate_series(sid);
         sid
     }
 
-    /// Makes a series visible to writers, unless it is evicted. Calling this in a separate loop
-    /// lets the cache misses overlap.
+    /// Adds a series to the hash table in which writers look it up, unless it is evicted. Calling
+    /// this for many series in a loop of its own lets the cache misses overlap.
     #[inline]
     pub(crate) fn activate_series(&mut self, sid: u32) {
         let series = &self.series;
@@ -70,19 +70,20 @@ impl SeriesTable {
         }
     }
 
-    /// The first half of [`Self::insert`]; [`Self::activate_series`] must follow.
+    /// Adds a series that writers cannot find by its labels yet. The caller must then call
+    /// [`Self::activate_series`], as [`Self::insert`] does.
     pub(crate) fn insert_inactive(
         &mut self,
         (tenant, labels): (u32, &Labels),
-        reference: u64,
+        series_ref: u64,
         (source, slot): (u32, u32),
         evicted: bool,
     ) -> u32 {
         let hash = split_hash(labels.hash128());
-        let series = Series { hash, reference, source, slot, tenant, evicted };
+        let series = Series { hash, series_ref, source, slot, tenant, evicted };
         let sid = self.series.insert(series);
-        let block = reference as usize / REF_BLOCK_LEN;
-        let offset = reference as usize % REF_BLOCK_LEN;
+        let block = series_ref as usize / REF_BLOCK_LEN;
+        let offset = series_ref as usize % REF_BLOCK_LEN;
         self.by_ref.entry(block).or_insert_with(|| Box::new([NONE; REF_BLOCK_LEN]))[offset] = sid;
         sid
     }
@@ -105,15 +106,15 @@ impl SeriesTable {
 
     /// Returns the position of the active series with this ref.
     #[inline]
-    pub(crate) fn find_active_by_ref(&self, reference: u64) -> Option<u32> {
-        self.find_any_by_ref(reference).filter(|sid| !self.series[*sid].evicted)
+    pub(crate) fn find_active_by_ref(&self, series_ref: u64) -> Option<u32> {
+        self.find_any_by_ref(series_ref).filter(|sid| !self.series[*sid].evicted)
     }
 
     /// Returns the position of the series with this ref, even if it is evicted.
     #[inline]
-    pub(crate) fn find_any_by_ref(&self, reference: u64) -> Option<u32> {
-        let block = self.by_ref.get(&(usize::try_from(reference).ok()? / REF_BLOCK_LEN))?;
-        Some(block[reference as usize % REF_BLOCK_LEN]).filter(|sid| *sid != NONE)
+    pub(crate) fn find_any_by_ref(&self, series_ref: u64) -> Option<u32> {
+        let block = self.by_ref.get(&(usize::try_from(series_ref).ok()? / REF_BLOCK_LEN))?;
+        Some(block[series_ref as usize % REF_BLOCK_LEN]).filter(|sid| *sid != NONE)
     }
 
     /// Returns the source and slot of a series.
@@ -123,16 +124,16 @@ impl SeriesTable {
         (series.source, series.slot)
     }
 
-    pub(crate) fn reference(&self, sid: u32) -> u64 {
-        self.series[sid].reference
+    pub(crate) fn series_ref(&self, sid: u32) -> u64 {
+        self.series[sid].series_ref
     }
 
-    pub(crate) fn hash128(&self, sid: u32) -> u128 {
+    pub(crate) fn labels_hash128(&self, sid: u32) -> u128 {
         let hash = self.series[sid].hash;
         u128::from(hash[0]) | u128::from(hash[1]) << 64
     }
 
-    pub(crate) fn tenant(&self, sid: u32) -> u32 {
+    pub(crate) fn tenant_number(&self, sid: u32) -> u32 {
         self.series[sid].tenant
     }
 
@@ -140,7 +141,8 @@ impl SeriesTable {
         self.series[sid].evicted
     }
 
-    /// Hides a series from writers. Readers still find it by position.
+    /// Evicts a series, so that writers no longer find it. Readers still find it by its position in
+    /// the table.
     pub(crate) fn evict(&mut self, sid: u32) {
         let series = &mut self.series[sid];
         if series.evicted {
@@ -159,18 +161,18 @@ impl SeriesTable {
     pub(crate) fn remove(&mut self, sid: u32) {
         let Some(series) = self.series.remove(sid) else { return };
         debug_assert!(series.evicted, "only evicted series are removed");
-        let reference = series.reference as usize;
-        if let Some(block) = self.by_ref.get_mut(&(reference / REF_BLOCK_LEN)) {
-            block[reference % REF_BLOCK_LEN] = NONE;
+        let series_ref = series.series_ref as usize;
+        if let Some(block) = self.by_ref.get_mut(&(series_ref / REF_BLOCK_LEN)) {
+            block[series_ref % REF_BLOCK_LEN] = NONE;
             if block.iter().all(|sid| *sid == NONE) {
-                self.by_ref.remove(&(reference / REF_BLOCK_LEN));
+                self.by_ref.remove(&(series_ref / REF_BLOCK_LEN));
             }
         }
     }
 
     /// Releases the memory of removed series where that is cheap.
-    pub(crate) fn shrink(&mut self) {
-        self.series.shrink();
+    pub(crate) fn release_unused_memory(&mut self) {
+        self.series.free_empty_blocks();
         if self.by_hash.capacity() > 1024 && self.by_hash.capacity() / 4 > self.by_hash.len() {
             let table = &self.series;
             self.by_hash.shrink_to_fit(|sid| {
@@ -186,14 +188,14 @@ impl SeriesTable {
     }
 
     /// Returns the number of series that accept samples.
-    pub(crate) fn n_active(&self) -> usize {
+    pub(crate) fn active_series_count(&self) -> usize {
         self.n_active
     }
 
     /// Returns the memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let blocks = self.by_ref.len() * REF_BLOCK_LEN * 4 + self.by_ref.capacity() * 17;
-        self.series.memory() + self.by_hash.capacity() * 5 + blocks
+        self.series.memory_bytes() + self.by_hash.capacity() * 5 + blocks
     }
 }
 
@@ -214,7 +216,7 @@ mod tests {
             let sid = table.find_by_hash(0, hash, |_| true).unwrap();
             assert_eq!(table.find_active_by_ref(i + 1), Some(sid));
             assert_eq!(table.source_and_slot(sid), (7, i as u32));
-            assert_eq!(table.hash128(sid), hash);
+            assert_eq!(table.labels_hash128(sid), hash);
             assert_eq!(table.find_by_hash(1, hash, |_| true), None);
             assert_eq!(table.find_by_hash(0, hash, |_| false), None);
         }
@@ -224,7 +226,7 @@ mod tests {
             (table.find_by_hash(0, labels(5).hash128(), |_| true), table.find_active_by_ref(6)),
             (None, None)
         );
-        assert_eq!(table.n_active(), 1_999);
+        assert_eq!(table.active_series_count(), 1_999);
         assert_eq!(table.find_any_by_ref(6), Some(5));
         table.remove(5);
         assert_eq!(table.find_any_by_ref(6), None);

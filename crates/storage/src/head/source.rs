@@ -17,7 +17,7 @@ use crate::page::{
 
 /// The value of `Slot::last_timestamp` for a slot that never had a sample.
 pub(crate) const NEVER: i64 = i64::MIN;
-/// The value of `Slot::series` for a slot that was never defined.
+/// The value of `Slot::series` for a slot that never had a series, or whose series has left memory.
 pub(crate) const NO_SERIES: u32 = u32::MAX;
 /// The maximum number of slots in a source. A source key with more series gets another source.
 pub(crate) const MAX_SLOTS: usize = 1 << 14;
@@ -30,7 +30,7 @@ pub(crate) struct Slot {
     /// The float bits of the newest sample. They are 0 before the first sample and for a histogram,
     /// except that a stale histogram has the staleness marker.
     pub(crate) bits: u64,
-    /// Position in the series table, or [`NO_SERIES`].
+    /// The position of the slot's series in the series table, or [`NO_SERIES`].
     pub(crate) series: u32,
     /// The number of the scrape target that writes to the slot, or 0 if there is none.
     pub(crate) target: u32,
@@ -66,14 +66,14 @@ pub(crate) struct LazyPage {
 }
 
 impl LazyPage {
-    /// Opens the page on first use and shares the result between queries.
-    pub(crate) fn open(&self) -> Result<SharedPage, PageError> {
+    /// Parses the page on first use and shares the reader between queries.
+    pub(crate) fn get_or_open(&self) -> Result<SharedPage, PageError> {
         self.opened.get_or_init(|| PageReader::open(Arc::clone(&self.bytes)).map(Arc::new)).clone()
     }
 }
 
-/// A tile that accepts no more samples. It is soon converted to pages outside the shard's lock, and
-/// is read like them until then.
+/// A tile that accepts no more samples. It is soon converted to pages outside the shard's lock;
+/// until then, queries read it like a sealed page.
 #[derive(Clone, Debug)]
 pub(crate) struct ClosedTile {
     pub(crate) tile: Arc<Tile>,
@@ -96,7 +96,7 @@ impl ClosedTile {
     /// Builds the tile's pages, ordered by day and then by group of 64 slots.
     pub(crate) fn to_pages(&self, scratch: &mut TileScratch) -> Vec<BuiltPage> {
         let mut pages = Vec::new();
-        for day in self.tile.days() {
+        for day in self.tile.days_with_samples() {
             let range = day * DAY_MS..=day * DAY_MS + (DAY_MS - 1);
             let slots = self.tile.n_slots();
             build_pages(self.samples(), slots, &range, self.page_meta(), scratch, |page| pages.push(page));
@@ -108,7 +108,7 @@ impl ClosedTile {
 /// The value of a stored sample.
 #[derive(Clone, Debug)]
 pub(crate) enum StoredSample {
-    /// The bits of a float.
+    /// A float sample, as its bit pattern.
     Float(u64),
     Histogram(Arc<Histogram>),
 }
@@ -130,28 +130,28 @@ impl StoredSample {
 pub(crate) struct Source {
     pub(crate) tenant: u32,
     pub(crate) key: u128,
-    /// Rows applied so far.
+    /// The number of rows applied to the source so far.
     pub(crate) revision: u64,
     pub(crate) slots: Vec<Slot>,
     /// For each slot, the shard's clock when its last delayed sample arrived. Empty until the first
     /// one, and not persisted.
     pub(crate) arrivals: Vec<i64>,
     /// A bitmap of the slots in the last applied row.
-    pub(crate) last_set: Vec<u64>,
+    pub(crate) last_row_slots: Vec<u64>,
     pub(crate) tile: Option<Arc<Tile>>,
-    /// Histograms and start timestamps; most sources have none.
+    /// The native histograms and start timestamps of the source's samples. Most sources have none.
     pub(crate) extras: Option<Arc<Extras>>,
     /// The shard's clock when the tile was opened.
-    pub(crate) opened: i64,
+    pub(crate) tile_opened_at: i64,
     /// Whether the next tile starts as a sparse tile.
-    pub(crate) sparse: bool,
-    /// The number of pages sealed so far.
-    pub(crate) pages: u64,
+    pub(crate) next_tile_is_sparse: bool,
+    /// The number of pages that the source has sealed so far.
+    pub(crate) n_sealed_pages: u64,
     /// The number of slots whose series was evicted.
-    pub(crate) evicted: u32,
+    pub(crate) n_evicted: u32,
     /// The slots whose newest sample was deleted. A new sample at that timestamp is not a
     /// duplicate.
-    pub(crate) gone: BTreeSet<u32>,
+    pub(crate) slots_with_newest_deleted: BTreeSet<u32>,
     /// Whether the source changed since the last flush.
     pub(crate) changed: bool,
     /// The sealed pages that are not flushed yet, oldest first.
@@ -159,10 +159,10 @@ pub(crate) struct Source {
     /// The closed tiles, oldest first. All are newer than the sealed pages.
     pub(crate) closed: Vec<ClosedTile>,
     /// The unflushed out-of-order samples, ordered by log index.
-    pub(crate) late: Option<Arc<OutOfOrderSamples>>,
+    pub(crate) out_of_order: Option<Arc<OutOfOrderSamples>>,
 }
 
-/// Scratch memory for sealing.
+/// Buffers that are reused when tiles are sealed into pages.
 #[derive(Debug, Default)]
 pub(crate) struct TileScratch {
     builder: PageBuilder,
@@ -177,18 +177,18 @@ impl Source {
             revision: 0,
             slots: Vec::new(),
             arrivals: Vec::new(),
-            last_set: Vec::new(),
+            last_row_slots: Vec::new(),
             tile: None,
             extras: None,
-            opened: 0,
-            sparse: false,
-            pages: 0,
-            evicted: 0,
-            gone: BTreeSet::new(),
+            tile_opened_at: 0,
+            next_tile_is_sparse: false,
+            n_sealed_pages: 0,
+            n_evicted: 0,
+            slots_with_newest_deleted: BTreeSet::new(),
             changed: false,
             sealed: Vec::new(),
             closed: Vec::new(),
-            late: None,
+            out_of_order: None,
         }
     }
 
@@ -205,11 +205,11 @@ impl Source {
     }
 
     /// Returns the open tile for writing, and opens one if there is none.
-    pub(crate) fn open_tile(&mut self, clock: i64) -> &mut Tile {
+    pub(crate) fn get_or_open_tile(&mut self, clock: i64) -> &mut Tile {
         if self.tile.is_none() {
-            self.opened = clock;
+            self.tile_opened_at = clock;
         }
-        let sparse = self.sparse;
+        let sparse = self.next_tile_is_sparse;
         let slots = self.slots.len();
         let tile = self.tile.get_or_insert_with(|| Arc::new(Tile::new(sparse, slots)));
         Arc::make_mut(tile)
@@ -218,7 +218,7 @@ impl Source {
     /// Closes the open tile. Returns `false` if there was none.
     pub(crate) fn close_tile(&mut self, sequence: u64) -> bool {
         let Some(tile) = self.tile.take() else { return false };
-        self.sparse = tile.next_is_sparse();
+        self.next_tile_is_sparse = tile.next_tile_is_sparse();
         let carried_over = self.extras.as_ref().map(|extras| Arc::new(extras.without_open_tile()));
         let extras = std::mem::replace(&mut self.extras, carried_over);
         self.closed.push(ClosedTile { tile, extras, sequence });
@@ -235,10 +235,10 @@ impl Source {
                 day,
                 min_time,
                 max_time,
-                number: self.pages,
+                number: self.n_sealed_pages,
                 content: Arc::new(LazyPage { bytes, opened: OnceLock::new() }),
             });
-            self.pages += 1;
+            self.n_sealed_pages += 1;
         }
 
         self.closed.remove(0);
@@ -264,7 +264,7 @@ impl Source {
     pub(crate) fn find_recent_sample(&self, slot: u32, timestamp: i64) -> Option<StoredSample> {
         let state = self.slots.get(slot as usize)?;
         let extras = self.extras.as_deref();
-        if state.last_timestamp == timestamp && !self.gone.contains(&slot) {
+        if state.last_timestamp == timestamp && !self.slots_with_newest_deleted.contains(&slot) {
             let histogram = extras.and_then(|extras| extras.newest_histogram(slot));
             return Some(
                 histogram.map_or(StoredSample::Float(state.bits), |h| StoredSample::Histogram(Arc::clone(h))),
@@ -278,44 +278,44 @@ impl Source {
 
     /// Adds an out-of-order sample.
     pub(crate) fn push_out_of_order(&mut self, sample: OutOfOrderSample) {
-        Arc::make_mut(self.late.get_or_insert_default()).push(sample);
+        Arc::make_mut(self.out_of_order.get_or_insert_default()).push(sample);
     }
 
-    /// Removes the samples in `range` of the slots whose bits are set from the open tile and the
-    /// out-of-order rows.
+    /// Removes the samples in `range` of the slots in the bitmap `slots`, both from the open tile
+    /// and from the out-of-order rows.
     pub(crate) fn remove_samples(&mut self, slots: &[u64], range: TimeRange) {
         let inclusive_range = range.after.saturating_add(1)..=range.until;
         let newest = |slot: &u32| self.slots.get(*slot as usize).map(|s| s.last_timestamp);
         let is_newest_deleted =
             |slot: &u32| newest(slot).is_some_and(|last| last != NEVER && range.contains(last));
-        self.gone.extend(iter_set_bits(slots).filter(is_newest_deleted));
+        self.slots_with_newest_deleted.extend(iter_set_bits(slots).filter(is_newest_deleted));
 
         if let Some(tile) = &mut self.tile {
-            Arc::make_mut(tile).remove(slots, &inclusive_range);
+            Arc::make_mut(tile).remove_samples(slots, &inclusive_range);
         }
         if let Some(extras) = &mut self.extras {
-            Arc::make_mut(extras).remove(slots, &inclusive_range);
+            Arc::make_mut(extras).remove_histograms(slots, &inclusive_range);
         }
-        if let Some(out_of_order) = &self.late {
-            self.late = out_of_order
+        if let Some(out_of_order) = &self.out_of_order {
+            self.out_of_order = out_of_order
                 .clone_matching(|s| !has_bit(slots, s.slot) || !inclusive_range.contains(&s.timestamp));
         }
     }
 
     /// Returns the approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + self.slots.capacity() * size_of::<Slot>()
-            + (self.arrivals.capacity() + self.last_set.capacity()) * 8
-            + self.tile.as_ref().map_or(0, |t| t.memory())
-            + self.extras.as_ref().map_or(0, |k| k.memory())
+            + (self.arrivals.capacity() + self.last_row_slots.capacity()) * 8
+            + self.tile.as_ref().map_or(0, |t| t.memory_bytes())
+            + self.extras.as_ref().map_or(0, |k| k.memory_bytes())
             + self
                 .sealed
                 .iter()
                 .map(|p| size_of::<(SealedPage, LazyPage)>() + p.content.bytes.len())
                 .sum::<usize>()
-            + self.closed.iter().map(|c| c.tile.memory()).sum::<usize>()
-            + self.late.as_ref().map_or(0, |l| l.memory())
+            + self.closed.iter().map(|c| c.tile.memory_bytes()).sum::<usize>()
+            + self.out_of_order.as_ref().map_or(0, |l| l.memory_bytes())
     }
 }
 
@@ -352,21 +352,21 @@ impl OpenSamples<'_> {
 /// Builds the pages for a tile's samples in `range`, one group of 64 slots at a time.
 pub(crate) fn build_pages(
     samples: OpenSamples<'_>,
-    slots: usize,
+    n_slots: usize,
     range: &std::ops::RangeInclusive<i64>,
     meta: PageMeta,
     scratch: &mut TileScratch,
     mut emit: impl FnMut(BuiltPage),
 ) {
     let TileScratch { builder, data } = scratch;
-    for first in (0..slots).step_by(MAX_SERIES) {
+    for first in (0..n_slots).step_by(MAX_SERIES) {
         let group = (first / MAX_SERIES) as u32;
         let mut page_start = *range.start();
         // If a slot has more rows than fit into a page, the group gets an additional page.
         loop {
             builder.begin_page(meta);
             let mut next_page_start = None::<i64>;
-            for slot in first..(first + MAX_SERIES).min(slots) {
+            for slot in first..(first + MAX_SERIES).min(n_slots) {
                 if !samples.tile.is_sparse() {
                     // A dense tile always has fewer rows than a page can hold.
                     break;
@@ -387,7 +387,7 @@ pub(crate) fn build_pages(
             }
 
             let end = next_page_start.map_or(*range.end(), |c| c - 1);
-            for slot in first..(first + MAX_SERIES).min(slots) {
+            for slot in first..(first + MAX_SERIES).min(n_slots) {
                 data.clear();
                 samples.read_series(slot as u32, &(page_start..=end), data);
                 if !data.timestamps.is_empty() {
@@ -399,7 +399,7 @@ pub(crate) fn build_pages(
                         starts: &data.starts,
                     };
                     let added = builder.add_series(&input);
-                    debug_assert!(added.is_ok(), "a tile keeps the rules of a page");
+                    debug_assert!(added.is_ok(), "the samples of a tile satisfy the constraints of a page");
                 }
             }
 

@@ -1,4 +1,5 @@
-//! The sources of a head by id. Ids are never reused, because stored days name series by source and slot.
+//! The sources of a head by id. Ids are never reused, because the stored data of past days
+//! identifies series by source and slot.
 //!
 //! A log entry *retires* a source whose series are all evicted: no later entry refers to it, and a
 //! target that returns gets a new source. Each replica removes a retired source once its series
@@ -15,7 +16,8 @@ use super::source::{NO_SERIES, Source};
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
     by_id: HashMap<u32, Box<Source>>,
-    /// The sorted ids, so that all replicas iterate in the same order.
+    /// The source ids in sorted order, so that all replicas iterate over the sources in the same
+    /// order.
     ids: BTreeSet<u32>,
     /// The next source id, which is greater than every id ever used.
     pub(crate) next_id: u32,
@@ -52,7 +54,7 @@ impl Sources {
     }
 
     /// Returns the source ids in ascending order.
-    pub(crate) fn ids(&self) -> Vec<u32> {
+    pub(crate) fn sorted_ids(&self) -> Vec<u32> {
         self.ids.iter().copied().collect()
     }
 
@@ -103,11 +105,11 @@ impl Head {
         for slot in &mut self.sources[id].slots {
             self.targets.release_slot(std::mem::take(&mut slot.target));
         }
-        self.set_retired(id);
+        self.mark_source_retired(id);
         self.changes.retired = true;
     }
 
-    pub(crate) fn set_retired(&mut self, id: u32) {
+    pub(crate) fn mark_source_retired(&mut self, id: u32) {
         let Some(key) = self.sources.get(id).map(|source| (source.tenant, source.key)) else { return };
         if self.source_by_key.get(&key) == Some(&id) {
             self.source_by_key.remove(&key);

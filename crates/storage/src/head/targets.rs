@@ -12,7 +12,7 @@ use super::sources::Sources;
 use crate::entry::SlotId;
 use model::is_stale;
 
-/// A scrape target.
+/// A scrape target, with the state that is needed to write staleness markers for its series.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) id: u64,
@@ -24,7 +24,8 @@ pub(crate) struct Target {
     sources: Vec<u32>,
 }
 
-/// All targets that own slots. Numbers begin at 1.
+/// The scrape targets that currently write to slots. Slots refer to a target by its number, which
+/// starts at 1.
 #[derive(Debug, Default)]
 pub(crate) struct Targets {
     targets: Vec<Target>,
@@ -48,8 +49,8 @@ impl Targets {
         (1..).zip(&self.targets).filter(|(_, t)| t.n_slots > 0).map(|(at, t)| (at, t.id, t.last_scrape))
     }
 
-    /// Restores a target under its previous number.
-    pub(crate) fn load(&mut self, number: u32, id: u64, last_scrape: i64) {
+    /// Restores a persisted scrape target under its previous number.
+    pub(crate) fn load_target(&mut self, number: u32, id: u64, last_scrape: i64) {
         while (self.targets.len() as u32) < number {
             self.targets.push(Target::default());
         }
@@ -57,9 +58,9 @@ impl Targets {
         self.by_id.insert(id, number);
     }
 
-    /// Restores that target `number` owns a slot in `source`. Must be called after all targets are
-    /// loaded, in source order.
-    pub(crate) fn load_slot(&mut self, number: u32, source: u32) -> bool {
+    /// Records, while loading, that scrape target `number` owns a slot in `source`. Must be called
+    /// after all targets are loaded, in source order. Returns `false` if `number` is out of range.
+    pub(crate) fn load_slot_owner(&mut self, number: u32, source: u32) -> bool {
         let Some(target) = (number as usize).checked_sub(1).and_then(|at| self.targets.get_mut(at)) else {
             return false;
         };
@@ -70,8 +71,8 @@ impl Targets {
         true
     }
 
-    /// Finishes loading by freeing the target numbers that own no slot. The lowest number is last
-    /// in the free list.
+    /// Finishes loading by freeing the numbers of the targets that own no slot. The lowest number
+    /// is last in the free list.
     pub(crate) fn finish_loading(&mut self) {
         self.free_numbers =
             (1..).zip(&self.targets).filter(|(_, t)| t.n_slots == 0).map(|(at, _)| at).collect();
@@ -84,7 +85,8 @@ impl Targets {
         }
     }
 
-    /// Records that target `number` (0 = none) no longer owns one of its slots.
+    /// Records that scrape target `number` no longer owns one of its slots. Does nothing for 0,
+    /// which stands for no target.
     pub(crate) fn release_slot(&mut self, number: u32) {
         let Some(index) = (number as usize).checked_sub(1) else { return };
         let target = &mut self.targets[index];
@@ -92,14 +94,14 @@ impl Targets {
         if target.n_slots == 0 {
             self.by_id.remove(&target.id);
             *target = Target::default();
-            // The list is descending, so that the lowest number is reused first, as it is after a
-            // reload.
+            // The free list is sorted in descending order, so that the lowest target number is
+            // reused first, as it is after a reload.
             let position = self.free_numbers.partition_point(|f| *f > number);
             self.free_numbers.insert(position, number);
         }
     }
 
-    fn get_or_assign_number(&mut self, id: u64) -> u32 {
+    fn get_or_assign_target_number(&mut self, id: u64) -> u32 {
         if let Some(number) = self.by_id.get(&id) {
             return *number;
         }
@@ -136,7 +138,7 @@ impl Targets {
             return Vec::new();
         }
 
-        let number = self.get_or_assign_number(id);
+        let number = self.get_or_assign_target_number(id);
         self.targets[number as usize - 1].last_scrape = timestamp;
 
         let mut n_seen = 0;
@@ -225,14 +227,22 @@ mod tests {
             targets.record_scrape(9, (115, 115), &[(0, vec![0b101])], &mut sources),
             [(0, 1), (0, 64), (1, 0)]
         );
-        assert_eq!(targets.record_scrape(9, (115, 115), &[], &mut sources), [], "not newer");
+        assert_eq!(
+            targets.record_scrape(9, (115, 115), &[], &mut sources),
+            [],
+            "a scrape that is not newer is ignored"
+        );
         assert_eq!(
             targets.record_scrape(7, (116, 116), &[(0, vec![0b1])], &mut sources),
             [],
             "another target takes a slot over"
         );
 
-        assert_eq!(targets.record_scrape(9, (130, 130), &[], &mut sources), [(0, 2)], "the end of a target");
+        assert_eq!(
+            targets.record_scrape(9, (130, 130), &[], &mut sources),
+            [(0, 2)],
+            "an empty scrape marks the remaining slots stale"
+        );
         assert_eq!(targets.last_scrape_time(9), None);
         assert_eq!(targets.iter().collect::<Vec<_>>(), [(2, 7, 116)]);
         assert_eq!(targets.record_scrape(11, (140, 140), &[(1, vec![2])], &mut sources), []);

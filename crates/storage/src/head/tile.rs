@@ -21,7 +21,7 @@ const MAX_ROWS: usize = 128;
 /// The number of samples at which a sparse tile is always sealed.
 const MAX_SPARSE_SAMPLES: usize = 1 << 18;
 
-/// One sample of a row: slot and bits.
+/// One sample of a row, as (slot, bits of the float value).
 pub(crate) type Cell = (u32, u64);
 
 /// The open tile of a source.
@@ -61,26 +61,26 @@ struct SparseSample {
 }
 
 impl Tile {
-    /// Creates an empty tile for a source with `slots` slots.
-    pub(crate) fn new(sparse: bool, slots: usize) -> Self {
-        if sparse {
-            Self::Sparse(SparseTile { newest: vec![0; slots], ..SparseTile::default() })
+    /// Creates an empty tile for a source with `n_slots` slots.
+    pub(crate) fn new(is_sparse: bool, n_slots: usize) -> Self {
+        if is_sparse {
+            Self::Sparse(SparseTile { newest: vec![0; n_slots], ..SparseTile::default() })
         } else {
             Self::Dense(DenseTile {
-                stride: slots,
-                words_per_row: slots.div_ceil(64),
+                stride: n_slots,
+                words_per_row: n_slots.div_ceil(64),
                 ..DenseTile::default()
             })
         }
     }
 
-    /// Adds samples with one timestamp. Each must be newer than the samples of its slot, and
-    /// `cells` must be ascending. `slots` is the source's number of slots.
-    pub(crate) fn insert_row(&mut self, timestamp: i64, slots: usize, cells: &[Cell]) {
+    /// Adds samples that share one timestamp. Each must be newer than the samples of its slot, and
+    /// `cells` must be sorted by slot. `n_slots` is the source's number of slots.
+    pub(crate) fn insert_row(&mut self, timestamp: i64, n_slots: usize, cells: &[Cell]) {
         if let Self::Dense(dense) = self {
             match dense.search_row(timestamp) {
                 Err(_) if dense.is_mostly_empty() => *self = Self::Sparse(dense.to_sparse()),
-                found => return dense.insert_cells(found, timestamp, slots, cells),
+                found => return dense.insert_cells(found, timestamp, n_slots, cells),
             }
         }
         if let Self::Sparse(sparse) = self {
@@ -163,8 +163,8 @@ impl Tile {
         }
     }
 
-    /// Removes the samples in `range` of the slots whose bits are set.
-    pub(crate) fn remove(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
+    /// Removes the samples with timestamps in `range` from the slots in the bitmap `slots`.
+    pub(crate) fn remove_samples(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
         match self {
             Self::Dense(dense) => {
                 for row in 0..dense.timestamps.len() {
@@ -208,11 +208,12 @@ impl Tile {
     }
 
     /// Returns whether the source's next tile should be sparse.
-    pub(crate) fn next_is_sparse(&self) -> bool {
+    pub(crate) fn next_tile_is_sparse(&self) -> bool {
         match self {
             Self::Dense(_) => false,
             Self::Sparse(sparse) => {
-                // Counting can stop as soon as the distinct timestamps exceed this threshold.
+                // The next tile is sparse if this one has more distinct timestamps than this
+                // threshold, so counting stops there.
                 let Some(max_timestamps) = (sparse.samples.len() * 4).checked_div(sparse.n_active_slots)
                 else {
                     return false;
@@ -243,7 +244,7 @@ impl Tile {
     }
 
     /// Returns the UTC days of the tile's samples, ascending.
-    pub(crate) fn days(&self) -> Vec<i64> {
+    pub(crate) fn days_with_samples(&self) -> Vec<i64> {
         let mut days = Vec::new();
         let mut last = None;
         let mut add = |timestamp: i64| {
@@ -308,7 +309,7 @@ impl Tile {
     }
 
     /// Returns the memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         match self {
             Self::Dense(dense) => {
                 (dense.timestamps.capacity() + dense.values.capacity() + dense.present.capacity()) * 8
@@ -337,9 +338,9 @@ impl DenseTile {
         self.timestamps.len() >= 8 && self.n_samples * 8 < self.timestamps.len() * self.stride
     }
 
-    fn insert_cells(&mut self, found: Result<usize, usize>, timestamp: i64, slots: usize, cells: &[Cell]) {
-        if slots > self.stride {
-            self.grow_slots(slots);
+    fn insert_cells(&mut self, found: Result<usize, usize>, timestamp: i64, n_slots: usize, cells: &[Cell]) {
+        if n_slots > self.stride {
+            self.grow_slots(n_slots);
         }
         let row = found.unwrap_or_else(|at| {
             self.reserve_row();
@@ -359,7 +360,8 @@ impl DenseTile {
         self.n_samples += cells.len();
     }
 
-    /// Grows by quarters of a tile rather than by doubling, since most memory of a shard is here.
+    /// Reserves space for one more row. The buffers grow by a quarter of a tile rather than by
+    /// doubling, because tiles hold most of a shard's memory.
     fn reserve_row(&mut self) {
         if self.values.capacity() < self.values.len() + self.stride {
             let rows = TARGET_ROWS / 4;
@@ -369,9 +371,9 @@ impl DenseTile {
         }
     }
 
-    fn grow_slots(&mut self, slots: usize) {
-        let stride = slots;
-        let words = slots.div_ceil(64);
+    fn grow_slots(&mut self, n_slots: usize) {
+        let stride = n_slots;
+        let words = n_slots.div_ceil(64);
         let rows = self.timestamps.len();
         let mut values = Vec::with_capacity(rows.next_multiple_of(TARGET_ROWS / 4) * stride);
         let mut present = Vec::with_capacity(rows.next_multiple_of(TARGET_ROWS / 4) * words);
@@ -476,7 +478,7 @@ mod tests {
                 }
             }
 
-            tile.remove(&[0b10], &(10..=20));
+            tile.remove_samples(&[0b10], &(10..=20));
             let expected: Vec<_> =
                 model.get(&1).into_iter().flatten().filter(|(t, _)| !(10..=20).contains(*t)).map(|(t, b)| (*t, *b)).collect();
             prop_assert_eq!(slot_samples(&tile, 1), expected);
@@ -490,12 +492,12 @@ mod tests {
             tile.insert_row(i, 100, &[(i as u32, 1)]);
         }
         assert!(tile.is_sparse());
-        assert!(tile.next_is_sparse());
+        assert!(tile.next_tile_is_sparse());
         assert_eq!(slot_samples(&tile, 7), [(7, 1)]);
     }
 
     #[test]
-    fn full_rows_fill_a_tile() {
+    fn dense_tile_is_full_after_32_complete_rows() {
         let mut tile = Tile::new(false, 2);
         for i in 0..32 {
             assert!(!tile.is_full());

@@ -1,23 +1,24 @@
-//! Ordinal → numbers of its label pairs, as varints in blocks of 256 ordinals: about 15 + 4 bytes for ten labels.
+//! The forward index in memory: maps a series ordinal to the numbers of its label pairs. They are
+//! stored as varints in blocks of 256 ordinals, about 15 + 4 bytes for a series with ten labels.
 
-/// The number of ordinals in a block.
+/// The number of series ordinals in one block of the forward index.
 const BLOCK_LEN: usize = 256;
-/// The offset that marks an absent ordinal.
+/// The offset that marks an ordinal without a series.
 const ABSENT: u32 = u32::MAX;
 
 #[derive(Clone, Debug)]
 struct Block {
     offsets: [u32; BLOCK_LEN],
     bytes: Vec<u8>,
-    live: usize,
+    n_live: usize,
     /// The number of removed series that still occupy space in `bytes`.
-    dead: usize,
+    n_removed: usize,
 }
 
 impl Block {
     /// Drops the bytes of removed series. Ordinals are reused, so under churn one long-lived series
     /// would otherwise make the block grow forever.
-    fn compact(&mut self) {
+    fn drop_removed_series(&mut self) {
         let old = std::mem::take(&mut self.bytes);
         for offset in self.offsets.iter_mut().filter(|offset| **offset != ABSENT) {
             let series = &old[*offset as usize..];
@@ -28,7 +29,7 @@ impl Block {
             *offset = self.bytes.len() as u32;
             self.bytes.extend_from_slice(&series[..series.len() - rest.len()]);
         }
-        self.dead = 0;
+        self.n_removed = 0;
     }
 }
 
@@ -43,7 +44,7 @@ fn block_and_offset(ordinal: u32) -> (usize, usize) {
 }
 
 impl ForwardIndex {
-    /// Stores the pairs of a new `ordinal`.
+    /// Stores the label pair numbers of the new series `ordinal`.
     #[allow(
         clippy::cast_possible_truncation,
         reason = "256 series' pairs are far below 4 GiB; low bits are wanted"
@@ -54,7 +55,7 @@ impl ForwardIndex {
             self.blocks.resize_with(block + 1, || None);
         }
         let block = self.blocks[block].get_or_insert_with(|| {
-            Box::new(Block { offsets: [ABSENT; BLOCK_LEN], bytes: Vec::new(), live: 0, dead: 0 })
+            Box::new(Block { offsets: [ABSENT; BLOCK_LEN], bytes: Vec::new(), n_live: 0, n_removed: 0 })
         });
 
         block.offsets[offset] = block.bytes.len() as u32;
@@ -66,32 +67,33 @@ impl ForwardIndex {
             block.bytes.push(number as u8);
         }
 
-        block.live += 1;
-        if block.live == BLOCK_LEN {
+        block.n_live += 1;
+        if block.n_live == BLOCK_LEN {
             block.bytes.shrink_to_fit();
         }
     }
 
-    /// Removes the pairs of `ordinal`.
+    /// Removes the label pairs of series `ordinal`.
     pub(super) fn remove(&mut self, ordinal: u32) {
         let (block_index, offset) = block_and_offset(ordinal);
         let Some(slot) = self.blocks.get_mut(block_index) else { return };
         let Some(block) = slot else { return };
         if block.offsets[offset] != ABSENT {
             block.offsets[offset] = ABSENT;
-            block.live -= 1;
-            block.dead += 1;
-            if block.live == 0 {
+            block.n_live -= 1;
+            block.n_removed += 1;
+            if block.n_live == 0 {
                 *slot = None;
-            } else if block.dead >= BLOCK_LEN {
-                block.compact();
+            } else if block.n_removed >= BLOCK_LEN {
+                block.drop_removed_series();
             }
         }
     }
 
-    /// Returns the pairs of `ordinal`, ordered by label name. Empty if the ordinal is absent.
+    /// Returns the label pair numbers of series `ordinal`, ordered by label name. The iterator is
+    /// empty if the series is absent.
     #[inline]
-    pub(super) fn pairs(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
+    pub(super) fn pair_numbers(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
         let (block, offset) = block_and_offset(ordinal);
         let block = self.blocks.get(block).and_then(Option::as_deref);
         let mut rest = block.map_or(&[][..], |b| b.bytes.get(b.offsets[offset] as usize..).unwrap_or(&[]));
@@ -103,7 +105,7 @@ impl ForwardIndex {
     }
 
     /// Returns the approximate heap memory use in bytes.
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let blocks = self.blocks.iter().flatten().map(|b| size_of::<Block>() + b.bytes.capacity());
         self.blocks.capacity() * size_of::<usize>() + blocks.sum::<usize>()
     }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::hash::BuildHasher;
 
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
-use model::labels::push_pair;
+use model::labels::push_label_pair;
 use model::seam::Terms;
 use model::strings::widen_hash;
 use model::{Labels, Matcher, StringList};
@@ -14,10 +14,10 @@ use super::forward::ForwardIndex;
 use super::postings::{Postings, PostingsView};
 use super::query::{self, IndexView};
 use super::values::{LabelValues, ValueRef};
-use super::{IndexError, SeriesIndex, Witnesses, seal};
+use super::{IndexError, SeriesIndex, TermsWithSeries, seal};
 use crate::blocks::Blocks;
 
-/// The number of values that are processed per batch, so that their cache misses overlap.
+/// The number of label values that are processed per batch, so that their cache misses overlap.
 const VALUE_BATCH_LEN: usize = 128;
 
 /// The index of a growing set of series.
@@ -29,14 +29,14 @@ pub struct MemIndex {
     names: Vec<LabelName>,
     name_numbers: HashMap<Box<str>, u32>,
     pairs: Blocks<LabelPair>,
-    /// The hash and number of each pair. Storing the hash lets the table grow without reading the
-    /// texts.
+    /// The hash and number of each label pair. Storing the hash lets the table grow without reading
+    /// the label strings.
     pair_numbers: HashTable<(u32, u32)>,
     hasher: DefaultHashBuilder,
     all_series: RoaringBitmap,
     forward: ForwardIndex,
     /// The number of series inserted since the bitmaps were last optimized.
-    unoptimized: u64,
+    inserts_since_optimize: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -50,17 +50,18 @@ pub(super) struct LabelPair {
     pub(super) name: u32,
     value: ValueRef,
     pub(super) postings: Postings,
-    /// The first and last ordinal of the postings. Reading them from the postings takes up to three
-    /// cache misses.
+    /// The first and last series ordinal in the postings. They are cached here because reading them
+    /// from the postings takes up to three cache misses.
     first: u32,
     last: u32,
-    /// The postings contain every ordinal from this one to `last`.
+    /// The start of a run of consecutive ordinals at the end of the postings: every ordinal from
+    /// here to `last` is present.
     tail_run_start: u32,
 }
 
 impl LabelPair {
-    /// Adds the ordinals from `first` to `last`.
-    fn insert(&mut self, first: u32, last: u32) {
+    /// Adds the series with the ordinals `first..=last` to the postings of this label pair.
+    fn insert_ordinals(&mut self, first: u32, last: u32) {
         let was_empty = matches!(self.postings, Postings::None);
         self.postings.insert_run(first..=last);
         if was_empty || first > self.last.saturating_add(1) {
@@ -103,7 +104,7 @@ impl MemIndex {
         let mut overflow = Vec::new();
         for (name, value) in labels {
             let number = self.intern_pair(name, value);
-            self.pairs[number].insert(ordinal, ordinal);
+            self.pairs[number].insert_ordinals(ordinal, ordinal);
             match pairs.get_mut(len) {
                 Some(slot) => {
                     *slot = number;
@@ -121,11 +122,11 @@ impl MemIndex {
         self.record_inserts(1);
     }
 
-    /// Adds new series with the ordinals from `first` on. Neighbours share most label pairs, and each run of a pair costs
-    /// one lookup and one insertion.
+    /// Adds new series with consecutive ordinals, starting at `first`. Adjacent series share most
+    /// label pairs, and a run of series with the same pair costs only one lookup and one insertion.
     pub fn insert_consecutive<'a>(&mut self, first: u32, series: impl IntoIterator<Item = &'a Labels>) {
-        // For each label position of the previous series: the pair with the start of its run, and
-        // the pair's number.
+        // For each label position of the previous series, `runs` holds the label pair and the first
+        // ordinal of its run, and `numbers` holds the pair's number.
         let mut runs = Vec::new();
         let mut numbers = Vec::new();
         let mut ordinal = first;
@@ -136,40 +137,40 @@ impl MemIndex {
                     runs.push((pair, ordinal));
                     numbers.push(self.intern_pair(pair.0, pair.1));
                 } else if runs[len].0 != pair {
-                    self.pairs[numbers[len]].insert(runs[len].1, ordinal - 1);
+                    self.pairs[numbers[len]].insert_ordinals(runs[len].1, ordinal - 1);
                     (runs[len], numbers[len]) = ((pair, ordinal), self.intern_pair(pair.0, pair.1));
                 }
                 len += 1;
             }
 
             for ((_, start), number) in runs.drain(len..).zip(numbers.drain(len..)) {
-                self.pairs[number].insert(start, ordinal - 1);
+                self.pairs[number].insert_ordinals(start, ordinal - 1);
             }
             self.forward.insert(ordinal, &numbers);
             ordinal += 1;
         }
 
         for ((_, start), number) in runs.into_iter().zip(numbers) {
-            self.pairs[number].insert(start, ordinal - 1);
+            self.pairs[number].insert_ordinals(start, ordinal - 1);
         }
         let added = self.all_series.insert_range(first..ordinal);
         self.record_inserts(added);
     }
 
-    fn record_inserts(&mut self, series: u64) {
-        self.unoptimized += series;
-        if self.unoptimized >= 1024 && self.unoptimized * 4 >= self.all_series.len() {
-            self.optimize();
+    fn record_inserts(&mut self, n_series: u64) {
+        self.inserts_since_optimize += n_series;
+        if self.inserts_since_optimize >= 1024 && self.inserts_since_optimize * 4 >= self.all_series.len() {
+            self.optimize_bitmaps();
         }
     }
 
     /// Converts the bitmaps to their smallest representation. Runs automatically each time the
     /// index has grown by a third.
-    pub fn optimize(&mut self) {
-        self.unoptimized = 0;
+    pub fn optimize_bitmaps(&mut self) {
+        self.inserts_since_optimize = 0;
         self.all_series.optimize();
         for pair in self.pairs.iter_mut() {
-            pair.postings.optimize();
+            pair.postings.optimize_bitmap();
         }
     }
 
@@ -188,7 +189,7 @@ impl MemIndex {
         let ordinals = ordinals & &self.all_series;
         let mut affected_pairs: Vec<u32> = Vec::new();
         for ordinal in &ordinals {
-            affected_pairs.extend(self.forward.pairs(ordinal));
+            affected_pairs.extend(self.forward.pair_numbers(ordinal));
             self.forward.remove(ordinal);
         }
         self.all_series -= &ordinals;
@@ -221,7 +222,7 @@ impl MemIndex {
             }
         }
 
-        self.pairs.shrink();
+        self.pairs.free_empty_blocks();
         if self.pair_numbers.capacity() > 1024 && self.pair_numbers.capacity() / 4 > self.pair_numbers.len() {
             self.pair_numbers.shrink_to_fit(|(hash, _)| widen_hash(*hash));
         }
@@ -230,21 +231,21 @@ impl MemIndex {
     /// Appends the canonical bytes of the labels of `ordinal` (`Labels::as_bytes`). Appends nothing
     /// if the series is absent.
     pub fn append_label_bytes(&self, ordinal: u32, out: &mut Vec<u8>) {
-        for number in self.forward.pairs(ordinal) {
+        for number in self.forward.pair_numbers(ordinal) {
             let (name, value) = self.name_and_value(&self.pairs[number]);
-            push_pair(out, name, value);
+            push_label_pair(out, name, value);
         }
     }
 
     fn series_labels(&self, ordinal: u32) -> Labels {
-        self.labels_from_pairs(self.forward.pairs(ordinal))
+        self.labels_from_pairs(self.forward.pair_numbers(ordinal))
     }
 
     fn labels_from_pairs(&self, pairs: impl Iterator<Item = u32>) -> Labels {
-        Labels::from_sorted(pairs.map(|number| self.name_and_value(&self.pairs[number])))
+        Labels::from_sorted_pairs(pairs.map(|number| self.name_and_value(&self.pairs[number])))
     }
 
-    /// Returns the name and value of a pair.
+    /// Returns the label name and value of `pair`.
     #[inline]
     pub(super) fn name_and_value(&self, pair: &LabelPair) -> (&str, &str) {
         let name = &self.names[pair.name as usize];
@@ -255,8 +256,8 @@ impl MemIndex {
     /// `names`.
     pub(crate) fn label_reader(&self, names: Option<&[String]>) -> impl FnMut(u32) -> Labels + '_ {
         let numbers = |names: &[String]| {
-            let known = names.iter().filter_map(|name| self.name_numbers.get(name.as_str()));
-            let mut numbers: Vec<u32> = known.copied().collect();
+            let existing_names = names.iter().filter_map(|name| self.name_numbers.get(name.as_str()));
+            let mut numbers: Vec<u32> = existing_names.copied().collect();
             numbers.sort_unstable();
             numbers
         };
@@ -270,7 +271,7 @@ impl MemIndex {
             let Some(wanted) = &wanted else { return self.series_labels(ordinal) };
             pairs.clear();
             let is_wanted = |pair: &u32| wanted.binary_search(&self.pairs[*pair].name).is_ok();
-            pairs.extend(self.forward.pairs(ordinal).filter(is_wanted));
+            pairs.extend(self.forward.pair_numbers(ordinal).filter(is_wanted));
             if pairs != last_pairs {
                 last_labels = self.labels_from_pairs(pairs.iter().copied());
                 std::mem::swap(&mut pairs, &mut last_pairs);
@@ -279,13 +280,14 @@ impl MemIndex {
         }
     }
 
-    /// Prefetches the pairs of these series into the CPU cache, so that their cache misses overlap.
-    pub(crate) fn prefetch(&self, ordinals: impl Iterator<Item = u32>) {
-        std::hint::black_box(ordinals.filter_map(|ordinal| self.forward.pairs(ordinal).next()).max());
+    /// Prefetches the label pairs of the series `ordinals` into the CPU cache, so that their cache
+    /// misses overlap.
+    pub(crate) fn prefetch_label_pairs(&self, ordinals: impl Iterator<Item = u32>) {
+        std::hint::black_box(ordinals.filter_map(|ordinal| self.forward.pair_numbers(ordinal).next()).max());
     }
 
     /// Returns the number of values of label `name`.
-    pub(crate) fn n_values(&self, name: &str) -> usize {
+    pub(crate) fn n_label_values(&self, name: &str) -> usize {
         self.name_numbers.get(name).map_or(0, |number| self.names[*number as usize].values.len())
     }
 
@@ -310,12 +312,12 @@ impl MemIndex {
         &self.pairs[number]
     }
 
-    /// Returns the pair numbers of a series, ordered by label name.
+    /// Returns the label pair numbers of a series, ordered by label name.
     pub(super) fn series_pairs(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
-        self.forward.pairs(ordinal)
+        self.forward.pair_numbers(ordinal)
     }
 
-    /// Returns the number of the pair, and interns the pair if it is new.
+    /// Returns the number of the label pair, and interns the pair if it is new.
     #[allow(clippy::cast_possible_truncation, reason = "2^32 pairs would not fit into memory")]
     fn intern_pair(&mut self, name: &str, value: &str) -> u32 {
         let name_number = match self.name_numbers.get(name) {
@@ -397,7 +399,7 @@ impl IndexView for MemIndex {
         visit: &mut query::ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError> {
         let values = &self.names[name as usize].values;
-        for value in values.starting_with(prefix) {
+        for value in values.values_with_prefix(prefix) {
             if !visit(&values[value], &|| Ok(self.pairs[value.pair].postings.as_view()))? {
                 break;
             }
@@ -405,24 +407,27 @@ impl IndexView for MemIndex {
         Ok(())
     }
 
-    /// Works on batches of values, so that their cache misses overlap. The series of a value are
-    /// mostly contiguous, in which case its postings need not be read.
-    fn value_witnesses(
+    /// Processes the label values in batches, so that their cache misses overlap. The series with
+    /// one value mostly have consecutive ordinals, in which case its postings need not be read.
+    fn values_with_series(
         &self,
         name: u32,
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Witnesses, IndexError> {
+    ) -> Result<TermsWithSeries, IndexError> {
         let values = &self.names[name as usize].values;
         let capacity = values.len().min(8 * VALUE_BATCH_LEN);
-        let mut witnesses =
-            Witnesses { terms: StringList::with_capacity(capacity), series: Vec::with_capacity(capacity) };
+        let mut found = TermsWithSeries {
+            terms: StringList::with_capacity(capacity),
+            series: Vec::with_capacity(capacity),
+        };
         let mut wanted_values = Vec::with_capacity(VALUE_BATCH_LEN);
         let mut candidates = Vec::with_capacity(VALUE_BATCH_LEN);
         let pair_of = |value: &ValueRef| &self.pairs[value.pair];
 
-        for batch in values.batches(VALUE_BATCH_LEN) {
-            // The more selective filter runs first.
+        for batch in values.iter_batches(VALUE_BATCH_LEN) {
+            // Filters by the series in `within` before calling `is_wanted`, because `within` is the
+            // more selective filter.
             if let Some(set) = within {
                 candidates.extend(batch.iter().map(pair_of).map(|pair| (pair, pair.last)));
                 candidates.retain_mut(|(pair, last)| {
@@ -439,10 +444,10 @@ impl IndexView for MemIndex {
                     Some(set) if last < pair.tail_run_start => pair.postings.as_view().last_in_set(set),
                     _ => Some(last),
                 };
-                witnesses.add_term(&values[pair.value], series);
+                found.add_term(&values[pair.value], series);
             }
         }
-        Ok(witnesses)
+        Ok(found)
     }
 
     fn name_text(&self, name: u32) -> Result<&str, IndexError> {
@@ -458,11 +463,11 @@ impl IndexView for MemIndex {
         within: &RoaringBitmap,
         visit: &mut query::PairsVisitor<'_>,
     ) -> Result<(), IndexError> {
-        self.prefetch(within.iter().take(1 << 12));
+        self.prefetch_label_pairs(within.iter().take(1 << 12));
         let mut pairs = Vec::new();
         for ordinal in within {
             pairs.clear();
-            pairs.extend(self.forward.pairs(ordinal).map(|n| (self.pairs[n].name, n)));
+            pairs.extend(self.forward.pair_numbers(ordinal).map(|n| (self.pairs[n].name, n)));
             if (!pairs.is_empty() || self.all_series.contains(ordinal)) && !visit(ordinal, &pairs)? {
                 break;
             }
@@ -476,17 +481,17 @@ impl SeriesIndex for MemIndex {
         Cow::Borrowed(&self.all_series)
     }
 
-    fn select(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
+    fn select_series(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
         query::select_series(self, matchers)
     }
 
-    fn find_witnesses(
+    fn find_terms_with_series(
         &self,
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Witnesses, IndexError> {
-        query::find_witnesses(self, terms, within, is_wanted)
+    ) -> Result<TermsWithSeries, IndexError> {
+        query::find_terms_with_series(self, terms, within, is_wanted)
     }
 
     fn series_with_term(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
@@ -510,19 +515,19 @@ impl SeriesIndex for MemIndex {
         Ok(())
     }
 
-    fn labels(&self, ordinal: u32) -> Result<Option<Labels>, IndexError> {
+    fn get_labels(&self, ordinal: u32) -> Result<Option<Labels>, IndexError> {
         Ok(self.all_series.contains(ordinal).then(|| self.series_labels(ordinal)))
     }
 
-    fn memory(&self) -> usize {
-        let postings =
-            self.pairs.iter().map(|pair| pair.postings.memory()).sum::<usize>() + self.pairs.memory();
+    fn memory_bytes(&self) -> usize {
+        let postings = self.pairs.iter().map(|pair| pair.postings.memory_bytes()).sum::<usize>()
+            + self.pairs.memory_bytes();
         let names: usize = self
             .names
             .iter()
-            .map(|name| size_of::<LabelName>() + 64 + name.text.len() + name.values.memory())
+            .map(|name| size_of::<LabelName>() + 64 + name.text.len() + name.values.memory_bytes())
             .sum();
         let table = self.pair_numbers.capacity() * 10;
-        self.forward.memory() + self.all_series.serialized_size() + postings + names + table
+        self.forward.memory_bytes() + self.all_series.serialized_size() + postings + names + table
     }
 }

@@ -46,21 +46,21 @@ use roaring::RoaringBitmap;
 /// An error from building or reading a sealed index. An in-memory index never fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
-    /// The data was written by a newer version, or is not an index.
+    /// The index was written by a newer version, or the bytes are not an index.
     #[error("index has format version {0}, this binary supports {known}", known = seal::VERSION)]
     Version(u8),
     /// The checksum does not match the data.
     #[error("index checksum is {found:08x}, computed {expected:08x}")]
     Checksum {
-        /// The checksum stored in the block.
+        /// The checksum stored in the serialized index.
         found: u32,
-        /// The checksum computed from the block's bytes.
+        /// The checksum computed from the bytes of the serialized index.
         expected: u32,
     },
-    /// The data cannot be decoded, although the checksum matches.
+    /// The index cannot be decoded, although its checksum matches.
     #[error("index has an invalid {0}")]
     Format(&'static str),
-    /// The block would be larger than 4 GiB.
+    /// The serialized index would be larger than 4 GiB.
     #[error("index is too large to be sealed")]
     TooLarge,
 }
@@ -71,17 +71,17 @@ pub trait SeriesIndex {
     fn all_series(&self) -> Cow<'_, RoaringBitmap>;
 
     /// Returns the series that satisfy all `matchers`, or all series if there are no matchers.
-    fn select(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError>;
+    fn select_series(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError>;
 
     /// Returns the label names or values that pass `is_wanted` and occur in a series (one of
-    /// `within`, if set). Each comes with a witness: a series that has it, preferably one with a
-    /// high ordinal.
-    fn find_witnesses(
+    /// `within`, if set). Each comes with an example series that has it, preferably one with a high
+    /// ordinal.
+    fn find_terms_with_series(
         &self,
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Witnesses, IndexError>;
+    ) -> Result<TermsWithSeries, IndexError>;
 
     /// Returns the series that have the label name or value `term`.
     fn series_with_term(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError>;
@@ -98,7 +98,7 @@ pub trait SeriesIndex {
     ) -> Result<(), IndexError>;
 
     /// Returns the labels of one series.
-    fn labels(&self, ordinal: u32) -> Result<Option<Labels>, IndexError> {
+    fn get_labels(&self, ordinal: u32) -> Result<Option<Labels>, IndexError> {
         let mut found = None;
         self.visit_labels(&RoaringBitmap::from_iter([ordinal]), &mut |_, labels| {
             found = Some(labels);
@@ -108,20 +108,21 @@ pub trait SeriesIndex {
     }
 
     /// Returns the approximate memory use in bytes.
-    fn memory(&self) -> usize;
+    fn memory_bytes(&self) -> usize;
 }
 
-/// Label names or values, each with a *witness*: one series that has it.
+/// Label names or values, each with one example series that has it.
 #[derive(Debug, Default)]
-pub struct Witnesses {
+pub struct TermsWithSeries {
     /// The distinct label names or values.
     pub terms: model::StringList,
-    /// The ordinal of the witness for each term.
+    /// For each label name or value in `terms`, the ordinal of one series that has it.
     pub series: Vec<u32>,
 }
 
-impl Witnesses {
-    /// Adds `term` if it has a witness `series`.
+impl TermsWithSeries {
+    /// Adds the label name or value `term` with its example `series`. Does nothing if `series` is
+    /// `None`.
     fn add_term(&mut self, term: &str, series: Option<u32>) {
         if let Some(series) = series {
             self.terms.push(term);

@@ -1,16 +1,17 @@
-//! The ordinals of one label pair: one, a few in a sorted list, or a bitmap.
+//! The postings of one label pair: the ordinals of its series, as a single ordinal, a short sorted
+//! list, or a bitmap.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use roaring::RoaringBitmap;
 
-/// The maximum length of a sorted list. Longer lists become bitmaps.
+/// The maximum number of ordinals that postings keep in a sorted list. Longer lists become bitmaps.
 const MAX_LIST_LEN: usize = 64;
 /// Below this number of candidate series, each one is looked up in the postings separately.
 const POINT_LOOKUP_LIMIT: usize = 8;
 
-/// The ordinals of a pair in memory.
+/// The ordinals of the series that have one label pair, in memory.
 #[derive(Clone, Debug)]
 pub(super) enum Postings {
     None,
@@ -80,8 +81,8 @@ impl Postings {
         }
     }
 
-    /// Returns the number of ordinals that are not in `excluded`.
-    pub(super) fn len_without(&self, excluded: &RoaringBitmap) -> u64 {
+    /// Returns the number of series in the postings that are not in `excluded`.
+    pub(super) fn len_excluding(&self, excluded: &RoaringBitmap) -> u64 {
         let ids = self.as_view();
         if excluded.is_empty() {
             return ids.len();
@@ -92,8 +93,8 @@ impl Postings {
         }
     }
 
-    /// Converts a bitmap to its smallest representation.
-    pub(super) fn optimize(&mut self) {
+    /// Converts the postings to their smallest representation, if they are a bitmap.
+    pub(super) fn optimize_bitmap(&mut self) {
         if let Self::Many(many) = self {
             many.optimize();
         }
@@ -109,7 +110,7 @@ impl Postings {
     }
 
     /// Returns the approximate heap memory use in bytes.
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         match self {
             Self::None | Self::One(_) => 0,
             Self::Few(few) => few.capacity() * 4,
@@ -118,12 +119,12 @@ impl Postings {
     }
 }
 
-/// A read-only view of the ordinals of a pair.
+/// A read-only view of the postings (series ordinals) of one label pair.
 #[derive(Clone, Debug)]
 pub(super) enum PostingsView<'a> {
-    /// A sorted list.
+    /// Postings stored as a sorted list of series ordinals.
     Few(Cow<'a, [u32]>),
-    /// A bitmap.
+    /// Postings stored as a bitmap of series ordinals.
     Many(Cow<'a, RoaringBitmap>),
 }
 
@@ -142,7 +143,8 @@ impl PostingsView<'_> {
         }
     }
 
-    /// Returns the range from the first to the last ordinal.
+    /// Returns the range from the first to the last series ordinal in the postings, or `None` if
+    /// they are empty.
     pub(super) fn ordinal_range(&self) -> Option<RangeInclusive<u32>> {
         let first = match self {
             Self::Few(few) => few.first().copied(),
@@ -165,7 +167,7 @@ impl PostingsView<'_> {
         }
     }
 
-    /// Returns the intersection with `set`.
+    /// Returns the series that are both in the postings and in `set`.
     pub(super) fn intersect(&self, set: &RoaringBitmap) -> RoaringBitmap {
         match self {
             Self::Few(few) => collect_bitmap(few.iter().copied().filter(|id| set.contains(*id))),
@@ -173,10 +175,10 @@ impl PostingsView<'_> {
         }
     }
 
-    /// Returns the highest ordinal that is also in `set`.
+    /// Returns the highest series ordinal that is both in the postings and in `set`.
     pub(super) fn last_in_set(&self, set: &RoaringBitmap) -> Option<u32> {
-        // The series of a value are mostly contiguous. In that case this is the result, or there is
-        // none.
+        // Postings mostly hold consecutive ordinals. Then the last ordinal of `set` within their
+        // range is already the result.
         let last = set.range(self.ordinal_range()?).next_back()?;
         match self {
             Self::Few(few) => few.iter().rev().copied().find(|id| *id <= last && set.contains(*id)),
@@ -209,14 +211,14 @@ pub(super) struct PostingsUnion<'w> {
 }
 
 impl<'w> PostingsUnion<'w> {
-    /// Creates an empty union, restricted to the series `within` if that is set.
+    /// Creates an empty union of postings, restricted to the series `within` if that is set.
     pub(super) fn new(within: Option<&'w RoaringBitmap>) -> Self {
         Self { within, few: Vec::new(), many: RoaringBitmap::new() }
     }
 
     pub(super) fn add_postings(&mut self, ids: &PostingsView<'_>) {
-        // The series of a value are mostly contiguous, so few series of `within` lie in their
-        // range.
+        // Postings mostly hold consecutive ordinals, so often only a few series of `within` lie in
+        // their range. Those are looked up one by one.
         if let (Some(set), Some(span)) = (self.within, ids.ordinal_range())
             && set.range(span.clone()).take(POINT_LOOKUP_LIMIT).count() < POINT_LOOKUP_LIMIT
         {

@@ -12,7 +12,7 @@ use model::{MatchOp, Matcher};
 use roaring::RoaringBitmap;
 
 use super::postings::{PostingsUnion, PostingsView, collect_bitmap};
-use super::{IndexError, Witnesses};
+use super::{IndexError, TermsWithSeries};
 
 /// A callback that receives a label value and a function that loads its postings. Returns whether
 /// to continue.
@@ -26,8 +26,8 @@ pub(super) type PairsVisitor<'a> = dyn FnMut(u32, &[(u32, u32)]) -> Result<bool,
 /// The low-level index access that the queries in this module need. Names and values are identified
 /// by index-specific numbers.
 pub(super) trait IndexView {
-    /// The cost of reading a series' pairs, relative to testing a value and adding its postings to
-    /// a union.
+    /// The cost of reading the label pairs of one series, relative to testing one label value and
+    /// adding its postings to a union.
     const PAIRS_COST: u64;
     /// Returns the ordinals of all series.
     fn all_ordinals(&self) -> &RoaringBitmap;
@@ -39,51 +39,51 @@ pub(super) trait IndexView {
     fn value_count(&self, name: u32) -> Result<usize, IndexError>;
     /// Returns the series that have this label pair.
     fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError>;
-    /// Visits the values of a name that start with `prefix`, in mostly ascending order.
+    /// Visits the values of label `name` that start with `prefix`, in mostly ascending order.
     fn visit_values<'s>(
         &'s self,
         name: u32,
         prefix: &str,
         visit: &mut ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError>;
-    /// Returns the values of a name that pass `is_wanted`, each with its last series (among those
-    /// `within`, if set).
-    fn value_witnesses(
+    /// Returns the values of label `name` that pass `is_wanted`, each with the highest series
+    /// ordinal that has it (among those `within`, if set).
+    fn values_with_series(
         &self,
         name: u32,
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Witnesses, IndexError> {
-        let mut witnesses = Witnesses::default();
+    ) -> Result<TermsWithSeries, IndexError> {
+        let mut found = TermsWithSeries::default();
         self.visit_values(name, "", &mut |value, ids| {
             if is_wanted(value) {
-                witnesses.add_term(value, pick_witness(&ids()?, within));
+                found.add_term(value, last_series_within(&ids()?, within));
             }
             Ok(true)
         })?;
-        Ok(witnesses)
+        Ok(found)
     }
-    /// Returns the text of a name number from [`Self::visit_pairs`].
+    /// Returns the label name for a name number from [`Self::visit_pairs`].
     fn name_text(&self, name: u32) -> Result<&str, IndexError>;
-    /// Returns the text of a value number from [`Self::visit_pairs`].
+    /// Returns the label value for a value number from [`Self::visit_pairs`].
     fn value_text(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError>;
-    /// Visits the pairs of each existing series in `within`, in ascending order of ordinals.
+    /// Visits the label pairs of each existing series in `within`, in ascending order of ordinals.
     fn visit_pairs(&self, within: &RoaringBitmap, visit: &mut PairsVisitor<'_>) -> Result<(), IndexError>;
 }
 
-/// A bound on the values that the expression of a matcher (not its negation) matches.
+/// The label values that a matcher's string or regular expression can match, ignoring any negation.
 enum ValueBound<'m> {
-    /// Exactly the value of an equality matcher.
+    /// The matcher is `=` or `!=`, so only its own value matches.
     One,
-    /// Exactly these values.
+    /// The regular expression matches exactly the listed label values.
     Set(&'m [String]),
-    /// Only values with this prefix.
+    /// The regular expression matches only label values with this prefix.
     Prefix(&'m str),
-    /// Every value, and the empty string.
+    /// The regular expression matches every label value, and the empty string.
     Anything,
 }
 
-fn value_bound(matcher: &Matcher) -> ValueBound<'_> {
+fn matcher_value_bound(matcher: &Matcher) -> ValueBound<'_> {
     match matcher.regex() {
         None => ValueBound::One,
         Some(regex) if regex.matches_all() => ValueBound::Anything,
@@ -137,7 +137,7 @@ pub(super) fn select_series<V: IndexView>(
     for (matcher, name) in requiring_label {
         result = Some(match result {
             Some(set) if set.is_empty() => return Ok(set),
-            Some(set) if filter_is_cheaper(view, &set, matcher, name)? => {
+            Some(set) if is_filtering_series_cheaper(view, &set, matcher, name)? => {
                 filter_by_matcher(view, &set, matcher, name)?
             }
             Some(set) => select_by_value(view, matcher, name, true, Some(&set))?,
@@ -154,9 +154,9 @@ pub(super) fn select_series<V: IndexView>(
             if let Some(ids) = view.find_postings(name, matcher.value())? {
                 ids.subtract_from(&mut result);
             }
-        } else if matches!(value_bound(matcher), ValueBound::Anything) {
+        } else if matches!(matcher_value_bound(matcher), ValueBound::Anything) {
             // `=~".*"` excludes no series.
-        } else if filter_is_cheaper(view, &result, matcher, name)? {
+        } else if is_filtering_series_cheaper(view, &result, matcher, name)? {
             result = filter_by_matcher(view, &result, matcher, name)?;
         } else {
             result -= select_by_value(view, matcher, name, false, Some(&result))?;
@@ -165,7 +165,7 @@ pub(super) fn select_series<V: IndexView>(
     Ok(result)
 }
 
-fn filter_is_cheaper<V: IndexView>(
+fn is_filtering_series_cheaper<V: IndexView>(
     view: &V,
     set: &RoaringBitmap,
     matcher: &Matcher,
@@ -173,11 +173,11 @@ fn filter_is_cheaper<V: IndexView>(
 ) -> Result<bool, IndexError> {
     let cost = set.len() * V::PAIRS_COST;
     let n_values = view.value_count(name)? as u64;
-    let values = match value_bound(matcher) {
+    let values = match matcher_value_bound(matcher) {
         ValueBound::One => 1,
         ValueBound::Set(values) => values.len() as u64,
-        // Counting may compare the prefix with all unsorted values, which is not worth it for a
-        // handful of series.
+        // Counting the values with the prefix may compare it with all unsorted values, which is not
+        // worth it for a handful of series.
         ValueBound::Prefix(prefix) if !prefix.is_empty() && (cost..cost * 32).contains(&n_values) => {
             let mut count = 0;
             view.visit_values(name, prefix, &mut |_, _| {
@@ -236,7 +236,7 @@ fn select_by_value<V: IndexView>(
     // True if the wanted values are those that the expression itself matches, ignoring negation.
     let wants_expression_matches = negated != should_match;
 
-    let (prefix, accepts_all) = match value_bound(matcher) {
+    let (prefix, accepts_all) = match matcher_value_bound(matcher) {
         ValueBound::Set(values) if wants_expression_matches => {
             for value in values {
                 if let Some(ids) = view.find_postings(name, value)? {
@@ -259,21 +259,22 @@ fn select_by_value<V: IndexView>(
     Ok(union.finish())
 }
 
-/// Implements [`super::SeriesIndex::find_witnesses`].
-pub(super) fn find_witnesses<V: IndexView>(
+/// Returns the label names or values that pass `is_wanted`, each with a series that has it.
+/// Implements [`super::SeriesIndex::find_terms_with_series`].
+pub(super) fn find_terms_with_series<V: IndexView>(
     view: &V,
     terms: Terms<'_>,
     within: Option<&RoaringBitmap>,
     is_wanted: &dyn Fn(&str) -> bool,
-) -> Result<Witnesses, IndexError> {
-    let Terms::ValuesOf(name) = terms else { return name_witnesses(view, within, is_wanted) };
-    let Some(name) = view.find_name(name)? else { return Ok(Witnesses::default()) };
+) -> Result<TermsWithSeries, IndexError> {
+    let Terms::ValuesOf(name) = terms else { return names_with_series(view, within, is_wanted) };
+    let Some(name) = view.find_name(name)? else { return Ok(TermsWithSeries::default()) };
     let n_values = view.value_count(name)? as u64;
     let Some(small_set) = within.filter(|set| set.len() * V::PAIRS_COST < n_values) else {
-        return view.value_witnesses(name, within, is_wanted);
+        return view.values_with_series(name, within, is_wanted);
     };
 
-    let mut found = Witnesses::default();
+    let mut found = TermsWithSeries::default();
     for (value, series) in
         last_series_by_key(view, small_set, |(pair_name, value)| (*pair_name == name).then_some(*value))?
     {
@@ -285,21 +286,21 @@ pub(super) fn find_witnesses<V: IndexView>(
 
 /// Returns the label names that pass `is_wanted`, each with a series that has it (among those
 /// `within`, if set).
-fn name_witnesses<V: IndexView>(
+fn names_with_series<V: IndexView>(
     view: &V,
     within: Option<&RoaringBitmap>,
     is_wanted: &dyn Fn(&str) -> bool,
-) -> Result<Witnesses, IndexError> {
+) -> Result<TermsWithSeries, IndexError> {
     let small_set = within.filter(|set| set.len() <= 1024);
     let last_by_name =
         small_set.map(|set| last_series_by_key(view, set, |(name, _)| Some(*name))).transpose()?;
 
-    let mut found = Witnesses::default();
+    let mut found = TermsWithSeries::default();
     for (number, name) in sorted_names(view)?.into_iter().filter(|(_, name)| is_wanted(name)) {
         let mut series = last_by_name.as_ref().and_then(|last_by_name| last_by_name.get(&number).copied());
         if last_by_name.is_none() {
             view.visit_values(number, "", &mut |_, ids| {
-                series = pick_witness(&ids()?, within);
+                series = last_series_within(&ids()?, within);
                 Ok(series.is_none())
             })?;
         }
@@ -308,12 +309,12 @@ fn name_witnesses<V: IndexView>(
     Ok(found)
 }
 
-fn pick_witness(ids: &PostingsView<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
+fn last_series_within(ids: &PostingsView<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
     within.map_or_else(|| ids.last(), |set| ids.last_in_set(set))
 }
 
-/// Reads the pairs of each series in `small_set`, and returns the last series for each key that
-/// `key_of` derives from a pair.
+/// Reads the label pairs of each series in `small_set`, and returns the highest series ordinal for
+/// each key that `key_of` derives from a pair.
 fn last_series_by_key<V: IndexView>(
     view: &V,
     small_set: &RoaringBitmap,
@@ -327,7 +328,8 @@ fn last_series_by_key<V: IndexView>(
     Ok(last)
 }
 
-/// Implements [`super::SeriesIndex::series_with_term`].
+/// Returns the series that have the label name or value `term`. Implements
+/// [`super::SeriesIndex::series_with_term`].
 pub(super) fn series_with_term<V: IndexView>(
     view: &V,
     terms: Terms<'_>,
@@ -364,7 +366,7 @@ pub(super) fn label_digest<V: IndexView>(view: &V) -> Result<Digest, IndexError>
     for (number, name) in sorted_names(view)? {
         let is_within_limit = view.value_count(number)? <= Digest::max_values(&name);
         let values = is_within_limit
-            .then(|| find_witnesses(view, Terms::ValuesOf(&name), None, &|_| true))
+            .then(|| find_terms_with_series(view, Terms::ValuesOf(&name), None, &|_| true))
             .transpose()?;
         digest.add_values(name, values.map(|values| values.terms.iter().map(str::to_owned).collect()));
     }

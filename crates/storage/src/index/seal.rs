@@ -1,5 +1,5 @@
-//! Serializes an in-memory index into the block of an ended partition. All numbers are
-//! little-endian.
+//! Serializes an in-memory label index into the sealed index of a past day, which is one block of
+//! bytes. All numbers are little-endian.
 //!
 //! ```text
 //! header     version byte, 3 zero bytes | crc32c of all that follows | length of the block | number of names
@@ -23,23 +23,23 @@ use roaring::RoaringBitmap;
 use super::postings::PostingsView;
 use super::{IndexError, MemIndex};
 
-/// The version byte.
+/// The format version of a sealed index, stored in its first byte.
 pub(super) const VERSION: u8 = 1;
 pub(super) const HEADER_LEN: usize = 40;
-/// The size in bytes of a name's entry in the directory.
+/// The size in bytes of one entry in the sealed index's directory of label names.
 pub(super) const NAME_LEN: usize = 16;
-/// The number of values in a group.
+/// The number of label values in one prefix-compressed group of a sealed index.
 pub(super) const VALUES_PER_GROUP: usize = 16;
-/// The size in bytes of a group's entry in the table of a name.
+/// The size in bytes of the two offsets that locate a group of label values and their postings.
 pub(super) const GROUP_ENTRY_LEN: usize = 8;
-/// The number of series in a group of the forward table.
+/// The number of series in one delta-encoded group of the forward index (series to labels).
 pub(super) const SERIES_PER_GROUP: usize = 32;
 
 pub(super) const BITMAP: u64 = 0;
 pub(super) const SINGLE: u64 = 1;
 pub(super) const LIST: u64 = 2;
 
-/// Appends the sealed form of `index`.
+/// Serializes `index` as a sealed index and appends it to `out`.
 pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), IndexError> {
     let start = out.len();
     let mut block = vec![0; HEADER_LEN];
@@ -49,7 +49,8 @@ pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), Inde
     let directory = block.len();
     block.resize(directory + NAME_LEN * names.len(), 0);
     let mut postings: Vec<u8> = Vec::new();
-    // These map the in-memory numbers of names and pairs to their numbers in the block.
+    // `name_numbers` and `value_numbers` map the in-memory numbers of label names and pairs to
+    // their numbers in the sealed index.
     let mut name_numbers: HashMap<u32, u32> = HashMap::new();
     let mut value_numbers: HashMap<u32, u32> = HashMap::with_capacity(index.n_label_pairs());
 
@@ -90,7 +91,7 @@ pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), Inde
 
     let mut shapes: HashMap<Vec<u32>, u32> = HashMap::new();
     let mut shape_bytes = Vec::new();
-    let forward = write_forward(index, &name_numbers, &value_numbers, &mut shapes, &mut shape_bytes)?;
+    let forward = encode_forward_index(index, &name_numbers, &value_numbers, &mut shapes, &mut shape_bytes)?;
     let all_series = index.series_bitmap();
     let mut header = vec![
         checked_u32(names.len())?,
@@ -150,7 +151,7 @@ fn write_postings(
     Ok(())
 }
 
-fn write_forward(
+fn encode_forward_index(
     index: &MemIndex,
     name_numbers: &HashMap<u32, u32>,
     value_numbers: &HashMap<u32, u32>,

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use model::labels::push_pair;
+use model::labels::push_label_pair;
 use model::seam::Terms;
 use model::varint::{self, VarintError};
 use model::{Labels, Matcher};
@@ -14,10 +14,10 @@ use super::query::{self, IndexView};
 use super::seal::{
     BITMAP, GROUP_ENTRY_LEN, HEADER_LEN, LIST, NAME_LEN, SERIES_PER_GROUP, SINGLE, VALUES_PER_GROUP, VERSION,
 };
-use super::{IndexError, SeriesIndex, Witnesses};
+use super::{IndexError, SeriesIndex, TermsWithSeries};
 
-/// The index of an ended partition. It reads directly from bytes that were verified when it was
-/// opened.
+/// The immutable label index of a past day. It reads directly from the serialized bytes, which were
+/// verified when it was opened.
 #[derive(Clone, Debug)]
 pub struct SealedIndex<B> {
     bytes: B,
@@ -29,7 +29,7 @@ pub struct SealedIndex<B> {
     forward_offset: usize,
 }
 
-/// The directory entry of a label name.
+/// The entry of a label name in the sealed index's directory of names.
 #[derive(Clone, Copy)]
 struct NameEntry<'a> {
     text: &'a str,
@@ -101,7 +101,7 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         self.all_series.is_empty()
     }
 
-    fn block(&self) -> &[u8] {
+    fn serialized_bytes(&self) -> &[u8] {
         self.bytes.as_ref()
     }
 
@@ -110,34 +110,36 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
             return Err(IndexError::Format("name number"));
         }
         let entry = HEADER_LEN + NAME_LEN * number;
-        let field = |i: usize| read_u32_at(self.block(), entry + 4 * i).map(|n| n as usize);
-        let text = Reader { bytes: self.block(), offset: field(0)? }.take(field(1)?)?;
+        let field = |i: usize| read_u32_at(self.serialized_bytes(), entry + 4 * i).map(|n| n as usize);
+        let text = Reader { bytes: self.serialized_bytes(), offset: field(0)? }.take_bytes(field(1)?)?;
         let text = std::str::from_utf8(text).map_err(|_| IndexError::Format("label name"))?;
         Ok(NameEntry { text, n_values: field(2)?, groups_offset: field(3)? })
     }
 
-    /// Returns a reader positioned at the first value of a group.
-    fn open_group(&self, name: NameEntry<'_>, group: usize) -> Result<GroupReader<'_>, IndexError> {
+    /// Returns a reader positioned at the first label value in group number `group` of label
+    /// `name`.
+    fn open_value_group(&self, name: NameEntry<'_>, group: usize) -> Result<GroupReader<'_>, IndexError> {
         let entry = name.groups_offset + GROUP_ENTRY_LEN * group;
-        let offset = read_u32_at(self.block(), entry)? as usize;
-        let postings_offset = self.postings_offset + read_u32_at(self.block(), entry + 4)? as usize;
+        let offset = read_u32_at(self.serialized_bytes(), entry)? as usize;
+        let postings_offset =
+            self.postings_offset + read_u32_at(self.serialized_bytes(), entry + 4)? as usize;
         let remaining = name.n_values.saturating_sub(VALUES_PER_GROUP * group).min(VALUES_PER_GROUP);
         Ok(GroupReader {
-            reader: Reader { bytes: self.block(), offset },
+            reader: Reader { bytes: self.serialized_bytes(), offset },
             postings_offset,
             remaining,
             text: Vec::new(),
         })
     }
 
-    /// Returns the group that would contain `value`. All values at or after `value` are in this
-    /// group or later ones.
-    fn find_group(&self, name: NameEntry<'_>, value: &str) -> Result<usize, IndexError> {
+    /// Returns the group of label values that would contain `value`. All values at or after `value`
+    /// are in this group or later ones.
+    fn find_value_group(&self, name: NameEntry<'_>, value: &str) -> Result<usize, IndexError> {
         let mut low = 0;
         let mut high = name.n_values.div_ceil(VALUES_PER_GROUP);
         while high - low > 1 {
             let middle = low.midpoint(high);
-            let mut values = self.open_group(name, middle)?;
+            let mut values = self.open_value_group(name, middle)?;
             values.next_value()?;
             if values.text.as_slice() <= value.as_bytes() {
                 low = middle;
@@ -152,7 +154,7 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         match location {
             PostingsLocation::Single(ordinal) => Ok(PostingsView::Few(Cow::Owned(vec![ordinal]))),
             PostingsLocation::Stored { kind, at, len } => {
-                let bytes = Reader { bytes: self.block(), offset: at }.take(len)?;
+                let bytes = Reader { bytes: self.serialized_bytes(), offset: at }.take_bytes(len)?;
                 if kind == BITMAP {
                     return Ok(PostingsView::Many(Cow::Owned(deserialize_bitmap(bytes)?)));
                 }
@@ -171,14 +173,14 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
     }
 }
 
-/// The location of a value's postings.
+/// The location of a label value's postings in a sealed index.
 #[derive(Clone, Copy)]
 enum PostingsLocation {
     Single(u32),
     Stored { kind: u64, at: usize, len: usize },
 }
 
-/// Reads the values of a group in order.
+/// Decodes the label values of one prefix-compressed group, in order.
 struct GroupReader<'a> {
     reader: Reader<'a>,
     postings_offset: usize,
@@ -201,7 +203,7 @@ impl GroupReader<'_> {
             return Err(IndexError::Format("label value"));
         }
         self.text.truncate(prefix_len);
-        self.text.extend_from_slice(self.reader.take(suffix_len)?);
+        self.text.extend_from_slice(self.reader.take_bytes(suffix_len)?);
 
         let packed = self.reader.read_varint()?;
         let kind = packed & 3;
@@ -221,7 +223,7 @@ impl GroupReader<'_> {
         Ok(Some(location))
     }
 
-    fn text(&self) -> Result<&str, IndexError> {
+    fn current_value(&self) -> Result<&str, IndexError> {
         std::str::from_utf8(&self.text).map_err(|_| IndexError::Format("label value"))
     }
 }
@@ -260,7 +262,7 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
 
     fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError> {
         let name = self.name_entry(name as usize)?;
-        let mut values = self.open_group(name, self.find_group(name, value)?)?;
+        let mut values = self.open_value_group(name, self.find_value_group(name, value)?)?;
         while let Some(location) = values.next_value()? {
             if values.text.as_slice() == value.as_bytes() {
                 return self.read_postings(location).map(Some);
@@ -276,10 +278,10 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         visit: &mut query::ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError> {
         let name = self.name_entry(name as usize)?;
-        for group in self.find_group(name, prefix)?..name.n_values.div_ceil(VALUES_PER_GROUP) {
-            let mut values = self.open_group(name, group)?;
+        for group in self.find_value_group(name, prefix)?..name.n_values.div_ceil(VALUES_PER_GROUP) {
+            let mut values = self.open_value_group(name, group)?;
             while let Some(location) = values.next_value()? {
-                let text = values.text()?;
+                let text = values.current_value()?;
                 if text.starts_with(prefix) {
                     if !visit(text, &|| self.read_postings(location))? {
                         return Ok(());
@@ -298,7 +300,7 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
 
     fn value_text(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
         let value = value as usize;
-        let mut values = self.open_group(self.name_entry(name as usize)?, value / VALUES_PER_GROUP)?;
+        let mut values = self.open_value_group(self.name_entry(name as usize)?, value / VALUES_PER_GROUP)?;
         for _ in 0..=value % VALUES_PER_GROUP {
             values.next_value()?.ok_or(IndexError::Format("value number"))?;
         }
@@ -310,11 +312,11 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         within: &RoaringBitmap,
         visit: &mut query::PairsVisitor<'_>,
     ) -> Result<(), IndexError> {
-        let block = self.block();
+        let block = self.serialized_bytes();
         let mut reader = Reader { bytes: block, offset: 0 };
         let mut pairs: Vec<(u32, u32)> = Vec::new();
         let mut shape = 0usize;
-        // The row that `reader` decodes next.
+        // The position, in the forward index, of the series that `reader` decodes next.
         let mut next_row = usize::MAX;
 
         for ordinal in within {
@@ -346,7 +348,7 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
                     {
                         return Err(IndexError::Format("shape number"));
                     }
-                    let differs = reader.take(pairs.len().div_ceil(8))?;
+                    let differs = reader.take_bytes(pairs.len().div_ceil(8))?;
                     for (i, (_, value)) in pairs.iter_mut().enumerate() {
                         if differs[i / 8] >> (i % 8) & 1 != 0 {
                             *value = reader.read_u32_varint()?;
@@ -369,17 +371,17 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         Cow::Borrowed(&self.all_series)
     }
 
-    fn select(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
+    fn select_series(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
         query::select_series(self, matchers)
     }
 
-    fn find_witnesses(
+    fn find_terms_with_series(
         &self,
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Witnesses, IndexError> {
-        query::find_witnesses(self, terms, within, is_wanted)
+    ) -> Result<TermsWithSeries, IndexError> {
+        query::find_terms_with_series(self, terms, within, is_wanted)
     }
 
     fn series_with_term(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
@@ -410,16 +412,16 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
                         decoded.push((*pair, value));
                     }
                 }
-                push_pair(&mut bytes, self.name_entry(pair.0 as usize)?.text, &decoded[i].1);
+                push_label_pair(&mut bytes, self.name_entry(pair.0 as usize)?.text, &decoded[i].1);
             }
             let labels = Labels::from_canonical(&bytes).map_err(|_| IndexError::Format("label set"))?;
             Ok(visit(ordinal, labels))
         })
     }
 
-    fn memory(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         let shapes: usize = self.shapes.iter().map(|shape| 24 + 4 * shape.capacity()).sum();
-        self.block().len() + self.all_series.serialized_size() + shapes
+        self.serialized_bytes().len() + self.all_series.serialized_size() + shapes
     }
 }
 
@@ -432,14 +434,14 @@ fn read_u32_at(bytes: &[u8], offset: usize) -> Result<u32, IndexError> {
     Ok(u32::from_le_bytes(*word))
 }
 
-/// A cursor into the block. Every read is bounds-checked.
+/// A cursor into the bytes of a sealed index. Every read is bounds-checked.
 struct Reader<'a> {
     bytes: &'a [u8],
     offset: usize,
 }
 
 impl<'a> Reader<'a> {
-    fn take(&mut self, len: usize) -> Result<&'a [u8], IndexError> {
+    fn take_bytes(&mut self, len: usize) -> Result<&'a [u8], IndexError> {
         let end = self.offset.checked_add(len).filter(|end| *end <= self.bytes.len());
         let end = end.ok_or(IndexError::Format("length"))?;
         let part = self.bytes.get(self.offset..end).ok_or(IndexError::Format("offset"))?;

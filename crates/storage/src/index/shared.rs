@@ -1,8 +1,9 @@
 //! Shares the head's index between queries and apply, so that writes do not wait for readers.
 //!
-//! A query may read for a long time (a regular expression tried on each value) and at low priority. The index therefore has
-//! its own lock, which only new series need. While it is held they go into a backlog, which the next reader inserts first. A
-//! holder of this lock must not take the shard's lock.
+//! A query may read for a long time (a regular expression tried on each value) and at low priority.
+//! The index therefore has its own lock, which writes need only to add new series. While the lock
+//! is held, new series go into a backlog, which the next reader inserts first. A holder of this
+//! lock must not take the shard's lock.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +21,8 @@ const MAX_BACKLOG: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct SharedIndex {
     index: RwLock<MemIndex>,
-    /// Series waiting to be inserted, by ordinal. Emptied only while `index` is write-locked, so
-    /// that a series is always in one of the two.
+    /// The series waiting to be inserted, by ordinal. The backlog is emptied only while `index` is
+    /// write-locked, so that every series is always either here or in `index`.
     backlog: Mutex<BTreeMap<u32, Labels>>,
 }
 
@@ -39,7 +40,7 @@ impl SharedIndex {
         }
     }
 
-    /// Removes these series. Waits for readers.
+    /// Removes the series `ordinals` from the index. Blocks until current readers have finished.
     pub(crate) fn remove_all(&self, ordinals: &RoaringBitmap) {
         self.write().remove_all(ordinals);
     }
@@ -60,15 +61,15 @@ impl SharedIndex {
         {
             return Ok(index);
         }
-        budget.announce_blocking()?;
+        budget.check_may_block()?;
         Ok(self.read())
     }
 
     /// Returns the labels of series `ordinal`, which are empty if it is absent. Never waits for
     /// readers.
-    pub(crate) fn labels(&self, ordinal: u32) -> Labels {
+    pub(crate) fn series_labels(&self, ordinal: u32) -> Labels {
         let backlogged = self.backlog.lock().get(&ordinal).cloned();
-        backlogged.or_else(|| self.index.read_recursive().labels(ordinal).ok()?).unwrap_or_default()
+        backlogged.or_else(|| self.index.read_recursive().get_labels(ordinal).ok()?).unwrap_or_default()
     }
 
     /// Appends the canonical bytes of the labels of series `ordinal`.
@@ -81,9 +82,9 @@ impl SharedIndex {
     }
 
     /// Returns the approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let backlog_bytes: usize = self.backlog.lock().values().map(|labels| labels.as_bytes().len()).sum();
-        backlog_bytes + self.index.read_recursive().memory()
+        backlog_bytes + self.index.read_recursive().memory_bytes()
     }
 
     fn has_backlog(&self) -> bool {
@@ -108,16 +109,16 @@ mod tests {
 
     use super::*;
 
-    fn labels(ordinal: u32) -> Labels {
+    fn labels_for_ordinal(ordinal: u32) -> Labels {
         Labels::from_pairs([("__name__", "up"), ("pod", &ordinal.to_string())]).unwrap()
     }
 
     /// Returns an index that contains series 0 and has series 1 in its backlog.
     fn index_with_backlog() -> SharedIndex {
         let shared = SharedIndex::default();
-        shared.insert(0, &labels(0));
+        shared.insert(0, &labels_for_ordinal(0));
         let reader = shared.read();
-        shared.insert(1, &labels(1));
+        shared.insert(1, &labels_for_ordinal(1));
         assert_eq!(reader.len(), 1);
         drop(reader);
         shared
@@ -128,17 +129,20 @@ mod tests {
         let shared = index_with_backlog();
         let mut bytes = Vec::new();
         shared.append_label_bytes(1, &mut bytes);
-        assert_eq!((shared.labels(1), &bytes[..]), (labels(1), labels(1).as_bytes()));
-        assert_eq!(shared.read().labels(1), Ok(Some(labels(1))));
+        assert_eq!(
+            (shared.series_labels(1), &bytes[..]),
+            (labels_for_ordinal(1), labels_for_ordinal(1).as_bytes())
+        );
+        assert_eq!(shared.read().get_labels(1), Ok(Some(labels_for_ordinal(1))));
         assert!(!shared.has_backlog());
 
         let shared = index_with_backlog();
         shared.remove_all(&RoaringBitmap::from_iter([1]));
-        assert_eq!((shared.labels(1), shared.read().len()), (Labels::empty(), 1));
+        assert_eq!((shared.series_labels(1), shared.read().len()), (Labels::empty(), 1));
     }
 
     #[test]
-    fn inline_query_leaves_the_backlog_to_another_thread() {
+    fn inline_query_does_not_block_to_drain_the_backlog() {
         let shared = index_with_backlog();
         let budget = QueryBudget::unlimited();
         let len = || shared.read_with_budget(&budget).map(|index| index.len()).ok();
@@ -156,9 +160,9 @@ mod tests {
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
                 for ordinal in 0..N_SERIES {
-                    shared.insert(ordinal, &labels(ordinal));
+                    shared.insert(ordinal, &labels_for_ordinal(ordinal));
                     added.store(ordinal + 1, Ordering::Release);
-                    assert_eq!(shared.labels(ordinal / 2), labels(ordinal / 2));
+                    assert_eq!(shared.series_labels(ordinal / 2), labels_for_ordinal(ordinal / 2));
                 }
             });
 

@@ -21,7 +21,8 @@ pub struct TableLabel {
     value: Range<usize>,
 }
 
-/// One row of label numbers for each series. A label that is in several indexes has several numbers.
+/// The labels of many series, as one row of label numbers per series. A label that occurs in
+/// several indexes has several numbers.
 #[derive(Debug, Default)]
 pub struct LabelTable {
     /// The distinct label names.
@@ -45,7 +46,9 @@ impl LabelTable {
     /// Returns the label set of a row.
     pub fn row_labels(&self, row: &[u32]) -> Labels {
         let labels = row.iter().map(|number| &self.labels[*number as usize]);
-        Labels::from_sorted(labels.map(|label| (self.names[label.name].as_str(), self.label_value(label))))
+        Labels::from_sorted_pairs(
+            labels.map(|label| (self.names[label.name].as_str(), self.label_value(label))),
+        )
     }
 
     /// Returns a hash that identifies the label set of a row.
@@ -53,7 +56,7 @@ impl LabelTable {
         row.iter().fold(0, |sum, number| sum.wrapping_add(self.labels[*number as usize].hash))
     }
 
-    pub(crate) fn row(&self, index: usize) -> &[u32] {
+    pub(crate) fn row_label_numbers(&self, index: usize) -> &[u32] {
         &self.cells[index.checked_sub(1).map_or(0, |before| self.row_ends[before])..self.row_ends[index]]
     }
 
@@ -67,7 +70,7 @@ impl LabelTable {
         self.add_rows(index, series)
     }
 
-    /// Adds a row for each of these series.
+    /// Adds a row for each of the `series` of a sealed index.
     pub(crate) fn add_sealed_series(
         &mut self,
         index: &SealedIndex<Vec<u8>>,
@@ -79,7 +82,8 @@ impl LabelTable {
 
     fn add_rows(&mut self, index: &impl IndexView, series: &RoaringBitmap) -> Result<(), IndexError> {
         let expected_rows = self.row_ends.len() + series.len() as usize;
-        // Adjacent series share most of their labels, which saves the lookup.
+        // Adjacent series share most of their labels, so the label numbers of the previous series
+        // are reused without a lookup.
         let mut previous = Vec::new();
         index.visit_pairs(series, &mut |_, pairs| {
             previous.resize(pairs.len(), (None, 0));

@@ -16,37 +16,47 @@ fn select_by_scan(model: &Model, matchers: &[Matcher]) -> RoaringBitmap {
     model.iter().filter(|(_, labels)| satisfies(labels)).map(|(ordinal, _)| *ordinal).collect()
 }
 
-fn sorted_terms(index: &dyn SeriesIndex, terms: Terms<'_>, within: Option<&RoaringBitmap>) -> Vec<String> {
-    let mut sorted = Vec::from(&index.find_witnesses(terms, within, &|_| true).unwrap().terms);
+fn sorted_label_names_or_values(
+    index: &dyn SeriesIndex,
+    terms: Terms<'_>,
+    within: Option<&RoaringBitmap>,
+) -> Vec<String> {
+    let mut sorted = Vec::from(&index.find_terms_with_series(terms, within, &|_| true).unwrap().terms);
     sorted.sort();
     sorted
 }
 
-fn check_index(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
+fn assert_index_matches_scan(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
     let expected = select_by_scan(model, matchers);
-    assert_eq!(index.select(matchers).unwrap(), expected, "{matchers:?}");
+    assert_eq!(index.select_series(matchers).unwrap(), expected, "{matchers:?}");
     assert_eq!(*index.all_series(), model.keys().copied().collect());
 
     for within in [None, Some(&expected)] {
         let selected: Vec<&Labels> =
             model.iter().filter(|(o, _)| within.is_none_or(|w| w.contains(**o))).map(|(_, l)| l).collect();
         let names: BTreeSet<&str> = selected.iter().flat_map(|l| l.iter()).map(|(n, _)| n).collect();
-        assert_eq!(sorted_terms(index, Terms::Names, within), Vec::from_iter(names));
+        assert_eq!(sorted_label_names_or_values(index, Terms::Names, within), Vec::from_iter(names));
         for name in ["__name__", "a", "b", "nothing"] {
             let values: BTreeSet<&str> = selected.iter().filter_map(|l| l.get(name)).collect();
-            assert_eq!(sorted_terms(index, Terms::ValuesOf(name), within), Vec::from_iter(values), "{name}");
+            assert_eq!(
+                sorted_label_names_or_values(index, Terms::ValuesOf(name), within),
+                Vec::from_iter(values),
+                "{name}"
+            );
         }
 
         for terms in [Terms::Names, Terms::ValuesOf("a")] {
-            let found = index.find_witnesses(terms, within, &|term| term != "v1").unwrap();
+            let found = index.find_terms_with_series(terms, within, &|term| term != "v1").unwrap();
             assert_eq!(found.terms.len(), found.series.len());
-            for (term, witness) in found.terms.iter().zip(found.series) {
+            for (term, example_series) in found.terms.iter().zip(found.series) {
                 let has_term = |labels: &Labels| match terms {
                     Terms::Names => labels.get(term).is_some(),
                     Terms::ValuesOf(name) => labels.get(name) == Some(term),
                 };
                 assert!(
-                    term != "v1" && has_term(&model[&witness]) && within.is_none_or(|w| w.contains(witness))
+                    term != "v1"
+                        && has_term(&model[&example_series])
+                        && within.is_none_or(|w| w.contains(example_series))
                 );
                 if matchers.is_empty() {
                     let expected_series =
@@ -75,7 +85,7 @@ fn check_index(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
     assert_eq!(labels, expected);
 }
 
-fn check_both_index_kinds(index: &MemIndex, model: &Model, queries: &[Vec<Matcher>]) {
+fn assert_mem_and_sealed_index_match_scan(index: &MemIndex, model: &Model, queries: &[Vec<Matcher>]) {
     let mut block = Vec::new();
     index.seal_into(&mut block).unwrap();
     let sealed = SealedIndex::open(&block).unwrap();
@@ -83,8 +93,8 @@ fn check_both_index_kinds(index: &MemIndex, model: &Model, queries: &[Vec<Matche
     assert_eq!(sealed.len(), model.len() as u64);
 
     for matchers in queries {
-        check_index(index, model, matchers);
-        check_index(&sealed, model, matchers);
+        assert_index_matches_scan(index, model, matchers);
+        assert_index_matches_scan(&sealed, model, matchers);
     }
     let pairs: BTreeSet<(&str, &str)> = model.values().flat_map(|l| l.iter()).collect();
     assert_eq!(index.n_label_pairs(), pairs.len());
@@ -149,7 +159,7 @@ proptest! {
             index.insert(next, &labels);
             model.insert(next, labels);
         }
-        check_both_index_kinds(&index, &model, &queries);
+        assert_mem_and_sealed_index_match_scan(&index, &model, &queries);
 
         let ordinals: Vec<u32> = model.keys().copied().collect();
         let removed: RoaringBitmap =
@@ -162,13 +172,14 @@ proptest! {
         model.retain(|ordinal, _| !removed.contains(*ordinal));
 
         for (labels, ordinal) in added_later {
-            // Ordinals come in any order, and some already exist.
+            // These series are inserted with ordinals in any order, and some of the ordinals
+            // already exist.
             index.insert(ordinal, &labels);
             model.entry(ordinal).or_insert(labels);
         }
-        check_both_index_kinds(&index, &model, &queries);
-        index.optimize();
-        check_both_index_kinds(&index, &model, &queries[..1]);
+        assert_mem_and_sealed_index_match_scan(&index, &model, &queries);
+        index.optimize_bitmaps();
+        assert_mem_and_sealed_index_match_scan(&index, &model, &queries[..1]);
     }
 }
 
@@ -188,34 +199,34 @@ fn large_indexes_match_a_linear_scan() {
         model.insert(i, labels);
     }
 
-    let m = |name: &str, op, value: &str| Matcher::new(name, op, value).unwrap();
+    let matcher = |name: &str, op, value: &str| Matcher::new(name, op, value).unwrap();
     let queries = [
-        vec![m("__name__", MatchOp::Equal, "metric_7"), m("job", MatchOp::Equal, "node")],
-        vec![m("__name__", MatchOp::Equal, "metric_7"), m("b", MatchOp::Regex, ".*7.*")],
-        vec![m("__name__", MatchOp::Equal, "metric_7"), m("b", MatchOp::NotRegex, ".*7.*")],
-        vec![m("a", MatchOp::Regex, "host-00.*"), m("__name__", MatchOp::NotEqual, "metric_1")],
-        vec![m("b", MatchOp::Regex, "unique-1.*")],
-        vec![m("job", MatchOp::NotEqual, "node")],
-        vec![m("job", MatchOp::Equal, "node"), m("none", MatchOp::Equal, "")],
+        vec![matcher("__name__", MatchOp::Equal, "metric_7"), matcher("job", MatchOp::Equal, "node")],
+        vec![matcher("__name__", MatchOp::Equal, "metric_7"), matcher("b", MatchOp::Regex, ".*7.*")],
+        vec![matcher("__name__", MatchOp::Equal, "metric_7"), matcher("b", MatchOp::NotRegex, ".*7.*")],
+        vec![matcher("a", MatchOp::Regex, "host-00.*"), matcher("__name__", MatchOp::NotEqual, "metric_1")],
+        vec![matcher("b", MatchOp::Regex, "unique-1.*")],
+        vec![matcher("job", MatchOp::NotEqual, "node")],
+        vec![matcher("job", MatchOp::Equal, "node"), matcher("none", MatchOp::Equal, "")],
         vec![],
     ];
-    check_both_index_kinds(&index, &model, &queries);
+    assert_mem_and_sealed_index_match_scan(&index, &model, &queries);
 
-    let bytes = index.memory();
+    let bytes = index.memory_bytes();
     assert!(bytes < 9000 * 300, "{bytes} bytes for 9000 series that each have a unique value");
 
     // Remove enough series to compact the value texts, then insert some of them again.
     index.remove_all(&(0..9000).filter(|i| i % 5 > 0).collect());
     (1..9000).step_by(5).for_each(|i| index.insert(i, &model[&i]));
     model.retain(|i, _| i % 5 <= 1);
-    check_both_index_kinds(&index, &model, &queries);
+    assert_mem_and_sealed_index_match_scan(&index, &model, &queries);
 
     index.remove_all(&(0..9000).collect());
-    check_both_index_kinds(&index, &Model::new(), &queries);
+    assert_mem_and_sealed_index_match_scan(&index, &Model::new(), &queries);
 }
 
 #[test]
-fn pair_counts_skip_excluded_series() {
+fn series_counts_by_pair_skip_excluded_series() {
     let mut index = MemIndex::new();
     for (ordinal, pairs) in (0..).zip([
         [("__name__", "up"), ("job", "long")],
@@ -226,7 +237,7 @@ fn pair_counts_skip_excluded_series() {
     }
 
     let excluded = RoaringBitmap::from([0]);
-    let mut counts: Vec<_> = index.pair_counts(&excluded).collect();
+    let mut counts: Vec<_> = index.series_counts_by_pair(&excluded).collect();
     counts.sort_unstable();
     assert_eq!(counts, [("__name__", "down", 1), ("__name__", "up", 1), ("job", "b", 2)]);
 }
@@ -244,7 +255,7 @@ fn format_md_sealed_index_example_round_trips() {
     }
 
     for matchers in [vec![], vec![Matcher::equal("job", "a")], vec![Matcher::equal("__name__", "up")]] {
-        check_index(&sealed, &model, &matchers);
+        assert_index_matches_scan(&sealed, &model, &matchers);
     }
 
     let mut block = Vec::new();

@@ -4,9 +4,11 @@
 
 use std::ops::Index;
 
-/// The unsorted tail is not merged until it exceeds this length.
+/// The number of unsorted label values that must be exceeded before they are merged into the sorted
+/// ones.
 const MIN_UNSORTED: usize = 32;
-/// The length at which the unsorted tail is always merged, which bounds the time of one insert.
+/// The number of unsorted label values at which they are always merged into the sorted ones. This
+/// bounds the time of one insert.
 const MAX_UNSORTED: usize = 1 << 14;
 
 /// A handle to a label value. Index [`LabelValues`] with it to get the text.
@@ -20,11 +22,12 @@ pub(super) struct ValueRef {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct LabelValues {
-    /// The concatenated texts. Those of removed values stay until they make up half of the buffer.
+    /// The concatenated label values. Removed values stay in the buffer until they make up half of
+    /// it.
     texts: String,
-    /// The values that are sorted by text.
+    /// The label values that are already sorted, in ascending order.
     sorted: Vec<ValueRef>,
-    /// Recently inserted values, in any order.
+    /// Recently inserted label values that are not sorted yet.
     unsorted: Vec<ValueRef>,
 }
 
@@ -48,11 +51,11 @@ impl LabelValues {
     }
 
     /// Iterates over all values in batches of at most `count`, in mostly ascending order.
-    pub(super) fn batches(&self, count: usize) -> impl Iterator<Item = &[ValueRef]> {
+    pub(super) fn iter_batches(&self, count: usize) -> impl Iterator<Item = &[ValueRef]> {
         self.sorted.chunks(count).chain(self.unsorted.chunks(count))
     }
 
-    /// Adds `text`, which must be new, as the value of `pair`.
+    /// Adds the label value `text`, which must be new, for label pair number `pair`.
     #[allow(clippy::cast_possible_truncation, reason = "no request is as long as 4 GiB")]
     pub(super) fn insert(&mut self, pair: u32, text: &str) -> ValueRef {
         let value = ValueRef { pair, len: text.len() as u32, start: self.texts.len() };
@@ -95,7 +98,7 @@ impl LabelValues {
     }
 
     /// Returns the values that start with `prefix`, in mostly ascending order.
-    pub(super) fn starting_with(&self, prefix: &str) -> impl Iterator<Item = ValueRef> {
+    pub(super) fn values_with_prefix(&self, prefix: &str) -> impl Iterator<Item = ValueRef> {
         let has_prefix = move |value: &ValueRef| prefix.is_empty() || self[*value].starts_with(prefix);
         let mut sorted = &self.sorted[..];
         if !prefix.is_empty() {
@@ -122,7 +125,7 @@ impl LabelValues {
     }
 
     /// Returns the memory use in bytes.
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         self.texts.capacity() + (self.sorted.capacity() + self.unsorted.capacity()) * size_of::<ValueRef>()
     }
 }
@@ -158,7 +161,7 @@ mod tests {
                 prop_assert!(model.iter().all(|(text, value)| values[*value] == **text));
                 prop_assert!(values.to_sorted().into_iter().map(|value| &values[value]).eq(model.keys()));
                 prop_assert!(values.texts.len() <= 2 * model.keys().map(String::len).sum::<usize>());
-                let mut found: Vec<_> = values.starting_with(&prefix).map(|value| &values[value]).collect();
+                let mut found: Vec<_> = values.values_with_prefix(&prefix).map(|value| &values[value]).collect();
                 found.sort_unstable();
                 prop_assert!(found.into_iter().eq(model.keys().filter(|text| text.starts_with(&prefix))));
             }

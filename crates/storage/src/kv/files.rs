@@ -22,29 +22,30 @@ pub trait Files: Send + Sync + Debug {
     fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
     /// Renames a file to its final name. The rename is durable when this returns.
     fn rename_durably(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Reads `len` bytes at `offset`. The disk reads ahead only the next `readahead_bytes`.
-    fn read(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>>;
+    /// Reads `len` bytes at `offset` of file `name`. Only the following `readahead_bytes` are
+    /// prefetched from the disk.
+    fn read_range(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>>;
     /// Evicts a file from the OS page cache.
     fn evict_from_os_cache(&self, name: &str) -> io::Result<()>;
     /// Removes a file if it exists.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Returns the file names that begin with `prefix`.
-    fn list(&self, prefix: &str) -> io::Result<Vec<String>>;
+    fn list_names(&self, prefix: &str) -> io::Result<Vec<String>>;
     /// Returns the size of a file in bytes.
     fn file_size(&self, name: &str) -> io::Result<u64>;
-    /// Links a file to `path`, which must not exist.
-    fn export_link(&self, name: &str, path: &Path) -> io::Result<()>;
+    /// Hard-links the file `name` to `path`, which must not exist.
+    fn export_by_hard_link(&self, name: &str, path: &Path) -> io::Result<()>;
     /// Links the fsynced file at `path` into the set as `name`. The link is durable when this
     /// returns.
-    fn import_link(&self, path: &Path, name: &str) -> io::Result<()>;
+    fn import_by_hard_link(&self, path: &Path, name: &str) -> io::Result<()>;
 }
 
 /// The files in `days/` of a database's directory.
 #[derive(Debug)]
 pub(super) struct DiskFiles {
     dir: PathBuf,
-    /// Write-locked during a checkpoint, so that the checkpoint gets every file that its records
-    /// refer to.
+    /// Keeps day files from being removed during a checkpoint, which write-locks it, so that the
+    /// checkpoint gets every file that its records refer to.
     removal_lock: RwLock<()>,
 }
 
@@ -65,17 +66,18 @@ impl DiskFiles {
 
         let link = || {
             let target = Self::new(database);
-            let mut names = self.list("")?;
+            let mut names = self.list_names("")?;
             names.retain(|name| name.ends_with(crate::day_file::SUFFIX));
             if names.is_empty() {
                 return Ok(());
             }
             target.create_dir()?;
-            names.iter().try_for_each(|name| self.export_link(name, &target.dir.join(name)))?;
+            names.iter().try_for_each(|name| self.export_by_hard_link(name, &target.dir.join(name)))?;
             target.sync_dir()
         };
-        link()
-            .map_err(|error| StorageError::io(format!("link day files into {}", database.display()), &error))
+        link().map_err(|error| {
+            StorageError::from_io_error(format!("link day files into {}", database.display()), &error)
+        })
     }
 
     fn create_dir(&self) -> io::Result<()> {
@@ -105,9 +107,10 @@ impl Files for DiskFiles {
         self.sync_dir()
     }
 
-    fn read(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>> {
+    fn read_range(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>> {
         let file = File::open(self.dir.join(name))?;
-        // The kernel's own readahead would read other metrics.
+        // Disables the kernel's readahead, which would read the data of unrelated metrics that
+        // follow in the day file.
         fadvise(&file, 0, None, Advice::Random)?;
         if readahead_bytes > 0 {
             fadvise(&file, offset, NonZeroU64::new(len as u64 + readahead_bytes), Advice::WillNeed)?;
@@ -129,7 +132,7 @@ impl Files for DiskFiles {
         }
     }
 
-    fn list(&self, prefix: &str) -> io::Result<Vec<String>> {
+    fn list_names(&self, prefix: &str) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
@@ -145,11 +148,11 @@ impl Files for DiskFiles {
         Ok(fs::metadata(self.dir.join(name))?.len())
     }
 
-    fn export_link(&self, name: &str, path: &Path) -> io::Result<()> {
+    fn export_by_hard_link(&self, name: &str, path: &Path) -> io::Result<()> {
         fs::hard_link(self.dir.join(name), path)
     }
 
-    fn import_link(&self, path: &Path, name: &str) -> io::Result<()> {
+    fn import_by_hard_link(&self, path: &Path, name: &str) -> io::Result<()> {
         self.create_dir()?;
         let inode = fs::metadata(path)?.ino();
         if fs::metadata(self.dir.join(name)).is_ok_and(|existing| existing.ino() == inode) {

@@ -1,4 +1,5 @@
-//! The store in memory, for tests: a visible and a durable copy, and faults to inject.
+//! An in-memory key-value store for tests. It keeps a visible and a durable copy of the data, and
+//! supports fault injection.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,23 +16,24 @@ type Map = Arc<BTreeMap<(Family, Vec<u8>), Vec<u8>>>;
 /// The faults to inject into a [`MemoryKv`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// Writes fail as on a full disk.
+    /// Whether writes fail as on a full disk.
     pub disk_full: bool,
-    /// Writes that fail on a full disk still persist their changes to [`Family::State`], as if
-    /// families were not flushed atomically. No real store does this; a test shows that it would be
-    /// detected.
+    /// Whether writes that fail on a full disk still persist their changes to [`Family::State`], as
+    /// if column families were not flushed atomically. No real store does this; a test shows that
+    /// it would be detected.
     pub partial_writes: bool,
-    /// Flushes fail.
+    /// Whether every flush fails with an injected I/O error.
     pub flush_fails: bool,
-    /// Reads fail.
+    /// Whether every read fails with an injected I/O error.
     pub read_fails: bool,
-    /// Compactions fail.
+    /// Whether every compaction fails with an injected I/O error.
     pub compact_fails: bool,
-    /// Writes fail permanently.
+    /// Whether the store acts as if it had stopped after a fatal error, and rejects all writes and
+    /// flushes.
     pub stopped: bool,
 }
 
-/// A store in memory.
+/// An in-memory key-value store for tests, with injectable faults.
 #[derive(Debug, Default)]
 pub struct MemoryKv {
     visible: RwLock<Map>,
@@ -52,7 +54,7 @@ impl MemoryKv {
 
     /// Sets the faults to inject from now on.
     pub fn set_faults(&self, faults: Faults) {
-        let _writing = self.versions.begin_write_all();
+        let _writing = self.versions.begin_write_to_all_pages();
         *self.faults.lock() = faults;
     }
 
@@ -61,21 +63,21 @@ impl MemoryKv {
         self.rejected_batches.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of keys that cursors have visited. A real database reads the value of
-    /// each.
+    /// Returns the number of keys that cursors have visited. This approximates read cost, because a
+    /// real database reads the value of each visited key.
     pub fn visited_keys(&self) -> u64 {
         self.visited_keys.load(Ordering::Relaxed)
     }
 
     /// Simulates a power cut by reverting to the state of the last flush.
     pub fn cut_power(&self) {
-        let _writing = self.versions.begin_write_all();
+        let _writing = self.versions.begin_write_to_all_pages();
         *self.visible.write() = self.durable.lock().clone();
     }
 
     /// Changes the value of a key in both the visible and the durable copy, to simulate corruption.
     pub fn corrupt_value(&self, family: Family, key: &[u8], change: impl Fn(&mut Vec<u8>)) {
-        let _writing = self.versions.begin_write_all();
+        let _writing = self.versions.begin_write_to_all_pages();
         for map in [&mut *self.visible.write(), &mut *self.durable.lock()] {
             if let Some(value) = Arc::make_mut(map).get_mut(&(family, key.to_vec())) {
                 change(value);
@@ -84,11 +86,15 @@ impl MemoryKv {
     }
 
     /// Returns all keys of `family`.
-    pub fn keys(&self, family: Family) -> Vec<Vec<u8>> {
+    pub fn list_keys(&self, family: Family) -> Vec<Vec<u8>> {
         self.visible.read().keys().filter(|(f, _)| *f == family).map(|(_, k)| k.clone()).collect()
     }
 
-    fn fail_if(&self, is_injected: impl Fn(&Faults) -> bool, full: bool) -> Result<(), StorageError> {
+    fn fail_if_fault_injected(
+        &self,
+        is_injected: impl Fn(&Faults) -> bool,
+        full: bool,
+    ) -> Result<(), StorageError> {
         if is_injected(&self.faults.lock()) {
             return Err(StorageError::Io {
                 what: "memory store".into(),
@@ -102,7 +108,7 @@ impl MemoryKv {
 
 impl Kv for MemoryKv {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        self.fail_if(|f| f.read_fails, false)?;
+        self.fail_if_fault_injected(|f| f.read_fails, false)?;
         Ok(self.visible.read().get(&(family, key.to_vec())).cloned())
     }
 
@@ -127,7 +133,7 @@ impl Kv for MemoryKv {
 
     fn write(&self, batch: Batch) -> Result<(), StorageError> {
         let _writing = self.versions.begin_write(&batch);
-        self.fail_if(|f| f.stopped, false)?;
+        self.fail_if_fault_injected(|f| f.stopped, false)?;
         let faults = *self.faults.lock();
         if faults.disk_full {
             self.rejected_batches.fetch_add(1, Ordering::Relaxed);
@@ -137,21 +143,21 @@ impl Kv for MemoryKv {
                 apply_changes(&mut self.visible.write(), state_changes.clone());
                 apply_changes(&mut self.durable.lock(), state_changes);
             }
-            return self.fail_if(|f| f.disk_full, true);
+            return self.fail_if_fault_injected(|f| f.disk_full, true);
         }
         apply_changes(&mut self.visible.write(), batch.changes);
         Ok(())
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        self.fail_if(|f| f.disk_full, true)?;
-        self.fail_if(|f| f.flush_fails || f.stopped, false)?;
+        self.fail_if_fault_injected(|f| f.disk_full, true)?;
+        self.fail_if_fault_injected(|f| f.flush_fails || f.stopped, false)?;
         *self.durable.lock() = self.visible.read().clone();
         Ok(())
     }
 
     fn drop_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
-        let _writing = self.versions.begin_write_all();
+        let _writing = self.versions.begin_write_to_all_pages();
         for map in [&mut *self.visible.write(), &mut *self.durable.lock()] {
             remove_range(Arc::make_mut(map), family, from, until);
         }
@@ -159,7 +165,7 @@ impl Kv for MemoryKv {
     }
 
     fn compact_range(&self, _: Family, _: &[u8], _: &[u8]) -> Result<(), StorageError> {
-        self.fail_if(|f| f.compact_fails, false)
+        self.fail_if_fault_injected(|f| f.compact_fails, false)
     }
 
     fn fatal_error(&self) -> Option<String> {
@@ -175,7 +181,7 @@ impl Kv for MemoryKv {
         Err(StorageError::Io { what: dir.display().to_string(), message, full: false })
     }
 
-    fn memory(&self) -> KvMemory {
+    fn memory_usage(&self) -> KvMemory {
         KvMemory::default()
     }
 
@@ -183,7 +189,7 @@ impl Kv for MemoryKv {
         self.durable.lock().iter().map(|((_, k), v)| (k.len() + v.len()) as u64).sum()
     }
 
-    fn range_bytes(&self, family: Family, from: &[u8], until: &[u8]) -> u64 {
+    fn disk_bytes_in_range(&self, family: Family, from: &[u8], until: &[u8]) -> u64 {
         let map = self.visible.read();
         map.range((family, from.to_vec())..(family, until.to_vec()))
             .map(|((_, k), v)| (k.len() + v.len()) as u64)
@@ -223,7 +229,7 @@ struct MemoryCursor<'a> {
 }
 
 impl MemoryCursor<'_> {
-    fn move_to(&mut self, bound: std::ops::Bound<(Family, Vec<u8>)>) {
+    fn move_to_first_key_from(&mut self, bound: std::ops::Bound<(Family, Vec<u8>)>) {
         let next = self.map.range((bound, std::ops::Bound::Unbounded)).next();
         self.position = next.map(|(k, _)| k.clone()).filter(|(f, _)| *f == self.family && !self.fails);
         self.visited.fetch_add(self.position.is_some().into(), Ordering::Relaxed);
@@ -232,16 +238,16 @@ impl MemoryCursor<'_> {
 
 impl Cursor for MemoryCursor<'_> {
     fn seek(&mut self, key: &[u8]) {
-        self.move_to(std::ops::Bound::Included((self.family, key.to_vec())));
+        self.move_to_first_key_from(std::ops::Bound::Included((self.family, key.to_vec())));
     }
 
     fn advance(&mut self) {
         if let Some(position) = self.position.take() {
-            self.move_to(std::ops::Bound::Excluded(position));
+            self.move_to_first_key_from(std::ops::Bound::Excluded(position));
         }
     }
 
-    fn entry(&self) -> Option<(&[u8], &[u8])> {
+    fn current_entry(&self) -> Option<(&[u8], &[u8])> {
         let position = self.position.as_ref()?;
         Some((&position.1, self.map.get(position)?))
     }

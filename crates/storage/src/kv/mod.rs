@@ -22,13 +22,13 @@ use crate::StorageError;
 /// The column families. A batch and a flush are atomic across families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Family {
-    /// State of shards: marks, series, slots, open tiles.
+    /// The column family for the state of shards: Raft state, series, slots and open tiles.
     State,
-    /// Pages of samples.
+    /// The column family for pages, which hold the encoded samples.
     Pages,
-    /// Sealed indexes.
+    /// The column family for the sealed label indexes of past days.
     Index,
-    /// The meta group's table.
+    /// The column family for the key-value table of the meta group.
     Meta,
     /// Corrupt records that a salvage moved out of the other families.
     Quarantine,
@@ -53,11 +53,12 @@ impl Family {
 /// One change of a [`Batch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Sets a key.
+    /// Sets a key of a column family to a value.
     Put(Family, Vec<u8>, Vec<u8>),
-    /// Removes a key.
+    /// Removes a key from a column family.
     Delete(Family, Vec<u8>),
-    /// Removes all keys from the first (included) to the second (excluded).
+    /// Removes a range of keys from a column family. The first key is included and the second is
+    /// excluded.
     DeleteRange(Family, Vec<u8>, Vec<u8>),
 }
 
@@ -70,7 +71,7 @@ impl Change {
     }
 }
 
-/// Changes that are applied atomically.
+/// A batch of changes to the key-value store, which are applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     /// The changes in order. A later change to a key wins.
@@ -94,14 +95,14 @@ impl Batch {
     }
 }
 
-/// A position in the keys of one family. It sees the state at the time it was created.
+/// A cursor over the keys of one column family. It sees a snapshot of the store as of its creation.
 pub trait Cursor {
     /// Moves to the first key that is not below `key`.
     fn seek(&mut self, key: &[u8]);
     /// Moves to the next key.
     fn advance(&mut self);
     /// Returns the current key and value, or `None` at the end or after an error.
-    fn entry(&self) -> Option<(&[u8], &[u8])>;
+    fn current_entry(&self) -> Option<(&[u8], &[u8])>;
     /// Returns the error that ended the iteration, if any.
     fn check_status(&self) -> Result<(), StorageError>;
 }
@@ -126,9 +127,11 @@ pub trait Kv: Send + Sync + Debug {
     /// Returns the store's day files.
     fn day_files(&self) -> Arc<dyn Files>;
 
-    /// Returns the write versions of the store's pages.
+    /// Returns the tracker of page writes, with which caches check that their pages are still
+    /// current.
     fn page_versions(&self) -> &PageVersions;
-    /// Makes the changes visible; durable only after [`Kv::flush`].
+    /// Applies `batch` atomically. Its changes are visible at once, but durable only after
+    /// [`Kv::flush`].
     fn write(&self, batch: Batch) -> Result<(), StorageError>;
     /// Makes everything that was written before this call durable.
     fn flush(&self) -> Result<(), StorageError>;
@@ -154,21 +157,21 @@ pub trait Kv: Send + Sync + Debug {
     /// only replacing the store removes the corruption.
     fn first_corruption(&self) -> Option<String>;
     /// Returns the store's current memory use.
-    fn memory(&self) -> KvMemory;
+    fn memory_usage(&self) -> KvMemory;
     /// Returns the total size of the store's files in bytes.
     fn disk_bytes(&self) -> u64;
     /// Returns the approximate size on disk of the keys of `family` from `from` to `until`
     /// (excluded), in bytes.
-    fn range_bytes(&self, family: Family, from: &[u8], until: &[u8]) -> u64;
+    fn disk_bytes_in_range(&self, family: Family, from: &[u8], until: &[u8]) -> u64;
 }
 
 /// The memory use of a store in bytes. Each part is bounded, regardless of the amount of stored
 /// data.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KvMemory {
-    /// The size of written data that is not flushed to files yet.
+    /// The size in bytes of written data that is not flushed to files yet.
     pub write_buffers: u64,
-    /// The size of the read cache.
+    /// The size in bytes of the read cache.
     pub cache: u64,
 }
 
@@ -182,7 +185,7 @@ pub fn scan_prefix(
 ) -> Result<(), StorageError> {
     let mut cursor = kv.scan_cursor(family);
     cursor.seek(prefix);
-    while let Some((key, value)) = cursor.entry() {
+    while let Some((key, value)) = cursor.current_entry() {
         if !key.starts_with(prefix) {
             break;
         }
@@ -208,7 +211,7 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn check_basic_operations(kv: &dyn Kv) {
+    fn assert_basic_kv_operations(kv: &dyn Kv) {
         let mut batch = Batch::default();
         for i in 0..10u8 {
             batch.put(Family::Pages, vec![1, i], vec![i]);
@@ -235,10 +238,10 @@ mod tests {
 
     #[test]
     fn memory_and_rocksdb_stores_behave_alike() {
-        check_basic_operations(&MemoryKv::new());
+        assert_basic_kv_operations(&MemoryKv::new());
         let dir = tempfile::tempdir().unwrap();
         let kv = RocksKv::open(dir.path(), &RocksConfig::default()).unwrap();
-        check_basic_operations(&kv);
+        assert_basic_kv_operations(&kv);
         drop(kv);
         let kv = RocksKv::open(dir.path(), &RocksConfig::default()).unwrap();
         assert_eq!(kv.get(Family::State, &[7]).unwrap(), Some(vec![1]));

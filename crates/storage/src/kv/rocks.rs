@@ -20,18 +20,19 @@ use crate::StorageError;
 /// The disk space in bytes that must stay free beyond the written data, for manifests and a running
 /// compaction.
 const RESERVE_BYTES: u64 = 16 << 20;
-/// The part of the reserve that a flush itself needs.
+/// The disk space in bytes that a flush needs for RocksDB's manifest, and that must stay free even
+/// when the rest of the reserve is used.
 const MANIFEST_RESERVE_BYTES: u64 = 1 << 20;
 
 /// Memory bounds of a [`RocksKv`].
 #[derive(Clone, Copy, Debug)]
 pub struct RocksConfig {
-    /// Bytes of decompressed blocks kept for reads.
+    /// The capacity in bytes of the cache of decompressed blocks.
     pub cache_bytes: usize,
-    /// Bytes a family may hold in memory.
+    /// The size in bytes of each column family's write buffer (memtable).
     pub write_buffer_bytes: usize,
-    /// The number of concurrent compactions. The first database opened in a process sets it for
-    /// all.
+    /// The number of concurrent compactions. The first database opened in a process sets it for all
+    /// databases.
     pub compaction_threads: usize,
 }
 
@@ -41,7 +42,7 @@ impl Default for RocksConfig {
     }
 }
 
-/// A store on RocksDB.
+/// A key-value store backed by RocksDB.
 pub struct RocksKv {
     db: DB,
     cache: Cache,
@@ -82,11 +83,13 @@ impl RocksKv {
         let mut options = Options::default();
         options.create_if_missing(!for_salvage);
         options.create_missing_column_families(!for_salvage);
-        // A compaction that reads a corrupt block stops the database.
+        // A salvage runs without compactions, because one that reads a corrupt block would stop the
+        // database.
         options.set_disable_auto_compactions(for_salvage);
         options.set_atomic_flush(true);
         options.set_paranoid_checks(!for_salvage);
-        // A quarter of the jobs, and at least one, are flushes.
+        // RocksDB uses a quarter of the background jobs, and at least one, for flushes, so those
+        // are added to the compaction threads.
         options.set_max_background_jobs(threads + (threads / 3).max(1));
         options.set_db_write_buffer_size(config.write_buffer_bytes.saturating_mul(2));
         options.set_bytes_per_sync(1 << 20);
@@ -110,7 +113,8 @@ impl RocksKv {
 
         let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| {
             let message = error.to_string();
-            // A missing file that the manifest lists is corruption as well.
+            // A table file that RocksDB's manifest lists but that is missing also counts as
+            // corruption.
             if error.kind() == ErrorKind::Corruption || message.contains("No such file") {
                 return StorageError::corrupt(format!("database {}", dir.display()), message);
             }
@@ -165,7 +169,7 @@ impl RocksKv {
 
     /// Fails if the disk lacks space for the data about to be written. After running into a full
     /// disk, RocksDB rejects every write until it has recovered, so that is prevented here.
-    fn ensure_space(&self, operation: &str, bytes: u64) -> Result<(), StorageError> {
+    fn ensure_disk_space(&self, operation: &str, bytes: u64) -> Result<(), StorageError> {
         self.ensure_space_with_reserve(operation, bytes, RESERVE_BYTES)
     }
 
@@ -194,9 +198,9 @@ impl RocksKv {
         Ok(())
     }
 
-    /// Fails once RocksDB has stopped permanently, so that rejected writes do not pile up in front
-    /// of it.
-    fn ensure_running(&self, operation: &str) -> Result<(), StorageError> {
+    /// Fails once RocksDB has stopped after a fatal error, so that rejected writes do not pile up
+    /// inside RocksDB.
+    fn ensure_no_fatal_error(&self, operation: &str) -> Result<(), StorageError> {
         let Some(message) = self.fatal_error() else { return Ok(()) };
         Err(StorageError::Io { what: format!("database: {operation}"), message, full: false })
     }
@@ -230,7 +234,7 @@ impl RocksKv {
     }
 
     /// Returns the names of the files that hold keys of `family` from `from` to `until` (excluded).
-    fn table_files(
+    fn table_files_in_range(
         &self,
         family: Family,
         from: &[u8],
@@ -246,7 +250,7 @@ impl RocksKv {
     }
 
     fn flush_with_reserve(&self, reserve: u64) -> Result<(), StorageError> {
-        self.ensure_running("flush")?;
+        self.ensure_no_fatal_error("flush")?;
         self.ensure_space_with_reserve("flush", self.unflushed_bytes(), reserve)?;
         let handles =
             Family::ALL.into_iter().map(|f| self.family_handle(f)).collect::<Result<Vec<_>, _>>()?;
@@ -333,8 +337,8 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     blocks.set_block_cache(cache);
     blocks.set_block_size(if family == Family::Pages { 32 << 10 } else { 16 << 10 });
     if family == Family::Pages {
-        // A seek scans from a restart point to its key, and with values of kilobytes each step
-        // misses the CPU cache.
+        // A seek scans linearly from a RocksDB restart point to its key. Pages are kilobytes long,
+        // so each step misses the CPU cache, and a short interval saves steps.
         blocks.set_block_restart_interval(4);
     }
     blocks.set_cache_index_and_filter_blocks(true);
@@ -379,9 +383,10 @@ impl Kv for RocksKv {
     }
 
     fn evict_from_caches(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
-        for name in self.table_files(family, from, until)? {
+        for name in self.table_files_in_range(family, from, until)? {
             let file = std::fs::File::open(self.db.path().join(name.trim_start_matches('/')));
-            // A compaction may have replaced the file in the meantime.
+            // Failing to open the table file is harmless: a compaction may have replaced it in the
+            // meantime.
             if let Err(error) = file.and_then(|file| Ok(fadvise(&file, 0, None, Advice::DontNeed)?)) {
                 tracing::debug!(%error, %name, "failed to evict a file from the OS page cache");
             }
@@ -405,10 +410,10 @@ impl Kv for RocksKv {
 
     fn write(&self, batch: Batch) -> Result<(), StorageError> {
         let _writing = self.versions.begin_write(&batch);
-        self.ensure_running("write")?;
+        self.ensure_no_fatal_error("write")?;
 
-        // A write may trigger a flush of the memtables. Small writes do not, and are accepted even
-        // on a full disk.
+        // Free disk space is checked only if the write may trigger a flush of the memtables. Small
+        // writes do not, and are accepted even on a full disk.
         let change_bytes = |change: &Change| match change {
             Change::Put(_, key, value) => (key.len() + value.len()) as u64,
             Change::Delete(..) | Change::DeleteRange(..) => 64,
@@ -416,12 +421,12 @@ impl Kv for RocksKv {
         let in_memory = self.unflushed_bytes() + batch.changes.iter().map(change_bytes).sum::<u64>();
         let frees_space = batch.changes.iter().all(|change| matches!(change, Change::DeleteRange(..)));
         if in_memory >= RESERVE_BYTES && !frees_space {
-            self.ensure_space("write", in_memory)?;
+            self.ensure_disk_space("write", in_memory)?;
         }
 
         let mut changes = WriteBatch::default();
-        // Each change is freed as soon as it is copied, because a flush has hundreds of thousands
-        // of them.
+        // Each change is freed as soon as it is copied, because the batch of a shard's flush has
+        // hundreds of thousands of changes.
         for change in batch.changes {
             match change {
                 Change::Put(family, key, value) => changes.put_cf(&self.family_handle(family)?, key, value),
@@ -446,7 +451,7 @@ impl Kv for RocksKv {
     }
 
     fn drop_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
-        let _writing = self.versions.begin_write_all();
+        let _writing = self.versions.begin_write_to_all_pages();
         let handle = self.family_handle(family)?;
         self.db.delete_file_in_range_cf(&handle, from, until).map_err(|e| convert_error("drop files", &e))?;
         let mut batch = Batch::default();
@@ -455,24 +460,26 @@ impl Kv for RocksKv {
     }
 
     fn compact_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
-        // Only data in files can be compacted.
+        // Flushes the memtables first, because RocksDB only compacts data that is in table files.
         self.flush()?;
         let handle = self.family_handle(family)?;
-        let old_files = self.table_files(family, from, until)?;
+        let old_files = self.table_files_in_range(family, from, until)?;
 
         let mut options = CompactOptions::default();
-        // The last level holds the removed data, so it is rewritten too.
+        // Forces compaction of RocksDB's bottommost level too, because it holds the removed data.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.db.compact_range_cf_opt(&handle, Some(from), Some(until), &options);
 
-        // RocksDB does not report a failed compaction, but rewritten files get new names.
+        // RocksDB does not report a failed compaction. Rewritten files get new names, so any old
+        // name that remains shows a failure.
         let remaining_files: Vec<String> =
-            self.table_files(family, from, until)?.intersection(&old_files).cloned().collect();
+            self.table_files_in_range(family, from, until)?.intersection(&old_files).cloned().collect();
         if remaining_files.is_empty() {
             return Ok(());
         }
 
-        // If a corrupt block was the cause, RocksDB has stopped and reports that on the next write.
+        // If a corrupt block made the compaction fail, RocksDB has stopped, and this empty write
+        // returns that error.
         self.write(Batch::default())?;
         Err(StorageError::Io {
             what: "database: compact".into(),
@@ -481,7 +488,7 @@ impl Kv for RocksKv {
                 remaining_files.join(", "),
                 self.db.path().display()
             ),
-            full: self.ensure_space("compact", 0).is_err(),
+            full: self.ensure_disk_space("compact", 0).is_err(),
         })
     }
 
@@ -494,14 +501,14 @@ impl Kv for RocksKv {
     }
 
     fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
-        self.ensure_space("checkpoint", self.unflushed_bytes())?;
+        self.ensure_disk_space("checkpoint", self.unflushed_bytes())?;
         let checkpoint = Checkpoint::new(&self.db).map_err(|e| convert_error("checkpoint", &e))?;
         self.day_files.create_checkpoint(dir, || {
             checkpoint.create_checkpoint(dir).map_err(|e| convert_error("checkpoint", &e))
         })
     }
 
-    fn memory(&self) -> KvMemory {
+    fn memory_usage(&self) -> KvMemory {
         KvMemory { write_buffers: self.unflushed_bytes(), cache: self.cache.get_usage() as u64 }
     }
 
@@ -513,7 +520,7 @@ impl Kv for RocksKv {
             .sum()
     }
 
-    fn range_bytes(&self, family: Family, from: &[u8], until: &[u8]) -> u64 {
+    fn disk_bytes_in_range(&self, family: Family, from: &[u8], until: &[u8]) -> u64 {
         let Ok(handle) = self.family_handle(family) else { return 0 };
         self.db.get_approximate_sizes_cf(&handle, &[Range::new(from, until)]).into_iter().sum()
     }
@@ -535,7 +542,7 @@ impl Cursor for RocksCursor<'_> {
         }
     }
 
-    fn entry(&self) -> Option<(&[u8], &[u8])> {
+    fn current_entry(&self) -> Option<(&[u8], &[u8])> {
         self.iter.item()
     }
 
@@ -551,7 +558,7 @@ impl Cursor for MissingFamilyCursor {
 
     fn advance(&mut self) {}
 
-    fn entry(&self) -> Option<(&[u8], &[u8])> {
+    fn current_entry(&self) -> Option<(&[u8], &[u8])> {
         None
     }
 
@@ -567,7 +574,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compactions_have_lower_priority_and_flushes_do_not() {
+    fn compaction_threads_run_at_lower_priority_than_flush_threads() {
         let dir = tempfile::tempdir().unwrap();
         let _open = RocksKv::open(dir.path(), &RocksConfig::default()).unwrap();
 

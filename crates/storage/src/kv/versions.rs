@@ -7,7 +7,8 @@ use super::{Batch, Change, Family};
 
 /// The length of the prefix of a page key that identifies its day and shard.
 const PREFIX_LEN: usize = 9;
-/// The number of stripes. A write to one prefix counts as a write to all prefixes of its stripe.
+/// The number of stripes (hash buckets) in which page writes are tracked. A write to one day and
+/// shard counts as a write to all days and shards in its stripe.
 const STRIPES: usize = 1024;
 
 /// A logical clock of writes to [`Family::Pages`], and its value at the last write to each day of
@@ -33,7 +34,7 @@ impl Default for PageVersions {
     }
 }
 
-fn stripe_of(key: &[u8]) -> usize {
+fn stripe_of_key(key: &[u8]) -> usize {
     xxhash_rust::xxh3::xxh3_64(key.get(..PREFIX_LEN).unwrap_or(key)) as usize % STRIPES
 }
 
@@ -46,7 +47,7 @@ impl PageVersions {
     /// Returns whether the day and shard of `key` were not written after `version`, and are not
     /// being written.
     pub(crate) fn is_unchanged_since(&self, key: &[u8], version: u64) -> bool {
-        let stripe = &self.stripes[stripe_of(key)];
+        let stripe = &self.stripes[stripe_of_key(key)];
         stripe.writers.load(SeqCst) == 0 && stripe.last_write_version.load(SeqCst) <= version
     }
 
@@ -55,8 +56,8 @@ impl PageVersions {
         let mut stripes = Vec::new();
         for change in batch.changes.iter().filter(|change| change.family() == Family::Pages) {
             match change {
-                Change::Put(_, key, _) | Change::Delete(_, key) => stripes.push(stripe_of(key)),
-                Change::DeleteRange(..) => return self.begin_write_all(),
+                Change::Put(_, key, _) | Change::Delete(_, key) => stripes.push(stripe_of_key(key)),
+                Change::DeleteRange(..) => return self.begin_write_to_all_pages(),
             }
         }
         stripes.dedup();
@@ -64,7 +65,7 @@ impl PageVersions {
     }
 
     /// Returns a guard that must be held while any page may change.
-    pub(super) fn begin_write_all(&self) -> WriteGuard<'_> {
+    pub(super) fn begin_write_to_all_pages(&self) -> WriteGuard<'_> {
         self.begin_stripe_writes((0..STRIPES).collect())
     }
 
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_invalidates_earlier_reads_of_its_day() {
+    fn page_write_invalidates_earlier_reads_of_the_same_day() {
         let versions = PageVersions::default();
         let mut batch = Batch::default();
         batch.put(Family::Pages, b"today....a".to_vec(), Vec::new());

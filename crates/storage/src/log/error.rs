@@ -11,9 +11,9 @@ pub enum LogError {
     /// A file could not be created, opened, read or listed.
     #[error("WAL {place}: {action}: {source}")]
     Io {
-        /// The directory or file.
+        /// The directory or file on which the I/O operation failed.
         place: String,
-        /// The operation that failed.
+        /// The name of the I/O operation that failed.
         action: &'static str,
         /// The underlying I/O error.
         source: Arc<io::Error>,
@@ -22,17 +22,18 @@ pub enum LogError {
     /// because the content of the disk is unknown after a failed fsync.
     #[error("WAL {place}: permanently stopped because {reason}; repair the disk and restart")]
     Failed {
-        /// The WAL directory.
+        /// The directory of the WAL that has stopped.
         place: String,
-        /// The first failure.
+        /// A description of the failed write or fsync that stopped the WAL.
         reason: Arc<str>,
     },
-    /// A record that had been fsynced does not pass its checksum or is missing. Only this group is affected.
+    /// A record that had been fsynced fails its checksum or is missing. Only the record's Raft
+    /// group is affected.
     #[error("WAL: group {group} is corrupt at {at}: {what}; `isobar tsdb salvage` recovers the intact data")]
     Corrupt {
-        /// The corrupt group.
+        /// The Raft group whose log is corrupt.
         group: GroupId,
-        /// The affected entry or state.
+        /// A description of the corrupt part of the group: one of its entries, or its state.
         at: String,
         /// The file, offset and kind of the corruption.
         what: Arc<str>,
@@ -42,7 +43,7 @@ pub enum LogError {
         "WAL {place}: segment {name} is missing; restore the file, or recover the intact data with `isobar tsdb salvage`"
     )]
     SegmentMissing {
-        /// The WAL directory.
+        /// The WAL directory from which the segment is missing.
         place: String,
         /// The file name of the missing segment.
         name: String,
@@ -52,31 +53,31 @@ pub enum LogError {
         "WAL {place}: {name} has format version {version}, this binary reads up to {known}; use a newer binary"
     )]
     NewerFormat {
-        /// The WAL directory.
+        /// The WAL directory that contains the segment.
         place: String,
-        /// The file name of the segment.
+        /// The file name of the segment with the newer format.
         name: String,
         /// The segment's format version.
         version: u8,
         /// The newest format version that this binary reads.
         known: u8,
     },
-    /// An append would leave a hole.
+    /// An append would leave a gap in the indexes of a group's log.
     #[error("WAL: group {group}: append of index {index} would leave a hole after {last:?}")]
     Hole {
-        /// The group being appended to.
+        /// The Raft group whose append was rejected.
         group: GroupId,
-        /// The index to be appended.
+        /// The log index of the entry that was to be appended.
         index: u64,
-        /// The last index before the hole.
+        /// The last log index before the gap.
         last: Option<u64>,
     },
-    /// An entry is longer than a record may be.
+    /// An entry exceeds the maximum size of a WAL record.
     #[error("WAL: group {group}: entry {index} has {bytes} bytes, the limit is {limit}")]
     TooLong {
-        /// The group being appended to.
+        /// The Raft group whose entry is too large.
         group: GroupId,
-        /// The entry's index.
+        /// The log index of the entry that is too large.
         index: u64,
         /// The entry's size in bytes.
         bytes: usize,
@@ -86,18 +87,21 @@ pub enum LogError {
     /// The requested entries were purged or never written.
     #[error("WAL: group {group} does not hold entry {index}")]
     EntryNotFound {
-        /// The group being read.
+        /// The Raft group whose entries were requested.
         group: GroupId,
         /// The index of the first missing entry.
         index: u64,
     },
-    /// The log is closed.
+    /// The WAL is closed and accepts no more operations.
     #[error("WAL: closed")]
     Closed,
 }
 
 impl LogError {
-    pub(crate) fn io(location: impl Into<String>, action: &'static str) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn map_io_error(
+        location: impl Into<String>,
+        action: &'static str,
+    ) -> impl FnOnce(io::Error) -> Self {
         let location = location.into();
         move |source| Self::Io { place: location, action, source: Arc::new(source) }
     }

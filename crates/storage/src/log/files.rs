@@ -16,7 +16,7 @@ mod faulty;
 /// A directory of log files.
 pub trait LogFiles: Send + Sync {
     /// Returns the file names in no particular order, without subdirectories.
-    fn list(&self) -> io::Result<Vec<String>>;
+    fn list_names(&self) -> io::Result<Vec<String>>;
 
     /// Creates a file of `size` zero bytes whose space is reserved, so that writing inside it later cannot fail
     /// for lack of space. It survives a power cut only after [`LogFile::sync`] and [`LogFiles::sync_dir`].
@@ -32,14 +32,14 @@ pub trait LogFiles: Send + Sync {
     /// Copies a file to the quarantine directory next to the log, for manual inspection.
     fn copy_to_quarantine(&self, name: &str) -> io::Result<()>;
 
-    /// Makes creations and removals so far survive a power cut.
+    /// Fsyncs the directory, so that all file creations and removals so far survive a power cut.
     fn sync_dir(&self) -> io::Result<()>;
 
     /// Returns the name of this directory for use in messages.
     fn display_name(&self) -> String;
 }
 
-/// One file of the log.
+/// One segment file of the WAL.
 pub trait LogFile: Send + Sync {
     /// Returns the file size in bytes.
     fn len(&self) -> io::Result<u64>;
@@ -49,7 +49,7 @@ pub trait LogFile: Send + Sync {
         Ok(self.len()? == 0)
     }
 
-    /// Fills `buffer` from `offset`. Fails at the end of the file.
+    /// Fills `buffer` with the bytes at `offset`. Fails if the file ends before the buffer is full.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
     /// Writes all of `bytes` at `offset`.
@@ -79,7 +79,7 @@ impl DiskFiles {
 }
 
 impl LogFiles for DiskFiles {
-    fn list(&self) -> io::Result<Vec<String>> {
+    fn list_names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.dir)? {
             let entry = entry?;
@@ -100,8 +100,8 @@ impl LogFiles for DiskFiles {
         };
         if let Err(error) = reserved {
             drop(file);
-            // The incomplete file must not be mistaken for a segment. The first error is the one to
-            // report.
+            // Removes the incomplete file, so that it is not mistaken for a segment. A failed
+            // removal is ignored in favour of the original error.
             let _ = std::fs::remove_file(&path);
             return Err(error);
         }

@@ -1,5 +1,6 @@
-//! Tests of the WAL's guarantees on in-memory files: order, replay, marks, segment deletion, corruption confined to its
-//! group, and failures that are final.
+//! Tests of the WAL's guarantees on in-memory files: order, replay, committed and purged indexes,
+//! segment deletion, corruption confined to its group, and I/O failures that stop the WAL
+//! permanently.
 
 use std::sync::Arc;
 
@@ -12,16 +13,16 @@ use super::*;
 const G1: GroupId = GroupId(1);
 const G2: GroupId = GroupId(2);
 
-pub(super) fn small_config() -> LogConfig {
+pub(super) fn small_wal_config() -> LogConfig {
     LogConfig { segment_bytes: 64 << 10, cache_bytes: 4 << 10, batch_bytes: 16 << 10, ..LogConfig::default() }
 }
 
-pub(super) fn open_with_config(files: &FaultyFiles, config: LogConfig) -> Result<Arc<Wal>, LogError> {
+pub(super) fn open_wal_with_config(files: &FaultyFiles, config: LogConfig) -> Result<Arc<Wal>, LogError> {
     Wal::open(Arc::new(files.clone()), config, Arc::new(ManualClock::default()), &mut Registry::default())
 }
 
-pub(super) fn open(files: &FaultyFiles) -> Arc<Wal> {
-    open_with_config(files, small_config()).expect("opens")
+pub(super) fn open_test_wal(files: &FaultyFiles) -> Arc<Wal> {
+    open_wal_with_config(files, small_wal_config()).expect("opens")
 }
 
 pub(super) fn test_entry(term: u64, index: u64, size: usize) -> LogEntry {
@@ -32,7 +33,7 @@ pub(super) fn test_entry(term: u64, index: u64, size: usize) -> LogEntry {
 
 fn append_entries(log: &Wal, group: GroupId, range: std::ops::Range<u64>, size: usize) {
     for index in range {
-        log.append_wait(group, vec![test_entry(1, index, size)]).expect("appends");
+        log.append_blocking(group, vec![test_entry(1, index, size)]).expect("appends");
     }
 }
 
@@ -46,7 +47,7 @@ pub(super) fn render_log(log: &Wal) -> String {
         });
 
         let first = state.purged.map_or(0, |p| p.index + 1);
-        let (first, entries) = match log.read(group, first, u64::MAX, usize::MAX) {
+        let (first, entries) = match log.read_entries(group, first, u64::MAX, usize::MAX) {
             Ok(entries) => {
                 for e in &entries {
                     assert_eq!(
@@ -80,7 +81,7 @@ fn assert_log_state(log: &Wal, expected: &str) {
 }
 
 fn segment_names(files: &FaultyFiles) -> Vec<String> {
-    let mut names = files.list().expect("lists");
+    let mut names = files.list_names().expect("lists");
     names.sort();
     names
 }
@@ -88,37 +89,37 @@ fn segment_names(files: &FaultyFiles) -> Vec<String> {
 #[test]
 fn written_records_are_read_back() {
     let files = FaultyFiles::new();
-    let log = open(&files);
-    log.save_vote_wait(G1, Vote { term: 1, voted_for: 7, committed: false }).expect("votes");
-    log.save_vote_wait(G1, Vote { term: 1, voted_for: 7, committed: true }).expect("votes");
+    let log = open_test_wal(&files);
+    log.save_vote_blocking(G1, Vote { term: 1, voted_for: 7, committed: false }).expect("votes");
+    log.save_vote_blocking(G1, Vote { term: 1, voted_for: 7, committed: true }).expect("votes");
     append_entries(&log, G1, 0..5, 100);
     append_entries(&log, G2, 0..3, 0);
     log.save_committed(G1, LogId { term: 1, index: 4 }).expect("records the commit mark");
-    log.append_wait(G1, vec![test_entry(2, 3, 10), test_entry(2, 4, 11)]).expect("overwrites");
-    log.purge_wait(G2, LogId { term: 1, index: 1 }).expect("purges");
+    log.append_blocking(G1, vec![test_entry(2, 3, 10), test_entry(2, 4, 11)]).expect("overwrites");
+    log.purge_blocking(G2, LogId { term: 1, index: 1 }).expect("purges");
 
     let expected = "1: vote 1:7! purged - committed 1.2 last 2.4 first 0 entries 5
                   2: vote - purged 1.1 committed - last 1.2 first 2 entries 1";
     assert_log_state(&log, expected);
 
     log.close().expect("closes");
-    assert!(matches!(log.purge_wait(G2, LogId { term: 1, index: 2 }), Err(LogError::Closed)));
-    let log = open(&files);
+    assert!(matches!(log.purge_blocking(G2, LogId { term: 1, index: 2 }), Err(LogError::Closed)));
+    let log = open_test_wal(&files);
     assert_log_state(&log, expected);
-    log.abandon();
-    assert_log_state(&open(&files.after_kill()), expected);
+    log.stop_without_flushing();
+    assert_log_state(&open_test_wal(&files.after_kill()), expected);
 }
 
 #[test]
 fn append_that_leaves_a_hole_is_rejected() {
-    let log = open(&FaultyFiles::new());
+    let log = open_test_wal(&FaultyFiles::new());
     append_entries(&log, G1, 0..3, 10);
     assert!(matches!(
-        log.append_wait(G1, vec![test_entry(1, 4, 1)]),
+        log.append_blocking(G1, vec![test_entry(1, 4, 1)]),
         Err(LogError::Hole { index: 4, last: Some(2), .. })
     ));
     assert!(matches!(
-        log.append_wait(G1, vec![test_entry(1, 3, 1), test_entry(1, 5, 1)]),
+        log.append_blocking(G1, vec![test_entry(1, 3, 1), test_entry(1, 5, 1)]),
         Err(LogError::Hole { index: 5, .. })
     ));
     append_entries(&log, G1, 3..4, 10);
@@ -127,7 +128,7 @@ fn append_that_leaves_a_hole_is_rejected() {
 #[test]
 fn truncation_and_group_removal_survive_a_restart() {
     let files = FaultyFiles::new();
-    let log = open(&files);
+    let log = open_test_wal(&files);
     append_entries(&log, G1, 0..10, 50);
     append_entries(&log, G2, 0..2, 50);
 
@@ -137,20 +138,20 @@ fn truncation_and_group_removal_survive_a_restart() {
     assert_log_state(&log, expected);
 
     log.close().expect("closes");
-    let log = open(&files);
+    let log = open_test_wal(&files);
     assert_log_state(&log, expected);
 
     append_entries(&log, G1, 4..6, 50);
     log.wait_for_flush(|f| log.truncate(G1, 0, f)).expect("truncates");
     drop(log);
-    assert_log_state(&open(&files), "1: vote - purged - committed - last - first - entries 0");
+    assert_log_state(&open_test_wal(&files), "1: vote - purged - committed - last - first - entries 0");
 }
 
 #[test]
 fn unneeded_segments_are_deleted_and_group_state_is_kept() {
     let files = FaultyFiles::new();
-    let log = open(&files);
-    log.save_vote_wait(G2, Vote { term: 3, voted_for: 9, committed: true }).expect("votes");
+    let log = open_test_wal(&files);
+    log.save_vote_blocking(G2, Vote { term: 3, voted_for: 9, committed: true }).expect("votes");
     append_entries(&log, G2, 0..1, 10);
     append_entries(&log, G1, 0..100, 4000);
 
@@ -159,18 +160,19 @@ fn unneeded_segments_are_deleted_and_group_state_is_kept() {
     let retention = log.retention_by_group();
     assert_eq!((retention[0].group, retention[0].first), (G1, 0));
 
-    log.purge_wait(G1, LogId { term: 1, index: 90 }).expect("purges");
+    log.purge_blocking(G1, LogId { term: 1, index: 90 }).expect("purges");
     assert_eq!(segment_names(&files).len(), n_segments, "group 2 still holds the first segment");
-    log.purge_wait(G2, LogId { term: 1, index: 0 }).expect("purges");
-    // Segments are removed after the callback, so write one more record to wait for that.
-    log.save_vote_wait(G1, Vote { term: 4, voted_for: 1, committed: false }).expect("votes");
+    log.purge_blocking(G2, LogId { term: 1, index: 0 }).expect("purges");
+    // The flusher deletes segments after it has run the purge's callback, so write one more record
+    // to wait for the deletion.
+    log.save_vote_blocking(G1, Vote { term: 4, voted_for: 1, committed: false }).expect("votes");
     assert!(segment_names(&files).len() < 4, "{:?}", segment_names(&files));
 
     let expected = "1: vote 4:1 purged 1.90 committed - last 1.99 first 91 entries 9
                   2: vote 3:9! purged 1.0 committed - last 1.0 first - entries 0";
     assert_log_state(&log, expected);
-    log.abandon();
-    let log = open(&files.after_kill());
+    log.stop_without_flushing();
+    let log = open_test_wal(&files.after_kill());
     assert_log_state(&log, expected);
     append_entries(&log, G2, 1..2, 10);
 }
@@ -178,7 +180,7 @@ fn unneeded_segments_are_deleted_and_group_state_is_kept() {
 #[test]
 fn concurrent_appends_share_fsyncs() {
     let files = FaultyFiles::new();
-    let log = open(&files);
+    let log = open_test_wal(&files);
     let before = files.sync_count();
 
     let (sender, receiver) = std::sync::mpsc::channel();
@@ -203,50 +205,51 @@ fn concurrent_appends_share_fsyncs() {
 }
 
 #[test]
-fn a_failed_fsync_is_final() {
+fn failed_fsync_stops_the_wal_permanently() {
     let files = FaultyFiles::new();
-    let log = open(&files);
+    let log = open_test_wal(&files);
     append_entries(&log, G1, 0..3, 10);
 
     files.inject_fault(Fault::Sync(0));
-    let error = log.append_wait(G1, vec![test_entry(1, 3, 10)]).expect_err("must fail");
+    let error = log.append_blocking(G1, vec![test_entry(1, 3, 10)]).expect_err("must fail");
     assert!(
         error.to_string().contains("permanently stopped") && error.to_string().contains("fsync"),
         "{error}"
     );
     assert_eq!(files.triggered_faults().0, 1, "the fault happened");
-    assert!(matches!(log.append_wait(G2, vec![test_entry(1, 0, 10)]), Err(LogError::Failed { .. })));
-    assert!(matches!(log.save_vote_wait(G1, Vote::default()), Err(LogError::Failed { .. })));
+    assert!(matches!(log.append_blocking(G2, vec![test_entry(1, 0, 10)]), Err(LogError::Failed { .. })));
+    assert!(matches!(log.save_vote_blocking(G1, Vote::default()), Err(LogError::Failed { .. })));
     assert!(log.fatal_error().is_some() && log.close().is_err());
 
     // The page cache still shows the data that the failed fsync dropped. The next start must not
     // trust it.
-    let cut = files.after_kill().power_cut(1, |_| false);
-    assert_log_state(&open(&cut), "1: vote - purged - committed - last 1.2 first 0 entries 3");
+    let cut = files.after_kill().after_power_cut(1, |_| false);
+    assert_log_state(&open_test_wal(&cut), "1: vote - purged - committed - last 1.2 first 0 entries 3");
 
-    // If the next start sees that data in the page cache, it makes it durable before relying on it.
+    // If the next start still reads the dropped data from the page cache, it makes that data
+    // durable before relying on it.
     let restarted = files.after_kill();
-    drop(open(&restarted));
+    drop(open_test_wal(&restarted));
     assert_log_state(
-        &open(&restarted.power_cut(1, |_| false)),
+        &open_test_wal(&restarted.after_power_cut(1, |_| false)),
         "1: vote - purged - committed - last 1.3 first 0 entries 4",
     );
 }
 
 #[test]
-fn a_failed_write_is_final() {
+fn failed_write_stops_the_wal_permanently() {
     let files = FaultyFiles::new();
-    let log = open(&files);
+    let log = open_test_wal(&files);
     files.inject_fault(Fault::Write(0));
-    log.append_wait(G1, vec![test_entry(1, 0, 10)]).expect_err("must fail");
+    log.append_blocking(G1, vec![test_entry(1, 0, 10)]).expect_err("must fail");
     assert_eq!(files.triggered_faults().1, 1, "the fault happened");
-    assert!(matches!(log.append_wait(G1, vec![test_entry(1, 0, 10)]), Err(LogError::Failed { .. })));
+    assert!(matches!(log.append_blocking(G1, vec![test_entry(1, 0, 10)]), Err(LogError::Failed { .. })));
 }
 
 #[test]
-fn full_disk_leaves_preallocated_space_and_restart_works() {
+fn wal_uses_preallocated_space_and_restarts_on_a_full_disk() {
     let files = FaultyFiles::new();
-    let log = open(&files);
+    let log = open_test_wal(&files);
     files.inject_fault(Fault::Full);
     let mut index = 0;
     while log.available_bytes() > 8 << 10 {
@@ -255,24 +258,24 @@ fn full_disk_leaves_preallocated_space_and_restart_works() {
     }
 
     assert!(files.triggered_faults().2 > 0, "the fault happened");
-    log.save_vote_wait(G1, Vote { term: 2, voted_for: 1, committed: true }).expect("votes still work");
+    log.save_vote_blocking(G1, Vote { term: 2, voted_for: 1, committed: true }).expect("votes still work");
 
-    log.abandon();
+    log.stop_without_flushing();
     let files = files.after_kill();
     files.inject_fault(Fault::Full);
-    let log = open(&files);
+    let log = open_test_wal(&files);
     assert_eq!(log.group_state(G1).expect("intact").last, Some(LogId { term: 1, index: index - 1 }));
     files.clear_faults();
     append_entries(&log, G1, index..index + 40, 2000);
 }
 
-/// A bit flipped anywhere in the used part is either corrected or fails one group. It never causes
-/// wrong data or a panic.
+/// A bit flipped anywhere in the written part of a segment is either corrected or fails one group.
+/// It never causes wrong data or a panic.
 #[test]
 fn one_flipped_bit_affects_at_most_one_group() {
     let files = FaultyFiles::new();
-    let log = open(&files);
-    log.save_vote_wait(G2, Vote { term: 1, voted_for: 2, committed: true }).expect("votes");
+    let log = open_test_wal(&files);
+    log.save_vote_blocking(G2, Vote { term: 1, voted_for: 2, committed: true }).expect("votes");
     for index in 0..12 {
         append_entries(&log, G1, index..index + 1, 90);
         append_entries(&log, G2, index..index + 1, 70);
@@ -289,7 +292,7 @@ fn one_flipped_bit_affects_at_most_one_group() {
     for offset in (0..used).step_by(3) {
         let files = files.independent_copy();
         files.corrupt_file(&name, |bytes| bytes[offset] ^= 1 << (offset % 8));
-        let log = open(&files);
+        let log = open_test_wal(&files);
 
         let corrupt_groups: Vec<_> =
             log.list_groups().into_iter().filter(|(_, _, corruption)| corruption.is_some()).collect();
@@ -304,24 +307,24 @@ fn one_flipped_bit_affects_at_most_one_group() {
         let text = error.expect("corrupt").to_string();
         assert!(text.contains("0000000000000001.log at "), "names the location: {text}");
         assert!(
-            log.append_wait(affected, vec![test_entry(1, 12, 1)]).is_err()
+            log.append_blocking(affected, vec![test_entry(1, 12, 1)]).is_err()
                 && log.group_state(affected).is_err()
         );
         let other = if affected == G1 { G2 } else { G1 };
-        log.append_wait(other, vec![test_entry(1, 12, 5)]).expect("the other group still works");
+        log.append_blocking(other, vec![test_entry(1, 12, 5)]).expect("the other group still works");
 
         // If the state machine holds all entries durably, nothing is lost and a purge repairs the
         // group.
-        log.purge_wait(affected, LogId { term: 1, index: 11 }).expect("purges");
-        log.append_wait(affected, vec![test_entry(1, 12, 5)]).expect("repaired");
+        log.purge_blocking(affected, LogId { term: 1, index: 11 }).expect("purges");
+        log.append_blocking(affected, vec![test_entry(1, 12, 5)]).expect("repaired");
     }
-    assert!(repaired > 50 && rejected > 200, "{repaired} repaired, {rejected} refused");
+    assert!(repaired > 50 && rejected > 200, "{repaired} repaired, {rejected} rejected");
 }
 
 #[test]
 fn salvage_keeps_intact_entries() {
     let files = FaultyFiles::new();
-    let log = open(&files);
+    let log = open_test_wal(&files);
     for index in 0..40 {
         append_entries(&log, G1, index..index + 1, 3000);
         append_entries(&log, G2, index..index + 1, 700);
@@ -340,21 +343,21 @@ fn salvage_keeps_intact_entries() {
     }
     assert_eq!(n_corrupted, 1, "the entry was corrupted");
 
-    let log = open(&files);
+    let log = open_test_wal(&files);
     assert!(log.group_state(G1).is_err());
-    log.read(G1, 0, 25, usize::MAX).expect("earlier entries are intact");
-    assert!(matches!(log.read(G1, 20, 30, usize::MAX), Err(LogError::Corrupt { .. })));
+    log.read_entries(G1, 0, 25, usize::MAX).expect("earlier entries are intact");
+    assert!(matches!(log.read_entries(G1, 20, 30, usize::MAX), Err(LogError::Corrupt { .. })));
     drop(log);
 
-    let report =
-        Wal::salvage(&(Arc::new(files.clone()) as Arc<dyn LogFiles>), small_config(), &[]).expect("salvages");
+    let report = Wal::salvage(&(Arc::new(files.clone()) as Arc<dyn LogFiles>), small_wal_config(), &[])
+        .expect("salvages");
     assert_eq!(report.len(), 1);
     let lost = &report[0];
     assert_eq!((lost.group, lost.lost_from), (G1, Some(25)));
     assert_eq!(lost.known_last, Some(LogId { term: 1, index: 39 }));
     assert_eq!(lost.kept_last, Some(LogId { term: 1, index: 24 }));
 
-    let log = open(&files);
+    let log = open_test_wal(&files);
     assert_log_state(
         &log,
         "1: vote - purged - committed - last 1.24 first 0 entries 25
@@ -363,7 +366,7 @@ fn salvage_keeps_intact_entries() {
     append_entries(&log, G1, 25..60, 3000);
     drop(log);
     assert_log_state(
-        &open(&files),
+        &open_test_wal(&files),
         "1: vote - purged - committed - last 1.59 first 0 entries 60
                           2: vote - purged - committed - last 1.39 first 0 entries 40",
     );
@@ -372,7 +375,7 @@ fn salvage_keeps_intact_entries() {
 #[test]
 fn missing_segment_is_named_in_the_error() {
     let files = FaultyFiles::new();
-    let log = open(&files);
+    let log = open_test_wal(&files);
     append_entries(&log, G1, 0..60, 3000);
     log.close().expect("closes");
 
@@ -380,12 +383,12 @@ fn missing_segment_is_named_in_the_error() {
     for missing in &names[1..names.len() - 1] {
         let files = files.independent_copy();
         files.remove(missing).expect("removes");
-        let error = open_with_config(&files, small_config()).expect_err("opening fails").to_string();
+        let error = open_wal_with_config(&files, small_wal_config()).expect_err("opening fails").to_string();
         assert!(error.contains(&format!("segment {missing} is missing")), "{error}");
     }
 
     files.remove(&names[0]).expect("removes");
-    let log = open(&files);
+    let log = open_test_wal(&files);
     assert!(
         log.group_state(G1).expect_err("the group is corrupt").to_string().contains("entry 0"),
         "{}",
@@ -396,22 +399,22 @@ fn missing_segment_is_named_in_the_error() {
 #[test]
 fn newer_format_is_rejected() {
     let files = FaultyFiles::new();
-    drop(open(&files));
+    drop(open_test_wal(&files));
     files.corrupt_file(&segment_names(&files)[0], |bytes| {
         bytes[8] = 9;
         let crc = crc32c::crc32c(&bytes[..28]);
         bytes[28..32].copy_from_slice(&crc.to_le_bytes());
     });
-    let error = open_with_config(&files, small_config()).expect_err("opening fails").to_string();
+    let error = open_wal_with_config(&files, small_wal_config()).expect_err("opening fails").to_string();
     assert!(error.contains("format version 9, this binary reads up to 1"), "{error}");
 }
 
 #[test]
 fn segment_truncated_at_any_byte_loses_only_its_tail() {
     let files = FaultyFiles::new();
-    let log = open(&files);
+    let log = open_test_wal(&files);
     append_entries(&log, G1, 0..20, 150);
-    log.abandon();
+    log.stop_without_flushing();
 
     let name = segment_names(&files)[0].clone();
     let files = files.after_kill();
@@ -424,7 +427,7 @@ fn segment_truncated_at_any_byte_loses_only_its_tail() {
             let files = files.independent_copy();
             files
                 .corrupt_file(&name, |bytes| if zeroed { bytes[cut..].fill(0) } else { bytes.truncate(cut) });
-            let log = open(&files);
+            let log = open_test_wal(&files);
             let state = log.group_state(G1).unwrap_or_else(|e| panic!("cut at {cut}: {e}"));
             let n_entries = state.last.expect("some").index + 1;
             assert!(
@@ -435,7 +438,7 @@ fn segment_truncated_at_any_byte_loses_only_its_tail() {
 
             append_entries(&log, G1, n_entries..n_entries + 2, 80);
             drop(log);
-            let log = open(&files);
+            let log = open_test_wal(&files);
             assert_eq!(
                 log.group_state(G1).expect("intact").last.expect("some").index,
                 n_entries + 1,
@@ -448,7 +451,7 @@ fn segment_truncated_at_any_byte_loses_only_its_tail() {
 
 /// The example bytes in FORMAT.md decode to the values documented beside them.
 #[test]
-fn format_examples_decode() {
+fn format_md_examples_decode_to_documented_values() {
     let text = include_str!("../../FORMAT.md");
     let example = |name: &str| -> Vec<u8> {
         let start =
@@ -472,7 +475,7 @@ fn format_examples_decode() {
     assert_eq!(header.verified_body(&bytes), Some(&b"hello, shard"[..]));
     assert_eq!(record::record_len(header.body_len) as usize, bytes.len());
 
-    let rows = record::decode_table(&example("log table")).expect("decodes");
+    let rows = record::decode_group_table(&example("log table")).expect("decodes");
     let row = record::TableRow {
         vote: Some(Vote { term: 2, voted_for: 5, committed: true }),
         purged: Some(LogId { term: 1, index: 40 }),

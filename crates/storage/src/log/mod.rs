@@ -57,14 +57,14 @@ impl std::fmt::Display for GroupId {
 pub struct LogId {
     /// The term of the leader that created the entry.
     pub term: u64,
-    /// The entry's index in the log.
+    /// The entry's index in its group's Raft log.
     pub index: u64,
 }
 
 /// A replica's Raft vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vote {
-    /// The term of the vote.
+    /// The Raft term in which the vote was cast.
     pub term: u64,
     /// The id of the replica that received the vote.
     pub voted_for: u64,
@@ -72,36 +72,37 @@ pub struct Vote {
     pub committed: bool,
 }
 
-/// One log entry.
+/// One entry of a group's Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     /// The entry's term and index.
     pub id: LogId,
-    /// A caller-defined type of the content.
+    /// A type tag for the payload, which the caller defines and the WAL does not interpret.
     pub tag: u8,
-    /// The content: at most [`Wal::MAX_ENTRY`] bytes.
+    /// The entry's payload, at most [`Wal::MAX_ENTRY`] bytes long.
     pub bytes: Bytes,
 }
 
 /// The state that the log keeps for a group besides its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
-    /// The last vote saved.
+    /// The last Raft vote that the group saved.
     pub vote: Option<Vote>,
     /// The last purged entry. It and all earlier entries are removed.
     pub purged: Option<LogId>,
-    /// Entries up to this one are known to be committed; may lag behind.
+    /// The last entry that is known to be committed. It may lag behind the group's actual commit
+    /// index.
     pub committed: Option<LogId>,
-    /// The last entry, or `purged` when there is none.
+    /// The id of the group's last entry, or of the last purged entry if none remains.
     pub last: Option<LogId>,
     /// The index of the first retained entry, or of the next entry if there is none.
     pub first: u64,
 }
 
-/// The range of the log that one group keeps from being deleted.
+/// The WAL segments that cannot be deleted because one group still needs its entries in them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentRetention {
-    /// The group that retains the segments.
+    /// The Raft group whose entries keep the segments from being deleted.
     pub group: GroupId,
     /// The index of the group's first entry that is not purged.
     pub first: u64,
@@ -112,8 +113,8 @@ pub struct SegmentRetention {
     pub retained_bytes: u64,
 }
 
-/// Called when the records of one call are durable or have failed. Runs on the flusher thread, so
-/// it must be quick and must not call back into the log.
+/// A callback that runs once the records of one WAL operation are durable or have failed. It runs
+/// on the flusher thread, so it must be quick and must not call back into the WAL.
 pub type FlushCallback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// Deliberate bugs in the WAL and its users, which tests enable to prove that the harness detects
@@ -121,35 +122,38 @@ pub type FlushCallback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 #[cfg(feature = "seeded_bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeededBug {
-    /// Entries are acknowledged without fsync.
+    /// Seeded bug: log entries are acknowledged without fsync.
     UnsyncedAppend,
-    /// Votes are acknowledged without fsync.
+    /// Seeded bug: Raft votes are acknowledged without fsync.
     UnsyncedVote,
-    /// Entries are acknowledged before they are written at all.
+    /// Seeded bug: log entries are acknowledged before they are written at all.
     EarlyFlushed,
-    /// A corrupt record ends the log, as if it were the torn tail.
+    /// Seeded bug: replay stops at a corrupt record, as if it were the torn tail of the WAL.
     CutAtDamage,
-    /// The log is purged up to the applied index, which a flush may not have persisted yet.
+    /// Seeded bug: the WAL is purged up to the applied index, which a flush may not have persisted
+    /// yet.
     EarlyPurge,
-    /// A replica that believes it leads serves linearizable reads without confirming its
-    /// leadership.
+    /// Seeded bug: a replica that believes it is the leader serves linearizable reads without
+    /// confirming its leadership.
     UnprovenReads,
-    /// Data that a query cannot read is treated as empty.
+    /// Seeded bug: data that a query cannot read is treated as empty.
     PartialAnswers,
-    /// A replica skips entries that are more than ten minutes ahead of its own clock.
+    /// Seeded bug: a replica skips log entries that are more than ten minutes ahead of its own
+    /// clock.
     ClockInApply,
-    /// A batch that hits a full store is written partially.
+    /// Seeded bug: a batch that fails on a full store is written partially.
     HalfWrittenBatch,
-    /// A resent sample that is the newest of its series is not recognised and is appended a second
-    /// time.
+    /// Seeded bug: a resent sample that is the newest of its series is not recognised and is
+    /// appended a second time.
     RetryAppendsTwice,
-    /// A scraper can still write after another one has taken over its targets.
+    /// Seeded bug: a scraper can still write after another one has taken over its targets.
     UncheckedFence,
-    /// Replicas move to nodes that lack the space for them.
+    /// Seeded bug: replicas move to nodes that lack the disk space for them.
     RepairIgnoresSizeLimit,
-    /// A replica moves to another zone while the nodes of its zone are busy with transfers.
+    /// Seeded bug: a replica moves to another zone while the nodes of its zone are busy with
+    /// transfers.
     ThrottleOverridesZones,
-    /// The size limit applies at once to a restored node that exceeds it.
+    /// Seeded bug: the storage size limit is enforced at once on a restored node that exceeds it.
     RestoreEnforcesSizeLimit,
 }
 
@@ -173,7 +177,7 @@ impl SeededBug {
         ("restore-enforces-size-limit", Self::RestoreEnforcesSizeLimit),
     ];
 
-    /// Returns the bug called `name`.
+    /// Returns the seeded bug that is selected by `name`, or `None` if there is none.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().find(|(bug_name, _)| *bug_name == name).map(|(_, bug)| *bug)
     }
@@ -190,7 +194,7 @@ pub struct LogConfig {
     pub cache_bytes: usize,
     /// The maximum number of bytes written with one fsync. Default 8 MiB.
     pub batch_bytes: usize,
-    /// A bug to enable, to prove that tests detect it.
+    /// A seeded bug to enable, to prove that tests detect it.
     #[cfg(feature = "seeded_bugs")]
     pub seeded_bug: Option<SeededBug>,
 }
@@ -213,13 +217,14 @@ pub struct Wal {
     flusher: Mutex<Flusher>,
 }
 
-/// How queued records are written.
+/// The way in which queued WAL records are written to disk.
 enum Flusher {
-    /// A dedicated thread writes them.
+    /// A dedicated flusher thread writes the queued records.
     Thread(JoinHandle<()>),
-    /// The caller of [`Wal::flush_next_batch`] writes them.
+    /// There is no flusher thread: queued records are written by calls to
+    /// [`Wal::flush_next_batch`].
     Manual(Box<Writer>),
-    /// The flusher has stopped.
+    /// The flusher has stopped, and no more records are written.
     Stopped,
 }
 
@@ -242,27 +247,27 @@ impl Wal {
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, LogError> {
-        let (shared, writer) = writer::open(files, config, clock, registry)?;
+        let (shared, writer) = writer::open_wal(files, config, clock, registry)?;
         let shared_for_thread = Arc::clone(&shared);
         let flusher = std::thread::Builder::new()
             .name("log-flusher".to_owned())
             .spawn(move || {
                 crate::scheduling::request_short_time_slices();
-                writer.run(&shared_for_thread);
+                writer.run_flush_loop(&shared_for_thread);
             })
-            .map_err(LogError::io(shared.files.display_name(), "start flusher"))?;
+            .map_err(LogError::map_io_error(shared.files.display_name(), "start flusher"))?;
         Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Thread(flusher)) }))
     }
 
     /// Like [`Wal::open`], but starts no thread. Queued records are written when a disk simulation
     /// calls [`Wal::flush_next_batch`].
-    pub fn open_stepped(
+    pub fn open_with_manual_flush(
         files: Arc<dyn LogFiles>,
         config: LogConfig,
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, LogError> {
-        let (shared, writer) = writer::open(files, config, clock, registry)?;
+        let (shared, writer) = writer::open_wal(files, config, clock, registry)?;
         Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Manual(Box::new(writer))) }))
     }
 
@@ -271,8 +276,8 @@ impl Wal {
         !self.shared.state.lock().queue.is_empty()
     }
 
-    /// Writes one batch of queued records and runs their callbacks. Only for a log opened with
-    /// [`Wal::open_stepped`].
+    /// Writes one batch of queued records and runs their callbacks. Only for a WAL opened with
+    /// [`Wal::open_with_manual_flush`].
     pub fn flush_next_batch(&self) {
         let mut flusher = self.flusher.lock();
         if let Flusher::Manual(writer) = &mut *flusher
@@ -286,7 +291,8 @@ impl Wal {
     fn join_flusher(&self) {
         self.shared.wake_flusher();
         match std::mem::replace(&mut *self.flusher.lock(), Flusher::Stopped) {
-            // A panic of the flusher has already failed every waiter through their callbacks' drop.
+            // A panic of the flusher thread is ignored here: it dropped the flush callbacks, which
+            // already failed every waiting caller.
             Flusher::Thread(flusher) => drop(flusher.join()),
             Flusher::Manual(mut writer) => while writer.flush_next_batch(&self.shared) {},
             Flusher::Stopped => {}
@@ -383,9 +389,9 @@ impl Wal {
         let count = entries.len();
         let mut on_flushed = Some(on_flushed);
         for (position, entry) in entries.into_iter().enumerate() {
-            let ticket = state.next_ticket();
+            let append_id = state.next_append_id();
             let slot = EntrySlot {
-                ticket,
+                append_id,
                 term: entry.id.term,
                 tag: entry.tag,
                 len: entry.bytes.len() as u32,
@@ -396,12 +402,12 @@ impl Wal {
                 group_log.push(entry.id.index, slot);
             }
             let on_flushed = if position + 1 == count { on_flushed.take() } else { None };
-            state.enqueue(PendingRecord {
+            state.enqueue_record(PendingRecord {
                 kind: Kind::Entry,
                 tag: entry.tag,
                 group,
                 id: entry.id,
-                ticket,
+                append_id,
                 body: entry.bytes,
                 on_flushed,
             });
@@ -409,14 +415,15 @@ impl Wal {
         Ok(())
     }
 
-    /// Saves a vote. It takes effect once `on_flushed` was called with `Ok`.
+    /// Saves the Raft vote of `group`. The vote takes effect once `on_flushed` was called with
+    /// `Ok`.
     pub fn save_vote(&self, group: GroupId, vote: Vote, on_flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         let group_log = state.groups.entry(group).or_default();
         group_log.check_intact(group)?;
         group_log.vote = Some(vote);
         let id = LogId { term: vote.term, index: vote.voted_for };
-        state.enqueue(PendingRecord::without_body(
+        state.enqueue_record(PendingRecord::without_body(
             Kind::Vote,
             u8::from(vote.committed),
             group,
@@ -427,8 +434,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Records that entries up to `id` are committed. The mark is written with the next batch,
-    /// because losing it costs only time.
+    /// Records that the entries up to `id` are committed. This is only written with the next batch,
+    /// because losing it in a crash costs only time.
     pub fn save_committed(&self, group: GroupId, id: LogId) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         let group_log = state.groups.entry(group).or_default();
@@ -438,7 +445,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Drops the entries at and after `from`.
+    /// Drops the entries of `group` at and after index `from`.
     pub fn truncate(&self, group: GroupId, from: u64, on_flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         let group_log = state.groups.entry(group).or_default();
@@ -446,7 +453,7 @@ impl Wal {
         group_log.truncate(from);
         let last = group_log.last_log_id();
         let id = LogId { term: last.map_or(0, |last| last.term), index: from };
-        state.enqueue(PendingRecord::without_body(
+        state.enqueue_record(PendingRecord::without_body(
             Kind::Truncate,
             u8::from(last.is_none()),
             group,
@@ -463,7 +470,7 @@ impl Wal {
     pub fn purge(&self, group: GroupId, upto: LogId, on_flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         state.groups.entry(group).or_default().purge(upto);
-        state.enqueue(PendingRecord::without_body(Kind::Purge, 0, group, upto, Some(on_flushed)));
+        state.enqueue_record(PendingRecord::without_body(Kind::Purge, 0, group, upto, Some(on_flushed)));
         self.shared.wake_flusher();
         Ok(())
     }
@@ -472,7 +479,7 @@ impl Wal {
     pub fn remove_group(&self, group: GroupId, on_flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         state.groups.remove(&group);
-        state.enqueue(PendingRecord::without_body(
+        state.enqueue_record(PendingRecord::without_body(
             Kind::Forget,
             0,
             group,
@@ -505,21 +512,21 @@ impl Wal {
     }
 
     /// Blocks until everything enqueued so far is durable. See [`Wal::flush_barrier`].
-    pub fn flush_barrier_wait(&self) -> Result<(), LogError> {
+    pub fn wait_until_durable(&self) -> Result<(), LogError> {
         self.wait_for_flush(|on_flushed| self.flush_barrier(on_flushed))
     }
 
     /// Reads the entries of `group` in `from..to` that fit into `max_bytes`, but at least one if
     /// `from` exists. Indexes past the last entry are ignored. Fails if `from` was purged or an
     /// entry in the range is corrupt.
-    pub fn read(
+    pub fn read_entries(
         &self,
         group: GroupId,
         from: u64,
         to: u64,
         max_bytes: usize,
     ) -> Result<Vec<LogEntry>, LogError> {
-        self.shared.read(group, from, to, max_bytes)
+        self.shared.read_entries(group, from, to, max_bytes)
     }
 
     /// Verifies about `max_bytes` of the entries of `group` on disk, starting at index `from`.
@@ -538,7 +545,7 @@ impl Wal {
     pub fn log_id_at(&self, group: GroupId, index: u64) -> Option<LogId> {
         let state = self.shared.state.lock();
         let group_log = state.groups.get(&group)?;
-        match group_log.slot(index) {
+        match group_log.entry_slot(index) {
             Some(slot) if slot.status != EntryStatus::Lost => Some(LogId { term: slot.term, index }),
             _ => group_log.purged.filter(|purged| purged.index == index),
         }
@@ -579,8 +586,8 @@ impl Wal {
         self.shared.state.lock().fatal_error.clone()
     }
 
-    /// Writes the queued records followed by a table of groups, and stops. Later calls fail.
-    /// Idempotent.
+    /// Closes the WAL: writes the queued records and a table with the state of all groups, and
+    /// stops the flusher. Later operations fail. Closing again has no effect.
     pub fn close(&self) -> Result<(), LogError> {
         self.shared.state.lock().closing = true;
         self.join_flusher();
@@ -589,7 +596,7 @@ impl Wal {
 
     /// Stops without further writes, as a killed process would, so unwritten records are lost. For
     /// tests.
-    pub fn abandon(&self) {
+    pub fn stop_without_flushing(&self) {
         self.shared.state.lock().abandoned = true;
         self.join_flusher();
     }
@@ -601,7 +608,8 @@ impl Wal {
     ) -> Result<(), LogError> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         call(Box::new(move |result| {
-            // The receiver waits below.
+            // Ignores a send error: the receiver exists as long as the caller is waiting for this
+            // result.
             let _ = sender.send(result);
         }))?;
         while matches!(&*self.flusher.lock(), Flusher::Manual(_)) && self.has_queued_records() {
@@ -611,22 +619,22 @@ impl Wal {
     }
 
     /// Like [`Wal::append`], but blocks until the entries are durable.
-    pub fn append_wait(&self, group: GroupId, entries: Vec<LogEntry>) -> Result<(), LogError> {
+    pub fn append_blocking(&self, group: GroupId, entries: Vec<LogEntry>) -> Result<(), LogError> {
         self.wait_for_flush(|on_flushed| self.append(group, entries, on_flushed))
     }
 
     /// Like [`Wal::save_vote`], but blocks until the vote is durable.
-    pub fn save_vote_wait(&self, group: GroupId, vote: Vote) -> Result<(), LogError> {
+    pub fn save_vote_blocking(&self, group: GroupId, vote: Vote) -> Result<(), LogError> {
         self.wait_for_flush(|on_flushed| self.save_vote(group, vote, on_flushed))
     }
 
     /// Like [`Wal::truncate`], but blocks until the truncation is durable.
-    pub fn truncate_wait(&self, group: GroupId, from: u64) -> Result<(), LogError> {
+    pub fn truncate_blocking(&self, group: GroupId, from: u64) -> Result<(), LogError> {
         self.wait_for_flush(|on_flushed| self.truncate(group, from, on_flushed))
     }
 
     /// Like [`Wal::purge`], but blocks until the purge is durable.
-    pub fn purge_wait(&self, group: GroupId, upto: LogId) -> Result<(), LogError> {
+    pub fn purge_blocking(&self, group: GroupId, upto: LogId) -> Result<(), LogError> {
         self.wait_for_flush(|on_flushed| self.purge(group, upto, on_flushed))
     }
 }

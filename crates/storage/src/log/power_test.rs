@@ -1,16 +1,16 @@
-//! Tests invariant I1 for the WAL: random histories on faulty files, with power cuts and kills at
-//! random points, are checked against a simple model.
+//! Tests that the WAL never loses acknowledged data (invariant I1): random sequences of operations
+//! on faulty files, with power cuts and kills at random points, are checked against a simple model.
 //!
 //! After each power cut, every acknowledged entry is intact, no unwritten entry appears, votes
-//! never go back, and the log accepts appends again. The same histories on a log without fsync must
-//! lose data, or the harness would prove nothing.
+//! never go back, and the log accepts appends again. The same operations on a log without fsync
+//! must lose data, or the harness would prove nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::log_test::{open_with_config, small_config, test_entry};
+use super::log_test::{open_wal_with_config, small_wal_config, test_entry};
 use super::*;
 
 #[derive(Clone, Debug)]
@@ -43,17 +43,18 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The data that one group must and may have after a crash.
+/// The expected state of one group after a crash: the data that must survive, and the data that
+/// may.
 #[derive(Clone, Debug, Default)]
 struct Model {
-    /// The current entries, acknowledged or not.
+    /// The group's current entries by log index, whether acknowledged or not.
     entries: BTreeMap<u64, LogEntry>,
     purged: Option<LogId>,
     /// The acknowledged entries, which must survive.
     acked: BTreeMap<u64, LogEntry>,
     vote: Option<Vote>,
     acked_vote: Option<Vote>,
-    /// Everything ever written at an index.
+    /// For each log index, all entries that were ever written at it.
     written: BTreeMap<u64, Vec<LogEntry>>,
     term: u64,
 }
@@ -63,17 +64,18 @@ impl Model {
         self.entries.keys().next_back().map(|i| i + 1).or(self.purged.map(|p| p.index + 1)).unwrap_or(0)
     }
 
-    fn drop_from(&mut self, from: u64) {
+    fn truncate_from(&mut self, from: u64) {
         self.entries.split_off(&from);
         self.acked.split_off(&from);
     }
 }
 
-/// Runs a history. An `Err` describes the lost data.
-fn run_history(steps: &[Step], config: &LogConfig) -> Result<(), String> {
+/// Runs `steps` against a WAL, followed by a power cut. Returns a description of the lost data as
+/// the error.
+fn run_steps_against_model(steps: &[Step], config: &LogConfig) -> Result<(), String> {
     let mut files = FaultyFiles::new();
     let open = |files: &FaultyFiles| {
-        open_with_config(files, config.clone()).map_err(|e| format!("does not open: {e}"))
+        open_wal_with_config(files, config.clone()).map_err(|e| format!("does not open: {e}"))
     };
     let mut log = open(&files)?;
     let mut models: BTreeMap<u64, Model> = BTreeMap::new();
@@ -100,7 +102,7 @@ fn run_history(steps: &[Step], config: &LogConfig) -> Result<(), String> {
                 let vote = Vote { term: model.term, voted_for: group, committed: group == 1 };
                 model.vote = Some(vote);
                 if wait {
-                    log.save_vote_wait(GroupId(group), vote).map_err(|e| e.to_string())?;
+                    log.save_vote_blocking(GroupId(group), vote).map_err(|e| e.to_string())?;
                     model.acked_vote = Some(vote);
                 } else {
                     log.save_vote(GroupId(group), vote, Box::new(|_| {})).map_err(|e| e.to_string())?;
@@ -110,7 +112,7 @@ fn run_history(steps: &[Step], config: &LogConfig) -> Result<(), String> {
                 let model = models.entry(group).or_default();
                 let first = model.purged.map_or(0, |p| p.index + 1);
                 let from = model.next_index().saturating_sub(back).max(first);
-                model.drop_from(from);
+                model.truncate_from(from);
                 log.wait_for_flush(|f| log.truncate(GroupId(group), from, f)).map_err(|e| e.to_string())?;
             }
             Step::Purge { group, keep } => {
@@ -119,7 +121,7 @@ fn run_history(steps: &[Step], config: &LogConfig) -> Result<(), String> {
                 let Some(id) = model.entries.get(&upto).map(|e| e.id) else { continue };
                 // As in production, only acknowledged entries that are durable elsewhere are
                 // purged.
-                log.purge_wait(GroupId(group), id).map_err(|e| e.to_string())?;
+                log.purge_blocking(GroupId(group), id).map_err(|e| e.to_string())?;
                 model.purged = Some(id);
                 model.entries = model.entries.split_off(&(upto + 1));
                 model.acked = model.acked.split_off(&(upto + 1));
@@ -131,13 +133,13 @@ fn run_history(steps: &[Step], config: &LogConfig) -> Result<(), String> {
                 }
             }
             Step::PowerCut { seed, keep } => {
-                log.abandon();
-                files = files.power_cut(seed, |random| (random >> 56) < u64::from(keep));
+                log.stop_without_flushing();
+                files = files.after_power_cut(seed, |random| (random >> 56) < u64::from(keep));
                 log = open(&files)?;
                 check_against_models(&log, &mut models)?;
             }
             Step::Kill => {
-                log.abandon();
+                log.stop_without_flushing();
                 files = files.after_kill();
                 log = open(&files)?;
                 check_against_models(&log, &mut models)?;
@@ -165,15 +167,15 @@ fn append_and_update_model(
     wait: bool,
 ) -> Result<(), String> {
     let Some(first) = entries.first().map(|e| e.id.index) else { return Ok(()) };
-    model.drop_from(first);
+    model.truncate_from(first);
     for entry in &entries {
         model.written.entry(entry.id.index).or_default().push(entry.clone());
         model.entries.insert(entry.id.index, entry.clone());
     }
 
     if wait {
-        log.append_wait(GroupId(group), entries).map_err(|e| e.to_string())?;
-        // Flushes keep the order, so all earlier records of this group are durable too.
+        log.append_blocking(GroupId(group), entries).map_err(|e| e.to_string())?;
+        // The WAL flushes records in order, so all earlier records of this group are durable too.
         model.acked = model.entries.clone();
         model.acked_vote = model.vote;
         return Ok(());
@@ -181,13 +183,14 @@ fn append_and_update_model(
     log.append(GroupId(group), entries, Box::new(|_| {})).map_err(|e| e.to_string())
 }
 
-/// Checks the log against the models, and then updates the models to the recovered state.
+/// Checks the recovered WAL against each group's model, and then updates the models to the
+/// recovered state.
 fn check_against_models(log: &Wal, models: &mut BTreeMap<u64, Model>) -> Result<(), String> {
     for (&group, model) in models {
         let state = log.group_state(GroupId(group)).map_err(|e| format!("group {group}: {e}"))?;
         let first = state.purged.map_or(0, |p| p.index + 1);
         let recovered = log
-            .read(GroupId(group), first, u64::MAX, usize::MAX)
+            .read_entries(GroupId(group), first, u64::MAX, usize::MAX)
             .map_err(|e| format!("group {group}: {e}"))?;
         let recovered: BTreeMap<u64, LogEntry> = recovered.into_iter().map(|e| (e.id.index, e)).collect();
 
@@ -225,8 +228,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
 
     #[test]
-    fn i1_acknowledged_entries_and_votes_survive(steps in prop::collection::vec(any_step(), 1..60)) {
-        prop_assert_eq!(run_history(&steps, &small_config()), Ok(()));
+    fn i1_acknowledged_entries_and_votes_survive_crashes(steps in prop::collection::vec(any_step(), 1..60)) {
+        prop_assert_eq!(run_steps_against_model(&steps, &small_wal_config()), Ok(()));
     }
 }
 
@@ -237,27 +240,27 @@ fn harness_detects_a_missing_fsync() {
     let append = [Step::Append { group: 1, count: 1, size: 30, wait: true }, cut.clone()];
     let vote = [Step::Vote { group: 2, wait: true }, cut];
     for (bug, history) in [(SeededBug::UnsyncedAppend, &append), (SeededBug::UnsyncedVote, &vote)] {
-        let config = LogConfig { seeded_bug: Some(bug), ..small_config() };
-        let lost = run_history(history, &config).expect_err("the missing fsync must be detected");
+        let config = LogConfig { seeded_bug: Some(bug), ..small_wal_config() };
+        let lost = run_steps_against_model(history, &config).expect_err("the missing fsync must be detected");
         assert!(lost.contains("acknowledged entry") || lost.contains("vote"), "{bug:?}: {lost}");
-        assert_eq!(run_history(history, &small_config()), Ok(()));
+        assert_eq!(run_steps_against_model(history, &small_wal_config()), Ok(()));
     }
 }
 
 #[test]
 fn reads_do_not_block_writes() {
     let files = FaultyFiles::new();
-    let log = open_with_config(&files, small_config()).expect("opens");
+    let log = open_wal_with_config(&files, small_wal_config()).expect("opens");
     let writer = Arc::clone(&log);
     let thread = std::thread::spawn(move || {
         for index in 0..300 {
-            writer.append_wait(GroupId(1), vec![test_entry(1, index, 2000)]).expect("appends");
+            writer.append_blocking(GroupId(1), vec![test_entry(1, index, 2000)]).expect("appends");
         }
     });
 
     let mut next_index = 0;
     while next_index < 300 {
-        for e in log.read(GroupId(1), next_index, u64::MAX, 10_000).expect("reads") {
+        for e in log.read_entries(GroupId(1), next_index, u64::MAX, 10_000).expect("reads") {
             assert_eq!(e, test_entry(1, next_index, 2000));
             next_index += 1;
         }

@@ -1,7 +1,8 @@
 //! The WAL's encoding: segment header, record header, body framing and the table of groups.
 //!
-//! This module only encodes and verifies; `scan.rs` interprets the records. All numbers are little-endian. `FORMAT.md`
-//! specifies the same bytes, and a test of this module decodes its examples.
+//! This module only encodes and verifies; `scan.rs` interprets the records. All numbers are
+//! little-endian. `FORMAT.md` specifies the same bytes, and a test in `log_test.rs` decodes its
+//! examples.
 
 use model::seam::MAX_ENTRY_BYTES;
 
@@ -11,11 +12,11 @@ use super::{GroupId, LogId, Vote};
 pub(crate) const SEGMENT_HEADER_LEN: usize = 32;
 /// The size of a record header in bytes.
 pub(crate) const RECORD_HEADER_LEN: usize = 72;
-/// First bytes of a segment.
+/// The magic bytes at the start of a WAL segment.
 pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"ISOBLOG\n";
 /// The format version of all data in a segment.
 pub(crate) const VERSION: u8 = 1;
-/// First bytes of a record header.
+/// The magic bytes at the start of a record header.
 const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"iREC");
 /// The last bytes of a record header. They are never zero, so that a torn header is detected.
 const HEADER_END: u32 = u32::from_le_bytes(*b"rEND");
@@ -25,7 +26,8 @@ pub(crate) const BODY_END: u8 = 0xb5;
 /// entries are at most a quarter of this, but logs written before that limit existed may hold
 /// larger ones.
 pub(crate) const MAX_BODY_LEN: u32 = 4 * MAX_ENTRY_BYTES as u32;
-/// The `prev_group` of the first record of a log.
+/// The group id of records that belong to no group, and the `prev_group` of the first record of a
+/// WAL.
 pub(crate) const NO_GROUP: GroupId = GroupId(u64::MAX);
 
 /// The type of a WAL record.
@@ -37,18 +39,20 @@ pub(crate) enum Kind {
     /// A group's vote in `term`. `index` is the replica voted for, and `tag` is 1 if the vote is
     /// committed.
     Vote = 2,
-    /// Entries at and after `index` are dropped. `term` is that of the last remaining entry, and
-    /// `tag` is 1 if none remains.
+    /// A truncation: the group's entries at and after `index` are dropped. `term` is the term of
+    /// the last remaining entry, and `tag` is 1 if none remains.
     Truncate = 3,
-    /// Entries up to and including (`term`, `index`) are no longer needed.
+    /// A purge: the group's entries up to and including (`term`, `index`) are no longer needed.
     Purge = 4,
-    /// Entries up to and including (`term`, `index`) are known to be committed.
+    /// The commit index: the group's entries up to and including (`term`, `index`) are known to be
+    /// committed.
     Committed = 5,
-    /// The group has left this node permanently.
+    /// The removal of a group that has left this node permanently.
     Forget = 6,
-    /// The body holds the states of all groups as of this position in the log.
+    /// The group table: the record's body holds the states of all groups as of this position in the
+    /// WAL.
     Table = 7,
-    /// The log continues in segment number `index`.
+    /// The end of a segment: the WAL continues in segment number `index`.
     Roll = 8,
 }
 
@@ -68,15 +72,16 @@ impl Kind {
     }
 }
 
-/// A record's header.
+/// The fixed-size header of a WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) kind: Kind,
-    /// For an entry, the caller's tag. For a vote, 1 if it is committed.
+    /// A byte whose meaning depends on the record's kind: the caller's tag for an entry, and 1 for
+    /// a vote that is committed.
     pub(crate) tag: u8,
-    /// The length of the body in bytes.
+    /// The length of the record's body in bytes.
     pub(crate) body_len: u32,
-    /// crc32c of the body.
+    /// The CRC-32C checksum of the record's body.
     pub(crate) body_crc: u32,
     /// The sequence number of this record in the whole log, starting at 1 and without gaps.
     pub(crate) lsn: u64,
@@ -190,7 +195,7 @@ impl RecordHeader {
 
 /// Returns the offset of the next record magic number at or after `from`, which must be a multiple
 /// of 8.
-pub(crate) fn find_magic(bytes: &[u8], from: usize) -> Option<usize> {
+pub(crate) fn find_record_magic(bytes: &[u8], from: usize) -> Option<usize> {
     let magic = RECORD_MAGIC.to_le_bytes();
     let mut offset = from;
     while offset + RECORD_HEADER_LEN <= bytes.len() {
@@ -219,16 +224,16 @@ pub(crate) fn encode_segment_header(seq: u64, first_lsn: u64) -> [u8; SEGMENT_HE
 pub(crate) enum SegmentHeader {
     /// A segment that this binary can read.
     Valid {
-        /// The segment's number.
+        /// The sequence number of the segment, as in its file name.
         seq: u64,
         /// The sequence number of the segment's first record.
         first_lsn: u64,
     },
-    /// Written by a newer version.
+    /// The segment was written by a newer binary, with this format version.
     Newer(u8),
-    /// All zeros: the file was created but never written.
+    /// The segment header is all zeros or incomplete: the file was created but never written.
     Empty,
-    /// The header is neither valid nor empty.
+    /// The segment header has a wrong magic number or checksum, and is not all zeros.
     Corrupt,
 }
 
@@ -247,7 +252,7 @@ pub(crate) fn decode_segment_header(bytes: &[u8]) -> SegmentHeader {
     SegmentHeader::Valid { seq: read_u64_at(bytes, 12), first_lsn: read_u64_at(bytes, 20) }
 }
 
-/// One row of a table record: the state of a group besides its entries.
+/// One row of the group table: the state of a Raft group besides its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TableRow {
     pub(crate) vote: Option<Vote>,
@@ -256,11 +261,11 @@ pub(crate) struct TableRow {
     pub(crate) last: Option<LogId>,
 }
 
-/// The size in bytes of one row in a table's body.
+/// The size in bytes of one row of the encoded group table.
 const TABLE_ROW_LEN: usize = 80;
 
-/// Encodes the body of a table record.
-pub(crate) fn encode_table(rows: &[(GroupId, TableRow)]) -> Vec<u8> {
+/// Encodes the group table, which has the state of each Raft group, as the body of a record.
+pub(crate) fn encode_group_table(rows: &[(GroupId, TableRow)]) -> Vec<u8> {
     let mut out = Vec::with_capacity(8 + rows.len() * TABLE_ROW_LEN);
     out.extend_from_slice(&(rows.len() as u64).to_le_bytes());
     for (group, row) in rows {
@@ -283,8 +288,9 @@ pub(crate) fn encode_table(rows: &[(GroupId, TableRow)]) -> Vec<u8> {
     out
 }
 
-/// Decodes the body of a table record. Returns `None` if its length does not match its row count.
-pub(crate) fn decode_table(body: &[u8]) -> Option<Vec<(GroupId, TableRow)>> {
+/// Decodes the group table from the body of a record. Returns `None` if the length does not match
+/// the row count.
+pub(crate) fn decode_group_table(body: &[u8]) -> Option<Vec<(GroupId, TableRow)>> {
     let rows = body.get(8..)?;
     if read_u64_at(body, 0) != (rows.len() / TABLE_ROW_LEN) as u64 || rows.len() % TABLE_ROW_LEN != 0 {
         return None;

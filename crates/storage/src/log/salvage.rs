@@ -17,15 +17,15 @@ use super::{GroupId, LogConfig, LogError, LogFiles, LogId, scan, segment_name, w
 /// The result of salvaging a corrupt group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SalvagedGroup {
-    /// The salvaged group.
+    /// The Raft group whose log was salvaged.
     pub group: GroupId,
-    /// A description of the corruption.
+    /// A description of the corruption that was found in the group's log.
     pub reason: String,
     /// The index of the first discarded entry, or `None` if all entries are intact.
     pub lost_from: Option<u64>,
-    /// The last entry that is known to have existed.
+    /// The group's last entry that is known to have existed before the salvage.
     pub known_last: Option<LogId>,
-    /// The last entry that is kept.
+    /// The group's last entry after the salvage.
     pub kept_last: Option<LogId>,
 }
 
@@ -81,10 +81,10 @@ pub(crate) fn salvage_wal(
     for &seq in &old_segments {
         files
             .copy_to_quarantine(&segment_name(seq))
-            .map_err(LogError::io(&dir_name, "copy to quarantine"))?;
+            .map_err(LogError::map_io_error(&dir_name, "copy to quarantine"))?;
     }
 
-    // Write all kept data into a new segment: first its table, then the entries.
+    // Write all kept data into a new segment: first the group table, then the entries.
     let Some(last_seq) = old_segments.last().copied() else { return Ok(report) };
     scanned.tail = None;
     let spare = scanned.spare.take().map(|(seq, _)| seq);
@@ -101,17 +101,18 @@ pub(crate) fn salvage_wal(
     for (group, first, end) in groups {
         let mut next_index = first;
         while next_index < end {
-            let entries = shared.read(group, next_index, end, 4 << 20)?;
+            let entries = shared.read_entries(group, next_index, end, 4 << 20)?;
             let Some(last) = entries.last().map(|entry| entry.id.index) else { break };
             let mut batch = Vec::with_capacity(entries.len());
             {
                 let mut state = shared.state.lock();
                 for entry in entries {
-                    let ticket = state.next_ticket();
-                    if let Some(slot) = state.groups.get_mut(&group).and_then(|g| g.slot_mut(entry.id.index))
+                    let append_id = state.next_append_id();
+                    if let Some(slot) =
+                        state.groups.get_mut(&group).and_then(|g| g.entry_slot_mut(entry.id.index))
                     {
                         *slot = EntrySlot {
-                            ticket,
+                            append_id,
                             status: EntryStatus::Queued,
                             bytes: Some(entry.bytes.clone()),
                             ..slot.clone()
@@ -123,7 +124,7 @@ pub(crate) fn salvage_wal(
                         tag: entry.tag,
                         group,
                         id: entry.id,
-                        ticket,
+                        append_id,
                         body: entry.bytes,
                         on_flushed: None,
                     });
@@ -135,8 +136,10 @@ pub(crate) fn salvage_wal(
     }
 
     for seq in old_segments {
-        files.remove(&segment_name(seq)).map_err(LogError::io(&dir_name, "remove salvaged segment"))?;
+        files
+            .remove(&segment_name(seq))
+            .map_err(LogError::map_io_error(&dir_name, "remove salvaged segment"))?;
     }
-    files.sync_dir().map_err(LogError::io(&dir_name, "fsync"))?;
+    files.sync_dir().map_err(LogError::map_io_error(&dir_name, "fsync"))?;
     Ok(report)
 }

@@ -30,10 +30,11 @@ const SECTOR: usize = 512;
 pub(crate) struct Tail {
     pub(crate) segment: u64,
     pub(crate) offset: u64,
-    /// The start of the last batch. It is rewritten before anything else, because its fsync may not
-    /// have completed.
+    /// The offset of the last batch of records. That batch is rewritten before anything else,
+    /// because its fsync may not have completed.
     pub(crate) rewrite_from: u64,
-    /// The bytes from `offset` up to this offset must be zeroed.
+    /// The end of the torn write. The bytes from `offset` up to here must be zeroed before writing
+    /// continues.
     pub(crate) dirty_to: u64,
 }
 
@@ -53,24 +54,25 @@ pub(crate) struct ScanResult {
     pub(crate) last_group: Option<GroupId>,
     /// The number of bytes truncated from a torn tail.
     pub(crate) torn_bytes: u64,
-    /// The number of corrupt records.
+    /// The number of corrupt records that the scan found.
     pub(crate) corrupt_records: u64,
     /// The number of headers in which a flipped bit was corrected.
     pub(crate) repaired_headers: u64,
     /// The next segment number for each segment that ends with a roll record.
     rolls: HashMap<u64, u64>,
-    /// Whether the record missing before the next one was already attributed to its group.
+    /// Whether the lost records just before the next record were already attributed to a group, so
+    /// that the gap in sequence numbers is not reported again.
     is_gap_attributed: bool,
 }
 
 /// A record or an unreadable byte range of a segment.
 #[derive(Debug)]
-enum Piece {
+enum SegmentPart {
     Good {
         header: RecordHeader,
         at: usize,
     },
-    /// The header is valid, but the body is not.
+    /// A record whose header is valid but whose body is corrupt or incomplete.
     BadBody {
         header: RecordHeader,
         at: usize,
@@ -82,10 +84,11 @@ enum Piece {
     },
 }
 
-/// Reads all segments. With `ignore_missing`, missing segment files are not an error.
+/// Reads and replays all WAL segments. With `ignore_missing`, missing segment files are not an
+/// error.
 pub(crate) fn scan_segments(files: &dyn LogFiles, ignore_missing: bool) -> Result<ScanResult, LogError> {
     let dir_name = files.display_name();
-    let names = files.list().map_err(LogError::io(&dir_name, "list"))?;
+    let names = files.list_names().map_err(LogError::map_io_error(&dir_name, "list"))?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| parse_segment_number(name)).collect();
     numbers.sort_unstable();
     let mut result = ScanResult { next_lsn: 1, ..ScanResult::default() };
@@ -130,7 +133,7 @@ pub(crate) fn scan_segments(files: &dyn LogFiles, ignore_missing: bool) -> Resul
     }
 
     if let Some(tail) = &result.tail
-        && let Some(next) = result.roll_target(tail.segment)
+        && let Some(next) = result.next_segment_after_roll(tail.segment)
         && result.spare.as_ref().is_none_or(|(seq, _)| *seq != next)
         && !result.unused_segments.contains(&next)
         && !ignore_missing
@@ -142,14 +145,14 @@ pub(crate) fn scan_segments(files: &dyn LogFiles, ignore_missing: bool) -> Resul
 
 fn open_segment(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
     let name = segment_name(seq);
-    files.open(&name).map_err(LogError::io(format!("{dir_name}/{name}"), "open"))
+    files.open(&name).map_err(LogError::map_io_error(format!("{dir_name}/{name}"), "open"))
 }
 
 fn read_segment_bytes(file: &dyn LogFile, dir_name: &str, seq: u64) -> Result<Vec<u8>, LogError> {
     let name = || format!("{dir_name}/{}", segment_name(seq));
-    let len = file.len().map_err(LogError::io(name(), "length"))?;
+    let len = file.len().map_err(LogError::map_io_error(name(), "length"))?;
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    file.read_at(0, &mut bytes).map_err(LogError::io(name(), "read"))?;
+    file.read_at(0, &mut bytes).map_err(LogError::map_io_error(name(), "read"))?;
     Ok(bytes)
 }
 
@@ -182,7 +185,7 @@ fn len_without_trailing_zeros(bytes: &[u8]) -> usize {
 /// Finds the next valid header at or after `from` whose sequence number is above `lsn`.
 fn find_next_header(bytes: &[u8], mut from: usize, lsn: u64) -> Option<(usize, RecordHeader)> {
     loop {
-        let offset = record::find_magic(bytes, from)?;
+        let offset = record::find_record_magic(bytes, from)?;
         match RecordHeader::decode(&bytes[offset..]) {
             Some(header) if header.lsn > lsn => return Some((offset, header)),
             _ => from = offset + 8,
@@ -191,7 +194,7 @@ fn find_next_header(bytes: &[u8], mut from: usize, lsn: u64) -> Option<(usize, R
 }
 
 /// Returns whether the bytes in `from..to` can be the result of an unfinished write.
-fn looks_torn(bytes: &[u8], from: usize, to: usize) -> bool {
+fn looks_like_torn_write(bytes: &[u8], from: usize, to: usize) -> bool {
     if to > bytes.len() {
         return true;
     }
@@ -207,20 +210,21 @@ fn looks_torn(bytes: &[u8], from: usize, to: usize) -> bool {
 }
 
 impl ScanResult {
-    /// Returns the next segment number if `segment` ends with a roll record.
-    fn roll_target(&self, segment: u64) -> Option<u64> {
+    /// Returns the number of the segment in which the WAL continues, if `segment` ends with a roll
+    /// record.
+    fn next_segment_after_roll(&self, segment: u64) -> Option<u64> {
         self.rolls.get(&segment).copied()
     }
 
     fn replay_segment(&mut self, seq: u64, bytes: &[u8], is_last: bool, is_first: bool) {
-        let (pieces, end) = self.split_into_pieces(bytes, seq);
-        // For each piece, the highest batch number that follows it. A later batch proves that the
-        // piece was fsynced.
-        let mut later_batch = vec![0; pieces.len()];
+        let (parts, end) = self.split_into_records(bytes, seq);
+        // For each part of the segment, finds the highest batch number that follows it. A record of
+        // a later batch proves that the part was fsynced.
+        let mut later_batch = vec![0; parts.len()];
         let mut highest = if is_last { 0 } else { u64::MAX };
-        for (position, piece) in pieces.iter().enumerate().rev() {
+        for (position, part) in parts.iter().enumerate().rev() {
             later_batch[position] = highest;
-            if let Piece::Good { header, .. } | Piece::BadBody { header, .. } = piece {
+            if let SegmentPart::Good { header, .. } | SegmentPart::BadBody { header, .. } = part {
                 highest = highest.max(header.batch);
             }
         }
@@ -234,10 +238,10 @@ impl ScanResult {
         let mut last_batch = 0;
         let mut tables = 0;
 
-        for (position, piece) in pieces.iter().enumerate() {
+        for (position, part) in parts.iter().enumerate() {
             let lsn = self.next_lsn;
-            match piece {
-                Piece::Good { header, at: offset } => {
+            match part {
+                SegmentPart::Good { header, at: offset } => {
                     if header.kind == Kind::Table {
                         tables += 1;
                     }
@@ -250,9 +254,9 @@ impl ScanResult {
                     self.last_group = Some(header.group);
                     tail.offset = *offset as u64 + record_len(header.body_len);
                 }
-                Piece::BadBody { header, at: offset } => {
+                SegmentPart::BadBody { header, at: offset } => {
                     let to = offset + record_len(header.body_len) as usize;
-                    if header.lsn >= later_batch[position] && looks_torn(bytes, *offset, to) {
+                    if header.lsn >= later_batch[position] && looks_like_torn_write(bytes, *offset, to) {
                         self.torn_bytes += (end - offset) as u64;
                         tail.dirty_to = end as u64;
                         break;
@@ -262,19 +266,21 @@ impl ScanResult {
                     self.last_group = Some(header.group);
                     tail.offset = to as u64;
                 }
-                Piece::Bad { from, to } => {
-                    if lsn >= later_batch[position] && looks_torn(bytes, *from, *from + RECORD_HEADER_LEN) {
+                SegmentPart::Bad { from, to } => {
+                    if lsn >= later_batch[position]
+                        && looks_like_torn_write(bytes, *from, *from + RECORD_HEADER_LEN)
+                    {
                         self.torn_bytes += (end - from) as u64;
                         tail.dirty_to = end as u64;
                         break;
                     }
-                    self.handle_unreadable_range(seq, *from, *to, pieces.get(position + 1));
+                    self.handle_unreadable_range(seq, *from, *to, parts.get(position + 1));
                     tail.offset = (*to as u64).next_multiple_of(8);
                 }
             }
         }
 
-        if is_first && tables == 0 && !pieces.is_empty() {
+        if is_first && tables == 0 && !parts.is_empty() {
             let reason: Arc<str> = format!("{}: the group table is corrupt", segment_name(seq)).into();
             self.mark_all_groups_suspect(&reason);
         }
@@ -285,9 +291,9 @@ impl ScanResult {
 
     /// Splits a segment into records and unreadable ranges. Also returns its length without
     /// trailing zeros.
-    fn split_into_pieces(&mut self, bytes: &[u8], seq: u64) -> (Vec<Piece>, usize) {
+    fn split_into_records(&mut self, bytes: &[u8], seq: u64) -> (Vec<SegmentPart>, usize) {
         let end = len_without_trailing_zeros(bytes);
-        let mut pieces = Vec::new();
+        let mut parts = Vec::new();
         let mut lsn = self.next_lsn.saturating_sub(1);
         let mut at = SEGMENT_HEADER_LEN;
 
@@ -304,7 +310,7 @@ impl ScanResult {
 
             let Some(header) = header else {
                 let next = find_next_header(bytes, at + 8, lsn).map_or(end, |(next, _)| next);
-                pieces.push(Piece::Bad { from: at, to: next });
+                parts.push(SegmentPart::Bad { from: at, to: next });
                 at = next;
                 continue;
             };
@@ -312,13 +318,13 @@ impl ScanResult {
             lsn = header.lsn;
             let to = at + record_len(header.body_len) as usize;
             if bytes.get(at..to).is_some_and(|record| header.verified_body(record).is_some()) {
-                pieces.push(Piece::Good { header, at });
+                parts.push(SegmentPart::Good { header, at });
             } else {
-                pieces.push(Piece::BadBody { header, at });
+                parts.push(SegmentPart::BadBody { header, at });
             }
             at = to;
         }
-        (pieces, end)
+        (parts, end)
     }
 
     /// Applies a record to the state of the groups.
@@ -331,8 +337,8 @@ impl ScanResult {
                 header.lsn - 1
             )
             .into();
-            // An unreadable range before this record, if any, has already identified the affected
-            // group.
+            // Records are missing here. Unless an unreadable range before this record already
+            // identified their group, any group may be affected.
             if !self.is_gap_attributed {
                 self.corrupt_records += 1;
                 self.mark_all_groups_suspect(&reason);
@@ -344,7 +350,7 @@ impl ScanResult {
         match header.kind {
             Kind::Entry => {
                 let slot = EntrySlot {
-                    ticket: 0,
+                    append_id: 0,
                     term: header.term,
                     tag: header.tag,
                     len: header.body_len,
@@ -365,17 +371,18 @@ impl ScanResult {
             Kind::Forget => {
                 self.groups.remove(&header.group);
             }
-            Kind::Table => self.apply_table(header, seq, offset, bytes),
+            Kind::Table => self.apply_group_table(header, seq, offset, bytes),
             Kind::Roll => {
                 self.rolls.insert(seq, header.index);
             }
         }
     }
 
-    fn apply_table(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
-        let rows = header.verified_body(&bytes[offset..]).and_then(record::decode_table);
+    fn apply_group_table(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
+        let rows = header.verified_body(&bytes[offset..]).and_then(record::decode_group_table);
         let Some(rows) = rows else {
-            // The checksum matched, so the table was written incorrectly.
+            // The record's checksum matched, so the group table was written incorrectly rather than
+            // corrupted later.
             let reason: Arc<str> =
                 format!("{} at {offset}: failed to decode the group table", segment_name(seq)).into();
             self.mark_all_groups_suspect(&reason);
@@ -404,8 +411,8 @@ impl ScanResult {
         }
     }
 
-    /// Handles a record with a valid header and a corrupt body, which loses an entry or one copy of
-    /// a table.
+    /// Handles a record with a valid header and a corrupt body, which loses a log entry or one copy
+    /// of the group table.
     fn handle_corrupt_body(&mut self, header: &RecordHeader, seq: u64, offset: usize) {
         self.record_corruption(seq);
         let what: Arc<str> =
@@ -416,7 +423,7 @@ impl ScanResult {
         if header.kind == Kind::Entry {
             let group = self.group_mut(header.group);
             let slot = EntrySlot {
-                ticket: 0,
+                append_id: 0,
                 term: header.term,
                 tag: header.tag,
                 len: 0,
@@ -429,14 +436,14 @@ impl ScanResult {
     }
 
     /// Handles a byte range without a readable header.
-    fn handle_unreadable_range(&mut self, seq: u64, from: usize, to: usize, next: Option<&Piece>) {
+    fn handle_unreadable_range(&mut self, seq: u64, from: usize, to: usize, next: Option<&SegmentPart>) {
         self.record_corruption(seq);
         let what: Arc<str> =
             format!("{} at {from}: {} bytes are not a valid record", segment_name(seq), to - from).into();
         tracing::error!(%what, "corrupt WAL record");
 
         let affected_group = match next {
-            Some(Piece::Good { header, .. } | Piece::BadBody { header, .. })
+            Some(SegmentPart::Good { header, .. } | SegmentPart::BadBody { header, .. })
                 if header.lsn == self.next_lsn + 1 =>
             {
                 Some(header.prev_group)
@@ -446,7 +453,8 @@ impl ScanResult {
 
         self.is_gap_attributed = true;
         match affected_group {
-            // The table is stored twice, so losing one copy is harmless.
+            // The lost record belongs to no group. The group table is stored twice, so losing one
+            // copy is harmless.
             Some(group) if group == record::NO_GROUP => {}
             Some(group) => self.group_mut(group).suspect_reason = Some(what),
             None => self.mark_all_groups_suspect(&what),

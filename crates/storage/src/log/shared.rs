@@ -1,4 +1,5 @@
-//! State shared by callers and the flusher: the groups, the queue, the cache, and reading.
+//! The WAL state that callers and the flusher thread share: the groups, the write queue and the
+//! entry cache. Entries are also read here.
 //!
 //! One lock protects all of it and is held only for bookkeeping. Files are read and written outside
 //! the lock.
@@ -21,13 +22,13 @@ use super::{
 /// The memory overhead of a cached entry in bytes.
 const CACHE_ENTRY_OVERHEAD: usize = 64;
 
-/// A record to be written.
+/// A WAL record that waits in the queue to be written.
 pub(crate) struct PendingRecord {
     pub(crate) kind: Kind,
     pub(crate) tag: u8,
     pub(crate) group: GroupId,
     pub(crate) id: LogId,
-    pub(crate) ticket: u64,
+    pub(crate) append_id: u64,
     pub(crate) body: Bytes,
     pub(crate) on_flushed: Option<FlushCallback>,
 }
@@ -41,7 +42,7 @@ impl PendingRecord {
         id: LogId,
         on_flushed: Option<FlushCallback>,
     ) -> Self {
-        Self { kind, tag, group, id, ticket: 0, body: Bytes::new(), on_flushed }
+        Self { kind, tag, group, id, append_id: 0, body: Bytes::new(), on_flushed }
     }
 }
 
@@ -53,11 +54,11 @@ pub(crate) struct State {
     /// The number of purges, truncations and group removals that are queued or being written. While
     /// it is not zero, memory is ahead of the disk and no segment may be deleted.
     pub(crate) pending_removals: usize,
-    pub(crate) last_ticket: u64,
+    pub(crate) last_append_id: u64,
     /// The number of records ever queued. `n_flushed` of them are durable.
     pub(crate) n_queued: u64,
     pub(crate) n_flushed: u64,
-    /// Callbacks that wait until `n_flushed` reaches their record count.
+    /// The callbacks of flush barriers, each with the value of `n_flushed` at which it runs.
     pub(crate) barriers: Vec<(u64, FlushCallback)>,
     /// The group, index and memory cost of each cached entry, oldest first.
     pub(crate) cached: VecDeque<(GroupId, u64, usize)>,
@@ -72,12 +73,12 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(crate) fn next_ticket(&mut self) -> u64 {
-        self.last_ticket += 1;
-        self.last_ticket
+    pub(crate) fn next_append_id(&mut self) -> u64 {
+        self.last_append_id += 1;
+        self.last_append_id
     }
 
-    pub(crate) fn enqueue(&mut self, record: PendingRecord) {
+    pub(crate) fn enqueue_record(&mut self, record: PendingRecord) {
         if matches!(record.kind, Kind::Purge | Kind::Truncate | Kind::Forget) {
             self.pending_removals += 1;
         }
@@ -87,7 +88,7 @@ impl State {
 
     /// Records that `records` more records are durable, and returns the barrier callbacks that are
     /// now due.
-    pub(crate) fn advance_flushed(&mut self, records: usize) -> Vec<FlushCallback> {
+    pub(crate) fn advance_flushed_count(&mut self, records: usize) -> Vec<FlushCallback> {
         self.n_flushed += records as u64;
         let flushed = self.n_flushed;
         self.barriers.extract_if(.., |(upto, _)| *upto <= flushed).map(|(_, waiter)| waiter).collect()
@@ -99,17 +100,18 @@ impl State {
     }
 
     /// Records that an entry is durable at `position`, and evicts old entries from the cache.
-    pub(crate) fn mark_stored(
+    pub(crate) fn mark_entry_stored(
         &mut self,
         record: &PendingRecord,
         position: RecordPosition,
         cache_bytes: usize,
     ) {
-        let Some(slot) = self.groups.get_mut(&record.group).and_then(|group| group.slot_mut(record.id.index))
+        let Some(slot) =
+            self.groups.get_mut(&record.group).and_then(|group| group.entry_slot_mut(record.id.index))
         else {
             return;
         };
-        if slot.ticket != record.ticket {
+        if slot.append_id != record.append_id {
             return;
         }
 
@@ -118,12 +120,12 @@ impl State {
         self.cached.push_back((record.group, record.id.index, cost));
         self.cached_bytes += cost;
 
-        // Purged entries count against the cache until they are evicted in order, so the bound
-        // still holds.
+        // Purged entries still count against the cache size until their turn to be evicted, so the
+        // cache never exceeds its limit.
         while self.cached_bytes > cache_bytes {
             let Some((group, index, cost)) = self.cached.pop_front() else { break };
             self.cached_bytes -= cost;
-            let slot = self.groups.get_mut(&group).and_then(|group| group.slot_mut(index));
+            let slot = self.groups.get_mut(&group).and_then(|group| group.entry_slot_mut(index));
             if let Some(slot) = slot
                 && matches!(slot.status, EntryStatus::Stored(_))
             {
@@ -171,7 +173,7 @@ impl Shared {
         self.work_available.notify_one();
     }
 
-    pub(crate) fn read(
+    pub(crate) fn read_entries(
         &self,
         group: GroupId,
         from: u64,
@@ -198,7 +200,7 @@ impl Shared {
 
             let mut bytes = 0;
             for index in from..to {
-                let Some(slot) = group_log.slot(index) else { break };
+                let Some(slot) = group_log.entry_slot(index) else { break };
                 bytes += slot.len as usize;
                 if bytes > max_bytes && !to_read.is_empty() {
                     break;
@@ -243,7 +245,7 @@ impl Shared {
         let mut state = self.state.lock();
         let Some(group_log) = state.groups.get_mut(&group) else { return };
         if let Some(slot) =
-            group_log.slot_mut(index).filter(|slot| matches!(slot.status, EntryStatus::Stored(_)))
+            group_log.entry_slot_mut(index).filter(|slot| matches!(slot.status, EntryStatus::Stored(_)))
         {
             slot.status = EntryStatus::Lost;
             group_log.loss_reason.get_or_insert_with(|| Arc::clone(what));
@@ -270,7 +272,7 @@ impl Shared {
                     next = Some(index);
                     break;
                 }
-                let Some(slot) = group_log.slot(index) else { break };
+                let Some(slot) = group_log.entry_slot(index) else { break };
                 let EntryStatus::Stored(position) = slot.status else { continue };
                 let Some(file) = state.segments.get(&position.segment) else { continue };
                 bytes += u64::from(slot.len);
@@ -296,7 +298,7 @@ impl Shared {
         let size = super::record::record_len(len) as usize;
         let mut record = vec![0; size];
         file.read_at(position.offset, &mut record)
-            .map_err(LogError::io(format!("{}/{name}", self.files.display_name()), "read"))?;
+            .map_err(LogError::map_io_error(format!("{}/{name}", self.files.display_name()), "read"))?;
 
         let is_valid = RecordHeader::decode(&record)
             .or_else(|| RecordHeader::decode_with_bit_repair(&record))

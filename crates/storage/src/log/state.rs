@@ -1,4 +1,5 @@
-//! The WAL's in-memory state per group: votes, marks, and the position of each entry.
+//! The WAL's in-memory state per group: the vote, the committed and purged indexes, and the
+//! position of each entry.
 //!
 //! Pure bookkeeping without files or threads, the same for appends and for replay. A `Lost` slot is an entry that is known
 //! to have existed and is corrupt.
@@ -11,7 +12,8 @@ use bytes::Bytes;
 use super::record::TableRow;
 use super::{GroupId, LogError, LogId, Vote};
 
-/// The longest run of lost entries that is tracked with one slot per entry.
+/// The longest run of lost log entries that is tracked entry by entry. A longer gap is recorded
+/// only by its end.
 const MAX_LISTED_HOLE: u64 = 1 << 16;
 
 /// The segment and offset of a record.
@@ -24,9 +26,9 @@ pub(crate) struct RecordPosition {
 /// The durability state of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryStatus {
-    /// The entry is in the flusher's queue.
+    /// The entry waits in the flusher's queue and is not durable yet.
     Queued,
-    /// The entry is fsynced at this position.
+    /// The entry is durable at this position in the WAL.
     Stored(RecordPosition),
     /// The entry was fsynced but is now corrupt.
     Lost,
@@ -37,7 +39,7 @@ pub(crate) enum EntryStatus {
 pub(crate) struct EntrySlot {
     /// Identifies the append that wrote the entry, so that the flush of an overwritten entry does
     /// not update its replacement.
-    pub(crate) ticket: u64,
+    pub(crate) append_id: u64,
     pub(crate) term: u64,
     pub(crate) tag: u8,
     pub(crate) len: u32,
@@ -54,13 +56,13 @@ pub(crate) struct GroupLog {
     pub(crate) committed: Option<LogId>,
     /// Whether `committed` changed since it was last written.
     pub(crate) committed_dirty: bool,
-    /// The entry that precedes `slots`, if it is known.
+    /// The id of the log entry just before the first one in `slots`, if it is known.
     base: Option<LogId>,
     /// The log index of `slots[0]`.
     first_index: u64,
     pub(crate) slots: VecDeque<EntrySlot>,
-    /// Set if a record of unknown content was lost, which makes all of the group's state
-    /// untrustworthy. Describes that corruption.
+    /// A description of the corruption if a record of unknown content was lost, which makes all of
+    /// the group's state untrustworthy.
     pub(crate) suspect_reason: Option<Arc<str>>,
     /// Describes the corruption that caused the loss of an entry.
     pub(crate) loss_reason: Option<Arc<str>>,
@@ -80,7 +82,7 @@ impl GroupLog {
         self.first_index + self.slots.len() as u64
     }
 
-    /// Returns the log index of the first slot.
+    /// Returns the log index of the group's first retained entry.
     pub(crate) fn first_index(&self) -> u64 {
         self.first_index
     }
@@ -91,20 +93,21 @@ impl GroupLog {
         self.last_log_id().map(|last| last.index + 1)
     }
 
-    pub(crate) fn slot(&self, index: u64) -> Option<&EntrySlot> {
+    pub(crate) fn entry_slot(&self, index: u64) -> Option<&EntrySlot> {
         self.slots.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
-    pub(crate) fn slot_mut(&mut self, index: u64) -> Option<&mut EntrySlot> {
+    pub(crate) fn entry_slot_mut(&mut self, index: u64) -> Option<&mut EntrySlot> {
         self.slots.get_mut(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
-    /// Drops entries at and after `from`.
+    /// Drops the group's log entries at and after index `from`.
     pub(crate) fn truncate(&mut self, from: u64) {
         let keep = from.saturating_sub(self.first_index).min(self.slots.len() as u64);
         self.slots.truncate(keep as usize);
         if self.slots.is_empty() && self.base.is_some_and(|base| base.index >= from) {
-            // A table lists entries that were not found. Those before `from` remain missing.
+            // The truncation falls within entries that are missing or purged, so `base` must move
+            // back. Missing entries before `from` stay missing.
             self.base = match self.purged {
                 Some(purged) if purged.index >= from => None,
                 Some(purged) if purged.index + 1 == from => Some(purged),
@@ -139,13 +142,13 @@ impl GroupLog {
         if let Some(next) = self.next_index()
             && index > next
         {
-            self.mark_lost(next, index, gap_reason);
+            self.mark_entries_lost(next, index, gap_reason);
         }
         self.push(index, slot);
     }
 
     /// Records that the entries `from..to` existed and are lost.
-    pub(crate) fn mark_lost(&mut self, from: u64, to: u64, reason: &Arc<str>) {
+    pub(crate) fn mark_entries_lost(&mut self, from: u64, to: u64, reason: &Arc<str>) {
         self.loss_reason.get_or_insert_with(|| Arc::clone(reason));
         if to - from > MAX_LISTED_HOLE {
             self.slots.clear();
@@ -155,12 +158,12 @@ impl GroupLog {
         }
         for index in from..to {
             let lost =
-                EntrySlot { ticket: 0, term: 0, tag: 0, len: 0, status: EntryStatus::Lost, bytes: None };
+                EntrySlot { append_id: 0, term: 0, tag: 0, len: 0, status: EntryStatus::Lost, bytes: None };
             self.push(index, lost);
         }
     }
 
-    /// Drops entries up to and including `upto`.
+    /// Drops the group's log entries up to and including `upto`.
     pub(crate) fn purge(&mut self, upto: LogId) {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
@@ -182,8 +185,8 @@ impl GroupLog {
         }
     }
 
-    /// Applies a row of a table record. Entries that the row implies but that were not found are
-    /// marked as lost.
+    /// Applies this group's row of a group table. Entries that the row implies but that were not
+    /// found are marked as lost.
     pub(crate) fn apply_table_row(&mut self, row: &TableRow, gap_reason: &Arc<str>) {
         self.vote = row.vote;
         self.committed = row.committed;
@@ -202,7 +205,7 @@ impl GroupLog {
                     self.loss_reason.get_or_insert_with(|| Arc::clone(gap_reason));
                 } else if is_missing_entries {
                     let from = self.end_index();
-                    self.mark_lost(from, last.index + 1, gap_reason);
+                    self.mark_entries_lost(from, last.index + 1, gap_reason);
                 }
             }
         }
@@ -213,15 +216,15 @@ impl GroupLog {
         }
     }
 
-    /// Returns the table row that describes this group.
+    /// Returns this group's row for the group table.
     pub(crate) fn to_table_row(&self) -> TableRow {
         TableRow { vote: self.vote, purged: self.purged, committed: self.committed, last: self.last_log_id() }
     }
 
     /// Returns the index of the first entry that is missing or corrupt and not purged.
     pub(crate) fn first_lost_index(&self) -> Option<u64> {
-        // The entry before the slots should be the last purged one. If it is later, the entries in
-        // between are missing.
+        // `base`, the entry before the retained ones, should be the last purged entry. If it is
+        // later, the entries in between are missing.
         let purged = self.purged.map(|purged| purged.index);
         if self.base.is_some_and(|base| purged.is_none_or(|purged| purged < base.index)) {
             return Some(purged.map_or(0, |purged| purged + 1));
@@ -247,7 +250,8 @@ impl GroupLog {
             }
         }
 
-        // Never vote again in a term that the lost records may have voted in.
+        // If a record of unknown content was lost, a vote from an earlier term than the group's
+        // entries may be outdated, and is discarded.
         let highest_term = self.slots.iter().map(|slot| slot.term).max().max(self.purged.map(|p| p.term));
         if self.suspect_reason.is_some()
             && let Some(term) = highest_term
@@ -263,15 +267,15 @@ impl GroupLog {
 
     /// Fails if any part of the group is corrupt.
     pub(crate) fn check_intact(&self, group: GroupId) -> Result<(), LogError> {
-        if let Some(what) = &self.suspect_reason {
+        if let Some(reason) = &self.suspect_reason {
             let at = "an unknown record".to_owned();
-            return Err(LogError::Corrupt { group, at, what: Arc::clone(what) });
+            return Err(LogError::Corrupt { group, at, what: Arc::clone(reason) });
         }
         if self.loss_reason.is_none() {
             return Ok(());
         }
         let Some(index) = self.first_lost_index() else { return Ok(()) };
-        let what = self.loss_reason.clone().unwrap_or_else(|| "entries are missing".into());
-        Err(LogError::Corrupt { group, at: format!("entry {index}"), what })
+        let reason = self.loss_reason.clone().unwrap_or_else(|| "entries are missing".into());
+        Err(LogError::Corrupt { group, at: format!("entry {index}"), what: reason })
     }
 }

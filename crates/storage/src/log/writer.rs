@@ -21,7 +21,8 @@ use super::shared::{PendingRecord, Shared, State};
 use super::state::RecordPosition;
 use super::{GroupId, LogConfig, LogError, LogFile, LogFiles, LogId, Vote, segment_name};
 
-/// The state that is private to the flusher.
+/// The state of the WAL's flusher: the current segment and write position. It is not shared with
+/// callers.
 pub(crate) struct Writer {
     seq: u64,
     file: Arc<dyn LogFile>,
@@ -36,7 +37,7 @@ pub(crate) struct Writer {
 }
 
 /// Opens the log: replays it, makes its tail durable, and prepares for writing.
-pub(crate) fn open(
+pub(crate) fn open_wal(
     files: Arc<dyn LogFiles>,
     config: LogConfig,
     clock: Arc<dyn Clock>,
@@ -70,7 +71,9 @@ pub(crate) fn open_from_scan(
         tracing::info!(bytes = scanned.torn_bytes, "truncated the incomplete end of the WAL");
     }
     for &seq in &scanned.unused_segments {
-        files.remove(&segment_name(seq)).map_err(LogError::io(&dir_name, "remove unused segment"))?;
+        files
+            .remove(&segment_name(seq))
+            .map_err(LogError::map_io_error(&dir_name, "remove unused segment"))?;
     }
 
     let table_rows = scanned.groups.iter().map(|(id, group)| (*id, group.to_table_row())).collect();
@@ -98,7 +101,10 @@ pub(crate) fn open_from_scan(
                 return Err(LogError::SegmentMissing { place: dir_name, name });
             };
             let tail_error = || {
-                LogError::io(format!("{dir_name}/{}", segment_name(tail.segment)), "finalize last segment")
+                LogError::map_io_error(
+                    format!("{dir_name}/{}", segment_name(tail.segment)),
+                    "finalize last segment",
+                )
             };
             make_tail_durable(&*file, &tail).map_err(tail_error())?;
             Writer {
@@ -132,7 +138,7 @@ pub(crate) fn open_from_scan(
         }
     };
 
-    writer.write_table_if_possible(&shared)?;
+    writer.write_group_table_if_possible(&shared)?;
     writer.preallocate_next_segment(&shared);
     writer.update_space_stats(&shared);
     writer.remove_unneeded_segments(&shared);
@@ -164,16 +170,18 @@ fn make_tail_durable(file: &dyn LogFile, tail: &scan::Tail) -> std::io::Result<(
 fn create_segment(shared: &Shared, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
     let name = segment_name(seq);
     let path = format!("{}/{name}", shared.files.display_name());
-    let file =
-        shared.files.create(&name, shared.config.segment_bytes).map_err(LogError::io(&path, "create"))?;
-    file.sync().map_err(LogError::io(&path, "fsync"))?;
-    shared.files.sync_dir().map_err(LogError::io(shared.files.display_name(), "fsync"))?;
+    let file = shared
+        .files
+        .create(&name, shared.config.segment_bytes)
+        .map_err(LogError::map_io_error(&path, "create"))?;
+    file.sync().map_err(LogError::map_io_error(&path, "fsync"))?;
+    shared.files.sync_dir().map_err(LogError::map_io_error(shared.files.display_name(), "fsync"))?;
     Ok(file)
 }
 
 impl Writer {
     /// Writes until the log is closed, abandoned, or a write fails.
-    pub(crate) fn run(mut self, shared: &Shared) {
+    pub(crate) fn run_flush_loop(mut self, shared: &Shared) {
         loop {
             let mut state = shared.state.lock();
             while state.queue.is_empty() && !state.closing && !state.abandoned {
@@ -211,11 +219,12 @@ impl Writer {
             return false;
         }
 
-        let n_removals = batch.iter().filter(|op| is_removal(op)).count();
-        // Commit marks were never in the queue.
+        let n_removals = batch.iter().filter(|op| is_removal_record(op)).count();
+        // Records of commit indexes are not counted, because they were added to the batch without
+        // being queued.
         let records = batch.iter().filter(|op| op.kind != Kind::Committed).count();
         run_callbacks(batch.drain(..), &Ok(()));
-        let barriers = shared.state.lock().advance_flushed(records);
+        let barriers = shared.state.lock().advance_flushed_count(records);
         barriers.into_iter().for_each(|waiter| waiter(Ok(())));
 
         if n_removals > 0 {
@@ -225,14 +234,15 @@ impl Writer {
         self.preallocate_next_segment(shared);
         self.update_space_stats(shared);
         if closing {
-            self.write_final_table(shared);
+            self.write_final_group_table(shared);
         }
         !closing
     }
 
-    /// Finishes a clean shutdown with a table, which proves that all earlier records were fsynced.
-    fn write_final_table(&mut self, shared: &Shared) {
-        let result = self.write_table_if_possible(shared);
+    /// Finishes a clean shutdown by writing the group table, which proves that all earlier records
+    /// were fsynced.
+    fn write_final_group_table(&mut self, shared: &Shared) {
+        let result = self.write_group_table_if_possible(shared);
         let mut state = shared.state.lock();
         state.closed = true;
         if let Err(error) = result {
@@ -240,7 +250,8 @@ impl Writer {
         }
     }
 
-    /// Latches the failure and reports it to all waiters.
+    /// Stops the WAL permanently after `error`, and fails the callbacks of all unwritten records
+    /// and barriers.
     fn fail_permanently(&mut self, shared: &Shared, batch: Vec<PendingRecord>, error: &LogError) {
         tracing::error!(%error, "the WAL failed: nothing more is written until the process is restarted");
         let place = shared.files.display_name();
@@ -278,10 +289,18 @@ impl Writer {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         buffer.reserve(size as usize);
-        for op in batch.iter() {
+        for record in batch.iter() {
             positions.push(RecordPosition { segment: self.seq, offset: self.offset + buffer.len() as u64 });
-            self.encode_record(op.kind, op.tag, op.group, op.id, &op.body, batch_lsn, &mut buffer);
-            self.update_table_row(op);
+            self.encode_record(
+                record.kind,
+                record.tag,
+                record.group,
+                record.id,
+                &record.body,
+                batch_lsn,
+                &mut buffer,
+            );
+            self.update_table_row(record);
         }
 
         let should_sync = self.sync_needed(shared, batch);
@@ -297,9 +316,9 @@ impl Writer {
         self.buffer = buffer;
 
         let mut state = shared.state.lock();
-        for (op, position) in batch.iter().zip(positions) {
-            if op.kind == Kind::Entry {
-                state.mark_stored(op, position, shared.config.cache_bytes);
+        for (record, position) in batch.iter().zip(positions) {
+            if record.kind == Kind::Entry {
+                state.mark_entry_stored(record, position, shared.config.cache_bytes);
             }
         }
         Ok(())
@@ -339,9 +358,9 @@ impl Writer {
     /// Writes `bytes` at the end of the log, and fsyncs them if `sync` is set.
     fn append_bytes(&mut self, shared: &Shared, bytes: &[u8], sync: bool) -> Result<(), LogError> {
         let path = || format!("{}/{}", shared.files.display_name(), segment_name(self.seq));
-        self.file.write_at(self.offset, bytes).map_err(LogError::io(path(), "write"))?;
+        self.file.write_at(self.offset, bytes).map_err(LogError::map_io_error(path(), "write"))?;
         if sync {
-            self.file.sync().map_err(LogError::io(path(), "fsync"))?;
+            self.file.sync().map_err(LogError::map_io_error(path(), "fsync"))?;
         }
         self.offset += bytes.len() as u64;
         shared.metrics.flushes.inc();
@@ -377,7 +396,7 @@ impl Writer {
         self.last_group = group;
     }
 
-    /// Updates the rows of the next table with a written record.
+    /// Applies a written record to its group's row, so that the next group table includes it.
     fn update_table_row(&mut self, record: &PendingRecord) {
         if record.kind == Kind::Forget {
             self.table_rows.remove(&record.group);
@@ -433,13 +452,13 @@ impl Writer {
         self.start_segment(shared)
     }
 
-    /// Writes the header and table of a new segment. The table is written twice, so that no single
-    /// fault loses it.
+    /// Writes the header and the group table of a new segment. The table is written twice, so that
+    /// no single fault loses it.
     fn start_segment(&mut self, shared: &Shared) -> Result<(), LogError> {
         let mut bytes = record::encode_segment_header(self.seq, self.next_lsn).to_vec();
         debug_assert_eq!(bytes.len(), SEGMENT_HEADER_LEN, "layout of the segment header");
         let batch_lsn = self.next_lsn;
-        let table = self.encode_table_body();
+        let table = self.encode_group_table_body();
         for _ in 0..2 {
             self.encode_record(Kind::Table, 0, NO_GROUP, LogId::default(), &table, batch_lsn, &mut bytes);
         }
@@ -448,21 +467,21 @@ impl Writer {
         Ok(())
     }
 
-    fn encode_table_body(&self) -> Vec<u8> {
+    fn encode_group_table_body(&self) -> Vec<u8> {
         let mut rows: Vec<_> = self.table_rows.iter().map(|(group, row)| (*group, *row)).collect();
         rows.sort_by_key(|(group, _)| *group);
-        record::encode_table(&rows)
+        record::encode_group_table(&rows)
     }
 
-    /// Writes a table in the middle of a segment, which proves that all earlier records were
-    /// fsynced. Skipped if it does not fit, or while a group is corrupt, because a table would
-    /// declare that group intact.
-    fn write_table_if_possible(&mut self, shared: &Shared) -> Result<(), LogError> {
+    /// Writes the group table in the middle of a segment, which proves that all earlier records
+    /// were fsynced. Skipped if it does not fit, or while a group is corrupt, because the table
+    /// would declare that group intact.
+    fn write_group_table_if_possible(&mut self, shared: &Shared) -> Result<(), LogError> {
         let has_corrupt_group = {
             let state = shared.state.lock();
             state.groups.iter().any(|(id, group)| group.check_intact(*id).is_err())
         };
-        let table = self.encode_table_body();
+        let table = self.encode_group_table_body();
         let size = record_len(table.len() as u32) + RECORD_HEADER_LEN as u64;
         if has_corrupt_group || self.offset + size > self.segment_len(shared) {
             return Ok(());
@@ -526,16 +545,16 @@ impl Writer {
     }
 }
 
-fn is_removal(op: &PendingRecord) -> bool {
-    matches!(op.kind, Kind::Purge | Kind::Truncate | Kind::Forget)
+fn is_removal_record(record: &PendingRecord) -> bool {
+    matches!(record.kind, Kind::Purge | Kind::Truncate | Kind::Forget)
 }
 
-/// Moves queued records, up to `limit` bytes, into `batch`. If that empties the queue, also adds
-/// the commit marks that changed.
+/// Moves queued records, up to `limit` bytes, into `batch`. If that empties the queue, also adds a
+/// record for each commit index that changed.
 fn take_batch(state: &mut State, batch: &mut Vec<PendingRecord>, limit: usize) {
     let mut bytes = 0;
-    while let Some(op) = state.queue.front() {
-        bytes += op.body.len() + RECORD_HEADER_LEN;
+    while let Some(record) = state.queue.front() {
+        bytes += record.body.len() + RECORD_HEADER_LEN;
         if bytes > limit && !batch.is_empty() {
             break;
         }
@@ -559,8 +578,8 @@ fn take_batch(state: &mut State, batch: &mut Vec<PendingRecord>, limit: usize) {
 #[cfg(feature = "seeded_bugs")]
 fn acknowledge_early(shared: &Shared, batch: &mut [PendingRecord]) {
     if shared.config.seeded_bug == Some(super::SeededBug::EarlyFlushed) {
-        for op in batch.iter_mut().filter(|op| op.kind == Kind::Entry) {
-            if let Some(on_flushed) = op.on_flushed.take() {
+        for record in batch.iter_mut().filter(|record| record.kind == Kind::Entry) {
+            if let Some(on_flushed) = record.on_flushed.take() {
                 on_flushed(Ok(()));
             }
         }
@@ -568,8 +587,8 @@ fn acknowledge_early(shared: &Shared, batch: &mut [PendingRecord]) {
 }
 
 fn run_callbacks(records: impl IntoIterator<Item = PendingRecord>, result: &Result<(), LogError>) {
-    for op in records {
-        if let Some(on_flushed) = op.on_flushed {
+    for record in records {
+        if let Some(on_flushed) = record.on_flushed {
             on_flushed(result.clone());
         }
     }

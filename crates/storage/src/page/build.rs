@@ -15,11 +15,11 @@ use super::{MAX_ROWS, MAX_SERIES, PageError, PageMeta, presence};
 pub struct SeriesInput<'a> {
     /// The series' slot in its source.
     pub slot: u32,
-    /// The timestamps in ms. Must be strictly ascending and not empty.
+    /// The sample timestamps in ms. They must be strictly ascending and not empty.
     pub timestamps: &'a [i64],
     /// One float per timestamp. The value at the position of a histogram is ignored.
     pub values: &'a [f64],
-    /// Histograms by position, ascending.
+    /// The native histogram samples, each with its position in `timestamps`, ascending.
     pub histograms: &'a [(u32, Arc<Histogram>)],
     /// One start timestamp per sample (0 = unknown), or empty.
     pub starts: &'a [i64],
@@ -32,13 +32,13 @@ pub struct PageSummary {
     pub min_time: i64,
     /// The newest timestamp in the page, in ms.
     pub max_time: i64,
-    /// The lowest slot.
+    /// The lowest slot of any series in the page.
     pub first_slot: u32,
-    /// The highest slot.
+    /// The highest slot of any series in the page.
     pub last_slot: u32,
-    /// Number of series.
+    /// The number of series in the page.
     pub series: usize,
-    /// Number of samples, floats and histograms.
+    /// The number of samples in the page, counting both floats and histograms.
     pub samples: u64,
 }
 
@@ -121,7 +121,7 @@ impl PageBuilder {
             self.append_values_and_extras(input, flags);
         }
 
-        let column = self.intern_column(input.timestamps);
+        let column = self.intern_timestamp_column(input.timestamps);
         let len = self.body.len() - start;
         self.series.push(SeriesEntry { slot: input.slot, flags, column, rows, start, len });
         if let (Some(first), Some(last)) = (input.timestamps.first(), input.timestamps.last()) {
@@ -173,7 +173,8 @@ impl PageBuilder {
         }
     }
 
-    /// Appends values, histograms and starts, each with its length.
+    /// Appends a series' float values, histograms and start timestamps to the page body, each
+    /// prefixed with its length.
     fn append_values_and_extras(&mut self, input: &SeriesInput<'_>, flags: u8) {
         self.floats.clear();
         self.floats.extend_from_slice(input.values);
@@ -209,9 +210,11 @@ impl PageBuilder {
         self.body.extend_from_slice(&self.part);
     }
 
-    /// Returns the number of the column with these timestamps, and adds the column if it is new.
-    fn intern_column(&mut self, timestamps: &[i64]) -> usize {
-        // Search from the newest column, because adjacent slots mostly share one.
+    /// Returns the number of the page's timestamp column that equals `timestamps`, and adds the
+    /// column if it is new.
+    fn intern_timestamp_column(&mut self, timestamps: &[i64]) -> usize {
+        // Search from the newest timestamp column, because adjacent slots mostly have the same
+        // timestamps.
         let existing =
             self.timestamp_columns[..self.n_columns].iter().rposition(|column| column[..] == *timestamps);
         existing.unwrap_or_else(|| {
@@ -239,7 +242,8 @@ impl PageBuilder {
             samples: self.samples,
         };
 
-        // A column that is a subset of a longer one is not stored.
+        // A timestamp column that is a subset of a longer one is not stored. Its series refer to
+        // the longer column and record which rows they have.
         let mut order: Vec<usize> = (0..self.n_columns).collect();
         order.sort_by_key(|i| std::cmp::Reverse(self.timestamp_columns[*i].len()));
         let mut kept: Vec<usize> = Vec::new();
@@ -247,7 +251,7 @@ impl PageBuilder {
         for i in order {
             let mut bytes = Vec::new();
             let superset = kept.iter().position(|k| {
-                presence::write(&self.timestamp_columns[*k], &self.timestamp_columns[i], &mut bytes)
+                presence::encode_presence(&self.timestamp_columns[*k], &self.timestamp_columns[i], &mut bytes)
             });
             let column = superset.unwrap_or_else(|| {
                 kept.push(i);
@@ -284,7 +288,7 @@ impl PageBuilder {
         }
 
         let page_start = out.len();
-        table.write(out);
+        table.encode(out);
         out.extend_from_slice(&self.part);
         for series in &self.series {
             out.extend_from_slice(&column_and_presence[series.column].1);

@@ -4,8 +4,8 @@
 /// line of its code block.
 pub(crate) fn example_bytes(name: &str) -> Vec<u8> {
     let text = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/FORMAT.md"));
-    let mark = format!("<!-- example: {name} -->");
-    let start = text.find(&mark).unwrap_or_else(|| panic!("FORMAT.md has no example {name}"));
+    let marker = format!("<!-- example: {name} -->");
+    let start = text.find(&marker).unwrap_or_else(|| panic!("FORMAT.md has no example {name}"));
     let block = text[start..].split("```").nth(1).unwrap_or_else(|| panic!("example {name} has no block"));
     let hex: Vec<&str> =
         block.lines().flat_map(|line| line.split("  ").next()).flat_map(str::split_whitespace).collect();

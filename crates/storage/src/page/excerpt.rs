@@ -5,30 +5,32 @@ use std::sync::Arc;
 use super::format::{PRESENCE, PageTable, Reader, SAME_AS};
 use super::{MAX_SERIES, PageError, PageReader, presence};
 
-/// Returns the bit of a slot in the bitmap of its group.
+/// Returns the bit for `slot` in a 64-bit bitmap of the slots of one page.
 pub(crate) fn slot_bit(slot: u32) -> u64 {
     1 << (slot as usize % MAX_SERIES)
 }
 
 /// Returns the positions of the set bits, ascending.
-fn set_bit_positions(bits: u64) -> impl Iterator<Item = usize> {
+fn positions_of_set_bits(bits: u64) -> impl Iterator<Item = usize> {
     let rests = std::iter::successors(Some(bits), |rest| Some(rest & rest.wrapping_sub(1)));
     rests.take_while(|rest| *rest != 0).map(|rest| rest.trailing_zeros() as usize)
 }
 
 impl<B: AsRef<[u8]>> PageReader<B> {
-    /// Returns a copy with only the series whose [`slot_bit`] is in `slots`, and those whose values
-    /// they share. It keeps the time range of the whole page, and its bytes are not in the stored
-    /// page format.
-    pub(crate) fn to_excerpt(&self, slots: u64) -> Result<PageReader<Arc<[u8]>>, PageError> {
+    /// Returns an excerpt of the page: a copy with only the series whose [`slot_bit`] is in
+    /// `slots`, and those whose values they share. It keeps the time range of the whole page, and
+    /// its bytes are not in the stored page format.
+    pub(crate) fn copy_selected_series(&self, slots: u64) -> Result<PageReader<Arc<[u8]>>, PageError> {
         let entries = &self.table.series;
-        // All series of a page belong to one group of slots.
+        // A page covers one aligned group of 64 slots, so any of its series gives the group's first
+        // slot.
         let first_slot = entries.first().map_or(0, |entry| entry.slot - entry.slot % MAX_SERIES as u32);
-        let found = set_bit_positions(slots).filter_map(|bit| self.find_slot(first_slot + bit as u32));
+        let found =
+            positions_of_set_bits(slots).filter_map(|bit| self.position_of_slot(first_slot + bit as u32));
         let wanted = found.fold(0, |bits, index| bits | 1 << index);
         let mut kept = wanted;
-        for index in set_bit_positions(wanted) {
-            kept |= self.values_reference(index)?.map_or(0, |(_, target)| 1 << target);
+        for index in positions_of_set_bits(wanted) {
+            kept |= self.find_shared_values_reference(index)?.map_or(0, |(_, target)| 1 << target);
         }
 
         let mut columns = self.table.columns.clone();
@@ -36,9 +38,9 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         let mut bytes = Vec::with_capacity(self.bytes().len());
         let mut series = Vec::with_capacity(kept.count_ones() as usize);
 
-        for index in set_bit_positions(kept) {
+        for index in positions_of_set_bits(kept) {
             let packed = entries[index];
-            let entry = packed.unpack();
+            let entry = packed.to_series_entry();
             if columns[entry.column].len == 0 {
                 let column = self.table.columns[entry.column];
                 (columns[entry.column].start, columns[entry.column].len) = (bytes.len(), column.len);
@@ -46,10 +48,10 @@ impl<B: AsRef<[u8]>> PageReader<B> {
             }
             let start = bytes.len();
             bytes.extend_from_slice(self.series_bytes(&entry));
-            if let Some((offset, target)) = self.values_reference(index)? {
+            if let Some((offset, target)) = self.find_shared_values_reference(index)? {
                 bytes[start + offset] = (kept & ((1 << target) - 1)).count_ones() as u8;
             }
-            series.push(packed.with_start(start));
+            series.push(packed.with_start_offset(start));
         }
 
         let PageTable { meta, min_time, max_time, .. } = self.table;
@@ -58,11 +60,11 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 
     /// If the series at position `index` refers to the values of another series, returns the byte
     /// offset of that reference and the other series' position.
-    fn values_reference(&self, index: usize) -> Result<Option<(usize, usize)>, PageError> {
-        let entry = &self.table.series[index].unpack();
+    fn find_shared_values_reference(&self, index: usize) -> Result<Option<(usize, usize)>, PageError> {
+        let entry = &self.table.series[index].to_series_entry();
         let mut reader = Reader { bytes: self.series_bytes(entry), offset: 0 };
         if entry.flags & PRESENCE != 0 {
-            presence::skip(&mut reader, self.table.columns[entry.column].rows)?;
+            presence::skip_presence(&mut reader, self.table.columns[entry.column].rows)?;
         }
         match *reader.read_values(entry)? {
             [SAME_AS, target] if usize::from(target) < index => Ok(Some((reader.offset - 1, target.into()))),

@@ -7,33 +7,34 @@ use model::varint::{self, VarintError, unzigzag};
 
 use super::{MAX_ROWS, MAX_SERIES, PageError, PageMeta};
 
-/// The version byte.
+/// The format version of a page, stored in its first byte.
 pub(super) const VERSION: u8 = 1;
 /// The size in bytes of the checksum at the end of a page.
 pub(super) const CHECKSUM_LEN: usize = 4;
 
 const OUT_OF_ORDER: u8 = 1;
 
-/// The series' slot does not directly follow the previous one.
+/// The flag of a series whose slot does not directly follow that of the previous series in the
+/// page.
 const GAP: u8 = 1;
-/// The series refers to a column other than 0.
+/// The flag of a series that uses a timestamp column other than the first.
 const COLUMN: u8 = 2;
-/// The series lacks some rows of its column.
+/// The flag of a series that has no sample at some timestamps of its column.
 pub(super) const PRESENCE: u8 = 4;
-/// The series has histograms.
+/// The flag of a series that has native histograms.
 pub(super) const HISTOGRAMS: u8 = 8;
-/// The series has start timestamps.
+/// The flag of a series that has start timestamps.
 pub(super) const STARTS: u8 = 16;
 const ALL_FLAGS: u8 = 31;
 /// The flags of the parts that follow the values. If a series has any, the length of its values is
 /// written too.
 pub(super) const EXTRA_PARTS: u8 = HISTOGRAMS | STARTS;
 
-/// The tag of values that equal those of an earlier series, whose position is the second and last
-/// byte. No encoding of the chunk crate uses this tag.
+/// The encoding tag of a series whose values equal those of an earlier series in the page. It is
+/// followed by one byte with that series' position. No encoding of the chunk crate uses this tag.
 pub(super) const SAME_AS: u8 = 4;
 
-/// The table entry of a timestamp column.
+/// The row count and byte range of one timestamp column, as listed in a page's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ColumnEntry {
     pub(super) rows: usize,
@@ -41,7 +42,7 @@ pub(super) struct ColumnEntry {
     pub(super) len: usize,
 }
 
-/// The table entry of a series.
+/// The slot, flags, row count and byte range of one series, as listed in a page's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SeriesEntry {
     pub(super) slot: u32,
@@ -70,12 +71,13 @@ impl PackedEntry {
         Self { slot, flags, column: column as u8, rows: rows as u16, start: 0, len: len as u32 }
     }
 
-    /// Returns this entry with its bytes at `start`, which must be within a page's length.
-    pub(super) fn with_start(self, start: usize) -> Self {
+    /// Returns a copy of this entry whose series data begins at byte offset `start`, which must be
+    /// within a page's length.
+    pub(super) fn with_start_offset(self, start: usize) -> Self {
         Self { start: start as u32, ..self }
     }
 
-    pub(super) fn unpack(&self) -> SeriesEntry {
+    pub(super) fn to_series_entry(&self) -> SeriesEntry {
         let Self { slot, flags, column, rows, start, len } = *self;
         SeriesEntry {
             slot,
@@ -100,9 +102,10 @@ pub(super) struct PageTable<S = SeriesEntry> {
 }
 
 impl PageTable {
-    /// Appends the table; `start`s are not written, since the parts follow each other.
+    /// Appends the page's header and tables to `out`. The `start` offsets are not written, because
+    /// the columns and series follow each other without gaps.
     #[allow(clippy::cast_possible_truncation, reason = "a page has at most 64 series and columns")]
-    pub(super) fn write(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(VERSION);
         out.push(if self.meta.is_out_of_order { OUT_OF_ORDER } else { 0 });
         out.push(self.series.len() as u8);
@@ -140,7 +143,7 @@ impl PageTable {
 
 impl PageTable<PackedEntry> {
     /// Reads version, checksum and tables of a page and checks that its parts fill it exactly.
-    pub(super) fn read(page: &[u8]) -> Result<Self, PageError> {
+    pub(super) fn decode(page: &[u8]) -> Result<Self, PageError> {
         let version = *page.first().ok_or(PageError::Format("length"))?;
         if version != VERSION {
             return Err(PageError::Version(version));
@@ -188,7 +191,7 @@ impl PageTable<PackedEntry> {
         let mut rest = &mut series[..];
         let mut next_slot = 0u64;
         loop {
-            let n_simple = read_simple_entries(&mut reader, next_slot, rest);
+            let n_simple = read_series_entries_fast_path(&mut reader, next_slot, rest);
             next_slot += n_simple as u64;
             let Some((entry, after)) = rest[n_simple..].split_first_mut() else { break };
             rest = after;
@@ -212,7 +215,8 @@ impl PageTable<PackedEntry> {
         }
 
         let mut offset = reader.offset;
-        // At most 128 lengths, of which none is greater than the page or 2^14.
+        // The offset cannot overflow: it sums at most 128 lengths, each bounded by the page size or
+        // by 2^14.
         let mut assign_offset = |len: usize| {
             offset += len;
             offset - len
@@ -229,11 +233,16 @@ impl PageTable<PackedEntry> {
     }
 }
 
-/// The fast path for typical entries: the next slot, every row of the first column, and a length of
-/// one or two bytes. Sets slot and length of the leading `entries` of that form and returns their
-/// number. Not inlined, because its variables would then not stay in registers.
+/// The fast path for decoding typical series entries, which have the next slot, every row of the
+/// first column, and a length of one or two bytes. Sets slot and length of the leading `entries` of
+/// that form and returns their number. Not inlined, because its variables would then not stay in
+/// registers.
 #[inline(never)]
-fn read_simple_entries(reader: &mut Reader<'_>, first_slot: u64, entries: &mut [PackedEntry]) -> usize {
+fn read_series_entries_fast_path(
+    reader: &mut Reader<'_>,
+    first_slot: u64,
+    entries: &mut [PackedEntry],
+) -> usize {
     let Ok(end) = u32::try_from(first_slot + entries.len() as u64) else { return 0 };
     let bytes = reader.bytes;
     let mut offset = reader.offset;
@@ -287,7 +296,7 @@ impl<'a> Reader<'a> {
             .ok_or(PageError::Format("length or count"))
     }
 
-    pub(super) fn take(&mut self, len: usize) -> Result<&'a [u8], PageError> {
+    pub(super) fn take_bytes(&mut self, len: usize) -> Result<&'a [u8], PageError> {
         let end = self.offset.checked_add(len).filter(|end| *end <= self.bytes.len());
         let end = end.ok_or(PageError::Format("length"))?;
         let part = &self.bytes[self.offset..end];
@@ -298,7 +307,7 @@ impl<'a> Reader<'a> {
     /// Reads a length-prefixed byte slice.
     pub(super) fn read_length_prefixed(&mut self) -> Result<&'a [u8], PageError> {
         let len = self.read_bounded_len(self.bytes.len())?;
-        self.take(len)
+        self.take_bytes(len)
     }
 
     pub(super) fn take_remaining(&mut self) -> &'a [u8] {

@@ -16,7 +16,8 @@ use model::seam::SeriesData;
 pub struct Precedence {
     /// Whether the sample arrived out of order.
     pub is_out_of_order: bool,
-    /// The log index at which the sample's page was sealed, or that of its row.
+    /// The log index at which the sample's page was sealed, or at which its out-of-order row was
+    /// written.
     pub sequence: LogIndex,
 }
 
@@ -35,7 +36,7 @@ impl Precedence {
 /// Replaces the samples of `out` (not its labels) with those of `parts`, ascending and with each
 /// timestamp once. Each part must be ascending. Between parts of equal precedence, the earlier one
 /// in the list wins.
-pub fn join_parts<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out: &mut SeriesData) {
+pub fn merge_series_parts<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out: &mut SeriesData) {
     out.timestamps.clear();
     out.values.clear();
     out.histograms.clear();
@@ -57,8 +58,8 @@ pub fn join_parts<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out: &mut Se
         return;
     }
 
-    // Order the positions by (timestamp, precedence). Uninterrupted runs of one part are copied in
-    // bulk.
+    // The parts overlap, so sort all samples by (timestamp, precedence) and keep the first of each
+    // timestamp. Uninterrupted runs from one part are copied in bulk.
     parts.sort_by_key(|(precedence, _)| *precedence);
     let mut order: Vec<(i64, u32, u32)> =
         Vec::with_capacity(parts.iter().map(|(_, p)| p.timestamps.len()).sum());

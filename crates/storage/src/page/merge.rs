@@ -8,7 +8,7 @@ use model::seam::SeriesData;
 
 use super::{
     MAX_ROWS, MAX_SERIES, PageBuilder, PageError, PageMeta, PageReader, PageScratch, PageSummary, Precedence,
-    SeriesInput, join_parts,
+    SeriesInput, merge_series_parts,
 };
 
 /// Samples of a slot that compaction drops because they are deleted or past retention.
@@ -16,14 +16,14 @@ use super::{
 pub struct Mask {
     /// The slot whose samples are dropped.
     pub slot: u32,
-    /// The time range to drop.
+    /// The time range in which the slot's samples are dropped.
     pub range: TimeRange,
 }
 
 /// An input page of a compaction.
 #[derive(Debug)]
 pub struct MergeInput<'a, B> {
-    /// The page to read.
+    /// The opened page whose samples are compacted.
     pub page: &'a PageReader<B>,
     /// The samples to drop from this page.
     pub masks: &'a [Mask],
@@ -59,7 +59,10 @@ pub fn compact_pages<B: AsRef<[u8]>>(
     let mut builder = PageBuilder::new();
     loop {
         let until = series.values().filter_map(|s| s.page_end_time(after, rows)).min().unwrap_or(i64::MAX);
-        let mut slots = series.iter().filter(|(_, s)| s.rows_until(after) != s.rows_until(until)).peekable();
+        let mut slots = series
+            .iter()
+            .filter(|(_, s)| s.count_samples_until(after) != s.count_samples_until(until))
+            .peekable();
         while slots.peek().is_some() {
             builder.begin_page(meta);
             for (slot, series) in slots.by_ref().take(MAX_SERIES) {
@@ -76,22 +79,22 @@ pub fn compact_pages<B: AsRef<[u8]>>(
     }
 }
 
-/// All samples of one slot.
+/// The samples of one series, merged from all input pages of a compaction.
 #[derive(Default)]
 struct MergedSeries {
     data: SeriesData,
 }
 
 impl MergedSeries {
-    /// Returns the number of rows at or before `until`.
-    fn rows_until(&self, until: i64) -> usize {
+    /// Returns the number of the series' samples with timestamps at or before `until`.
+    fn count_samples_until(&self, until: i64) -> usize {
         self.data.timestamps.partition_point(|t| *t <= until)
     }
 
     /// Returns the last timestamp of a page that begins after `after` and has at most `rows` rows
     /// of this series, or `None` if all remaining rows fit.
     fn page_end_time(&self, after: i64, rows: usize) -> Option<i64> {
-        let timestamps = &self.data.timestamps[self.rows_until(after)..];
+        let timestamps = &self.data.timestamps[self.count_samples_until(after)..];
         (timestamps.len() > rows).then(|| timestamps[rows - 1])
     }
 
@@ -102,8 +105,8 @@ impl MergedSeries {
         until: i64,
         builder: &mut PageBuilder,
     ) -> Result<(), PageError> {
-        let row = self.rows_until(after);
-        let row_end = self.rows_until(until);
+        let row = self.count_samples_until(after);
+        let row_end = self.count_samples_until(until);
         let is_in_page = |position: u32| (row..row_end).contains(&(position as usize));
         let offset = u32::try_from(row).map_err(|_| PageError::Format("number of rows"))?;
         let histograms: Vec<_> = self
@@ -130,7 +133,7 @@ fn read_and_join_inputs<B: AsRef<[u8]>>(
 ) -> Result<BTreeMap<u32, MergedSeries>, PageError> {
     let mut locations: BTreeMap<u32, Vec<(usize, usize)>> = BTreeMap::new();
     for (input, MergeInput { page, .. }) in inputs.iter().enumerate() {
-        for (index, series) in page.series().enumerate() {
+        for (index, series) in page.iter_series().enumerate() {
             locations.entry(series.slot).or_default().push((input, index));
         }
     }
@@ -144,13 +147,13 @@ fn read_and_join_inputs<B: AsRef<[u8]>>(
             let scratch = &mut scratches[input];
             for range in unmasked_ranges(masks, slot) {
                 let mut part = SeriesData::default();
-                page.read(index, range, scratch, &mut part)?;
+                page.read_series(index, range, scratch, &mut part)?;
                 parts.push((page.meta().precedence(), part));
             }
         }
 
         let mut series = MergedSeries::default();
-        join_parts(&parts, &mut series.data);
+        merge_series_parts(&parts, &mut series.data);
         if !series.data.timestamps.is_empty() {
             merged.insert(slot, series);
         }
@@ -158,7 +161,8 @@ fn read_and_join_inputs<B: AsRef<[u8]>>(
     Ok(merged)
 }
 
-/// Returns the time ranges of a slot that its masks do not cover.
+/// Returns the time ranges in which a slot's samples are kept, which are those that none of its
+/// `masks` covers.
 fn unmasked_ranges(masks: &[Mask], slot: u32) -> Vec<TimeRange> {
     let mut ranges: Vec<TimeRange> = masks.iter().filter(|m| m.slot == slot).map(|m| m.range).collect();
     ranges.sort_by_key(|r| r.after);

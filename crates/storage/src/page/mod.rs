@@ -32,7 +32,7 @@ mod tests;
 
 pub use build::{PageBuilder, PageSummary, SeriesInput};
 pub(crate) use excerpt::slot_bit;
-pub use join::{Precedence, join_parts};
+pub use join::{Precedence, merge_series_parts};
 pub use merge::{Mask, MergeInput, compact_pages};
 pub(crate) use read::SharedPage;
 pub use read::{PageReader, PageScratch, PageSeries};
@@ -49,10 +49,10 @@ pub const MAX_ROWS: usize = 4096;
 /// An error from building or reading a page.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PageError {
-    /// The data was written by a newer version, or is not a page.
+    /// The page was written by a newer version, or the bytes are not a page.
     #[error("page has format version {0}, this binary supports {known}", known = format::VERSION)]
     Version(u8),
-    /// The checksum does not match the data.
+    /// The page's checksum does not match its bytes.
     #[error("page checksum is {found:08x}, computed {expected:08x}")]
     Checksum {
         /// The checksum stored in the page.
@@ -60,29 +60,29 @@ pub enum PageError {
         /// The checksum computed from the page's bytes.
         expected: u32,
     },
-    /// The header or tables cannot be decoded, although the checksum matches.
+    /// The page's header or tables cannot be decoded, although its checksum matches.
     #[error("page has an invalid {0}")]
     Format(&'static str),
     /// A column of a series cannot be decoded, although the checksum matches.
     #[error("page series of slot {slot}: {error}")]
     Series {
-        /// The series' slot.
+        /// The slot of the series that cannot be decoded.
         slot: u32,
-        /// The decoding error.
+        /// The error from decoding the series' chunk.
         error: ChunkError,
     },
     /// A timestamp column cannot be decoded, although the checksum matches.
     #[error("page stamp column {column}: {error}")]
     Timestamps {
-        /// Number of the column.
+        /// The index of the timestamp column within the page.
         column: usize,
-        /// The decoding error.
+        /// The error from decoding the timestamp column.
         error: ChunkError,
     },
     /// The caller's series cannot be put into a page.
     #[error("series of slot {slot} cannot be put into a page: {what}")]
     Input {
-        /// The series' slot.
+        /// The slot of the series that was rejected.
         slot: u32,
         /// The requirement that the series violates.
         what: &'static str,

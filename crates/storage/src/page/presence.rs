@@ -11,7 +11,7 @@ use super::format::{Reader, push_varint};
 
 /// Appends which timestamps of `column` are in `subset` (both ascending) and returns `true`.
 /// Returns `false` if `subset` is not contained in `column` or covers less than half of it.
-pub(super) fn write(column: &[i64], subset: &[i64], out: &mut Vec<u8>) -> bool {
+pub(super) fn encode_presence(column: &[i64], subset: &[i64], out: &mut Vec<u8>) -> bool {
     if subset.is_empty() || subset.len() > column.len() || subset.len() * 2 < column.len() {
         return false;
     }
@@ -64,9 +64,9 @@ pub(super) fn write(column: &[i64], subset: &[i64], out: &mut Vec<u8>) -> bool {
     true
 }
 
-/// Decodes the output of [`write()`] for `column`, and appends the `rows` timestamps that are
-/// present to `out`.
-pub(super) fn read(
+/// Decodes the output of [`encode_presence`] for `column`, and appends the `rows` timestamps that
+/// are present to `out`.
+pub(super) fn decode_presence(
     reader: &mut Reader<'_>,
     column: &[i64],
     rows: usize,
@@ -75,7 +75,7 @@ pub(super) fn read(
     let start = out.len();
     let runs = reader.read_bounded_len(column.len())?;
     if runs == 0 {
-        let bitmap = reader.take(column.len().div_ceil(8))?;
+        let bitmap = reader.take_bytes(column.len().div_ceil(8))?;
         out.extend(
             (0..column.len()).filter(|row| bitmap[row / 8] >> (row % 8) & 1 != 0).map(|row| column[row]),
         );
@@ -95,11 +95,11 @@ pub(super) fn read(
     if out.len() - start == rows { Ok(()) } else { Err(PageError::Format("number of rows")) }
 }
 
-/// Skips the output of [`write()`] for a column of `rows` timestamps.
-pub(super) fn skip(reader: &mut Reader<'_>, rows: usize) -> Result<(), PageError> {
+/// Skips the output of [`encode_presence`] for a column of `rows` timestamps.
+pub(super) fn skip_presence(reader: &mut Reader<'_>, rows: usize) -> Result<(), PageError> {
     let runs = reader.read_bounded_len(rows)?;
     if runs == 0 {
-        reader.take(rows.div_ceil(8))?;
+        reader.take_bytes(rows.div_ceil(8))?;
     }
     for _ in 0..2 * runs {
         reader.read_varint()?;
@@ -114,24 +114,24 @@ mod tests {
 
     fn assert_round_trip(column: &[i64], subset: &[i64]) -> Option<usize> {
         let mut bytes = Vec::new();
-        if !write(column, subset, &mut bytes) {
+        if !encode_presence(column, subset, &mut bytes) {
             return None;
         }
 
         let mut out = Vec::new();
         let mut reader = Reader { bytes: &bytes, offset: 0 };
-        read(&mut reader, column, subset.len(), &mut out).unwrap();
+        decode_presence(&mut reader, column, subset.len(), &mut out).unwrap();
         assert_eq!(out, subset);
         assert_eq!(reader.offset, bytes.len());
 
         reader.offset = 0;
-        skip(&mut reader, column.len()).unwrap();
+        skip_presence(&mut reader, column.len()).unwrap();
         assert_eq!(reader.offset, bytes.len());
         Some(bytes.len())
     }
 
     #[test]
-    fn runs_encode_compactly_and_non_subsets_are_rejected() {
+    fn missing_row_runs_encode_compactly_and_non_subsets_are_rejected() {
         let column: Vec<i64> = (0..480).map(|i| i * 15).collect();
         assert_eq!(assert_round_trip(&column, &column[100..]), Some(3));
         assert_eq!(assert_round_trip(&column, &column[..300]), Some(5));
@@ -143,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_subset_round_trips(keep in prop::collection::vec(prop::bool::weighted(0.8), 1..300)) {
+        fn any_subset_of_timestamps_round_trips(keep in prop::collection::vec(prop::bool::weighted(0.8), 1..300)) {
             let column: Vec<i64> = (0..).take(keep.len()).collect();
             let subset: Vec<i64> = column.iter().zip(&keep).filter(|(_, k)| **k).map(|(s, _)| *s).collect();
             let written = assert_round_trip(&column, &subset).is_some();
@@ -154,7 +154,7 @@ mod tests {
         fn garbage_decodes_to_an_error_or_the_expected_row_count(bytes in prop::collection::vec(any::<u8>(), 0..40), rows in 0usize..100) {
             let column: Vec<i64> = (0..100).collect();
             let mut out = Vec::new();
-            if read(&mut Reader { bytes: &bytes, offset: 0 }, &column, rows, &mut out).is_ok() {
+            if decode_presence(&mut Reader { bytes: &bytes, offset: 0 }, &column, rows, &mut out).is_ok() {
                 prop_assert_eq!(out.len(), rows);
             }
         }

@@ -38,8 +38,8 @@ pub(crate) type SharedPage = Arc<PageReader<Arc<[u8]>>>;
 #[derive(Debug, Default)]
 pub struct PageScratch {
     columns: Vec<Vec<i64>>,
-    /// The bytes that the first column was decoded from. The pages of a source's slot groups mostly
-    /// have the same ones.
+    /// The encoded bytes of the cached first timestamp column. Pages of one source mostly have the
+    /// same timestamps, so equal bytes are not decoded again.
     first_column_bytes: Vec<u8>,
     /// A bitmap in which bit k is set if column k is decoded.
     decoded: u64,
@@ -61,13 +61,13 @@ impl PageScratch {
 }
 
 impl<B: AsRef<[u8]>> PageReader<B> {
-    /// Verifies version, checksum and tables of `bytes`.
+    /// Opens the page in `bytes` after verifying its version, checksum and tables.
     pub fn open(bytes: B) -> Result<Self, PageError> {
-        let table = PageTable::read(bytes.as_ref())?;
+        let table = PageTable::decode(bytes.as_ref())?;
         Ok(Self { bytes, table })
     }
 
-    /// Returns the page's sequence range and whether it is out of order.
+    /// Returns the page's range of log indexes and whether it holds out-of-order samples.
     pub fn meta(&self) -> PageMeta {
         self.table.meta
     }
@@ -92,14 +92,14 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         self.table.series.len()
     }
 
-    /// Returns whether the page has no series, which is possible only for an excerpt.
+    /// Returns whether the page has no series. Only a partial copy made for the cache can be empty.
     pub fn is_empty(&self) -> bool {
         self.table.series.is_empty()
     }
 
     /// Returns the series in ascending order of their slots.
-    pub fn series(&self) -> impl ExactSizeIterator<Item = PageSeries> + '_ {
-        self.table.series.iter().map(PackedEntry::unpack).map(|entry| PageSeries {
+    pub fn iter_series(&self) -> impl ExactSizeIterator<Item = PageSeries> + '_ {
+        self.table.series.iter().map(PackedEntry::to_series_entry).map(|entry| PageSeries {
             slot: entry.slot,
             rows: entry.rows,
             has_histograms: entry.flags & HISTOGRAMS != 0,
@@ -108,8 +108,9 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     }
 
     /// Returns the position of the series with this slot.
-    pub fn find_slot(&self, slot: u32) -> Option<usize> {
-        // Without gaps, the slot determines the position.
+    pub fn position_of_slot(&self, slot: u32) -> Option<usize> {
+        // Fast path: if the page has every slot of its group, the slot number gives the series'
+        // position directly.
         let guess = slot as usize % MAX_SERIES;
         if self.table.series.get(guess).is_some_and(|entry| entry.slot == slot) {
             return Some(guess);
@@ -117,22 +118,23 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         self.table.series.binary_search_by_key(&slot, |entry| entry.slot).ok()
     }
 
-    /// Prefetches the bytes that [`Self::read`] needs for `slot` into the CPU cache. When called
-    /// for several pages in a row, their cache misses overlap. These misses dominate a query that
-    /// reads one series from each page.
+    /// Prefetches the bytes that [`Self::read_series`] needs for `slot` into the CPU cache. When
+    /// called for several pages in a row, their cache misses overlap. These misses dominate a query
+    /// that reads one series from each page.
     #[inline]
-    pub(crate) fn prefetch(&self, slot: u32) {
+    pub(crate) fn prefetch_series(&self, slot: u32) {
         let series = &self.table.series;
-        // Excerpts are small, so any of their series is close enough.
+        // The partial copy of a page in the cache is small, so prefetching any of its series loads
+        // memory close to the wanted one.
         let Some(entry) = series.get(slot as usize % MAX_SERIES).or(series.first()) else { return };
-        let entry = entry.unpack();
+        let entry = entry.to_series_entry();
         let column_start = self.table.columns.first().map_or(0, |column| column.start);
         let byte = |offset: usize| self.bytes().get(offset).copied().unwrap_or(0);
         std::hint::black_box(byte(column_start) ^ byte(entry.start) ^ byte(entry.start + entry.len));
     }
 
     /// Returns the memory use of the page's bytes and tables, in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + self.bytes().len()
             + size_of_val(&*self.table.series)
@@ -144,10 +146,10 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         self.bytes.as_ref()
     }
 
-    /// Appends the samples in `range` of series `index` (its position in [`Self::series`]) to
+    /// Appends the samples in `range` of series `index` (its position in [`Self::iter_series`]) to
     /// `out`, and returns their number. The labels of `out` are unchanged. `scratch` must be reset
     /// if it was used for another page. After an error, `out` may hold some of the samples.
-    pub fn read(
+    pub fn read_series(
         &self,
         index: usize,
         range: TimeRange,
@@ -158,12 +160,12 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         let bytes = self.series_bytes(entry);
         let mut reader = Reader { bytes, offset: 0 };
 
-        self.decode_column(entry.column, scratch)?;
+        self.decode_timestamp_column(entry.column, scratch)?;
         let PageScratch { columns, timestamps, positions, starts, .. } = scratch;
         let column = &columns[entry.column];
         let timestamps: &[i64] = if entry.flags & PRESENCE != 0 {
             timestamps.clear();
-            presence::read(&mut reader, column, entry.rows, timestamps)?;
+            presence::decode_presence(&mut reader, column, entry.rows, timestamps)?;
             timestamps
         } else {
             column
@@ -226,7 +228,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         let other = &self.series_entry(index)?;
         let mut reader = Reader { bytes: self.series_bytes(other), offset: 0 };
         if other.flags & PRESENCE != 0 {
-            presence::skip(&mut reader, self.table.columns[other.column].rows)?;
+            presence::skip_presence(&mut reader, self.table.columns[other.column].rows)?;
         }
         if other.rows != entry.rows || other.flags & EXTRA_PARTS != 0 {
             return Err(PageError::Format("reference to another series"));
@@ -235,14 +237,18 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     }
 
     fn series_entry(&self, index: usize) -> Result<SeriesEntry, PageError> {
-        self.table.series.get(index).map(PackedEntry::unpack).ok_or(PageError::Format("series number"))
+        self.table
+            .series
+            .get(index)
+            .map(PackedEntry::to_series_entry)
+            .ok_or(PageError::Format("series number"))
     }
 
     pub(super) fn series_bytes(&self, entry: &SeriesEntry) -> &[u8] {
         &self.bytes.as_ref()[entry.start..entry.start + entry.len]
     }
 
-    fn decode_column(&self, column: usize, scratch: &mut PageScratch) -> Result<(), PageError> {
+    fn decode_timestamp_column(&self, column: usize, scratch: &mut PageScratch) -> Result<(), PageError> {
         if scratch.decoded >> column & 1 != 0 {
             return Ok(());
         }

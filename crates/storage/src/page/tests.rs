@@ -103,11 +103,11 @@ fn read_page(page: &[u8], range: TimeRange) -> Content {
 fn read_opened_page(page: &PageReader<impl AsRef<[u8]>>, range: TimeRange) -> Content {
     let mut scratch = PageScratch::new();
     let mut content = Content::new();
-    let slots: Vec<PageSeries> = page.series().collect();
+    let slots: Vec<PageSeries> = page.iter_series().collect();
     for (index, entry) in slots.iter().enumerate() {
-        assert_eq!(page.find_slot(entry.slot), Some(index));
+        assert_eq!(page.position_of_slot(entry.slot), Some(index));
         let mut data = SeriesData::default();
-        let n = page.read(index, range, &mut scratch, &mut data).unwrap();
+        let n = page.read_series(index, range, &mut scratch, &mut data).unwrap();
         assert_eq!(n, data.timestamps.len());
         content.insert(entry.slot, from_series_data(&data));
     }
@@ -125,7 +125,7 @@ fn restrict_to_range(content: &Content, range: TimeRange) -> Content {
         .collect()
 }
 
-fn any_value() -> impl Strategy<Value = Value> {
+fn any_sample_value() -> impl Strategy<Value = Value> {
     prop_oneof![
         6 => (0u32..9).prop_map(|v| Value::Float(f64::from(v).to_bits())),
         1 => any::<u64>().prop_map(Value::Float),
@@ -135,12 +135,12 @@ fn any_value() -> impl Strategy<Value = Value> {
 }
 
 /// Generates slots that mostly share their timestamps, as those of one target do.
-fn any_content() -> impl Strategy<Value = Content> {
+fn any_page_content() -> impl Strategy<Value = Content> {
     let floats = prop::bool::weighted(0.7);
     let slot_spec = (
         any::<u32>(),
         floats,
-        prop::collection::vec((any_value(), 0i64..3), 1..40),
+        prop::collection::vec((any_sample_value(), 0i64..3), 1..40),
         prop::bool::weighted(0.3),
     );
     (prop::collection::btree_map(0u32..40, slot_spec, 1..12), 0i64..3).prop_map(|(slots, jitter)| {
@@ -168,7 +168,7 @@ fn any_content() -> impl Strategy<Value = Content> {
     })
 }
 
-fn any_range() -> impl Strategy<Value = TimeRange> {
+fn any_time_range() -> impl Strategy<Value = TimeRange> {
     prop_oneof![
         Just(TimeRange::ALL),
         (-5i64..90, 0i64..90).prop_map(|(a, n)| TimeRange { after: a, until: a + n })
@@ -176,8 +176,9 @@ fn any_range() -> impl Strategy<Value = TimeRange> {
 }
 
 #[test]
-fn contiguous_slots_round_trip_in_pages_and_excerpts() {
-    // Distinct values whose encoded lengths need one or two bytes.
+fn contiguous_slots_round_trip_in_pages_and_partial_copies() {
+    // Each series gets distinct values, so that the encoded lengths of series need either one or
+    // two bytes.
     let series = |slot: u32| -> Series {
         let bits = |row: u64| (u64::from(slot) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_mul(row + 1);
         (0..30).map(|row| (row as i64, (Value::Float(bits(row * u64::from(slot % 2)) >> 2), 0))).collect()
@@ -187,7 +188,7 @@ fn contiguous_slots_round_trip_in_pages_and_excerpts() {
         let (page, _) = build_page(PageMeta::in_order(LogIndex(7)), &content).unwrap();
         assert_eq!(read_page(&page, TimeRange::ALL), restrict_to_range(&content, TimeRange::ALL));
         let wanted = 0x8000_0000_0010_0025;
-        let excerpt = PageReader::open(&page).unwrap().to_excerpt(wanted).unwrap();
+        let excerpt = PageReader::open(&page).unwrap().copy_selected_series(wanted).unwrap();
         content.retain(|slot, _| wanted & slot_bit(*slot) != 0);
         assert_eq!(read_opened_page(&excerpt, TimeRange::ALL), restrict_to_range(&content, TimeRange::ALL));
     }
@@ -196,7 +197,7 @@ fn contiguous_slots_round_trip_in_pages_and_excerpts() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
-    fn pages_round_trip(content in any_content(), range in any_range(), is_out_of_order in any::<bool>(), sequence in any::<u64>()) {
+    fn pages_round_trip(content in any_page_content(), range in any_time_range(), is_out_of_order in any::<bool>(), sequence in any::<u64>()) {
         let meta = PageMeta { is_out_of_order, ..PageMeta::in_order(LogIndex(sequence)) };
         if let Some((page, summary)) = build_page(meta, &content) {
             prop_assert_eq!(read_page(&page, TimeRange::ALL), restrict_to_range(&content, TimeRange::ALL));
@@ -212,12 +213,13 @@ proptest! {
     }
 
     #[test]
-    fn excerpt_has_requested_series_and_at_most_one_extra_each(
-        mut content in any_content(),
+    fn partial_page_copy_has_the_requested_series_and_at_most_twice_as_many(
+        mut content in any_page_content(),
         copies in prop::collection::vec((0u32..64, 0u32..64), 0..40),
         slots in (any::<u64>(), any::<u64>()).prop_map(|(a, b)| a & b),
     ) {
-        // Equal values are stored once.
+        // Duplicates some series, so that the page stores their values once and refers to them from
+        // the copies.
         for (from, to) in copies {
             let slot = |nth: u32| content.keys().nth(nth as usize % content.len().max(1)).copied();
             if let Some((from, to)) = slot(from).zip(slot(to)) {
@@ -225,7 +227,7 @@ proptest! {
             }
         }
         if let Some((page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
-            let excerpt = PageReader::open(&page).unwrap().to_excerpt(slots).unwrap();
+            let excerpt = PageReader::open(&page).unwrap().copy_selected_series(slots).unwrap();
             let mut whole = read_page(&page, TimeRange::ALL);
             let found = read_opened_page(&excerpt, TimeRange::ALL);
             prop_assert!(found.iter().all(|(slot, series)| whole[slot] == *series));
@@ -235,7 +237,7 @@ proptest! {
     }
 
     #[test]
-    fn every_flipped_bit_is_detected(content in any_content(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+    fn every_flipped_bit_is_detected(content in any_page_content(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
         if let Some((mut page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
             let at = at.index(page.len());
             page[at] ^= 1 << bit;
@@ -245,7 +247,7 @@ proptest! {
 
     #[test]
     fn corruption_with_a_valid_checksum_never_panics(
-        content in any_content(),
+        content in any_page_content(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         if let Some((mut page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
@@ -257,11 +259,11 @@ proptest! {
             page[end..].copy_from_slice(&checksum.to_le_bytes());
             if let Ok(reader) = PageReader::open(&page) {
                 let whole = PageReader::open(Arc::from(&page[..]));
-                for reader in [whole, reader.to_excerpt(0x5555_5555_5555_5555)].into_iter().flatten() {
+                for reader in [whole, reader.copy_selected_series(0x5555_5555_5555_5555)].into_iter().flatten() {
                     let mut scratch = PageScratch::new();
                     for index in 0..reader.len() {
                         let mut data = SeriesData::default();
-                        let _ = reader.read(index, TimeRange::ALL, &mut scratch, &mut data);
+                        let _ = reader.read_series(index, TimeRange::ALL, &mut scratch, &mut data);
                     }
                 }
             }
@@ -270,11 +272,12 @@ proptest! {
 
     #[test]
     fn compaction_agrees_with_the_model(
-        contents in prop::collection::vec((any_content(), 0i64..60, any::<bool>()), 1..6),
-        masks in prop::collection::vec((any::<prop::sample::Index>(), 0u32..40, any_range()), 0..4),
+        contents in prop::collection::vec((any_page_content(), 0i64..60, any::<bool>()), 1..6),
+        masks in prop::collection::vec((any::<prop::sample::Index>(), 0u32..40, any_time_range()), 0..4),
         target in 1usize..60,
     ) {
-        // Pages are shifted in time and may overlap. Each has a distinct sequence.
+        // The input pages are shifted in time and may overlap. Each is sealed at a different log
+        // index.
         let mut pages = Vec::new();
         let mut expected: BTreeMap<u32, Ranked> = BTreeMap::new();
         let masks: Vec<(usize, Mask)> =
@@ -334,7 +337,7 @@ proptest! {
 fn adjacent_slots_share_their_timestamps() {
     let mut builder = PageBuilder::new();
     builder.begin_page(PageMeta::in_order(LogIndex(1)));
-    // Uneven timestamps, which are expensive to store for each series.
+    // The timestamps are irregular, so that storing them once per series would be expensive.
     let timestamps: Vec<i64> =
         (0..480i64).map(|i| 1_700_000_000_000 + 15_000 * i + i * i * 7919 % 11).collect();
     let values: Vec<f64> = (0..480).map(|i| f64::from(i / 100)).collect();
@@ -357,8 +360,8 @@ fn adjacent_slots_share_their_timestamps() {
 
     let mut out = SeriesData::default();
     let reader = PageReader::open(&page).unwrap();
-    let index = reader.find_slot(4).unwrap();
-    reader.read(index, TimeRange::ALL, &mut PageScratch::new(), &mut out).unwrap();
+    let index = reader.position_of_slot(4).unwrap();
+    reader.read_series(index, TimeRange::ALL, &mut PageScratch::new(), &mut out).unwrap();
     assert_eq!(out.timestamps, timestamps[200..]);
 }
 
@@ -371,8 +374,8 @@ fn equal_values_are_stored_once() {
     for copies in [1, 3] {
         builder.begin_page(PageMeta::in_order(LogIndex(1)));
         for slot in 0..copies {
-            // The second pair lacks rows in the middle, so it has different timestamps but again
-            // equal values.
+            // The second pair of series lacks rows in the middle, so it has different timestamps
+            // from the other pairs, but its two series again have equal values.
             let gap = if slot == 1 { 30..40 } else { 0..0 };
             let rows = || (0..100).filter(|row| !gap.contains(row));
             let timestamps: Vec<i64> = rows().map(|row| timestamps[row]).collect();
@@ -433,7 +436,7 @@ fn invalid_series_input_is_rejected() {
     assert_eq!(builder.len(), 1);
 }
 
-fn check_column(name: &str, expected: &[f64]) {
+fn assert_column_example_round_trips(name: &str, expected: &[f64]) {
     let bytes = example::example_bytes(name);
     let mut values = Vec::new();
     chunk::decode_values(&bytes, expected.len(), &mut values).unwrap_or_else(|e| panic!("{name}: {e}"));
@@ -446,11 +449,11 @@ fn check_column(name: &str, expected: &[f64]) {
 
 #[test]
 fn format_md_column_examples_decode() {
-    check_column("constant", &[1.0; 4]);
-    check_column("decimal", &[10.0, 10.5, 11.25, model::stale_nan()]);
-    check_column("near decimal", &[0.01, 0.1 + 0.2, 0.04]);
+    assert_column_example_round_trips("constant", &[1.0; 4]);
+    assert_column_example_round_trips("decimal", &[10.0, 10.5, 11.25, model::stale_nan()]);
+    assert_column_example_round_trips("near decimal", &[0.01, 0.1 + 0.2, 0.04]);
     let patched: Vec<f64> = (0..34).map(|row| if row == 7 { 1000.0 } else { f64::from(row % 2) }).collect();
-    check_column("patches", &patched);
+    assert_column_example_round_trips("patches", &patched);
 
     let mut timestamps = Vec::new();
     chunk::decode_timestamps(&example::example_bytes("stamps"), 4, &mut timestamps).unwrap();

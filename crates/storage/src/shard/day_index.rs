@@ -9,14 +9,14 @@ use parking_lot::Mutex;
 use super::days::{PART_INDEX, PART_LOCATIONS};
 use super::{Shard, keys};
 use crate::StorageError;
-use crate::codec::{DecodeError, Reader, open_record};
+use crate::codec::{DecodeError, Reader, decode_checksummed_record};
 use crate::day_file::{DayFile, DayReader, LoadedIndex, SeriesLocation};
 use crate::index::SealedIndex;
 use crate::kv::Family;
 
 const LOCATIONS_VERSION: u8 = 1;
 
-/// An index of a day and tenant.
+/// The label index of one tenant for one day, from a day file or from the database.
 #[derive(Debug)]
 pub(super) struct DayIndex {
     loaded: Arc<LoadedIndex>,
@@ -34,15 +34,15 @@ impl DayIndex {
         &self.loaded.index
     }
 
-    /// Returns the location of each series in `ordinals`.
-    pub(super) fn locations(
+    /// Returns the source, slot and ref of each series in `ordinals`.
+    pub(super) fn series_locations(
         &self,
         ordinals: impl IntoIterator<Item = u32>,
     ) -> Result<Vec<SeriesLocation>, StorageError> {
         let mut reader = self.file.as_ref().map(DayReader::new).transpose()?;
         let missing = || StorageError::corrupt("a label index", "a series has no location");
         let locate = |ordinal| match &mut reader {
-            Some(reader) => reader.locate_ordinal(ordinal),
+            Some(reader) => reader.location_of_ordinal(ordinal),
             None => self.loaded.locations.get(ordinal as usize).copied().ok_or_else(missing),
         };
         ordinals.into_iter().map(locate).collect()
@@ -57,8 +57,8 @@ pub(super) struct IndexCacheKeys(Mutex<HashMap<i64, u128>>);
 impl Shard {
     /// Returns the indexes of `day` in which a tenant has series.
     pub(super) fn day_indexes(&self, day: i64, tenant: u32) -> Result<Vec<DayIndex>, StorageError> {
-        // Read the page index first, because a new file is published before the index of its pages
-        // is deleted.
+        // Read the index of the day's pages before that of its file. A new file is published before
+        // the page index is deleted, so this order misses no series.
         let page_index = self.page_index(day, tenant)?.map(|loaded| DayIndex { loaded, file: None });
         let file_index = self.days.get(day).file.map(|file| DayIndex::from_file(file, tenant)).transpose()?;
         Ok(page_index.into_iter().chain(file_index.flatten()).collect())
@@ -73,7 +73,8 @@ impl Shard {
         let cache = &self.files.cache;
         let owner = *self.index_cache_keys.0.lock().entry(day).or_insert_with(|| cache.new_owner_id());
         let cached = cache.indexes.get_or_load((owner, tenant.into()), || {
-            let (index, bytes) = self.read_page_index(day, tenant)?.map(LoadedIndex::with_size).unzip();
+            let (index, bytes) =
+                self.read_page_index(day, tenant)?.map(LoadedIndex::with_memory_size).unzip();
             Ok((index.map(Arc::new), bytes.unwrap_or(0)))
         })?;
         Ok(Option::clone(&cached))
@@ -88,18 +89,19 @@ impl Shard {
             .extract_if(|day, _| is_rewritten(*day))
             .map(|(_, owner)| owner)
             .collect();
-        self.files.cache.evict_owners(&owners);
+        self.files.cache.evict_entries_of_owners(&owners);
     }
 
     fn read_page_index(&self, day: i64, tenant: u32) -> Result<Option<LoadedIndex>, StorageError> {
         let name = format!("index of day {day}, tenant {tenant}");
-        // Read both parts through one cursor for a consistent view, because the index may be
-        // rewritten meanwhile.
+        // Read the label index and its series locations through one cursor for a consistent view,
+        // because both may be rewritten meanwhile.
         let mut cursor = self.kv.scan_cursor(Family::Index);
         let mut read_part = |read_part| -> Result<Option<Vec<u8>>, StorageError> {
             let key = keys::index_key(day, self.id, tenant, read_part);
             cursor.seek(&key);
-            let found = cursor.entry().filter(|(found, _)| *found == key).map(|(_, value)| value.to_vec());
+            let found =
+                cursor.current_entry().filter(|(found, _)| *found == key).map(|(_, value)| value.to_vec());
             cursor.check_status()?;
             Ok(found)
         };
@@ -115,7 +117,7 @@ impl Shard {
 }
 
 fn decode_locations(record: &[u8]) -> Result<Vec<SeriesLocation>, DecodeError> {
-    let mut reader = Reader::new(open_record(LOCATIONS_VERSION, record)?);
+    let mut reader = Reader::new(decode_checksummed_record(LOCATIONS_VERSION, record)?);
     let mut last = (0u32, 0u32, 0u64);
     (0..reader.read_count(3)?)
         .map(|_| {

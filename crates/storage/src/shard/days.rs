@@ -13,23 +13,24 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{Shard, keys};
 use crate::StorageError;
-use crate::codec::{DecodeError, put_varint, seal_record};
+use crate::codec::{DecodeError, encode_checksummed_record, put_varint};
 use crate::day_file::{DayFile, FileRecord, ShardFiles, format_date};
 use crate::head::day_of;
 use crate::kv::{Family, Kv, prefix_end};
 
 const LOCATIONS_VERSION: u8 = 1;
 
-/// The key part of the record that holds a sealed index.
+/// The last key component of the record that holds a day's sealed label index.
 pub(super) const PART_INDEX: u32 = 0;
-/// The key part of the record that holds the source, slot and ref of each series of a sealed index,
-/// by ordinal.
+/// The last key component of the record that holds the source, slot and ref of each series of a
+/// sealed index, by ordinal.
 pub(super) const PART_LOCATIONS: u32 = 1;
 /// The reserved tenant number under which a day's seal markers are stored.
 pub(super) const SEAL_TENANT: u32 = u32::MAX;
-/// The key part of the marker that a day was sealed.
+/// The last key component of the marker record which shows that a day was sealed.
 pub(super) const PART_SEALED: u32 = 0;
-/// The key part of the marker that pages were added to a day after it was sealed.
+/// The last key component of the marker record which shows that pages were added to a day after it
+/// was sealed.
 pub(super) const PART_REVIVED: u32 = 1;
 
 /// The storage state of one day.
@@ -43,11 +44,11 @@ pub(super) struct Day {
     pub(super) file: Option<Arc<DayFile>>,
 }
 
-/// The stored days.
+/// The days for which a shard has data on disk, with the storage state of each.
 #[derive(Debug, Default)]
 pub(crate) struct Days {
     pub(super) stored: RwLock<BTreeMap<i64, Day>>,
-    /// Files that are no longer current, kept until their readers are done.
+    /// Day files that were replaced or dropped, kept until their readers are done.
     replaced: Mutex<Vec<Arc<DayFile>>>,
     last_changes: Mutex<LastChanges>,
 }
@@ -56,8 +57,8 @@ pub(crate) struct Days {
 /// has seen.
 #[derive(Debug, Default)]
 struct LastChanges {
-    /// The index for days not in `days`: the one at which the state was loaded, when any day may
-    /// have changed.
+    /// The log index of the last change that is assumed for days not in `days`: the index at which
+    /// the state was loaded, when any day may have changed.
     baseline: u64,
     days: BTreeMap<i64, u64>,
 }
@@ -70,10 +71,10 @@ impl Days {
         for family in [Family::Pages, Family::Index] {
             let mut cursor = kv.cursor(family);
             cursor.seek(&[keys::RETENTION_CLASS]);
-            while let Some(day) = cursor.entry().and_then(|(key, _)| keys::day_of_key(key)) {
+            while let Some(day) = cursor.current_entry().and_then(|(key, _)| keys::day_of_key(key)) {
                 let prefix = keys::day_prefix(day, shard);
                 cursor.seek(&prefix);
-                if cursor.entry().is_some_and(|(key, _)| key.starts_with(&prefix)) {
+                if cursor.current_entry().is_some_and(|(key, _)| key.starts_with(&prefix)) {
                     let day_state = stored.entry(day).or_default();
                     day_state.has_pages |= family == Family::Pages;
 
@@ -85,7 +86,7 @@ impl Days {
                         };
                         day_state.has_page_index = has_marker(PART_SEALED)?;
                         day_state.has_pages |= day_state.has_page_index;
-                        if let Some(record) = kv.get(Family::Index, &keys::file_key(day, shard))? {
+                        if let Some(record) = kv.get(Family::Index, &keys::day_file_key(day, shard))? {
                             let corrupt = |e: DecodeError| {
                                 files.report_corruption(
                                     &format!("record of the day file of {}", format_date(day)),
@@ -114,25 +115,25 @@ impl Days {
     }
 
     /// Returns the current day files, oldest first.
-    pub(super) fn files(&self) -> Vec<Arc<DayFile>> {
+    pub(super) fn day_files(&self) -> Vec<Arc<DayFile>> {
         self.stored.read().values().filter_map(|day| day.file.clone()).collect()
     }
 
     pub(super) fn set_file(&self, day: i64, file: Option<Arc<DayFile>>) {
-        self.update(day, |day_state| {
+        self.update_day(day, |day_state| {
             self.replaced.lock().extend(std::mem::replace(&mut day_state.file, file))
         });
     }
 
     /// Records that the pages of a day and their index were deleted.
-    pub(super) fn drop_pages(&self, day: i64, sealed: bool) {
-        self.update(day, |day_state| {
-            *day_state = Day { is_sealed: sealed, file: day_state.file.take(), ..Day::default() }
+    pub(super) fn record_pages_deleted(&self, day: i64, is_sealed: bool) {
+        self.update_day(day, |day_state| {
+            *day_state = Day { is_sealed, file: day_state.file.take(), ..Day::default() }
         });
     }
 
     /// Modifies a day's state, and removes the day if it has neither pages nor a file afterwards.
-    fn update(&self, day: i64, change: impl FnOnce(&mut Day)) {
+    fn update_day(&self, day: i64, change: impl FnOnce(&mut Day)) {
         let mut stored = self.stored.write();
         let day_state = stored.entry(day).or_default();
         change(day_state);
@@ -143,7 +144,7 @@ impl Days {
 
     /// Removes the replaced files that no reader holds any more. Returns their hashes, and the
     /// names of the replaced files that are still held.
-    pub(super) fn take_replaced(&self) -> (Vec<u128>, Vec<String>) {
+    pub(super) fn take_released_files(&self) -> (Vec<u128>, Vec<String>) {
         let mut replaced = self.replaced.lock();
         let released = replaced
             .extract_if(.., |file| Arc::strong_count(file) == 1)
@@ -162,7 +163,7 @@ impl Days {
     pub(super) fn record_load(&self, index: u64, in_memory: &BTreeSet<i64>) {
         *self.last_changes.lock() =
             LastChanges { baseline: index, days: in_memory.iter().map(|day| (*day, index)).collect() };
-        self.mark_live(in_memory);
+        self.mark_unsealed(in_memory);
     }
 
     /// Records that the entry at `index` hid or revealed samples of the days for which
@@ -170,7 +171,8 @@ impl Days {
     pub(super) fn record_visibility_change(&self, index: u64, is_affected: impl Fn(i64) -> bool) {
         let mut changed = self.last_changes.lock();
         let stored: Vec<i64> = self.stored.read().keys().copied().collect();
-        // Days that exist only in memory so far are already in `changed.days`.
+        // Days without stored data are covered too: their samples in memory already put them in
+        // `changed.days`.
         let days: Vec<i64> =
             changed.days.keys().copied().chain(stored).filter(|day| is_affected(*day)).collect();
         changed.days.extend(days.into_iter().map(|day| (day, index)));
@@ -178,7 +180,7 @@ impl Days {
 
     /// Returns the index of the last entry that changed the readable data of `day`, or a later
     /// index.
-    pub(super) fn changed_at(&self, day: i64) -> u64 {
+    pub(super) fn last_change_index(&self, day: i64) -> u64 {
         let changed = self.last_changes.lock();
         changed.days.get(&day).copied().unwrap_or(0).max(changed.baseline)
     }
@@ -198,8 +200,8 @@ impl Days {
         indexed
     }
 
-    /// Records that rows of `days` are in memory, which makes the sealed ones live again.
-    pub(super) fn mark_live(&self, days: &BTreeSet<i64>) {
+    /// Records that rows of `days` are in memory, which unseals those that were sealed.
+    pub(super) fn mark_unsealed(&self, days: &BTreeSet<i64>) {
         let is_sealed = days.iter().any(|day| self.stored.read().get(day).is_some_and(|d| d.is_sealed));
         if is_sealed {
             let mut stored = self.stored.write();
@@ -210,18 +212,18 @@ impl Days {
     }
 
     /// Returns the days that are not sealed, ascending.
-    pub(super) fn live_days(&self) -> Vec<i64> {
+    pub(super) fn unsealed_days(&self) -> Vec<i64> {
         self.stored.read().iter().filter(|(_, d)| !d.is_sealed).map(|(day, _)| *day).collect()
     }
 
     pub(super) fn set_sealed(&self, day: i64) {
-        self.update(day, |day_state| {
+        self.update_day(day, |day_state| {
             (day_state.is_sealed, day_state.has_page_index, day_state.has_pages) = (true, true, true)
         });
     }
 
     /// Replaces all stored days with those of `other`.
-    pub(super) fn replace(&self, other: Self) {
+    pub(super) fn replace_all_days(&self, other: Self) {
         let old = std::mem::replace(&mut *self.stored.write(), other.stored.into_inner());
         self.replaced.lock().extend(old.into_values().filter_map(|day| day.file));
     }
@@ -243,12 +245,12 @@ pub(super) fn encode_locations(locations: &[(u32, u32, u64)]) -> Vec<u8> {
         put_varint(&mut out, location.2.wrapping_sub(last.2));
         last = *location;
     }
-    seal_record(LOCATIONS_VERSION, &out)
+    encode_checksummed_record(LOCATIONS_VERSION, &out)
 }
 
 impl Shard {
     /// Returns the days that have data on disk, ascending, as days since the Unix epoch in UTC.
-    pub fn data_days(&self) -> Vec<i64> {
+    pub fn stored_days(&self) -> Vec<i64> {
         self.days.stored.read().keys().copied().collect()
     }
 
@@ -259,10 +261,13 @@ impl Shard {
         let mut days = BTreeSet::new();
         for source in state.head.sources.iter() {
             let closed = source.closed.iter().map(|closed| &closed.tile);
-            days.extend(source.tile.iter().chain(closed).flat_map(|tile| tile.days()));
+            days.extend(source.tile.iter().chain(closed).flat_map(|tile| tile.days_with_samples()));
             days.extend(source.sealed.iter().map(|page| page.day));
             days.extend(
-                source.late.iter().flat_map(|late| late.samples().iter().map(|s| day_of(s.timestamp))),
+                source
+                    .out_of_order
+                    .iter()
+                    .flat_map(|late| late.samples().iter().map(|s| day_of(s.timestamp))),
             );
         }
         days
@@ -274,16 +279,16 @@ impl Shard {
         let stored = self.days.get(day);
         let families = [Family::Pages, Family::Index].into_iter().filter(|_| stored.has_pages);
         families
-            .map(|family| self.prefix_bytes(family, &prefix))
+            .map(|family| self.disk_bytes_with_prefix(family, &prefix))
             .chain(stored.file.map(|file| file.record.id.size))
             .sum()
     }
 
     pub(crate) fn day_file_bytes(&self) -> u64 {
-        self.days.files().iter().map(|file| file.record.id.size).sum()
+        self.days.day_files().iter().map(|file| file.record.id.size).sum()
     }
 
-    pub(crate) fn days_in_pages(&self) -> usize {
+    pub(crate) fn count_days_with_pages(&self) -> usize {
         self.days.stored.read().values().filter(|day| day.has_pages).count()
     }
 
@@ -296,7 +301,7 @@ impl Shard {
     /// Returns the approximate size in bytes of the shard's state records: series, sources and rows
     /// that are not sealed yet.
     pub fn state_bytes(&self) -> u64 {
-        self.prefix_bytes(Family::State, &self.id.0.to_be_bytes())
+        self.disk_bytes_with_prefix(Family::State, &self.id.0.to_be_bytes())
     }
 
     /// Returns the load that the shard puts on its node: its approximate size on disk in bytes once
@@ -308,12 +313,12 @@ impl Shard {
         let head = &self.state.read().head;
         let unflushed =
             head.changes.sealed_bytes + (head.changes.out_of_order_samples * size_of::<f64>()) as u64;
-        (stored + unflushed, head.n_active() as u64)
+        (stored + unflushed, head.active_series_count() as u64)
     }
 
-    fn prefix_bytes(&self, family: Family, prefix: &[u8]) -> u64 {
+    fn disk_bytes_with_prefix(&self, family: Family, prefix: &[u8]) -> u64 {
         let until = prefix_end(prefix).unwrap_or_else(|| vec![0xff; 10]);
-        self.kv.range_bytes(family, prefix, &until)
+        self.kv.disk_bytes_in_range(family, prefix, &until)
     }
 
     /// Returns the days with pages and the day files that overlap `range`, both ascending.

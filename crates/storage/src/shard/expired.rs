@@ -20,20 +20,20 @@ use crate::retention::SeriesFloors;
 
 impl Shard {
     /// Returns the distinct retention floors of the shard and of its series, in ms.
-    pub fn distinct_floors(&self) -> BTreeSet<i64> {
+    pub fn distinct_retention_floors(&self) -> BTreeSet<i64> {
         let head = &self.state.read().head;
         let series_floors = head.series_floors.all_rules().map(|(_, floor)| *floor);
         series_floors.chain([head.floor]).filter(|floor| *floor != i64::MIN).collect()
     }
 
     /// Returns whether `floors` may lower the retention floor of any series.
-    pub fn may_lower_floors(&self, floors: &SeriesFloors) -> bool {
-        floors.may_be_lower_than(&self.state.read().head.series_floors)
+    pub fn would_lower_retention_floors(&self, floors: &SeriesFloors) -> bool {
+        floors.may_retain_longer_than(&self.state.read().head.series_floors)
     }
 
     /// Returns the refs of this replica's series whose samples up to `until` have all expired,
     /// ascending.
-    pub(super) fn expired_refs(&self, until: i64) -> Result<Vec<u64>, StorageError> {
+    pub(super) fn expired_series_refs(&self, until: i64) -> Result<Vec<u64>, StorageError> {
         let _selection = self.selection_lock.read();
         let floors = Arc::clone(&self.state.read().head.series_floors);
         let expires_all = until < self.retention_floor();
@@ -53,20 +53,20 @@ impl Shard {
 
             let in_head = expired(&*index.read())?;
             let state = self.state.read();
-            refs.extend(in_head.iter().map(|series| state.head.series.reference(series)));
+            refs.extend(in_head.iter().map(|series| state.head.series.series_ref(series)));
             drop(state);
 
             for day in &days {
                 let result = self.day_indexes(*day, tenant_number).and_then(|indexes| {
                     for index in indexes {
-                        let locations = index.locations(expired(index.label_index())?)?;
-                        refs.extend(locations.into_iter().map(|(.., reference)| reference));
+                        let locations = index.series_locations(expired(index.label_index())?)?;
+                        refs.extend(locations.into_iter().map(|(.., series_ref)| series_ref));
                     }
                     Ok(())
                 });
                 match result {
-                    // Continue: the day is unreadable until it is repaired, and stopping the
-                    // replica would prevent the repair.
+                    // A corrupt index is only logged: the day is unreadable until it is repaired,
+                    // and stopping the replica would prevent the repair.
                     Err(error @ StorageError::Corrupt { .. }) => {
                         tracing::error!(shard = %self.id, day = format_date(*day), %error, "failed to find expired series");
                     }
@@ -87,10 +87,12 @@ impl Shard {
 
         if let Some(file) = self.days.get(day).file {
             in_pages = in_pages.saturating_sub(file.record.id.size);
-            bytes += DayReader::new(&file)?.estimate_bytes(&expired_in_file(&file, &tenants, floors)?)?;
+            bytes +=
+                DayReader::new(&file)?.estimate_bytes(&expired_series_in_file(&file, &tenants, floors)?)?;
         }
 
-        // Pages mix the series of a target, so each series in memory is assumed to have the same share.
+        // Pages mix the series of a target, so the estimate assumes that each series in memory
+        // takes an equal share of the pages' bytes.
         let mut expired = 0;
         let mut total = 0;
         for tenant in tenants.iter().filter(|_| in_pages > 0) {
@@ -112,14 +114,14 @@ impl Shard {
 
 /// Returns the ordinals of the expired series in a day file. `tenants` are the shard's tenants,
 /// indexed by number.
-pub(super) fn expired_in_file(
+pub(super) fn expired_series_in_file(
     file: &DayFile,
     tenants: &[TenantId],
     floors: &SeriesFloors,
 ) -> Result<RoaringBitmap, StorageError> {
     let mut expired = RoaringBitmap::new();
     for (number, tenant) in (0..).zip(tenants) {
-        if file.day < day_of(floors.highest_floor(tenant))
+        if file.day < day_of(floors.highest_retention_floor(tenant))
             && let Some(loaded) = file.load_index(number)?
         {
             expired |= floors

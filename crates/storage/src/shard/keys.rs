@@ -7,28 +7,31 @@
 
 use model::ShardId;
 
-/// The only retention class so far.
+/// The first byte of page and index keys. It names a retention class, of which there is only one so
+/// far.
 pub(crate) const RETENTION_CLASS: u8 = 0;
 
-/// The kinds of state records.
+/// The kinds of records that store a shard's head in the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum StateKind {
-    /// The mark and other small state. One record per shard.
+    /// The shard's mark (applied log index and Raft state), counters and tenants. One record per
+    /// shard.
     Mark = 0,
-    /// One record per source.
+    /// The slots and open tile of a source. One record per source.
     Source = 1,
-    /// One record per series, keyed by ref.
+    /// The labels, source and slot of a series. One record per series, keyed by ref.
     Series = 2,
     /// The scrape targets. One record per shard.
     Targets = 3,
-    /// One record per tenant and metric family.
+    /// The type, help and unit entries of a metric family. One record per tenant and family.
     Metadata = 4,
-    /// One record per deletion, keyed by its log index.
+    /// The tombstone of a deletion. One record per deletion, keyed by its log index.
     Tombstone = 5,
     /// One record per exemplar, keyed by tenant and number.
     Exemplar = 6,
-    /// The fences of all buckets. One record per shard.
+    /// The fences of all buckets of scrape targets, which reject writes by former owners. One
+    /// record per shard.
     Fences = 7,
     /// The next source id and the retired sources. One record per shard.
     Retired = 8,
@@ -52,14 +55,16 @@ pub(crate) fn state_prefix(shard: ShardId, kind: StateKind) -> Vec<u8> {
     key
 }
 
-/// Returns the key of a state record numbered by a `u32`.
+/// Returns the key of the state record of `kind` that is identified by the `u32` `number`, such as
+/// a source id.
 pub(crate) fn state_key_u32(shard: ShardId, kind: StateKind, number: u32) -> Vec<u8> {
     let mut key = state_prefix(shard, kind);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
 
-/// Returns the key of a state record numbered by a `u64`.
+/// Returns the key of the state record of `kind` that is identified by the `u64` `number`, such as
+/// a series ref.
 pub(crate) fn state_key_u64(shard: ShardId, kind: StateKind, number: u64) -> Vec<u8> {
     let mut key = state_prefix(shard, kind);
     key.extend_from_slice(&number.to_be_bytes());
@@ -89,8 +94,8 @@ pub(crate) fn group_prefix(day: i64, shard: ShardId, source: u32, group: u32) ->
     key
 }
 
-/// Returns the seek key for a group's in-order or out-of-order pages that begin at `min_time` or
-/// later. `group` is the group's key prefix.
+/// Returns the key at which to seek for the in-order or out-of-order pages of a group of slots that
+/// begin at `min_time` or later. `group` is the key prefix from [`group_prefix`].
 pub(crate) fn page_seek_key(group: &[u8], is_out_of_order: bool, min_time: i64) -> Vec<u8> {
     [group, &[u8::from(is_out_of_order)], &sortable_time_bytes(min_time)].concat()
 }
@@ -162,7 +167,7 @@ pub(crate) enum StateRecordKind {
 }
 
 /// Returns a description and the kind of the state record at `key`.
-pub(crate) fn describe_state(key: &[u8]) -> (String, StateRecordKind) {
+pub(crate) fn describe_state_record(key: &[u8]) -> (String, StateRecordKind) {
     let read_u32 = |offset: usize| Some(u32::from_be_bytes(key.get(offset..offset + 4)?.try_into().ok()?));
     let (Some(shard), Some(kind)) = (read_u32(0), key.get(4)) else {
         return (format!("state record {key:02x?}"), StateRecordKind::Other);
@@ -219,15 +224,15 @@ pub(crate) fn index_key(day: i64, shard: ShardId, tenant: u32, part: u32) -> Vec
 }
 
 /// Returns the key of the record of a day file. It sorts after the day's other index keys.
-pub(crate) fn file_key(day: i64, shard: ShardId) -> Vec<u8> {
+pub(crate) fn day_file_key(day: i64, shard: ShardId) -> Vec<u8> {
     index_key(day, shard, u32::MAX, 2)
 }
 
-/// Returns the shard and day of a key built by [`file_key`], or `None` for any other key.
-pub(crate) fn parse_file_key(key: &[u8]) -> Option<(ShardId, i64)> {
+/// Returns the shard and day of a key built by [`day_file_key`], or `None` for any other key.
+pub(crate) fn parse_day_file_key(key: &[u8]) -> Option<(ShardId, i64)> {
     let day = day_of_key(key)?;
     let shard = ShardId(u32::from_be_bytes(key.get(5..9)?.try_into().ok()?));
-    (key == file_key(day, shard)).then_some((shard, day))
+    (key == day_file_key(day, shard)).then_some((shard, day))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Loading a shard: the records that `persist.rs` wrote restore the head as it was at the mark, open tiles
-//! included, so that replay of the log from there makes the same decisions.
+//! Loads a shard's head from the records that `persist.rs` wrote. The head is restored as it was at
+//! the last flushed log index, open tiles included, so that replaying the log from there makes the
+//! same decisions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use model::{Exemplar, Labels, MetricKind, MetricMetadata, ReplicaId, ShardId, Ti
 use super::keys::{self, StateKind};
 use super::persist::{Mark, STATE_VERSION};
 use crate::StorageError;
-use crate::codec::{DecodeError, Reader, open_record};
+use crate::codec::{DecodeError, Reader, decode_checksummed_record};
 use crate::entry::{decode_values, read_bucket, read_histogram};
 use crate::head::exemplars::{ExemplarBudget, NumberedExemplar};
 use crate::head::series::SeriesTable;
@@ -25,7 +26,7 @@ use crate::retention::SeriesFloors;
 /// stay in the CPU cache.
 const INDEX_BATCH_SIZE: usize = 512;
 
-fn read_mark(body: &[u8], head: &mut Head) -> Result<Mark, DecodeError> {
+fn decode_mark_record(body: &[u8], head: &mut Head) -> Result<Mark, DecodeError> {
     let mut reader = Reader::new(body);
     let mark = Mark {
         replica: reader.read_varint()?,
@@ -35,8 +36,8 @@ fn read_mark(body: &[u8], head: &mut Head) -> Result<Mark, DecodeError> {
     };
 
     head.next_ref = reader.read_varint()?;
-    head.clock = reader.read_signed()?;
-    head.floor = reader.read_signed()?;
+    head.clock = reader.read_signed_varint()?;
+    head.floor = reader.read_signed_varint()?;
     head.epoch = reader.read_varint()?;
     head.range = match reader.read_u8()? {
         0 => None,
@@ -51,28 +52,28 @@ fn read_mark(body: &[u8], head: &mut Head) -> Result<Mark, DecodeError> {
     Ok(mark)
 }
 
-fn read_source(body: &[u8]) -> Result<Source, DecodeError> {
+fn decode_source_record(body: &[u8]) -> Result<Source, DecodeError> {
     let mut reader = Reader::new(body);
     let tenant = reader.read_varint32("tenant")?;
     let mut source = Source::new(tenant, reader.read_u128()?);
     source.revision = reader.read_varint()?;
-    source.pages = reader.read_varint()?;
-    source.opened = reader.read_signed()?;
-    source.sparse = reader.read_u8()? != 0;
-    source.evicted = reader.read_varint32("evicted")?;
+    source.n_sealed_pages = reader.read_varint()?;
+    source.tile_opened_at = reader.read_signed_varint()?;
+    source.next_tile_is_sparse = reader.read_u8()? != 0;
+    source.n_evicted = reader.read_varint32("evicted")?;
 
     for _ in 0..reader.read_count(1)? {
-        source.gone.insert(reader.read_varint32("slot")?);
+        source.slots_with_newest_deleted.insert(reader.read_varint32("slot")?);
     }
     for _ in 0..reader.read_count(8)? {
-        source.last_set.push(reader.read_u64()?);
+        source.last_row_slots.push(reader.read_u64()?);
     }
 
     let n_slots = reader.read_count(2)?;
     source.slots.reserve_exact(n_slots);
     let mut last = 0i64;
     for _ in 0..n_slots {
-        last = last.wrapping_add(reader.read_signed()?);
+        last = last.wrapping_add(reader.read_signed_varint()?);
         source.slots.push(Slot {
             last_timestamp: last,
             target: reader.read_varint32("target")?,
@@ -90,13 +91,13 @@ fn read_source(body: &[u8]) -> Result<Source, DecodeError> {
         if slot as usize >= n_slots {
             return Err(reader.invalid_field("slot"));
         }
-        let start = reader.read_signed()?;
+        let start = reader.read_signed_varint()?;
         let newest = match reader.read_u8()? {
             0 => None,
             1 => Some(Arc::new(read_histogram(&mut reader, None)?)),
             _ => return Err(reader.invalid_field("newest histogram")),
         };
-        source.extras_mut().load_newest(slot, start, newest);
+        source.extras_mut().load_newest_sample(slot, start, newest);
     }
 
     let tile_kind = reader.read_u8()?;
@@ -112,7 +113,7 @@ fn read_source(body: &[u8]) -> Result<Source, DecodeError> {
     let mut timestamps = Vec::new();
     let mut last = 0i64;
     for _ in 0..reader.read_count(1)? {
-        last = last.wrapping_add(reader.read_signed()?);
+        last = last.wrapping_add(reader.read_signed_varint()?);
         timestamps.push(last);
     }
     tile.create_empty_rows(&timestamps);
@@ -122,9 +123,9 @@ fn read_source(body: &[u8]) -> Result<Source, DecodeError> {
     for _ in 0..reader.read_count(1)? {
         let page = PageReader::open(reader.read_bytes()?).map_err(|_| reader.invalid_field("tile page"))?;
         scratch.reset();
-        for (position, series) in page.series().enumerate() {
+        for (position, series) in page.iter_series().enumerate() {
             data.clear();
-            page.read(position, TimeRange::ALL, &mut scratch, &mut data)
+            page.read_series(position, TimeRange::ALL, &mut scratch, &mut data)
                 .map_err(|_| reader.invalid_field("tile page"))?;
             if series.slot as usize >= slots {
                 return Err(reader.invalid_field("tile slot"));
@@ -149,7 +150,7 @@ struct SeriesRecord {
     labels: Labels,
 }
 
-fn read_series(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
+fn decode_series_record(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
     let mut reader = Reader::new(body);
     let source = reader.read_varint32("source")?;
     let slot = reader.read_varint32("slot")?;
@@ -159,22 +160,22 @@ fn read_series(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
 }
 
 /// Returns the source id in a series record, or `None` if the record is corrupt.
-pub(crate) fn source_of_series(record: &[u8]) -> Option<u32> {
-    read_series(open_record(STATE_VERSION, record).ok()?).ok().map(|s| s.source)
+pub(crate) fn source_id_of_series_record(record: &[u8]) -> Option<u32> {
+    decode_series_record(decode_checksummed_record(STATE_VERSION, record).ok()?).ok().map(|s| s.source)
 }
 
 /// The length of a legacy exemplar key, which ends in a four-byte ring position instead of the
 /// exemplar's number.
 const LEGACY_EXEMPLAR_KEY_LEN: usize = 13;
 
-fn read_exemplar(body: &[u8]) -> Result<NumberedExemplar, DecodeError> {
+fn decode_exemplar_record(body: &[u8]) -> Result<NumberedExemplar, DecodeError> {
     let mut reader = Reader::new(body);
     let number = reader.read_varint()?;
-    let reference = reader.read_varint()?;
-    let timestamp = reader.read_signed()?;
+    let series_ref = reader.read_varint()?;
+    let timestamp = reader.read_signed_varint()?;
     let value = f64::from_bits(reader.read_u64()?);
     let labels = Labels::from_canonical(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
-    Ok(NumberedExemplar { number, reference, exemplar: Exemplar { labels, value, timestamp } })
+    Ok(NumberedExemplar { number, series_ref, exemplar: Exemplar { labels, value, timestamp } })
 }
 
 /// Loads the durable head of a shard, or returns an empty head if none is stored.
@@ -187,7 +188,7 @@ pub(crate) fn load_head(
     let mut head = Head::new(Arc::clone(exemplar_budget));
     let describe = |record_name: &str| format!("{record_name} of shard {shard}");
     let open = |record_name: &str, value: &[u8]| -> Result<Vec<u8>, StorageError> {
-        open_record(STATE_VERSION, value).map(<[u8]>::to_vec).map_err(|e| match e {
+        decode_checksummed_record(STATE_VERSION, value).map(<[u8]>::to_vec).map_err(|e| match e {
             DecodeError::Version(found) => StorageError::Version {
                 place: describe(record_name),
                 found: u32::from(found),
@@ -204,7 +205,7 @@ pub(crate) fn load_head(
     let Some(record) = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Mark))? else {
         return Ok((head, Mark { replica: replica.0, ..Mark::default() }));
     };
-    let mark = read_mark(&open("mark", &record)?, &mut head).map_err(corrupt_error("mark"))?;
+    let mark = decode_mark_record(&open("mark", &record)?, &mut head).map_err(corrupt_error("mark"))?;
     if mark.replica != replica.0 {
         return Err(StorageError::Open {
             path: describe("data"),
@@ -215,7 +216,7 @@ pub(crate) fn load_head(
     scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Source), |key, value| {
         let id = u32_from_state_key(key)
             .ok_or_else(|| StorageError::corrupt(describe("source"), "its key is too short"))?;
-        let source = read_source(&open("source", value)?).map_err(corrupt_error("source"))?;
+        let source = decode_source_record(&open("source", value)?).map_err(corrupt_error("source"))?;
         if source.tenant as usize >= head.tenants.len() {
             return Err(StorageError::corrupt(describe("source"), "its tenant does not exist"));
         }
@@ -224,19 +225,21 @@ pub(crate) fn load_head(
         Ok(())
     })?;
 
-    let active = head.sources.iter().map(|source| source.slots.len().saturating_sub(source.evicted as usize));
+    let active =
+        head.sources.iter().map(|source| source.slots.len().saturating_sub(source.n_evicted as usize));
     head.series = SeriesTable::with_capacity(active.sum());
     let mut unindexed = Vec::new();
     scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Series), |key, value| {
         let record_name = "series";
-        let reference = u64_from_state_key(key)
+        let series_ref = u64_from_state_key(key)
             .ok_or_else(|| StorageError::corrupt(describe(record_name), "its key is too short"))?;
-        if head.is_implausible_ref(reference) {
+        if head.is_implausible_ref(series_ref) {
             return Err(StorageError::corrupt(describe(record_name), "its ref is far beyond the last"));
         }
-        // `open` and `corrupt_error` allocate, so they are called only to build an error.
-        let record = open_record(STATE_VERSION, value)
-            .and_then(read_series)
+        // The closures `open` and `corrupt_error` allocate, so for the many series records they are
+        // called only after decoding has failed.
+        let record = decode_checksummed_record(STATE_VERSION, value)
+            .and_then(decode_series_record)
             .or_else(|error| open(record_name, value).and(Err(corrupt_error(record_name)(error))))?;
 
         let Some(source) = head.sources.get_mut(record.source) else {
@@ -248,16 +251,16 @@ pub(crate) fn load_head(
         let tenant = source.tenant;
         let location = (record.source, record.slot);
         slot.series =
-            head.series.insert_inactive((tenant, &record.labels), reference, location, record.is_evicted);
+            head.series.insert_inactive((tenant, &record.labels), series_ref, location, record.is_evicted);
         unindexed.push((tenant, slot.series, record.labels));
         if unindexed.len() == INDEX_BATCH_SIZE {
-            index_series(&head, &mut unindexed);
+            add_series_to_label_indexes(&head, &mut unindexed);
         }
         Ok(())
     })?;
 
-    index_series(&head, &mut unindexed);
-    // The table was empty, so the series ids have no gaps.
+    add_series_to_label_indexes(&head, &mut unindexed);
+    // The series table was empty before loading, so the series ids are consecutive from 0.
     (0..head.series.len() as u32).for_each(|sid| head.series.activate_series(sid));
 
     load_targets(kv, shard, &mut head, &open, &corrupt_error)?;
@@ -291,7 +294,7 @@ pub(crate) fn load_head(
         while !reader.is_empty() {
             entries.push(read(&mut reader).map_err(corrupt_error(record_name))?);
         }
-        head.metadata.load(tenant, family, entries);
+        head.metadata.load_family(tenant, family, entries);
         Ok(())
     })?;
 
@@ -302,7 +305,8 @@ pub(crate) fn load_head(
         let body = open(record_name, value)?;
         let mut reader = Reader::new(&body);
         let mut read = || -> Result<Tombstone, DecodeError> {
-            let range = TimeRange { after: reader.read_signed()?, until: reader.read_signed()? };
+            let range =
+                TimeRange { after: reader.read_signed_varint()?, until: reader.read_signed_varint()? };
             let refs = (0..reader.read_count(1)?)
                 .map(|_| reader.read_varint())
                 .collect::<Result<Arc<[u64]>, _>>()?;
@@ -318,26 +322,28 @@ pub(crate) fn load_head(
         let tenant = u32_from_state_key(key).filter(|t| (*t as usize) < head.tenants.len());
         let tenant =
             tenant.ok_or_else(|| StorageError::corrupt(describe(record_name), "failed to decode its key"))?;
-        let numbered = read_exemplar(&open(record_name, value)?).map_err(corrupt_error(record_name))?;
+        let numbered =
+            decode_exemplar_record(&open(record_name, value)?).map_err(corrupt_error(record_name))?;
         if key.len() == LEGACY_EXEMPLAR_KEY_LEN {
-            // The next flush rewrites the exemplar under its new key.
+            // An exemplar with a legacy key is marked as changed, so that the next flush rewrites
+            // it under its new key.
             head.changes.exemplars.push((tenant, numbered.number));
             head.changes.legacy_exemplar_keys.push(key.to_vec());
         }
-        let sid = head.series.find_any_by_ref(numbered.reference);
+        let sid = head.series.find_any_by_ref(numbered.series_ref);
         let source = sid.map_or(u32::MAX, |sid| head.series.source_and_slot(sid).0);
         exemplars.entry(tenant).or_default().push((source, numbered));
         Ok(())
     })?;
 
     for (tenant, tenant_exemplars) in exemplars {
-        head.exemplars.load(tenant, tenant_exemplars);
+        head.exemplars.load_tenant_exemplars(tenant, tenant_exemplars);
     }
     Ok((head, mark))
 }
 
 /// Drains `series`, each with its tenant and id, into the label indexes.
-fn index_series(head: &Head, series: &mut Vec<(u32, u32, Labels)>) {
+fn add_series_to_label_indexes(head: &Head, series: &mut Vec<(u32, u32, Labels)>) {
     for run in series.chunk_by(|a, b| (a.0, a.1 + 1) == (b.0, b.1)) {
         let (tenant, first, _) = run[0];
         head.indexes[tenant as usize]
@@ -351,13 +357,13 @@ fn read_retired_sources(body: &[u8], head: &mut Head) -> Result<(), DecodeError>
     let mut reader = Reader::new(body);
     head.sources.next_id = head.sources.next_id.max(reader.read_varint32("source")?);
     while !reader.is_empty() {
-        head.set_retired(reader.read_varint32("source")?);
+        head.mark_source_retired(reader.read_varint32("source")?);
     }
     Ok(())
 }
 
 fn read_series_floors(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
-    head.series_floors = Arc::new(SeriesFloors::read(&mut Reader::new(body))?);
+    head.series_floors = Arc::new(SeriesFloors::decode_from(&mut Reader::new(body))?);
     Ok(())
 }
 
@@ -365,12 +371,17 @@ fn read_fences(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     let mut reader = Reader::new(body);
     for _ in 0..reader.read_count(3)? {
         let buckets = vec![read_bucket(&mut reader)?];
-        head.fences.add_fence(&Fence { buckets, epoch: reader.read_varint()?, from: reader.read_signed()? });
+        head.fences.add_fence(&Fence {
+            buckets,
+            epoch: reader.read_varint()?,
+            from: reader.read_signed_varint()?,
+        });
     }
     Ok(())
 }
 
-/// A function that verifies a record and returns its body. The name is used in errors.
+/// A function that verifies a state record and returns its body. Its first argument names the
+/// record in errors.
 type OpenRecord<'a> = dyn Fn(&str, &[u8]) -> Result<Vec<u8>, StorageError> + 'a;
 
 fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
@@ -391,7 +402,7 @@ fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
                 if number == 0 || number > 1 << 24 {
                     return Err(reader.invalid_field("target"));
                 }
-                head.targets.load(number, id, reader.read_signed()?);
+                head.targets.load_target(number, id, reader.read_signed_varint()?);
             }
             Ok(())
         };
@@ -399,7 +410,7 @@ fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
     }
 
     let is_salvaged = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Targets))?.is_none();
-    for id in head.sources.ids() {
+    for id in head.sources.sorted_ids() {
         for slot in head.sources[id].slots.iter_mut().filter(|s| s.target != 0) {
             if is_salvaged {
                 // The targets record was corrupt and has been quarantined, so the slots no longer
@@ -407,7 +418,7 @@ fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
                 slot.target = 0;
                 continue;
             }
-            if !head.targets.load_slot(slot.target, id) {
+            if !head.targets.load_slot_owner(slot.target, id) {
                 return Err(StorageError::corrupt(
                     format!("{record_name} of shard {shard}"),
                     format!("a slot of source {id} refers to target {}, which does not exist", slot.target),

@@ -51,17 +51,17 @@ use write::planner::Planner;
 
 pub use compact::scrub::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use compact::shared::SharedCompaction;
-pub(crate) use keys::{PageKey, StateRecordKind, describe_state, file_key, parse_file_key};
-pub(crate) use load::source_of_series;
+pub(crate) use keys::{PageKey, StateRecordKind, day_file_key, describe_state_record, parse_day_file_key};
+pub(crate) use load::source_id_of_series_record;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
 pub use repair::CorruptDayFile;
-pub(crate) use transfer::{day_key_ranges, remove_shard_data, replace_shard_records, stored_replica};
+pub(crate) use transfer::{day_key_ranges, remove_shard_data, replace_shard_records, stored_replica_id};
 
 /// The log entry that the leader proposes for a set of batches, and the result of planning each.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The log entry; empty when nothing needs to be proposed.
+    /// The encoded log entry, which is empty when nothing needs to be proposed.
     pub entry: Vec<u8>,
     /// The result of planning each batch, in order.
     pub verdicts: Vec<PlannedBatch>,
@@ -70,10 +70,10 @@ pub struct Plan {
 /// The result of planning one batch of a [`Plan`].
 #[derive(Debug)]
 pub enum PlannedBatch {
-    /// The batch is in the entry. Its report is at this position in the result of [`Shard::apply`]
-    /// for the entry.
+    /// The batch is part of the log entry. Its report will be at this position in the result of
+    /// [`Shard::apply_entry`].
     InEntry(usize),
-    /// Nothing needs to be committed: everything is already applied (or rejected).
+    /// The batch needs no log entry, because each of its samples is already stored or was rejected.
     NothingToCommit(ShardReport),
     /// The batch is rejected as a whole.
     Rejected(model::seam::ShardWriteError),
@@ -85,23 +85,23 @@ pub struct FlushStats {
     /// The approximate memory in bytes that a flush frees: sealed pages, out-of-order samples, and
     /// evicted series that need a flush before they can leave memory.
     pub sealed_bytes: u64,
-    /// Entries applied since the durable index.
+    /// The number of log entries applied since the last flush.
     pub entries: u64,
-    /// Bytes of entries applied since the durable index.
+    /// The total size in bytes of the log entries applied since the last flush.
     pub entry_bytes: u64,
     /// The number of active series. A flush writes the open rows of each one that received samples.
     pub series: u64,
-    /// Whether sealing a day is waiting for the flush, or new out-of-order samples will soon be
-    /// blocked until the flush.
+    /// Whether the shard should be flushed soon: a day cannot be sealed until then, or new
+    /// out-of-order samples will soon be blocked.
     pub is_urgent: bool,
 }
 
 /// The work done by one step of background maintenance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MaintenanceProgress {
-    /// Bytes of pages read.
+    /// The size in bytes of the pages that the maintenance step read.
     pub read_bytes: u64,
-    /// Bytes of pages written.
+    /// The size in bytes of the pages that the maintenance step wrote.
     pub written_bytes: u64,
     /// Whether work remains, so that the caller should run another step soon.
     pub has_more: bool,
@@ -110,7 +110,7 @@ pub struct MaintenanceProgress {
 /// The result of removing deleted samples from disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CleanupStats {
-    /// Pages and day files that were rewritten.
+    /// The number of pages and day files that were rewritten without the deleted samples.
     pub pages: u64,
     /// Bytes saved by the rewrites, before the database compacts its files.
     pub freed_bytes: u64,
@@ -128,7 +128,7 @@ pub struct Shard {
     kv: Arc<dyn Kv>,
     config: StoreConfig,
     metrics: Metrics,
-    /// Shared by the shards of the node.
+    /// The limit on exemplars, which all shards of the node share.
     exemplars: Arc<ExemplarBudget>,
     page_cache: Arc<PageCache>,
     out_of_order: Arc<OutOfOrderPolicy>,
@@ -141,12 +141,12 @@ pub struct Shard {
     files: Arc<ShardFiles>,
     /// Days whose database files may still hold deleted samples because a compaction failed.
     uncompacted_days: Mutex<BTreeSet<i64>>,
-    /// Held during a flush, so that no series is removed from memory meanwhile.
+    /// A lock that is held during a flush, so that no series is removed from memory meanwhile.
     flush_lock: Mutex<()>,
-    /// Held for reading while series are selected, and for writing while series are removed from
-    /// memory and their ids are freed for reuse.
+    /// A lock that is held for reading while queries select series, and for writing while series
+    /// are removed from memory and their ids are freed for reuse.
     selection_lock: RwLock<()>,
-    /// Held while closed tiles are sealed into pages.
+    /// The buffers for sealing closed tiles into pages. Their lock is held while tiles are sealed.
     sealing: Mutex<TileScratch>,
     /// The thread that seals closed tiles, so that the write that closes them does not have to
     /// wait.
@@ -166,28 +166,29 @@ struct State {
     /// The time spans of the stored pages. Replaced together with the state, so a running read
     /// keeps the spans of the pages that it started with.
     spans: Arc<Spans>,
-    /// The number and size of the entries applied since the last flush image was taken.
+    /// The number and total size in bytes of the log entries applied since the last flush began.
     entries: u64,
     entry_bytes: u64,
-    work: ApplyScratch,
-    /// Ids of the series whose eviction the last flush stored before the eviction was settled.
-    evicted: Vec<u32>,
+    apply_scratch: ApplyScratch,
+    /// The ids of the series that the last flush stored as evicted before a log entry had finalized
+    /// their eviction.
+    unfinalized_evictions: Vec<u32>,
     /// The first error from applying an entry. Once it is set, no further entries are applied.
-    broken: Option<String>,
+    apply_error: Option<String>,
     /// If set, reads fail with this reason.
-    withheld: Option<String>,
+    read_block_reason: Option<String>,
     /// The log indexes and state hashes of the most recently applied entries.
-    recent: VecDeque<(u64, u64)>,
+    recent_hashes: VecDeque<(u64, u64)>,
     replacements: Arc<replacement::PendingReplacements>,
 }
 
 /// The retry delay returned while reads are blocked. Another replica can serve them.
 const BLOCKED_READ_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// The number of series processed per lock acquisition.
+/// The number of series that long operations process before they release the shard's lock.
 const SERIES_PER_LOCK: usize = 2048;
-/// The minimum number of samples in closed tiles that are sealed into pages before the next entry
-/// is applied.
+/// The minimum number of samples that applying an entry seals into pages itself, when closed tiles
+/// are not left to the background thread.
 const INLINE_SEAL_SAMPLES: usize = 1 << 18;
 /// The approximate memory of one series, in bytes.
 const SERIES_BYTES: u64 = 1 << 10;
@@ -221,12 +222,12 @@ impl Shard {
         let days = Days::load(&*kv, &files)?;
         days.record_load(
             mark.index,
-            &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days())).collect(),
+            &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days_with_samples())).collect(),
         );
-        metrics.series.inc_by(head.n_active() as i64);
+        metrics.series.inc_by(head.active_series_count() as i64);
 
-        // For the remaining tombstones, it is unknown whether the database files were already
-        // compacted.
+        // After a restart it is unknown whether the deleted samples were already compacted out of
+        // the database files, so every day with a tombstone counts as uncompacted.
         let has_tombstone = |day: &i64| {
             head.tombstones
                 .iter()
@@ -262,14 +263,15 @@ impl Shard {
         })
     }
 
-    /// The shard's id.
+    /// Returns the id of this shard in the cluster.
     pub fn id(&self) -> ShardId {
         self.id
     }
 
-    /// Discards plans that were not applied, and issues refs under `incarnation` from now on. The
-    /// incarnation must be non-zero and new for this shard; the Raft term qualifies. The leader
-    /// calls this once per term, after the term's first entry is applied and before the first plan.
+    /// Discards planned entries that were not applied, and issues series refs under `incarnation`
+    /// from now on. The incarnation must be non-zero and new for this shard; the Raft term
+    /// qualifies. The leader calls this once per term, after the term's first entry is applied and
+    /// before it plans the first entry.
     pub fn begin_term(&self, incarnation: u64) {
         self.planner.lock().begin_term(incarnation);
     }
@@ -277,11 +279,11 @@ impl Shard {
     /// Plans one log entry for all `batches`, on the leader. Successive plans need not wait for
     /// earlier ones to be applied, but must be proposed in order; a plan that is never proposed is
     /// harmless. `now_ms` is written into the entry and becomes the shard's clock.
-    pub fn plan(&self, batches: &[Arc<ShardBatch>], now_ms: i64) -> Plan {
+    pub fn plan_entry(&self, batches: &[Arc<ShardBatch>], now_ms: i64) -> Plan {
         let mut planner = self.planner.lock();
         #[cfg(feature = "seeded_bugs")]
         {
-            planner.ignores_stored = self.appends_twice();
+            planner.ignores_stored = self.has_retry_appends_twice_bug();
             let bug = self.config.log.as_ref().and_then(|log| log.seeded_bug());
             planner.ignores_fences = bug == Some(crate::log::SeededBug::UncheckedFence);
         }
@@ -290,17 +292,17 @@ impl Shard {
         let head = &state.head;
         let mut lookup = SampleLookup::new(self, head, &state.spans);
         let shared = (&*self.out_of_order, &self.metrics);
-        planner.plan(head, batches, now_ms, self.config.max_out_of_order_samples, shared, &mut lookup)
+        planner.plan_entry(head, batches, now_ms, self.config.max_out_of_order_samples, shared, &mut lookup)
     }
 
     /// Returns the status of the HA pairs that wrote while this replica was the leader.
-    pub(crate) fn ha_pairs(&self, now_ms: i64) -> Vec<HaPairStatus> {
-        self.planner.lock().pairs.status(self.id, now_ms)
+    pub(crate) fn ha_pair_statuses(&self, now_ms: i64) -> Vec<HaPairStatus> {
+        self.planner.lock().pairs.pair_statuses(self.id, now_ms)
     }
 
     /// Returns whether the seeded bug `RetryAppendsTwice` is enabled.
     #[cfg(feature = "seeded_bugs")]
-    fn appends_twice(&self) -> bool {
+    fn has_retry_appends_twice_bug(&self) -> bool {
         let bug = self.config.log.as_ref().and_then(|log| log.seeded_bug());
         bug == Some(crate::log::SeededBug::RetryAppendsTwice)
     }
@@ -318,7 +320,7 @@ impl Shard {
     /// Returns a report for each batch in the entry; reports contain refs only if this replica
     /// planned the entry. An index that is already applied is skipped and yields no reports. An
     /// error is fatal: the replica must stop.
-    pub fn apply(
+    pub fn apply_entry(
         &self,
         index: LogIndex,
         entry: &[u8],
@@ -326,65 +328,69 @@ impl Shard {
     ) -> Result<Vec<ShardReport>, StorageError> {
         // Find the expired series before taking the lock, because this reads the indexes of stored
         // days.
-        let expired =
-            crate::entry::expiry_range_end(entry).map(|until| self.expired_refs(until)).transpose()?;
+        let expired = crate::entry::expired_deletion_end_time(entry)
+            .map(|until| self.expired_series_refs(until))
+            .transpose()?;
 
         let mut guard = self.state.write();
         let state = &mut *guard;
-        state.work.expired_refs = expired.unwrap_or_default();
+        state.apply_scratch.expired_refs = expired.unwrap_or_default();
         if state.mark.has_applied && index.0 <= state.mark.index {
             return Ok(Vec::new());
         }
 
         let diverged = |message: String| StorageError::Diverged { shard: self.id.0, index: index.0, message };
-        if let Some(message) = &state.broken {
+        if let Some(message) = &state.apply_error {
             return Err(diverged(format!("an entry before it failed: {message}")));
         }
         #[cfg(feature = "seeded_bugs")]
         if let (Some(log), Ok((head, _))) = (&self.config.log, crate::entry::decode(entry))
             && log.is_skipped_by_clock_bug(head.now_ms)
         {
-            state.set_mark(index, mark);
+            state.set_applied_mark(index, mark);
             return Ok(Vec::new());
         }
         #[cfg(feature = "seeded_bugs")]
         {
-            state.work.rows.appends_twice = self.appends_twice();
+            state.apply_scratch.rows.appends_twice = self.has_retry_appends_twice_bug();
         }
 
-        let active_before = state.head.n_active();
+        let active_before = state.head.active_series_count();
         let has_seal_backlog = !state.head.closed_queue.is_empty();
         let visibility_before =
             (state.head.tombstones.len(), state.head.floor, Arc::clone(&state.head.series_floors));
-        let applied = match write::apply::apply_entry(&mut state.head, index.0, entry, &mut state.work) {
-            Ok(applied) => applied,
-            Err(error) => {
-                state.broken = Some(error.to_string());
-                return Err(match error {
-                    ApplyError::Decode(crate::entry::DecodeError::Version(found)) => StorageError::Version {
-                        place: format!("log entry {index} of shard {}", self.id),
-                        found: u32::from(found),
-                        known: u32::from(crate::entry::ENTRY_VERSION),
-                    },
-                    ApplyError::Decode(e) => StorageError::corrupt(
-                        format!("log entry {index} of shard {}", self.id),
-                        e.to_string(),
-                    ),
-                    ApplyError::Inconsistent(message) => diverged(message),
-                });
-            }
-        };
+        let applied =
+            match write::apply::apply_entry(&mut state.head, index.0, entry, &mut state.apply_scratch) {
+                Ok(applied) => applied,
+                Err(error) => {
+                    state.apply_error = Some(error.to_string());
+                    return Err(match error {
+                        ApplyError::Decode(crate::entry::DecodeError::Version(found)) => {
+                            StorageError::Version {
+                                place: format!("log entry {index} of shard {}", self.id),
+                                found: u32::from(found),
+                                known: u32::from(crate::entry::ENTRY_VERSION),
+                            }
+                        }
+                        ApplyError::Decode(e) => StorageError::corrupt(
+                            format!("log entry {index} of shard {}", self.id),
+                            e.to_string(),
+                        ),
+                        ApplyError::Inconsistent(message) => diverged(message),
+                    });
+                }
+            };
 
         if let Some(last_ref) = crate::entry::last_deleted_ref(entry) {
             state.replacements.track_deletion(last_ref);
         }
-        state.set_mark(index, mark);
+        state.set_applied_mark(index, mark);
         state.entries += 1;
         state.entry_bytes += entry.len() as u64;
-        let active_after = state.head.n_active();
+        let active_after = state.head.active_series_count();
         let has_closed_tiles = !state.head.closed_queue.is_empty();
 
-        self.days.mark_live(&applied.days);
+        self.days.mark_unsealed(&applied.days);
         self.record_changed_days(&state.head, &applied.days, visibility_before, index.0);
         drop(guard);
         match self.sealer.get() {
@@ -411,31 +417,35 @@ impl Shard {
         if !applied.is_write {
             return Ok(Vec::new());
         }
-        let reports =
-            self.planner.lock().complete_plan(applied.head.incarnation, applied.head.plan, &applied.batches);
+        let reports = self.planner.lock().complete_plan(
+            applied.header.incarnation,
+            applied.header.plan,
+            &applied.batches,
+        );
         Ok(reports
             .unwrap_or_else(|| applied.batches.iter().map(write::outcome::BatchOutcome::to_report).collect()))
     }
 
-    /// Advances the mark past an entry that does not affect the state machine (blank or
-    /// membership).
-    pub fn set_mark(&self, index: LogIndex, mark: &[u8]) {
+    /// Advances the applied index and stores the Raft state `mark` for a log entry that does not
+    /// affect the state machine (a blank or membership entry).
+    pub fn advance_applied_mark(&self, index: LogIndex, mark: &[u8]) {
         let mut state = self.state.write();
         if !state.mark.has_applied || index.0 > state.mark.index {
-            state.set_mark(index, mark);
+            state.set_applied_mark(index, mark);
             state.entries += 1;
         }
     }
 
-    /// Returns the index and mark up to which the state survives a crash without the log. The log
-    /// may be purged up to that index. The mark is empty if nothing was ever flushed.
+    /// Returns the last applied log index whose effect survives a crash without the WAL, and the
+    /// Raft state (mark) stored with it. The log may be purged up to that index. The mark is empty
+    /// if nothing was ever flushed.
     pub fn durable_mark(&self) -> (LogIndex, Vec<u8>) {
         let durable = self.durable.lock();
         (LogIndex(durable.0), durable.1.clone())
     }
 
-    /// Returns the index and mark of the last applied entry. The mark is empty if nothing was ever
-    /// applied.
+    /// Returns the index of the last applied log entry and the Raft state (mark) stored with it.
+    /// The mark is empty if nothing was ever applied.
     pub fn applied_mark(&self) -> (LogIndex, Vec<u8>) {
         let state = self.state.read();
         (LogIndex(state.mark.index), state.mark.bytes.clone())
@@ -451,7 +461,7 @@ impl Shard {
             sealed_bytes: changes.sealed_bytes + changes.out_of_order_samples as u64 * 32 + evicted_bytes,
             entries: state.entries,
             entry_bytes: state.entry_bytes,
-            series: state.head.n_active() as u64,
+            series: state.head.active_series_count() as u64,
             is_urgent: changes.completes_day
                 || changes.out_of_order_samples > self.config.max_out_of_order_samples / 2,
         }
@@ -479,12 +489,12 @@ impl Shard {
         let mut state = self.seal_all_and_lock_state();
         let mark = state.mark.clone();
         let entries = (std::mem::take(&mut state.entries), std::mem::take(&mut state.entry_bytes));
-        let image = FlushImage::take(&mut state.head, mark);
+        let image = FlushImage::take_from_head(&mut state.head, mark);
         drop(state);
 
         let mut pending = PendingFlush { _guard: guard, shard: self, image, entries };
         if let Some(log) = &self.config.log
-            && let Err(error) = log.flush_barrier_wait()
+            && let Err(error) = log.wait_until_durable()
         {
             let message = error.to_string();
             let log_error =
@@ -495,16 +505,16 @@ impl Shard {
 
         let mut batch = pending.image.build_batch(self.id);
         for series in pending.image.series.chunks(SERIES_PER_LOCK) {
-            persist::put_series(&self.state.read().head, self.id, series, &mut batch);
+            persist::put_series_records(&self.state.read().head, self.id, series, &mut batch);
         }
 
-        // Register spans and days before their pages become readable, so that no reader skips a
-        // page.
+        // Register the time spans and days of the new pages before the pages become readable, so
+        // that no reader skips one.
         let spans = self.page_spans();
         pending.image.page_keys.iter().for_each(|key| spans.add_page(key));
         for day in self.days.record_new_pages(&pending.image.days) {
             let key = keys::index_key(day, self.id, days::SEAL_TENANT, days::PART_REVIVED);
-            batch.put(Family::Index, key, crate::codec::seal_record(1, b"revived"));
+            batch.put(Family::Index, key, crate::codec::encode_checksummed_record(1, b"revived"));
         }
 
         match self.kv.write(batch) {
@@ -529,12 +539,13 @@ impl Shard {
         Arc::clone(&self.state.read().spans)
     }
 
-    /// Returns a view that sees everything applied before this call.
-    pub fn reader(self: &Arc<Self>) -> Arc<dyn SeriesSource> {
+    /// Returns a reader for querying the shard's series. It sees everything applied before this
+    /// call.
+    pub fn series_reader(self: &Arc<Self>) -> Arc<dyn SeriesSource> {
         Arc::new(read::select::Reader(Arc::clone(self)))
     }
 
-    /// Returns the applied index and a rolling hash over all applied entries and their verdicts.
+    /// Returns the applied index and a rolling hash over all applied entries and their outcomes.
     /// The hash is equal on all replicas at the same index.
     pub fn state_hash(&self) -> (LogIndex, u64) {
         let state = self.state.read();
@@ -544,13 +555,13 @@ impl Shard {
     /// Makes reads fail with `reason`, including reads in progress, or allows them again if it is
     /// `None`. Installing a snapshot from another node also allows reads again.
     pub fn block_reads(&self, reason: Option<String>) {
-        self.state.write().withheld = reason;
+        self.state.write().read_block_reason = reason;
     }
 
     /// Locks the state for a read. Fails while reads are blocked.
     fn readable_state(&self) -> Result<parking_lot::RwLockReadGuard<'_, State>, Failure> {
         let state = self.state.read();
-        match &state.withheld {
+        match &state.read_block_reason {
             None => Ok(state),
             Some(reason) => Err(Failure::unavailable(reason.clone(), BLOCKED_READ_RETRY_DELAY)),
         }
@@ -560,19 +571,19 @@ impl Shard {
     /// of the last thousand entries applied since.
     pub fn state_hash_at(&self, index: LogIndex) -> Option<u64> {
         let state = self.state.read();
-        let position = state.recent.binary_search_by_key(&index.0, |(index, _)| *index).ok()?;
-        state.recent.get(position).map(|(_, hash)| *hash)
+        let position = state.recent_hashes.binary_search_by_key(&index.0, |(index, _)| *index).ok()?;
+        state.recent_hashes.get(position).map(|(_, hash)| *hash)
     }
 
     /// Returns the approximate memory of this shard's head, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.state.read().head.memory()
+        self.state.read().head.memory_bytes()
     }
 }
 
 impl State {
     fn new(head: crate::head::Head, mark: Mark, days: &Days) -> Self {
-        let recent =
+        let recent_hashes =
             if mark.has_applied { VecDeque::from([(mark.index, head.hash)]) } else { VecDeque::new() };
         Self {
             head,
@@ -580,24 +591,24 @@ impl State {
             spans: Arc::new(Spans::new(days.stored.read().keys().copied())),
             entries: 0,
             entry_bytes: 0,
-            work: ApplyScratch::default(),
-            evicted: Vec::new(),
-            broken: None,
-            withheld: None,
-            recent,
+            apply_scratch: ApplyScratch::default(),
+            unfinalized_evictions: Vec::new(),
+            apply_error: None,
+            read_block_reason: None,
+            recent_hashes,
             replacements: Arc::default(),
         }
     }
 
-    fn set_mark(&mut self, index: LogIndex, mark: &[u8]) {
+    fn set_applied_mark(&mut self, index: LogIndex, mark: &[u8]) {
         self.mark.has_applied = true;
         self.mark.index = index.0;
         self.mark.bytes.clear();
         self.mark.bytes.extend_from_slice(mark);
-        if self.recent.len() == MAX_RECENT_HASHES {
-            self.recent.pop_front();
+        if self.recent_hashes.len() == MAX_RECENT_HASHES {
+            self.recent_hashes.pop_front();
         }
-        self.recent.push_back((index.0, self.head.hash));
+        self.recent_hashes.push_back((index.0, self.head.hash));
     }
 }
 
@@ -612,7 +623,7 @@ impl PendingFlush<'_> {
                 shard.metrics.flushed_bytes.inc_by(image.page_bytes);
                 *shard.durable.lock() = (image.mark.index, image.mark.bytes.clone());
                 image.remove_flushed_data(&mut state.head);
-                state.evicted = image.unsettled_evictions();
+                state.unfinalized_evictions = image.unfinalized_evictions();
                 drop(state);
                 shard.newly_flushed_pages.lock().append(&mut image.page_keys);
                 Ok(())

@@ -1,7 +1,7 @@
 //! Flushes a shard: the database records that represent a head. `FORMAT.md` specifies them, and `load.rs` reads them.
 //!
-//! A flush takes an image of the changes under a short lock ([`FlushImage::take`]), encodes it
-//! outside the lock, and then removes the data that became durable from the head
+//! A flush takes an image of the changes under a short lock ([`FlushImage::take_from_head`]),
+//! encodes it outside the lock, and then removes the data that became durable from the head
 //! ([`FlushImage::remove_flushed_data`]).
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use model::seam::SeriesData;
 use model::{LogIndex, MetricMetadata, ShardId};
 
 use super::keys::{self, PageKey, StateKind};
-use crate::codec::{put_bytes, put_signed, put_varint, seal_record};
+use crate::codec::{encode_checksummed_record, put_bytes, put_signed_varint, put_varint};
 use crate::entry::{encode_values, put_histogram};
 use crate::head::exemplars::NumberedExemplar;
 use crate::head::extras::Extras;
@@ -22,44 +22,46 @@ use crate::head::{Changes, Head, Tombstone, day_of};
 use crate::kv::{Batch, Family};
 use crate::page::{MAX_ROWS, MAX_SERIES, PageBuilder, PageMeta, SeriesInput};
 
-/// Version of all state records.
+/// The format version of all records that store a shard's head.
 pub(crate) const STATE_VERSION: u8 = 2;
 
-/// The replication state in the mark record, which also holds the head's counters.
+/// The Raft state stored with a shard: its replica id, the last applied log index, and opaque
+/// replication data. Its record also holds the head's counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) replica: u64,
-    /// Whether any entry was applied. This is needed because 0 is a valid index.
+    /// Whether any log entry was applied. `index` alone cannot show that, because 0 is a valid
+    /// index.
     pub(crate) has_applied: bool,
     pub(crate) index: u64,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// A source as it was when the image was taken.
+/// A copy of a source's state as of the start of a flush.
 struct SourceImage {
     id: u32,
     tenant: u32,
     key: u128,
     revision: u64,
-    pages: u64,
-    opened: i64,
-    sparse: bool,
-    evicted: u32,
-    gone: BTreeSet<u32>,
+    n_sealed_pages: u64,
+    tile_opened_at: i64,
+    next_tile_is_sparse: bool,
+    n_evicted: u32,
+    slots_with_newest_deleted: BTreeSet<u32>,
     slots: Vec<Slot>,
-    last_set: Vec<u64>,
+    last_row_slots: Vec<u64>,
     tile: Option<Arc<Tile>>,
     extras: Option<Arc<Extras>>,
     sealed: Vec<SealedPage>,
     out_of_order: Option<Arc<OutOfOrderSamples>>,
 }
 
-/// A series that was created or evicted. Its labels and location never change, so they can be read
-/// after the image is taken.
+/// A series that was created or evicted since the last flush. Its labels and location never change,
+/// so the flush can read them from the head later.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChangedSeries {
     sid: u32,
-    reference: u64,
+    series_ref: u64,
     is_evicted: bool,
 }
 
@@ -69,9 +71,9 @@ pub(crate) struct FlushImage {
     mark_record: Vec<u8>,
     changes: Changes,
     sources: Vec<SourceImage>,
-    /// The changed series, which [`put_series`] writes.
+    /// The changed series, which [`put_series_records`] writes.
     pub(crate) series: Vec<ChangedSeries>,
-    /// The changed records of the kinds that exist once per shard.
+    /// The encoded records that exist once per shard, such as targets and fences, if they changed.
     single_records: Vec<(StateKind, Vec<u8>)>,
     metadata: Vec<(Vec<u8>, Vec<u8>)>,
     tombstones: Vec<Tombstone>,
@@ -80,18 +82,18 @@ pub(crate) struct FlushImage {
     removed_exemplars: Vec<(u32, u64)>,
     /// The days to which the flush adds pages.
     pub(crate) days: BTreeSet<i64>,
-    /// The keys of the pages written.
+    /// The database keys of the pages that the flush writes.
     pub(crate) page_keys: Vec<PageKey>,
-    /// Bytes of pages written.
+    /// The total size in bytes of the pages that the flush writes.
     pub(crate) page_bytes: u64,
-    /// Whether all evictions were settled when the image was taken.
-    are_evictions_settled: bool,
+    /// Whether a log entry had finalized all series evictions when the flush began.
+    are_evictions_finalized: bool,
 }
 
 impl FlushImage {
     /// Takes the head's changes and marks the head as unchanged. The head must have no closed
     /// tiles.
-    pub(crate) fn take(head: &mut Head, mark: Mark) -> Self {
+    pub(crate) fn take_from_head(head: &mut Head, mark: Mark) -> Self {
         debug_assert!(head.closed_queue.is_empty(), "closed tiles must be sealed before a flush");
         let changes = std::mem::take(&mut head.changes);
         let mut sources = Vec::with_capacity(changes.sources.len());
@@ -103,25 +105,25 @@ impl FlushImage {
                 tenant: source.tenant,
                 key: source.key,
                 revision: source.revision,
-                pages: source.pages,
-                opened: source.opened,
-                sparse: source.sparse,
-                evicted: source.evicted,
-                gone: source.gone.clone(),
+                n_sealed_pages: source.n_sealed_pages,
+                tile_opened_at: source.tile_opened_at,
+                next_tile_is_sparse: source.next_tile_is_sparse,
+                n_evicted: source.n_evicted,
+                slots_with_newest_deleted: source.slots_with_newest_deleted.clone(),
                 slots: source.slots.clone(),
-                last_set: source.last_set.clone(),
+                last_row_slots: source.last_row_slots.clone(),
                 tile: source.tile.clone(),
                 extras: source.extras.clone(),
                 sealed: source.sealed.clone(),
-                out_of_order: source.late.clone(),
+                out_of_order: source.out_of_order.clone(),
             });
         }
 
         let series = &head.series;
         let changed = |sid: &u32| {
-            let reference = series.reference(*sid);
+            let series_ref = series.series_ref(*sid);
             let is_evicted = series.is_evicted(*sid);
-            ChangedSeries { sid: *sid, reference, is_evicted }
+            ChangedSeries { sid: *sid, series_ref, is_evicted }
         };
         let series = changes.series.iter().map(changed).collect();
 
@@ -166,14 +168,14 @@ impl FlushImage {
             days: BTreeSet::new(),
             page_keys: Vec::new(),
             page_bytes: 0,
-            are_evictions_settled: head.evicted_at.is_none(),
+            are_evictions_finalized: head.evicted_at.is_none(),
         }
     }
 
-    /// Encodes everything except the series into one batch.
+    /// Encodes all changes of the flush, except the series records, into one database batch.
     pub(crate) fn build_batch(&mut self, shard: ShardId) -> Batch {
         let mut batch = Batch::default();
-        let mut work = TileScratch::default();
+        let mut scratch = TileScratch::default();
         let mut builder = PageBuilder::new();
 
         for source in &self.sources {
@@ -219,7 +221,7 @@ impl FlushImage {
             }
 
             let key = keys::state_key_u32(shard, StateKind::Source, source.id);
-            batch.put(Family::State, key, encode_source(source, &mut work));
+            batch.put(Family::State, key, encode_source(source, &mut scratch));
         }
 
         for (kind, record) in self.single_records.drain(..) {
@@ -262,27 +264,30 @@ impl FlushImage {
     pub(crate) fn remove_flushed_data(&mut self, head: &mut Head) {
         for image in &mut self.sources {
             let source = &mut head.sources[image.id];
-            let written = source.sealed.partition_point(|page| page.number < image.pages);
+            let written = source.sealed.partition_point(|page| page.number < image.n_sealed_pages);
             let rest = source.sealed.split_off(written);
-            // The image holds the same pages: only the list itself is freed here.
+            // This frees only the list under the lock. The flushed pages stay alive until the
+            // flush's copy of them is dropped.
             source.sealed = rest;
             if image.out_of_order.is_some() {
                 let unflushed = |samples: &Arc<OutOfOrderSamples>| {
                     samples.clone_matching(|s| s.sequence > self.mark.index)
                 };
-                source.late = source.late.as_ref().and_then(unflushed);
+                source.out_of_order = source.out_of_order.as_ref().and_then(unflushed);
             }
         }
     }
 
     /// Returns the ids of the series that are stored as evicted but that log entries may still
     /// refer to.
-    pub(crate) fn unsettled_evictions(&self) -> Vec<u32> {
-        let unsettled = self.series.iter().filter(|series| series.is_evicted && !self.are_evictions_settled);
-        unsettled.map(|series| series.sid).collect()
+    pub(crate) fn unfinalized_evictions(&self) -> Vec<u32> {
+        let unfinalized =
+            self.series.iter().filter(|series| series.is_evicted && !self.are_evictions_finalized);
+        unfinalized.map(|series| series.sid).collect()
     }
 
-    /// Marks everything in the image as changed again, after a failed flush.
+    /// Marks everything that a failed flush had taken from the head as changed again, so that the
+    /// next flush writes it.
     pub(crate) fn restore_changes(self, head: &mut Head) {
         for id in self.changes.sources {
             head.mark_source_changed(id);
@@ -366,8 +371,8 @@ fn encode_mark(head: &Head, mark: &Mark) -> Vec<u8> {
     put_bytes(&mut out, &mark.bytes);
 
     put_varint(&mut out, head.next_ref);
-    put_signed(&mut out, head.clock);
-    put_signed(&mut out, head.floor);
+    put_signed_varint(&mut out, head.clock);
+    put_signed_varint(&mut out, head.floor);
     put_varint(&mut out, head.epoch);
     match head.range {
         None => out.push(0),
@@ -383,32 +388,32 @@ fn encode_mark(head: &Head, mark: &Mark) -> Vec<u8> {
     for tenant in &head.tenants {
         put_bytes(&mut out, tenant.as_str().as_bytes());
     }
-    seal_record(STATE_VERSION, &out)
+    encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_source(source: &SourceImage, work: &mut TileScratch) -> Vec<u8> {
+fn encode_source(source: &SourceImage, scratch: &mut TileScratch) -> Vec<u8> {
     let mut out = Vec::with_capacity(source.slots.len() * 4 + 64);
     put_varint(&mut out, u64::from(source.tenant));
     out.extend_from_slice(&source.key.to_le_bytes());
     put_varint(&mut out, source.revision);
-    put_varint(&mut out, source.pages);
-    put_signed(&mut out, source.opened);
-    out.push(u8::from(source.sparse));
-    put_varint(&mut out, u64::from(source.evicted));
+    put_varint(&mut out, source.n_sealed_pages);
+    put_signed_varint(&mut out, source.tile_opened_at);
+    out.push(u8::from(source.next_tile_is_sparse));
+    put_varint(&mut out, u64::from(source.n_evicted));
 
-    put_varint(&mut out, source.gone.len() as u64);
-    for slot in &source.gone {
+    put_varint(&mut out, source.slots_with_newest_deleted.len() as u64);
+    for slot in &source.slots_with_newest_deleted {
         put_varint(&mut out, u64::from(*slot));
     }
-    put_varint(&mut out, source.last_set.len() as u64);
-    for word in &source.last_set {
+    put_varint(&mut out, source.last_row_slots.len() as u64);
+    for word in &source.last_row_slots {
         out.extend_from_slice(&word.to_le_bytes());
     }
 
     put_varint(&mut out, source.slots.len() as u64);
     let mut last = 0i64;
     for slot in &source.slots {
-        put_signed(&mut out, slot.last_timestamp.wrapping_sub(last));
+        put_signed_varint(&mut out, slot.last_timestamp.wrapping_sub(last));
         last = slot.last_timestamp;
         put_varint(&mut out, u64::from(slot.target));
     }
@@ -419,7 +424,7 @@ fn encode_source(source: &SourceImage, work: &mut TileScratch) -> Vec<u8> {
     put_varint(&mut out, newest.len() as u64);
     for (slot, start, histogram) in newest {
         put_varint(&mut out, u64::from(slot));
-        put_signed(&mut out, start);
+        put_signed_varint(&mut out, start);
         out.push(u8::from(histogram.is_some()));
         if let Some(histogram) = histogram {
             put_histogram(None, histogram, &mut out);
@@ -435,7 +440,7 @@ fn encode_source(source: &SourceImage, work: &mut TileScratch) -> Vec<u8> {
             put_varint(&mut out, timestamps.len() as u64);
             let mut last = 0i64;
             for timestamp in timestamps {
-                put_signed(&mut out, timestamp.wrapping_sub(last));
+                put_signed_varint(&mut out, timestamp.wrapping_sub(last));
                 last = *timestamp;
             }
 
@@ -443,31 +448,31 @@ fn encode_source(source: &SourceImage, work: &mut TileScratch) -> Vec<u8> {
             let meta = PageMeta::in_order(LogIndex(0));
             let mut pages = Vec::new();
             let open = OpenSamples { tile, extras: source.extras.as_deref() };
-            build_pages(open, tile.n_slots(), &everything, meta, work, |page| pages.push(page.bytes));
+            build_pages(open, tile.n_slots(), &everything, meta, scratch, |page| pages.push(page.bytes));
             put_varint(&mut out, pages.len() as u64);
             for page in pages {
                 put_bytes(&mut out, &page);
             }
         }
     }
-    seal_record(STATE_VERSION, &out)
+    encode_checksummed_record(STATE_VERSION, &out)
 }
 
-/// Puts the records of `series` into `batch`.
-pub(crate) fn put_series(head: &Head, shard: ShardId, series: &[ChangedSeries], batch: &mut Batch) {
+/// Encodes a state record for each of the changed `series` and adds it to `batch`.
+pub(crate) fn put_series_records(head: &Head, shard: ShardId, series: &[ChangedSeries], batch: &mut Batch) {
     let mut out = Vec::new();
     let mut labels = Vec::new();
-    for ChangedSeries { sid, reference, is_evicted } in series {
+    for ChangedSeries { sid, series_ref, is_evicted } in series {
         out.clear();
         labels.clear();
         let (source, slot) = head.series.source_and_slot(*sid);
         put_varint(&mut out, u64::from(source));
         put_varint(&mut out, u64::from(slot));
         out.push(u8::from(*is_evicted));
-        head.indexes[head.series.tenant(*sid) as usize].append_label_bytes(*sid, &mut labels);
+        head.indexes[head.series.tenant_number(*sid) as usize].append_label_bytes(*sid, &mut labels);
         put_bytes(&mut out, &labels);
-        let key = keys::state_key_u64(shard, StateKind::Series, *reference);
-        batch.put(Family::State, key, seal_record(STATE_VERSION, &out));
+        let key = keys::state_key_u64(shard, StateKind::Series, *series_ref);
+        batch.put(Family::State, key, encode_checksummed_record(STATE_VERSION, &out));
     }
 }
 
@@ -478,9 +483,9 @@ fn encode_targets(head: &Head) -> Vec<u8> {
     for (number, id, last) in targets {
         put_varint(&mut out, u64::from(number));
         out.extend_from_slice(&id.to_le_bytes());
-        put_signed(&mut out, last);
+        put_signed_varint(&mut out, last);
     }
-    seal_record(STATE_VERSION, &out)
+    encode_checksummed_record(STATE_VERSION, &out)
 }
 
 fn encode_fences(head: &Head) -> Vec<u8> {
@@ -489,9 +494,9 @@ fn encode_fences(head: &Head) -> Vec<u8> {
     for (bucket, epoch, from) in head.fences.iter() {
         put_varint(&mut out, u64::from(bucket));
         put_varint(&mut out, epoch);
-        put_signed(&mut out, from);
+        put_signed_varint(&mut out, from);
     }
-    seal_record(STATE_VERSION, &out)
+    encode_checksummed_record(STATE_VERSION, &out)
 }
 
 fn encode_retired_sources(head: &Head) -> Vec<u8> {
@@ -499,13 +504,13 @@ fn encode_retired_sources(head: &Head) -> Vec<u8> {
     for id in [&head.sources.next_id].into_iter().chain(&head.sources.retired) {
         put_varint(&mut out, u64::from(*id));
     }
-    seal_record(STATE_VERSION, &out)
+    encode_checksummed_record(STATE_VERSION, &out)
 }
 
 fn encode_series_floors(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
     head.series_floors.encode_into(&mut out);
-    seal_record(STATE_VERSION, &out)
+    encode_checksummed_record(STATE_VERSION, &out)
 }
 
 fn metadata_key(tenant: u32, family: &str) -> Vec<u8> {
@@ -523,7 +528,7 @@ fn encode_metadata(entries: &[MetricMetadata]) -> Vec<u8> {
         put_bytes(&mut out, item.help.as_bytes());
         put_bytes(&mut out, item.unit.as_bytes());
     }
-    seal_record(STATE_VERSION, &out)
+    encode_checksummed_record(STATE_VERSION, &out)
 }
 
 fn exemplar_key(shard: ShardId, tenant: u32, number: u64) -> Vec<u8> {
@@ -533,25 +538,25 @@ fn exemplar_key(shard: ShardId, tenant: u32, number: u64) -> Vec<u8> {
 }
 
 fn encode_exemplar(numbered: &NumberedExemplar) -> Vec<u8> {
-    let NumberedExemplar { number, reference, exemplar } = numbered;
+    let NumberedExemplar { number, series_ref, exemplar } = numbered;
     let mut out = Vec::new();
     put_varint(&mut out, *number);
-    put_varint(&mut out, *reference);
-    put_signed(&mut out, exemplar.timestamp);
+    put_varint(&mut out, *series_ref);
+    put_signed_varint(&mut out, exemplar.timestamp);
     out.extend_from_slice(&exemplar.value.to_bits().to_le_bytes());
     put_bytes(&mut out, exemplar.labels.as_bytes());
-    seal_record(STATE_VERSION, &out)
+    encode_checksummed_record(STATE_VERSION, &out)
 }
 
 fn encode_tombstone(tombstone: &Tombstone) -> Vec<u8> {
     let mut out = Vec::new();
-    put_signed(&mut out, tombstone.range.after);
-    put_signed(&mut out, tombstone.range.until);
+    put_signed_varint(&mut out, tombstone.range.after);
+    put_signed_varint(&mut out, tombstone.range.until);
     put_varint(&mut out, tombstone.refs.len() as u64);
-    for reference in tombstone.refs.iter() {
-        put_varint(&mut out, *reference);
+    for series_ref in tombstone.refs.iter() {
+        put_varint(&mut out, *series_ref);
     }
-    seal_record(STATE_VERSION, &out)
+    encode_checksummed_record(STATE_VERSION, &out)
 }
 
 const _: () = assert!(NEVER == i64::MIN);

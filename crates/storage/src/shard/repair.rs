@@ -13,21 +13,22 @@ use crate::transfer::{IncomingState, PieceSink, send_file};
 /// A day file that is corrupt, truncated or missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorruptDayFile {
-    /// The day that the file stores.
+    /// The day whose samples the corrupt file stores.
     pub day: i64,
-    /// The id of the contents that the file should have.
+    /// The id (size and content hash) that the intact file has.
     pub id: FileId,
     /// The first corruption found in the file.
     pub reason: String,
 }
 
 impl Shard {
-    fn file_with_hash(&self, day: i64, hash: u128) -> Option<Arc<DayFile>> {
+    fn day_file_with_hash(&self, day: i64, hash: u128) -> Option<Arc<DayFile>> {
         self.days.get(day).file.filter(|file| file.record.id.hash == hash)
     }
 
-    /// Returns the first corruption found outside the day files.
-    pub fn corrupt_record(&self) -> Option<String> {
+    /// Returns a description of the first corruption found in the shard's data other than its day
+    /// files.
+    pub fn first_record_corruption(&self) -> Option<String> {
         self.files.corruption.lock().clone()
     }
 
@@ -35,19 +36,20 @@ impl Shard {
     pub fn corrupt_day_files(&self) -> Vec<CorruptDayFile> {
         let found = self.files.corrupt_files.lock().clone();
         let in_use = found.into_iter().filter_map(|((day, hash), reason)| {
-            Some(CorruptDayFile { day, id: self.file_with_hash(day, hash)?.record.id, reason })
+            Some(CorruptDayFile { day, id: self.day_file_with_hash(day, hash)?.record.id, reason })
         });
         in_use.collect()
     }
 
-    /// Sends the file of `day` in verified pieces. Fails unless it has this hash.
+    /// Sends the file of `day` to `sink` in verified pieces. Fails if the shard has no file with
+    /// the content `hash` for that day.
     pub fn export_day_file(
         &self,
         day: i64,
         hash: u128,
         sink: &mut PieceSink<'_>,
     ) -> Result<(), StorageError> {
-        let Some(file) = self.file_with_hash(day, hash) else {
+        let Some(file) = self.day_file_with_hash(day, hash) else {
             let reason = format!("shard {} has no file {hash:032x} for {}", self.id, format_date(day));
             return Err(Failure::new(Code::NotFound, reason).into());
         };
@@ -61,11 +63,13 @@ impl Shard {
         incoming: &IncomingState,
     ) -> Result<(), StorageError> {
         let _no_compaction = self.maintenance.lock();
-        if let Some(file) = self.file_with_hash(corrupt.day, corrupt.id.hash) {
+        if let Some(file) = self.day_file_with_hash(corrupt.day, corrupt.id.hash) {
             self.files
                 .files
-                .import_link(&incoming.file_path(corrupt.id), &file.name)
-                .map_err(|error| StorageError::io(format!("replace day file {}", file.name), &error))?;
+                .import_by_hard_link(&incoming.staged_file_path(corrupt.id), &file.name)
+                .map_err(|error| {
+                    StorageError::from_io_error(format!("replace day file {}", file.name), &error)
+                })?;
         }
 
         self.files.corrupt_files.lock().remove(&(corrupt.day, corrupt.id.hash));

@@ -19,17 +19,17 @@ use crate::entry::Decision;
 use crate::head::Tombstone;
 use crate::index::{IndexError, SeriesIndex};
 
-/// The bit that is set in every replacement marker.
+/// The bit that distinguishes a replacement marker from a series ref in a deletion's list of refs.
 const MARKER_BIT: u64 = 1 << 63;
-/// The bit that is set in the marker that ends a replacement.
+/// The bit that distinguishes the end marker of a sample replacement from its begin marker.
 const END_BIT: u64 = 1;
-/// How often a waiting read checks its deadline.
+/// How often a read that waits for a sample replacement checks its deadline.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The number of polls after which the writer is assumed dead. Reads then see the gap until its
-/// successor fills it.
+/// The number of polls after which a waiting read assumes that the writer of a replacement has
+/// failed. Reads then miss the deleted samples until the next writer repeats the replacement.
 const MAX_POLLS: usize = 250;
 
-fn begin_marker(id: u64) -> u64 {
+fn replacement_begin_marker(id: u64) -> u64 {
     MARKER_BIT | id << 1
 }
 
@@ -46,12 +46,14 @@ impl Tombstone {
     }
 }
 
-/// Whether a deletion with these refs only ends a replacement.
+/// Returns whether a deletion with these refs deletes nothing and only marks the end of a sample
+/// replacement.
 pub(crate) fn ends_replacement(refs: &[u64]) -> bool {
     matches!(refs, [marker] if marker & (MARKER_BIT | END_BIT) == MARKER_BIT | END_BIT)
 }
 
-/// The replacements whose new samples may be missing. Not part of the replicated state.
+/// The sample replacements that have deleted the old samples but may not have written the new ones
+/// yet. Not part of the replicated state.
 #[derive(Debug, Default)]
 pub(super) struct PendingReplacements {
     markers: Mutex<Vec<u64>>,
@@ -75,7 +77,12 @@ impl PendingReplacements {
     }
 
     /// Returns the marker of a pending replacement that affects a read of `refs` in `range`.
-    fn find_affecting_read(&self, tombstones: &[Tombstone], refs: &[u64], range: TimeRange) -> Option<u64> {
+    fn find_replacement_blocking_read(
+        &self,
+        tombstones: &[Tombstone],
+        refs: &[u64],
+        range: TimeRange,
+    ) -> Option<u64> {
         let markers = self.markers.lock().clone();
         markers.into_iter().find(|marker| {
             tombstones.iter().any(|tombstone| {
@@ -86,13 +93,13 @@ impl PendingReplacements {
         })
     }
 
-    /// Blocks until the replacement ends or times out.
-    fn wait_for_end(&self, marker: u64, budget: &QueryBudget) -> Result<(), Failure> {
-        budget.announce_blocking()?;
+    /// Blocks until the sample replacement identified by `marker` ends or times out.
+    fn wait_for_replacement_end(&self, marker: u64, budget: &QueryBudget) -> Result<(), Failure> {
+        budget.check_may_block()?;
         let mut polls = 0;
         let mut markers = self.markers.lock();
         while markers.contains(&marker) && polls < MAX_POLLS {
-            budget.check()?;
+            budget.check_may_continue()?;
             polls += usize::from(self.ended.wait_for(&mut markers, POLL_INTERVAL).timed_out());
         }
         drop(markers);
@@ -115,8 +122,8 @@ fn find_exact_series(
     let mut found = roaring::RoaringBitmap::new();
     for labels in series {
         let matchers: Vec<Matcher> = labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
-        for ordinal in index.select(&matchers)? {
-            if index.labels(ordinal)?.as_ref() == Some(labels) {
+        for ordinal in index.select_series(&matchers)? {
+            if index.get_labels(ordinal)?.as_ref() == Some(labels) {
                 found.insert(ordinal);
             }
         }
@@ -134,14 +141,16 @@ impl Shard {
     ) -> Result<RwLockReadGuard<'_, State>, Failure> {
         loop {
             let state = self.readable_state()?;
-            let Some(marker) =
-                state.replacements.find_affecting_read(&state.head.tombstones, refs, request.range)
-            else {
+            let Some(marker) = state.replacements.find_replacement_blocking_read(
+                &state.head.tombstones,
+                refs,
+                request.range,
+            ) else {
                 return Ok(state);
             };
             let replacements = Arc::clone(&state.replacements);
             drop(state);
-            replacements.wait_for_end(marker, &request.budget)?;
+            replacements.wait_for_replacement_end(marker, &request.budget)?;
         }
     }
 
@@ -156,16 +165,17 @@ impl Shard {
         range: TimeRange,
         now_ms: i64,
     ) -> Result<Vec<u8>, StorageError> {
-        let mut refs = self.refs_selected_by(tenant, range, |index| find_exact_series(index, series))?;
-        refs.push(begin_marker(id));
+        let mut refs = self.find_refs_in_indexes(tenant, range, |index| find_exact_series(index, series))?;
+        refs.push(replacement_begin_marker(id));
         Ok(self.plan_decision(now_ms, |_| {
             Some(Decision::Delete { refs, after: range.after, until: range.until })
         }))
     }
 
-    /// Plans, on the leader, the entry that ends the replacement `id`.
+    /// Builds, on the leader, the log entry that ends the sample replacement `id` and unblocks
+    /// reads.
     pub fn plan_end_replacement(&self, id: u64, now_ms: i64) -> Vec<u8> {
-        let refs = vec![begin_marker(id) | END_BIT];
+        let refs = vec![replacement_begin_marker(id) | END_BIT];
         self.plan_decision(now_ms, |_| Some(Decision::Delete { refs, after: 0, until: 0 }))
     }
 }

@@ -59,10 +59,10 @@ use crate::head::DAY_MS;
 use crate::kv::{Family, Kv, MemoryKv};
 use crate::{StorageError, Store, StoreConfig};
 
-/// 30 s before the end of a day.
+/// The time at which the tests start: 30 s before the end of a day, in ms.
 pub(super) const START: i64 = 20_000 * DAY_MS - 30_000;
 
-/// A replica with its log.
+/// A shard replica for tests, with an in-memory store, a log and a fake clock.
 pub(super) struct Node {
     pub(super) kv: Arc<MemoryKv>,
     pub(super) shard: Arc<Shard>,
@@ -74,7 +74,7 @@ pub(super) struct Node {
 fn open_shard(kv: &Arc<MemoryKv>) -> Result<Arc<Shard>, StorageError> {
     let store =
         Store::with_kv(Arc::clone(kv) as Arc<dyn Kv>, StoreConfig::default(), &mut Registry::default())?;
-    store.shard(ShardId(3), ReplicaId(1))
+    store.get_or_open_shard(ShardId(3), ReplicaId(1))
 }
 
 fn memory_store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
@@ -91,27 +91,27 @@ impl Node {
         Self { kv, shard, log: Vec::new(), incarnation: 1, now: START }
     }
 
-    /// Creates a leader of `shard` in a store that the test owns.
-    fn in_store(kv: &Arc<MemoryKv>, store: &Store, shard: u32) -> Self {
-        let shard = store.shard(ShardId(shard), ReplicaId(1)).unwrap();
+    /// Creates a test replica that leads `shard` in an existing store.
+    fn with_store(kv: &Arc<MemoryKv>, store: &Store, shard: u32) -> Self {
+        let shard = store.get_or_open_shard(ShardId(shard), ReplicaId(1)).unwrap();
         shard.begin_term(1);
         Self { kv: Arc::clone(kv), shard, log: Vec::new(), incarnation: 1, now: START + DAY_MS }
     }
 
-    fn commit(&mut self, entry: Vec<u8>) -> Vec<ShardReport> {
+    fn commit_entry(&mut self, entry: Vec<u8>) -> Vec<ShardReport> {
         self.log.push(entry);
         let index = self.log.len() as u64 - 1;
-        self.shard.apply(LogIndex(index), &self.log[index as usize], &index.to_be_bytes()).unwrap()
+        self.shard.apply_entry(LogIndex(index), &self.log[index as usize], &index.to_be_bytes()).unwrap()
     }
 
-    pub(super) fn write(&mut self, batch: ShardBatch) -> ShardReport {
-        self.try_write(batch).unwrap()
+    pub(super) fn write_batch(&mut self, batch: ShardBatch) -> ShardReport {
+        self.try_write_batch(batch).unwrap()
     }
 
-    fn try_write(&mut self, batch: ShardBatch) -> Result<ShardReport, ShardWriteError> {
-        let mut plan = self.shard.plan(&[Arc::new(batch)], self.now);
+    fn try_write_batch(&mut self, batch: ShardBatch) -> Result<ShardReport, ShardWriteError> {
+        let mut plan = self.shard.plan_entry(&[Arc::new(batch)], self.now);
         match plan.verdicts.pop().unwrap() {
-            PlannedBatch::InEntry(position) => Ok(self.commit(plan.entry).swap_remove(position)),
+            PlannedBatch::InEntry(position) => Ok(self.commit_entry(plan.entry).swap_remove(position)),
             PlannedBatch::NothingToCommit(report) => Ok(report),
             PlannedBatch::Rejected(error) => Err(error),
         }
@@ -119,21 +119,21 @@ impl Node {
 
     /// Advances the shard's clock to `now` with an entry that changes almost nothing else.
     pub(super) fn advance_clock(&mut self) {
-        let entry = self.shard.plan_retention(START - 300 * DAY_MS + self.log.len() as i64, self.now);
-        self.commit(entry);
+        let entry = self.shard.plan_retention_floor(START - 300 * DAY_MS + self.log.len() as i64, self.now);
+        self.commit_entry(entry);
     }
 
-    fn commit_if_any(&mut self, entry: Vec<u8>) {
+    fn commit_unless_empty(&mut self, entry: Vec<u8>) {
         if !entry.is_empty() {
-            self.commit(entry);
+            self.commit_entry(entry);
         }
     }
 
     /// Enables day files, advances the clock until past days count as complete, and flushes.
-    fn complete_days(&mut self) {
+    fn complete_past_days(&mut self) {
         self.shard.compaction.writes_day_files.store(true, Ordering::Relaxed);
         self.now += crate::head::arrivals::QUIET_MS;
-        self.commit_if_any(self.shard.plan_retire(usize::MAX, self.now));
+        self.commit_unless_empty(self.shard.plan_source_retirement(usize::MAX, self.now));
         self.shard.flush().unwrap();
     }
 
@@ -142,17 +142,17 @@ impl Node {
     }
 
     fn seal_days(&mut self) {
-        self.complete_days();
+        self.complete_past_days();
         self.run_maintenance();
     }
 
-    fn file_names(&self) -> Vec<String> {
-        self.kv.day_files().list("").unwrap()
+    fn day_file_names(&self) -> Vec<String> {
+        self.kv.day_files().list_names("").unwrap()
     }
 
-    fn delete(&mut self, name: &str, range: TimeRange) {
+    fn delete_metric(&mut self, name: &str, range: TimeRange) {
         let selectors = [vec![Matcher::equal("__name__", name)]];
-        self.commit_if_any(
+        self.commit_unless_empty(
             self.shard.plan_delete(&TenantId::anonymous(), &selectors, range, self.now).unwrap(),
         );
     }
@@ -160,7 +160,7 @@ impl Node {
     /// Returns another replica that has applied the whole log, without flushing.
     fn new_follower(&self) -> Self {
         let mut other = Self { now: self.now, ..Self::new() };
-        self.log.iter().for_each(|entry| drop(other.commit(entry.clone())));
+        self.log.iter().for_each(|entry| drop(other.commit_entry(entry.clone())));
         other
     }
 
@@ -175,7 +175,7 @@ impl Node {
         let (durable, mark) = self.shard.durable_mark();
         let from = if mark.is_empty() { 0 } else { durable.0 + 1 };
         for index in from..self.log.len() as u64 {
-            self.shard.apply(LogIndex(index), &self.log[index as usize], &index.to_be_bytes()).unwrap();
+            self.shard.apply_entry(LogIndex(index), &self.log[index as usize], &index.to_be_bytes()).unwrap();
         }
         assert_eq!(self.shard.state_hash().1, hash, "replay leads to the same state");
 
@@ -183,8 +183,12 @@ impl Node {
         self.shard.begin_term(self.incarnation);
     }
 
-    pub(super) fn read(&self, matchers: Vec<Matcher>, range: TimeRange) -> BTreeMap<Labels, Vec<(i64, u64)>> {
-        read_samples(&*self.shard.reader(), matchers, range).unwrap()
+    pub(super) fn query_samples(
+        &self,
+        matchers: Vec<Matcher>,
+        range: TimeRange,
+    ) -> BTreeMap<Labels, Vec<(i64, u64)>> {
+        read_samples(&*self.shard.series_reader(), matchers, range).unwrap()
     }
 }
 
@@ -207,7 +211,7 @@ pub(super) fn read_samples(
             data.timestamps.iter().copied().zip(data.values.iter().map(|v| v.to_bits())).collect();
         for (row, found) in &data.histograms {
             let code = HISTOGRAM | found.count as u64;
-            let expected = histogram_for_code(code).unwrap();
+            let expected = histogram_for_value(code).unwrap();
             assert!(
                 Histogram { reset_hint: expected.reset_hint, ..(**found).clone() }
                     .is_bitwise_equal(&expected),
@@ -224,7 +228,7 @@ pub(super) fn read_samples(
         for (row, (_, code)) in samples.iter().enumerate() {
             assert_eq!(
                 data.starts.get(row).copied().unwrap_or(0),
-                start_for_code(*code),
+                start_timestamp_for_value(*code),
                 "start of {code:x}"
             );
         }
@@ -250,11 +254,13 @@ fn series_labels(i: usize) -> Labels {
 
 pub(super) const SERIES: usize = 12;
 
-/// A test value with these high bits denotes a histogram, whose number is in the low bits.
+/// The high bits of a test sample value that stands for a histogram. The low 16 bits select which
+/// histogram.
 const HISTOGRAM: u64 = 0x7ff4_0000_dead_0000;
 
-/// Returns the histogram that `code` denotes, if any.
-fn histogram_for_code(code: u64) -> Option<Histogram> {
+/// Returns the test histogram that the sample value `code` stands for, or `None` if it is a plain
+/// float.
+fn histogram_for_value(code: u64) -> Option<Histogram> {
     let number = (code & 0xffff) as usize;
     let length = number % 5;
     let layout = number as i8 % 3;
@@ -272,7 +278,7 @@ fn histogram_for_code(code: u64) -> Option<Histogram> {
 }
 
 /// Returns the start timestamp that the tests associate with a value.
-fn start_for_code(code: u64) -> i64 {
+fn start_timestamp_for_value(code: u64) -> i64 {
     if code == STALE_NAN_BITS || code.count_ones().is_multiple_of(3) {
         0
     } else {
@@ -292,14 +298,14 @@ pub(super) fn build_batch(series: &[(usize, Vec<(i64, u64)>)], scrape: Option<Sc
     for (i, samples) in series {
         out.series.push(ShardSeries::New { labels: series_labels(*i), key: *i as u64 * 7 });
         for (timestamp, code) in samples {
-            match histogram_for_code(*code) {
+            match histogram_for_value(*code) {
                 None => {
                     out.samples.push(Sample { timestamp: *timestamp, value: f64::from_bits(*code) });
-                    out.starts.push(start_for_code(*code));
+                    out.starts.push(start_timestamp_for_value(*code));
                 }
                 Some(histogram) => {
                     out.histograms.push((*timestamp, Arc::new(histogram)));
-                    out.histogram_starts.push(start_for_code(*code));
+                    out.histogram_starts.push(start_timestamp_for_value(*code));
                 }
             }
         }
@@ -308,7 +314,7 @@ pub(super) fn build_batch(series: &[(usize, Vec<(i64, u64)>)], scrape: Option<Sc
     out
 }
 
-pub(super) fn any_series() -> Vec<Matcher> {
+pub(super) fn all_series_matchers() -> Vec<Matcher> {
     vec![Matcher::new("__name__", MatchOp::NotEqual, "").unwrap()]
 }
 
@@ -324,9 +330,9 @@ fn float_batch(series: impl IntoIterator<Item = (String, String, Vec<(i64, f64)>
     out
 }
 
-/// Returns the number of samples of each series that has any.
+/// Runs a select and returns the sample count of each non-empty series.
 fn sample_counts(node: &Node, request: &SelectRequest) -> Result<BTreeMap<Labels, usize>, model::Failure> {
-    let reader = node.shard.reader();
+    let reader = node.shard.series_reader();
     let mut data = SeriesData::default();
     let mut counts = BTreeMap::new();
     let mut series = reader.select(request)?;

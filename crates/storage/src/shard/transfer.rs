@@ -9,8 +9,8 @@ use super::days::Days;
 use super::keys::{self, StateKind};
 use super::{Shard, State, load, persist};
 use crate::StorageError;
-use crate::codec::{Reader, open_record, put_varint, seal_record};
-use crate::day_file::{FileRecord, file_name, name_prefix};
+use crate::codec::{Reader, decode_checksummed_record, encode_checksummed_record, put_varint};
+use crate::day_file::{FileRecord, day_file_name, shard_file_name_prefix};
 use crate::kv::{Batch, Family, Kv, prefix_end};
 use crate::transfer::{IncomingState, Packer, PieceSink, Subject, send_file, write_snapshot_records};
 
@@ -18,17 +18,18 @@ use crate::transfer::{IncomingState, Packer, PieceSink, Subject, send_file, writ
 const FAMILIES: [Family; 3] = [Family::State, Family::Pages, Family::Index];
 
 impl Shard {
-    /// Flushes the shard and sends its state at one durable mark to `sink` in pieces: day by day
-    /// from the oldest, then the state records. For pieces in `known_hashes`, only the hash is
+    /// Flushes the shard and sends a consistent snapshot of its state to `sink` in pieces: day by
+    /// day from the oldest, then the state records. For pieces in `known_hashes`, only the hash is
     /// sent. Writes and flushes continue meanwhile. Stops early if `sink` returns false.
     pub fn export_snapshot(
         &self,
         known_hashes: &HashSet<u128>,
         sink: &mut PieceSink<'_>,
     ) -> Result<(), StorageError> {
-        // Files come first, so that the mark is recent when the transfer ends.
+        // Send the day files before taking the snapshot, so that its log index is still recent when
+        // the transfer ends.
         let mut sent = HashSet::new();
-        for file in self.data_days().into_iter().filter_map(|day| self.days.get(day).file) {
+        for file in self.stored_days().into_iter().filter_map(|day| self.days.get(day).file) {
             if !send_file(&file, known_hashes, sink)? {
                 return Ok(());
             }
@@ -41,20 +42,20 @@ impl Shard {
         self.flush()?;
         let flush_guard = self.flush_lock.lock();
         let mark = self.durable_mark();
-        let days = self.data_days();
-        let files = self.days.files();
+        let days = self.stored_days();
+        let files = self.days.day_files();
         let [mut state, mut pages, mut index] = FAMILIES.map(|family| self.kv.scan_cursor(family));
         drop((flush_guard, maintenance));
 
-        let mut packer = Packer::begin(Subject::Shard(self.id), &mark, known_hashes, sink);
+        let mut packer = Packer::begin_snapshot(Subject::Shard(self.id), &mark, known_hashes, sink);
         for day in days {
             let prefix = keys::day_prefix(day, self.id);
-            let file_key = keys::file_key(day, self.id);
+            let file_key = keys::day_file_key(day, self.id);
             for (family, cursor) in [(Family::Pages, &mut pages), (Family::Index, &mut index)] {
                 packer.begin_section(family);
                 cursor.seek(&prefix);
                 while let Some((key, value)) =
-                    cursor.entry().filter(|(key, _)| key.starts_with(&prefix) && *key != file_key)
+                    cursor.current_entry().filter(|(key, _)| key.starts_with(&prefix) && *key != file_key)
                 {
                     packer.add_record(key, value);
                     if !packer.receiver_wants_more() {
@@ -69,14 +70,14 @@ impl Shard {
         // Send all day file records in one piece, or the cost of a transfer would grow with the
         // retention period.
         packer.begin_section(Family::Index);
-        files
-            .iter()
-            .for_each(|file| packer.add_record(&keys::file_key(file.day, self.id), &file.record.encode()));
+        files.iter().for_each(|file| {
+            packer.add_record(&keys::day_file_key(file.day, self.id), &file.record.encode())
+        });
 
         packer.begin_section(Family::State);
         let prefix = self.id.0.to_be_bytes();
         state.seek(&prefix);
-        while let Some((key, value)) = state.entry().filter(|(key, _)| key.starts_with(&prefix)) {
+        while let Some((key, value)) = state.current_entry().filter(|(key, _)| key.starts_with(&prefix)) {
             packer.add_record(key, value);
             if !packer.receiver_wants_more() {
                 return Ok(());
@@ -89,24 +90,24 @@ impl Shard {
             .iter()
             .filter(|file| !sent.contains(&file.record.id))
             .try_for_each(|file| packer.send_day_file(file))?;
-        packer.list_files(&files.iter().map(|file| file.record.id).collect::<Vec<_>>());
-        packer.finish();
+        packer.send_day_file_list(&files.iter().map(|file| file.record.id).collect::<Vec<_>>());
+        packer.finish_snapshot();
         Ok(())
     }
 
-    pub(crate) fn stage_day_files(&self, incoming: &mut IncomingState) -> Result<(), StorageError> {
+    pub(crate) fn stage_local_day_files(&self, incoming: &mut IncomingState) -> Result<(), StorageError> {
         // If any corruption is known, files that were not read yet may be corrupt too, so verify
         // them.
         let is_suspect = self.first_corruption().is_some();
-        for file in self.days.files() {
-            if incoming.has_file(file.record.id) {
+        for file in self.days.day_files() {
+            if incoming.has_complete_day_file(file.record.id) {
                 continue;
             }
             if is_suspect && let Err(error) = send_file(&file, &HashSet::new(), &mut |_| true) {
                 tracing::warn!(%error, "failed to verify a local day file; transferring it");
                 continue;
             }
-            incoming.link_file(&*self.files.files, &file)?;
+            incoming.link_local_day_file(&*self.files.files, &file)?;
         }
         Ok(())
     }
@@ -119,16 +120,20 @@ impl Shard {
         replica: ReplicaId,
         incoming: &IncomingState,
     ) -> Result<(), StorageError> {
-        self.reload_after(replica, None, "failed to install state from another node", || {
+        self.prepare_and_reload_state(replica, None, "failed to install state from another node", || {
             replace_shard_records(&*self.kv, self.id, replica, incoming)
         })
     }
 
     /// Deletes all data of the shard, durably. From then on reads, including those in progress,
     /// fail with `reason`. Returns the days that had data.
-    pub(crate) fn clear(&self, replica: ReplicaId, reason: String) -> Result<HashSet<i64>, StorageError> {
+    pub(crate) fn delete_all_data(
+        &self,
+        replica: ReplicaId,
+        reason: String,
+    ) -> Result<HashSet<i64>, StorageError> {
         let mut days = HashSet::new();
-        self.reload_after(replica, Some(reason), "failed to delete the state", || {
+        self.prepare_and_reload_state(replica, Some(reason), "failed to delete the state", || {
             self.files.is_removed.store(true, Ordering::SeqCst);
             days = remove_shard_data(&*self.kv, self.id)?;
             Ok(())
@@ -142,10 +147,10 @@ impl Shard {
     pub fn reload(&self, replica: ReplicaId) -> Result<(), StorageError> {
         // Loaded data counts as durable, so first flush anything that a failed flush left in the
         // database's memory.
-        self.reload_after(replica, None, "failed to reload the stored state", || self.kv.flush())
+        self.prepare_and_reload_state(replica, None, "failed to reload the stored state", || self.kv.flush())
     }
 
-    fn reload_after(
+    fn prepare_and_reload_state(
         &self,
         replica: ReplicaId,
         read_block_reason: Option<String>,
@@ -165,17 +170,19 @@ impl Shard {
         let ((head, mark), days) = match loaded {
             Ok(loaded) => loaded,
             Err(error) => {
-                state.broken = Some(format!("{error_context}: {error}"));
+                state.apply_error = Some(format!("{error_context}: {error}"));
                 return Err(error);
             }
         };
 
-        self.metrics.series.inc_by(head.n_active() as i64 - state.head.n_active() as i64);
-        self.days.replace(days);
+        self.metrics
+            .series
+            .inc_by(head.active_series_count() as i64 - state.head.active_series_count() as i64);
+        self.days.replace_all_days(days);
         self.invalidate_page_indexes(|_| true);
         self.days.record_load(
             mark.index,
-            &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days())).collect(),
+            &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days_with_samples())).collect(),
         );
         *self.durable.lock() = (mark.index, mark.bytes.clone());
 
@@ -184,7 +191,7 @@ impl Shard {
         self.newly_flushed_pages.lock().clear();
 
         *planner = super::Planner::default();
-        *state = State { withheld: read_block_reason, ..State::new(head, mark, &self.days) };
+        *state = State { read_block_reason, ..State::new(head, mark, &self.days) };
         Ok(())
     }
 }
@@ -203,45 +210,47 @@ pub(crate) fn replace_shard_records(
 
     write_snapshot_records(kv, incoming, &FAMILIES, |family, key, value| {
         if family == Family::State && key == mark_key {
-            return mark_for_replica(value, replica);
+            return rewrite_mark_replica_id(value, replica);
         }
         let shard_bytes = if family == Family::State { key.get(..4) } else { key.get(5..9) };
         if shard_bytes != Some(&prefix[..]) {
             return Err(StorageError::corrupt("state from another node", "a record of another shard"));
         }
 
-        if let Some((_, day)) = keys::parse_file_key(key).filter(|_| family == Family::Index) {
+        if let Some((_, day)) = keys::parse_day_file_key(key).filter(|_| family == Family::Index) {
             let id = FileRecord::decode(value)
                 .map_err(|error| StorageError::corrupt("state from another node", error.to_string()))?
                 .id;
-            let name = file_name(shard, day, id);
+            let name = day_file_name(shard, day, id);
             kv.day_files()
-                .import_link(&incoming.file_path(id), &name)
-                .map_err(|error| StorageError::io(format!("install day file {name}"), &error))?;
+                .import_by_hard_link(&incoming.staged_file_path(id), &name)
+                .map_err(|error| StorageError::from_io_error(format!("install day file {name}"), &error))?;
         }
         Ok(value.to_vec())
     })?;
     kv.flush()
 }
 
-/// Durably deletes a shard's files and records. Returns the days that had any.
+/// Durably deletes a shard's day files and database records. Returns the days that had records.
 pub(crate) fn remove_shard_data(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, StorageError> {
     // Delete the files first: after a crash, the remaining records trigger the removal again.
     let files = kv.day_files();
     let removed = files
-        .list(&name_prefix(shard))
+        .list_names(&shard_file_name_prefix(shard))
         .and_then(|names| names.iter().try_for_each(|name| files.remove(name)));
-    removed.map_err(|error| StorageError::io(format!("remove the day files of shard {shard}"), &error))?;
+    removed.map_err(|error| {
+        StorageError::from_io_error(format!("remove the day files of shard {shard}"), &error)
+    })?;
     let days = delete_shard_records(kv, shard)?;
     kv.flush()?;
     Ok(days)
 }
 
-/// Deletes a shard's records without flushing. Returns the days that had any.
+/// Deletes a shard's database records without flushing. Returns the days that had records.
 fn delete_shard_records(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, StorageError> {
     let mut days = HashSet::new();
     for family in [Family::Pages, Family::Index] {
-        scan_days(kv, family, shard, &mut days)?;
+        collect_days_with_records(kv, family, shard, &mut days)?;
     }
 
     let mut batch = Batch::default();
@@ -265,19 +274,21 @@ pub(crate) fn day_key_ranges(shard: ShardId, day: i64) -> [(Family, Vec<u8>, Vec
     [Family::Pages, Family::Index].map(|family| (family, prefix.clone(), prefix_upper_bound(&prefix)))
 }
 
-/// Returns the replica whose state of the shard is stored, or `None` if no state is stored.
-pub(crate) fn stored_replica(kv: &dyn Kv, shard: ShardId) -> Result<Option<ReplicaId>, StorageError> {
+/// Returns the id of the replica that the shard's stored state belongs to, or `None` if no state is
+/// stored.
+pub(crate) fn stored_replica_id(kv: &dyn Kv, shard: ShardId) -> Result<Option<ReplicaId>, StorageError> {
     let Some(record) = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Mark))? else {
         return Ok(None);
     };
-    let read = open_record(persist::STATE_VERSION, &record).and_then(|body| Reader::new(body).read_varint());
+    let read = decode_checksummed_record(persist::STATE_VERSION, &record)
+        .and_then(|body| Reader::new(body).read_varint());
     read.map(|replica| Some(ReplicaId(replica)))
         .map_err(|error| StorageError::corrupt(format!("mark of shard {shard}"), error.to_string()))
 }
 
 /// Adds to `days` the days on which the shard has records, including those left by an interrupted
 /// installation.
-fn scan_days(
+fn collect_days_with_records(
     kv: &dyn Kv,
     family: Family,
     shard: ShardId,
@@ -285,10 +296,10 @@ fn scan_days(
 ) -> Result<(), StorageError> {
     let mut cursor = kv.cursor(family);
     cursor.seek(&[keys::RETENTION_CLASS]);
-    while let Some(day) = cursor.entry().and_then(|(key, _)| keys::day_of_key(key)) {
+    while let Some(day) = cursor.current_entry().and_then(|(key, _)| keys::day_of_key(key)) {
         let prefix = keys::day_prefix(day, shard);
         cursor.seek(&prefix);
-        if cursor.entry().is_some_and(|(key, _)| key.starts_with(&prefix)) {
+        if cursor.current_entry().is_some_and(|(key, _)| key.starts_with(&prefix)) {
             days.insert(day);
         }
         cursor.seek(&keys::day_prefix(day + 1, ShardId(0)));
@@ -296,17 +307,18 @@ fn scan_days(
     cursor.check_status()
 }
 
-/// Returns the mark record with its replica id replaced by `replica`.
-fn mark_for_replica(record: &[u8], replica: ReplicaId) -> Result<Vec<u8>, StorageError> {
+/// Returns a copy of the mark record (the shard's stored Raft state) with its replica id replaced
+/// by `replica`.
+fn rewrite_mark_replica_id(record: &[u8], replica: ReplicaId) -> Result<Vec<u8>, StorageError> {
     let corrupt =
         |e: crate::codec::DecodeError| StorageError::corrupt("mark from another node", e.to_string());
-    let body = open_record(persist::STATE_VERSION, record).map_err(corrupt)?;
+    let body = decode_checksummed_record(persist::STATE_VERSION, record).map_err(corrupt)?;
     let mut reader = Reader::new(body);
     reader.read_varint().map_err(corrupt)?;
     let mut new_body = Vec::with_capacity(body.len() + 8);
     put_varint(&mut new_body, replica.0);
-    new_body.extend_from_slice(&body[body.len() - reader.remaining()..]);
-    Ok(seal_record(persist::STATE_VERSION, &new_body))
+    new_body.extend_from_slice(&body[body.len() - reader.remaining_len()..]);
+    Ok(encode_checksummed_record(persist::STATE_VERSION, &new_body))
 }
 
 #[cfg(test)]
@@ -317,7 +329,7 @@ mod tests {
     use model::{LogIndex, TimeRange};
     use prometheus_client::registry::Registry;
 
-    use super::super::tests::{Node, SERIES, START, any_series, build_batch, read_samples};
+    use super::super::tests::{Node, SERIES, START, all_series_matchers, build_batch, read_samples};
     use super::*;
     use crate::head::DAY_MS;
     use crate::kv::{Faults, MemoryKv};
@@ -330,7 +342,7 @@ mod tests {
             let timestamp = START + step * 1_000_000;
             let samples: Vec<_> =
                 (0..SERIES).map(|i| (i, vec![(timestamp, (step * 31 + i as i64) as u64)])).collect();
-            node.write(build_batch(&samples, None));
+            node.write_batch(build_batch(&samples, None));
             if step == 70 {
                 node.shard.flush().unwrap();
             }
@@ -351,7 +363,7 @@ mod tests {
 
     fn receive_pieces(dir: &Path, pieces: &[Vec<u8>]) -> IncomingState {
         let mut incoming = IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap();
-        incoming.restart().unwrap();
+        incoming.restart_transfer().unwrap();
         for (at, piece) in pieces.iter().enumerate() {
             assert_eq!(incoming.receive_piece(piece).unwrap(), at + 1 == pieces.len());
         }
@@ -372,31 +384,35 @@ mod tests {
 
         let kv = Arc::new(MemoryKv::new());
         let store = open_store(&kv);
-        let shard = store.shard(ShardId(3), ReplicaId(8)).unwrap();
-        // The installation discards the replica's own history.
+        let shard = store.get_or_open_shard(ShardId(3), ReplicaId(8)).unwrap();
+        // Installing a snapshot discards the receiving replica's previous state.
         let other = Node::new();
         drop(other);
         store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(8), &incoming).unwrap();
 
         assert_eq!(shard.state_hash(), source.shard.state_hash());
         assert_eq!(shard.durable_mark(), source.shard.durable_mark());
-        let read_all =
-            |shard: &Arc<Shard>| read_samples(&*shard.reader(), any_series(), TimeRange::ALL).unwrap();
+        let read_all = |shard: &Arc<Shard>| {
+            read_samples(&*shard.series_reader(), all_series_matchers(), TimeRange::ALL).unwrap()
+        };
         assert_eq!(read_all(&shard), read_all(&source.shard));
         assert_eq!(read_all(&shard).len(), SERIES);
 
         // The installed state is durable, and belongs to the receiving replica.
         kv.cut_power();
         let reopened = open_store(&kv);
-        assert!(reopened.shard(ShardId(3), ReplicaId(1)).is_err(), "the state belongs to another replica");
-        let reopened = reopened.shard(ShardId(3), ReplicaId(8)).unwrap();
+        assert!(
+            reopened.get_or_open_shard(ShardId(3), ReplicaId(1)).is_err(),
+            "the state belongs to another replica"
+        );
+        let reopened = reopened.get_or_open_shard(ShardId(3), ReplicaId(8)).unwrap();
         assert_eq!(read_all(&reopened), read_all(&source.shard));
 
-        // The next entry has the same effect on both.
-        let entry = source.shard.plan_retention(START - 90 * DAY_MS, START + DAY_MS);
+        // The next log entry has the same effect on the source shard and on the installed copy.
+        let entry = source.shard.plan_retention_floor(START - 90 * DAY_MS, START + DAY_MS);
         let index = LogIndex(source.shard.state_hash().0.0 + 1);
-        source.shard.apply(index, &entry, b"m").unwrap();
-        reopened.apply(index, &entry, b"m").unwrap();
+        source.shard.apply_entry(index, &entry, b"m").unwrap();
+        reopened.apply_entry(index, &entry, b"m").unwrap();
         assert_eq!(reopened.state_hash(), source.shard.state_hash());
     }
 
@@ -410,24 +426,25 @@ mod tests {
         let three = ShardId(3);
         let four = ShardId(4);
         store.install_snapshot(Subject::Shard(three), ReplicaId(8), &incoming).unwrap();
-        store.shard(four, ReplicaId(9)).unwrap().set_mark(LogIndex(1), b"m");
-        let shard = store.shard(three, ReplicaId(8)).unwrap();
-        let reader = shard.reader();
+        store.get_or_open_shard(four, ReplicaId(9)).unwrap().advance_applied_mark(LogIndex(1), b"m");
+        let shard = store.get_or_open_shard(three, ReplicaId(8)).unwrap();
+        let reader = shard.series_reader();
         assert!(shard.resource_usage().0 > 0 && shard.resource_usage().1 == SERIES as u64);
 
         store.remove_replica(three, ReplicaId(7), "not this one").unwrap();
-        assert_eq!(store.replica_of(three).unwrap(), Some(ReplicaId(8)));
+        assert_eq!(store.local_replica_id(three).unwrap(), Some(ReplicaId(8)));
         store.remove_replica(three, ReplicaId(8), "it moved").unwrap();
-        let error = read_samples(&*reader, any_series(), TimeRange::ALL).unwrap_err();
+        let error = read_samples(&*reader, all_series_matchers(), TimeRange::ALL).unwrap_err();
         assert!(error.to_string().contains("it moved"), "{error}");
 
-        // A later flush writes nothing back, and a new replica starts empty.
+        // Flushing the removed shard writes nothing to the database, and a new replica of it starts
+        // empty.
         shard.flush().unwrap();
         kv.cut_power();
         let reopened = open_store(&kv);
-        assert_eq!(reopened.replica_of(three).unwrap(), None);
-        assert!(kv.keys(Family::Pages).is_empty() && kv.keys(Family::Index).is_empty());
-        let next = reopened.shard(three, ReplicaId(10)).unwrap();
+        assert_eq!(reopened.local_replica_id(three).unwrap(), None);
+        assert!(kv.list_keys(Family::Pages).is_empty() && kv.list_keys(Family::Index).is_empty());
+        let next = reopened.get_or_open_shard(three, ReplicaId(10)).unwrap();
         assert_eq!(next.applied_mark(), (LogIndex(0), Vec::new()));
 
         // A shard that is not open can be removed too.
@@ -435,7 +452,7 @@ mod tests {
         drop((next, reopened));
         let reopened = open_store(&kv);
         reopened.remove_replica(three, ReplicaId(10), "").unwrap();
-        assert_eq!(reopened.replica_of(three).unwrap(), None);
+        assert_eq!(reopened.local_replica_id(three).unwrap(), None);
     }
 
     #[test]
@@ -459,7 +476,7 @@ mod tests {
         let bytes = |pieces: &[Vec<u8>]| pieces.iter().map(Vec::len).sum::<usize>();
         assert!(bytes(&resent) < bytes(&sent), "{} of {} bytes again", bytes(&resent), bytes(&sent));
 
-        incoming.restart().unwrap();
+        incoming.restart_transfer().unwrap();
         for piece in &resent {
             incoming.receive_piece(piece).unwrap();
         }
@@ -470,9 +487,9 @@ mod tests {
         let kv = Arc::new(MemoryKv::new());
         let store = open_store(&kv);
         store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming).unwrap();
-        let shard = store.shard(ShardId(3), ReplicaId(2)).unwrap();
+        let shard = store.get_or_open_shard(ShardId(3), ReplicaId(2)).unwrap();
         assert_eq!(shard.state_hash(), source.shard.state_hash());
-        incoming.remove().unwrap();
+        incoming.remove_staging_dir().unwrap();
         assert!(!dir.path().try_exists().unwrap());
     }
 
@@ -497,7 +514,7 @@ mod tests {
             }
             assert!(failed && !incoming.is_complete(), "piece {bad_piece}");
 
-            // A missing piece is detected at the end.
+            // A missing snapshot piece is detected by the end of the transfer.
             let dir = tempfile::tempdir().unwrap();
             let mut incoming = IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
             let results: Vec<bool> = sent
@@ -523,17 +540,17 @@ mod tests {
 
         {
             let store = open_store(&kv);
-            let shard = store.shard(ShardId(3), ReplicaId(2)).unwrap();
+            let shard = store.get_or_open_shard(ShardId(3), ReplicaId(2)).unwrap();
             let before = shard.state_hash();
             kv.set_faults(Faults { flush_fails: true, ..Faults::default() });
             store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming).unwrap_err();
             // After a failed installation, the shard rejects further entries.
-            assert!(shard.apply(LogIndex(before.0.0 + 1), b"", b"").is_err());
+            assert!(shard.apply_entry(LogIndex(before.0.0 + 1), b"", b"").is_err());
         }
 
         kv.set_faults(Faults::default());
-        // Simulate a partial write that happened to reach the disk before the interruption: the
-        // mark without its pages.
+        // Simulate a partial write that reached the disk before the interruption: the mark record
+        // (Raft state) without the pages.
         kv.flush().unwrap();
         kv.corrupt_value(Family::State, &keys::state_prefix(ShardId(3), StateKind::Mark), |value| {
             value.clear()
@@ -541,7 +558,7 @@ mod tests {
 
         let store = open_store(&kv);
         store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming).unwrap();
-        let shard = store.shard(ShardId(3), ReplicaId(2)).unwrap();
+        let shard = store.get_or_open_shard(ShardId(3), ReplicaId(2)).unwrap();
         assert_eq!(shard.state_hash(), source.shard.state_hash());
     }
 
@@ -549,21 +566,26 @@ mod tests {
     fn meta_table_is_transferred() {
         let from = open_store(&Arc::new(MemoryKv::new()));
         let put = |key: &str, value: &str| crate::MetaWrite::Put { key: key.into(), value: value.into() };
-        from.meta().apply(LogIndex(7), &[put("a", "1"), put("b", "2")], b"mark").unwrap();
+        from.meta_table().apply_writes(LogIndex(7), &[put("a", "1"), put("b", "2")], b"mark").unwrap();
 
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
-        from.meta().export(&HashSet::new(), &mut |piece| incoming.receive_piece(&piece).is_ok()).unwrap();
+        from.meta_table()
+            .export_snapshot(&HashSet::new(), &mut |piece| incoming.receive_piece(&piece).is_ok())
+            .unwrap();
         assert!(incoming.is_complete());
 
         let kv = Arc::new(MemoryKv::new());
         let to = open_store(&kv);
-        to.meta().apply(LogIndex(1), &[put("old", "x")], b"old").unwrap();
+        to.meta_table().apply_writes(LogIndex(1), &[put("old", "x")], b"old").unwrap();
         to.install_snapshot(Subject::Meta, ReplicaId(1), &incoming).unwrap();
 
         kv.cut_power();
         let to = open_store(&kv);
-        assert_eq!(to.meta().scan(b"").unwrap(), from.meta().scan(b"").unwrap());
-        assert_eq!(to.meta().durable_mark(), (LogIndex(7), b"mark".to_vec()));
+        assert_eq!(
+            to.meta_table().scan_by_prefix(b"").unwrap(),
+            from.meta_table().scan_by_prefix(b"").unwrap()
+        );
+        assert_eq!(to.meta_table().durable_mark(), (LogIndex(7), b"mark".to_vec()));
     }
 }

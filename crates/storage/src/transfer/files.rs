@@ -1,4 +1,4 @@
-//! Day files in a transfer: sending them, and staging them beside the other pieces.
+//! Sends day files in a snapshot transfer, and stages the received ones on disk.
 
 use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{FILE, IncomingState, PIECE_BYTES, PieceSink, VERSION, partial_file_hash};
 use crate::StorageError;
-use crate::codec::{put_varint, seal_record};
+use crate::codec::{encode_checksummed_record, put_varint};
 use crate::day_file::{DayFile, FileId, SUFFIX};
 use crate::kv::Files;
 
@@ -36,7 +36,7 @@ pub(crate) fn send_file(
         id.encode_into(&mut body);
         put_varint(&mut body, offset);
         body.extend(file.read_verified(offset, PIECE_BYTES as u64)?);
-        if !sink(seal_record(VERSION, &body)) {
+        if !sink(encode_checksummed_record(VERSION, &body)) {
             return Ok(false);
         }
     }
@@ -44,12 +44,12 @@ pub(crate) fn send_file(
 }
 
 impl IncomingState {
-    pub(crate) fn file_path(&self, id: FileId) -> PathBuf {
+    pub(crate) fn staged_file_path(&self, id: FileId) -> PathBuf {
         self.dir.join(format!("{:032x}{SUFFIX}", id.hash))
     }
 
     /// Whether a day file is staged completely.
-    pub fn has_file(&self, id: FileId) -> bool {
+    pub fn has_complete_day_file(&self, id: FileId) -> bool {
         self.files.contains(&id.hash)
     }
 
@@ -63,12 +63,16 @@ impl IncomingState {
         Ok(())
     }
 
-    /// Stages a file that this node has already.
-    pub(crate) fn link_file(&mut self, files: &dyn Files, file: &DayFile) -> Result<(), StorageError> {
+    /// Adds a day file that this node already has to the staged snapshot, by linking it.
+    pub(crate) fn link_local_day_file(
+        &mut self,
+        files: &dyn Files,
+        file: &DayFile,
+    ) -> Result<(), StorageError> {
         let id = file.record.id;
-        if !self.has_file(id) {
+        if !self.has_complete_day_file(id) {
             files
-                .export_link(&file.name, &self.file_path(id))
+                .export_by_hard_link(&file.name, &self.staged_file_path(id))
                 .map_err(|error| self.io_error("link a day file into", &error))?;
             self.files.insert(id.hash);
         }
@@ -96,7 +100,7 @@ impl IncomingState {
             std::fs::remove_file(&path).map_err(io_error)?;
             return Err(corrupt("its content does not match its hash"));
         }
-        std::fs::rename(&path, self.file_path(id)).map_err(io_error)?;
+        std::fs::rename(&path, self.staged_file_path(id)).map_err(io_error)?;
         self.files.insert(id.hash);
         Ok(())
     }

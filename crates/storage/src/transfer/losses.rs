@@ -1,4 +1,5 @@
-//! Completes a transfer without some of its day files and pieces, for the restore of a corrupt backup.
+//! Completes a snapshot transfer without some of its day files and pieces, to restore what is left
+//! of a corrupt backup.
 //!
 //! The content of a lost piece is unknown, but its neighbours bound it: a shard sends its days in order, then the records of
 //! its day files, and then its state, which begins with the mark. Only days can be left out.
@@ -7,12 +8,12 @@ use std::collections::BTreeSet;
 
 use model::ShardId;
 
-use super::{IncomingState, RECORDS, Subject, VERSION, family_number};
+use super::{IncomingState, RECORDS, Subject, VERSION, column_family_number};
 use crate::StorageError;
-use crate::codec::{Reader, put_bytes, seal_record};
+use crate::codec::{Reader, encode_checksummed_record, put_bytes};
 use crate::day_file::{FileRecord, format_date};
 use crate::kv::Family;
-use crate::shard::{StateRecordKind, describe_state, file_key, parse_file_key};
+use crate::shard::{StateRecordKind, day_file_key, describe_state_record, parse_day_file_key};
 
 /// The length in bytes of a key's prefix: retention class, day and shard.
 const DAY_PREFIX_LEN: usize = 9;
@@ -22,9 +23,10 @@ const SEAL_TENANT: [u8; 4] = [0xff; 4];
 type Record<'a> = (&'a [u8], &'a [u8]);
 
 impl IncomingState {
-    /// Completes the transfer, instead of receiving the last piece. `lost_pieces` are positions
-    /// among all pieces with records, and `day_files` is the number of files that the snapshot
-    /// should have. Returns descriptions of the lost data, or `None` if the rest is unusable.
+    /// Completes a snapshot transfer from which data is missing, in place of receiving the end
+    /// piece. `lost_pieces` are the positions of the missing pieces among all pieces with records,
+    /// and `day_files` is the number of files that the snapshot should have. Returns descriptions
+    /// of the lost data, or `None` if the rest is unusable.
     pub fn finish_with_losses(
         &mut self,
         lost_pieces: &BTreeSet<usize>,
@@ -52,9 +54,9 @@ impl IncomingState {
             match split_records(&buffer, family, shard) {
                 Some(records) => {
                     let Some(kept) = filter.filter_records(self, family, records) else { return Ok(None) };
-                    self.append_piece(family, &kept)?;
+                    self.stage_records_as_piece(family, &kept)?;
                 }
-                // The rest of a record that began in the lost piece.
+                // Skip the remainder of a record that began in the lost piece.
                 None if filter.follows_gap => {}
                 None => return Ok(None),
             }
@@ -64,27 +66,27 @@ impl IncomingState {
             return Ok(None);
         }
 
-        self.write_order()?;
+        self.write_piece_order_file()?;
         self.is_complete = true;
         Ok(Some(filter.losses))
     }
 
-    fn append_piece(&mut self, family: Family, records: &[Record<'_>]) -> Result<(), StorageError> {
-        let mut body = vec![RECORDS, family_number(family), 0];
+    fn stage_records_as_piece(&mut self, family: Family, records: &[Record<'_>]) -> Result<(), StorageError> {
+        let mut body = vec![RECORDS, column_family_number(family), 0];
         for (key, value) in records {
             put_bytes(&mut body, key);
             put_bytes(&mut body, value);
         }
-        self.receive_piece(&seal_record(VERSION, &body)).map(drop)
+        self.receive_piece(&encode_checksummed_record(VERSION, &body)).map(drop)
     }
 }
 
 /// Returns the day of a page or index key of `shard`. These keys have the same prefix as the key of
 /// the day's file.
 fn day_of_shard_key(key: &[u8], shard: ShardId) -> Option<i64> {
-    let mut probe_key = file_key(0, shard);
+    let mut probe_key = day_file_key(0, shard);
     probe_key[..DAY_PREFIX_LEN].copy_from_slice(key.get(..DAY_PREFIX_LEN)?);
-    parse_file_key(&probe_key).filter(|(found, _)| *found == shard).map(|(_, day)| day)
+    parse_day_file_key(&probe_key).filter(|(found, _)| *found == shard).map(|(_, day)| day)
 }
 
 /// Splits `bytes` into records. Returns `None` unless they consist of whole records of `shard`.
@@ -105,12 +107,13 @@ fn split_records(bytes: &[u8], family: Family, shard: ShardId) -> Option<Vec<Rec
     Some(records)
 }
 
-/// Removes the records that refer to lost data.
+/// Filters a corrupt snapshot's records, removing those that refer to lost day files or pieces.
 struct LossFilter {
     shard: ShardId,
     follows_gap: bool,
     previous_day: Option<i64>,
-    /// A day whose label index may lack parts. Without its seal it is indexed again, as after a salvage.
+    /// The day whose label index may be incomplete. Its seal marker is dropped, so that the day is
+    /// indexed again, as after a salvage.
     unsealed_day: Option<i64>,
     file_records: usize,
     losses: Vec<String>,
@@ -128,7 +131,8 @@ impl LossFilter {
         }
     }
 
-    /// Returns the records of a piece that are kept, or `None` if state records before it are lost.
+    /// Returns the records of a piece that do not refer to lost data, or `None` if the snapshot is
+    /// unusable because state records before the piece are lost.
     fn filter_records<'a>(
         &mut self,
         incoming: &IncomingState,
@@ -137,12 +141,12 @@ impl LossFilter {
     ) -> Option<Vec<Record<'a>>> {
         let first_key = records.first()?.0;
         let day = day_of_shard_key(first_key, self.shard)
-            .filter(|_| family != Family::State && parse_file_key(first_key).is_none());
+            .filter(|_| family != Family::State && parse_day_file_key(first_key).is_none());
         if std::mem::take(&mut self.follows_gap) {
-            if family == Family::State && describe_state(first_key).1 != StateRecordKind::Mark {
+            if family == Family::State && describe_state_record(first_key).1 != StateRecordKind::Mark {
                 return None;
             }
-            self.record_gap(day);
+            self.record_lost_days(day);
             self.unsealed_day = day.filter(|_| family == Family::Index);
         }
 
@@ -153,9 +157,9 @@ impl LossFilter {
 
         let mut kept = Vec::new();
         for (key, value) in records {
-            if let Some((shard, day)) = parse_file_key(key) {
+            if let Some((shard, day)) = parse_day_file_key(key) {
                 self.file_records += 1;
-                if !incoming.has_file(FileRecord::decode(value).ok()?.id) {
+                if !incoming.has_complete_day_file(FileRecord::decode(value).ok()?.id) {
                     self.losses.push(format!("shard {shard}: the day file of {}", format_date(day)));
                     continue;
                 }
@@ -167,7 +171,7 @@ impl LossFilter {
         Some(kept)
     }
 
-    fn record_gap(&mut self, next_day: Option<i64>) {
+    fn record_lost_days(&mut self, next_day: Option<i64>) {
         let days = match (self.previous_day.map(format_date), next_day.map(format_date)) {
             (Some(first), Some(last)) if first == last => format!(", of {first}"),
             (Some(first), Some(last)) => format!(", between {first} and {last}"),

@@ -1,51 +1,57 @@
-//! The kinds of pieces in a transfer.
+//! The kinds of pieces (messages) that make up a snapshot transfer.
 
 use model::LogIndex;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{BEGIN, END, FILE, FILES, PIECE_BYTES, RECORDS, SAME, Subject, VERSION};
 use crate::StorageError;
-use crate::codec::{DecodeError, Reader, open_record};
+use crate::codec::{DecodeError, Reader, decode_checksummed_record};
 use crate::day_file::FileId;
 
-/// A piece whose checksum was verified.
+/// A decoded piece of a snapshot transfer, whose checksum was verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece<'a> {
-    /// Precedes the records, with the mark at which they were read.
+    /// Starts the snapshot's records: the Raft group, and the log index and Raft state at which the
+    /// records were read.
     Begin(Subject, LogIndex, &'a [u8]),
-    /// Records of the database, by the hash of the piece.
+    /// A piece of database records, identified by its hash.
     Records(u128),
     /// A placeholder for the records with this hash, which the receiver already has.
     Same(u128),
-    /// Bytes of a day file at an offset.
+    /// A range of a day file: the file's id, the offset and the bytes.
     File(FileId, u64, &'a [u8]),
-    /// The day files that belong to the state, sent or not.
+    /// The list of all day files in the snapshot, including those that were not sent because the
+    /// receiver has them.
     Files(Vec<FileId>),
-    /// The end, with the number of pieces with records.
+    /// Ends the transfer, and gives the number of record pieces so that missing ones are detected.
     End(u64),
 }
 
 impl<'a> Piece<'a> {
     /// Decodes a piece. Fails if it is corrupt or of an unknown kind.
     pub fn decode(piece: &'a [u8]) -> Result<Self, StorageError> {
-        Self::read(piece)
+        Self::verify_and_parse(piece)
             .map_err(|error| StorageError::corrupt("a state chunk from another node", error.to_string()))
     }
 
-    fn read(piece: &'a [u8]) -> Result<Self, DecodeError> {
-        let body = open_record(VERSION, piece)?;
+    fn verify_and_parse(piece: &'a [u8]) -> Result<Self, DecodeError> {
+        let body = decode_checksummed_record(VERSION, piece)?;
         let mut reader = Reader::new(body);
         Ok(match reader.read_u8()? {
             BEGIN => {
-                let subject = Subject::from_number(reader.read_varint()?)
+                let subject = Subject::from_group_number(reader.read_varint()?)
                     .ok_or_else(|| reader.invalid_field("subject"))?;
                 Self::Begin(subject, LogIndex(reader.read_varint()?), reader.read_bytes()?)
             }
             RECORDS => Self::Records(xxh3_128(body)),
             SAME => Self::Same(reader.read_u128()?),
-            FILE => Self::File(FileId::read(&mut reader)?, reader.read_varint()?, reader.remaining_bytes()),
+            FILE => {
+                Self::File(FileId::decode_from(&mut reader)?, reader.read_varint()?, reader.remaining_bytes())
+            }
             FILES => Self::Files(
-                (0..reader.read_count(17)?).map(|_| FileId::read(&mut reader)).collect::<Result<_, _>>()?,
+                (0..reader.read_count(17)?)
+                    .map(|_| FileId::decode_from(&mut reader))
+                    .collect::<Result<_, _>>()?,
             ),
             END => Self::End(reader.read_varint()?),
             _ => return Err(reader.invalid_field("kind")),
@@ -53,8 +59,8 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// Returns the hash that a receiver lists as known if it has only the first `bytes` of the day file
-/// with this `hash`.
+/// Returns the hash by which a receiver reports to the sender that it has only the first `bytes` of
+/// the day file with this `hash`, so that the transfer can resume there.
 pub fn partial_file_hash(hash: u128, bytes: u64) -> u128 {
     hash.wrapping_add(1 + u128::from(bytes / PIECE_BYTES as u64))
 }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 
 use crate::production::client::Api;
-use crate::production::wait::{now_ms, wait_for};
+use crate::production::wait::{now_ms, retry_until_ok};
 use crate::receivers::{Received, Receivers};
 use crate::remote_write::Series;
 
@@ -50,21 +50,21 @@ impl Incidents {
         Self { shared, receivers }
     }
 
-    pub(super) fn begin(&self, name: &'static str, region: usize) {
+    pub(super) fn begin_incident(&self, name: &'static str, region: usize) {
         self.shared.lock().by_name.insert(name, Incident { region, ended_ms: None });
     }
 
-    pub(super) fn end(&self, name: &str) -> Result<()> {
+    pub(super) fn end_incident(&self, name: &str) -> Result<()> {
         self.shared.lock().by_name.get_mut(name).context("unknown incident")?.ended_ms = Some(now_ms());
         Ok(())
     }
 
-    pub(super) fn end_all(&self) -> Result<()> {
-        self.ongoing_names().into_iter().try_for_each(|name| self.end(name))
+    pub(super) fn end_all_incidents(&self) -> Result<()> {
+        self.ongoing_incident_names().into_iter().try_for_each(|name| self.end_incident(name))
     }
 
     /// Returns the sorted names of the incidents that have not ended.
-    pub(super) fn ongoing_names(&self) -> Vec<&'static str> {
+    pub(super) fn ongoing_incident_names(&self) -> Vec<&'static str> {
         let shared = self.shared.lock();
         shared
             .by_name
@@ -74,9 +74,10 @@ impl Incidents {
             .collect()
     }
 
-    /// Waits for a state, but fails as soon as a notification is wrong.
+    /// Waits until `check_state` succeeds, but fails as soon as a wrong notification arrives.
+    /// `state` describes the awaited state.
     pub(super) fn wait_until(&self, state: &str, check_state: impl Fn() -> Result<()>) -> Result<()> {
-        wait_for(state, || match self.check() {
+        retry_until_ok(state, || match self.check_received_notifications() {
             Ok(()) => check_state().map(Ok),
             violation => Ok(violation),
         })?
@@ -84,17 +85,21 @@ impl Incidents {
 
     /// Waits until every incident has paged.
     pub(super) fn wait_for_notifications(&self) -> Result<()> {
-        self.wait_for_status("firing", |_| true)
+        self.wait_for_notifications_with_status("firing", |_| true)
     }
 
     /// Waits until every incident that has ended is resolved.
     pub(super) fn wait_for_resolutions(&self) -> Result<()> {
-        self.wait_for_status("resolved", |incident| incident.ended_ms.is_some())
+        self.wait_for_notifications_with_status("resolved", |incident| incident.ended_ms.is_some())
     }
 
-    fn wait_for_status(&self, status: &str, is_due: impl Fn(&Incident) -> bool) -> Result<()> {
+    fn wait_for_notifications_with_status(
+        &self,
+        status: &str,
+        is_due: impl Fn(&Incident) -> bool,
+    ) -> Result<()> {
         self.wait_until("the receiver is notified", || {
-            let received = self.receivers.received(PATH);
+            let received = self.receivers.notifications_at(PATH);
             for (name, _) in self.shared.lock().by_name.iter().filter(|(_, incident)| is_due(incident)) {
                 let is_received = received.iter().any(|notification| {
                     incident_name(notification) == *name && notification.body["status"] == status
@@ -105,8 +110,8 @@ impl Incidents {
         })
     }
 
-    pub(super) fn check(&self) -> Result<()> {
-        let received = self.receivers.received(PATH);
+    pub(super) fn check_received_notifications(&self) -> Result<()> {
+        let received = self.receivers.notifications_at(PATH);
         let shared = self.shared.lock();
         ensure!(shared.failure.is_none(), "writing the incidents: {:?}", shared.failure);
         check_notifications(&received, &shared.by_name)
@@ -127,7 +132,7 @@ fn write_samples(regions: &[Api; 2], shared: &Weak<Mutex<Shared>>) -> Result<()>
             let series: Vec<Series> =
                 incidents.iter().filter(|(_, incident)| incident.region == region).map(sample).collect();
             if !series.is_empty() {
-                api.write(&series)?;
+                api.write_series(&series)?;
             }
         }
         std::thread::park_timeout(SAMPLE_INTERVAL);

@@ -1,5 +1,6 @@
-//! Stream aggregation of the counters of short-lived pods, with a second sender that lags. The total never falls or runs
-//! ahead, and in the end every interval has its true count.
+//! Stream aggregation of the counters of short-lived pods, with a second sender that lags. The
+//! aggregated total must never decrease or exceed the sent count, and in the end every interval
+//! must have its true count.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +12,21 @@ use crate::cluster::Cluster;
 use crate::production::client::{Api, Request};
 use crate::production::config::Config;
 use crate::production::sender::{Round, Sender};
-use crate::production::wait::{now_ms, wait_for};
+use crate::production::wait::{now_ms, retry_until_ok};
 use crate::remote_write::Series;
 use crate::tls::User;
 
 const TOTAL: &str = "jobs_total:6s_without_instance_total";
 const INCREASE: &str = "jobs_total:6s_without_instance_increase";
 const INTERVAL_MS: i64 = 6_000;
-/// The number of concurrent pods of each sender. Each pod counts one job per round.
+/// The number of concurrent pods that each sender simulates. Each pod's job counter increases by
+/// one per batch.
 const PODS: usize = 3;
 const ROUNDS_PER_POD: usize = 20;
-/// How far the timestamps of each sender are behind.
+/// How far the sample timestamps of each sender lag behind the current time, in ms.
 const LAGS_MS: [i64; 2] = [0, 120_000];
-/// The age of the input that a checkpoint waits for. Newer input would cost an evaluation interval each time.
+/// The minimum age of the input that must be aggregated at a checkpoint. Waiting for newer input
+/// would cost an evaluation interval each time.
 const CHECKPOINT_AGE_MS: i64 = 20_000;
 
 #[derive(Default)]
@@ -33,7 +36,7 @@ pub(super) struct Aggregation {
     checkpoints: Vec<(i64, usize)>,
 }
 
-fn encode(rounds: &[Round], lag_ms: i64) -> Result<Request> {
+fn encode_job_counters(rounds: &[Round], lag_ms: i64) -> Result<Request> {
     let mut batch = Vec::new();
     for round in rounds {
         for pod in 0..PODS {
@@ -50,8 +53,9 @@ fn encode(rounds: &[Round], lag_ms: i64) -> Result<Request> {
 }
 
 impl Aggregation {
-    /// Returns the number of jobs that were sent, by the end of their aggregation interval.
-    fn sent_jobs(&self) -> BTreeMap<i64, f64> {
+    /// Returns the number of jobs that were sent in each aggregation interval, keyed by the end of
+    /// the interval.
+    fn sent_jobs_by_interval(&self) -> BTreeMap<i64, f64> {
         let mut jobs = BTreeMap::new();
         for (sender, lag_ms) in self.senders.iter().zip(LAGS_MS) {
             for round in sender.sent_rounds() {
@@ -63,7 +67,7 @@ impl Aggregation {
     }
 
     fn wait_for_total(&mut self, api: &Api, expected: usize) -> Result<()> {
-        wait_for("the total has caught up", || {
+        retry_until_ok("the total has caught up", || {
             let total = api.with_user(User::Shop).query_value(TOTAL, now_ms())?.unwrap_or_default();
             ensure!(total >= expected as f64, "I27 total: {total} of {expected} jobs are counted");
             Ok(())
@@ -74,8 +78,8 @@ impl Aggregation {
 }
 
 impl Workload for Aggregation {
-    fn configure(&self, config: &mut Config) -> Result<()> {
-        config.add(json!({"isobar": {"stream_aggregation": [{
+    fn add_config(&self, config: &mut Config) -> Result<()> {
+        config.merge_fragment(json!({"isobar": {"stream_aggregation": [{
             "tenant": "shop",
             "match": "jobs_total",
             "interval": "6s",
@@ -87,24 +91,25 @@ impl Workload for Aggregation {
         Ok(())
     }
 
-    fn start(&mut self, cluster: &Cluster) -> Result<()> {
-        self.senders = LAGS_MS
-            .map(|lag_ms| Sender::start(cluster, User::Shop, now_ms(), move |rounds| encode(rounds, lag_ms)));
+    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+        self.senders = LAGS_MS.map(|lag_ms| {
+            Sender::start(cluster, User::Shop, now_ms(), move |rounds| encode_job_counters(rounds, lag_ms))
+        });
         Ok(())
     }
 
-    fn advance(&mut self, api: &Api) -> Result<()> {
+    fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         let mut jobs = 0;
         for sender in &mut self.senders {
             sender.wait_for_progress()?;
-            jobs += sender.acknowledged_before(now_ms() - CHECKPOINT_AGE_MS).len() * PODS;
+            jobs += sender.rounds_acknowledged_before(now_ms() - CHECKPOINT_AGE_MS).len() * PODS;
         }
         self.wait_for_total(api, jobs)
     }
 
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         let totals = api.with_user(User::Shop).query_samples(&format!("{TOTAL}[1d]"), now_ms())?;
-        let sent = self.sent_jobs();
+        let sent = self.sent_jobs_by_interval();
 
         let mut previous = 0.0;
         for (time, total) in totals {
@@ -116,7 +121,9 @@ impl Workload for Aggregation {
             previous = total;
         }
 
-        // A backup or a fault can fall between the deletion and the write of a revision, which the next evaluation repeats.
+        // Check only checkpoints that late samples can no longer change. A backup or a fault can
+        // fall between deleting an aggregated sample and writing its corrected value, which the
+        // next evaluation repeats.
         let is_revised = |time: i64| time <= as_of_ms - LAGS_MS[1] - CHECKPOINT_AGE_MS;
         for (time, reached) in self.checkpoints.iter().filter(|(time, _)| is_revised(*time)) {
             ensure!(previous >= *reached as f64, "I27 total: {previous}, after {reached} at {time}");
@@ -124,12 +131,12 @@ impl Workload for Aggregation {
         Ok(())
     }
 
-    fn finish(&mut self, api: &Api) -> Result<String> {
-        let jobs = (self.senders[0].stop()? + self.senders[1].stop()?) * PODS;
+    fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
+        let jobs = (self.senders[0].stop_and_drain()? + self.senders[1].stop_and_drain()?) * PODS;
         self.wait_for_total(api, jobs)?;
 
-        let expected = self.sent_jobs();
-        wait_for("every interval has its true count", || {
+        let expected = self.sent_jobs_by_interval();
+        retry_until_ok("every interval has its true count", || {
             let read = |name: &str| api.with_user(User::Shop).query_samples(&format!("{name}[1d]"), now_ms());
             let increases = BTreeMap::from_iter(read(INCREASE)?);
             ensure!(increases == expected, "I27 increase: {increases:?} instead of {expected:?}");

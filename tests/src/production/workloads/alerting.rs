@@ -16,7 +16,7 @@ use super::slo;
 use crate::cluster::Cluster;
 use crate::production::client::{Api, Request, array_items};
 use crate::production::config::Config;
-use crate::production::wait::{now_ms, wait_for};
+use crate::production::wait::{now_ms, retry_until_ok};
 use crate::receivers::{Received, Receivers};
 use crate::remote_write::Series;
 use crate::tls::User;
@@ -24,11 +24,11 @@ use crate::tls::User;
 const PATH: &str = "/pager";
 const SHOP_PATH: &str = "/shop";
 const BROKEN_PATH: &str = "/broken";
-/// The tenant's alert that goes to `BROKEN_PATH`.
+/// The name of the tenant's alert that is routed to the failing receiver at `BROKEN_PATH`.
 const UNDELIVERABLE: &str = "Undeliverable";
-/// The tenant's first incident.
+/// The number of the first incident that belongs to the tenant `shop`.
 const FIRST_OF_SHOP: usize = 1;
-/// An incident lasts for this many checkpoints, so that some span each fault.
+/// The number of checkpoints for which an incident lasts, so that some incidents span each fault.
 const OPEN_INCIDENTS: usize = 3;
 
 pub(super) struct Alerting {
@@ -52,22 +52,24 @@ fn write_incident_state(api: &Api, incident: usize, value: f64) -> Result<()> {
         ("tenant", "shop"),
     ]);
     let user = [User::Operator, User::Shop][incident % 2];
-    api.with_user(user).write(&[series.with_float(now_ms(), value)])
+    api.with_user(user).write_series(&[series.with_float(now_ms(), value)])
 }
 
-/// The number of the notification's incident, or else the name of its alert.
+/// Returns the number of the incident that a notification is about, or else the name of its alert.
 fn notification_subject(notification: &Received) -> &str {
     let labels = &notification.body["commonLabels"];
     labels["instance"].as_str().or(labels["alertname"].as_str()).unwrap_or_default()
 }
 
-/// The path of the receiver that is responsible for a subject.
+/// Returns the URL path of the receiver that must get the notifications about `subject`, an
+/// incident number or alert name.
 fn receiver_path(subject: &str) -> &'static str {
     subject.parse::<usize>().map_or(PATH, |incident| [PATH, SHOP_PATH][incident % 2])
 }
 
 impl Alerting {
-    /// An Alertmanager configuration that sends alerts to `path`, but those named `other` to `other_receiver`.
+    /// Returns an Alertmanager configuration that sends alerts to the webhook at `path`, except
+    /// that alerts named `other` go to `other_receiver`.
     fn alertmanager_config(&self, path: &str, other: &str, other_receiver: &str) -> Value {
         let webhook = |path: &str| json!([{"url": format!("http://{}{path}", self.receivers.address)}]);
         json!({
@@ -91,7 +93,7 @@ impl Alerting {
 
     /// Returns the notifications of both the operator and the tenant.
     fn received_notifications(&self) -> Vec<Received> {
-        [PATH, SHOP_PATH].map(|path| self.receivers.received(path)).concat()
+        [PATH, SHOP_PATH].map(|path| self.receivers.notifications_at(path)).concat()
     }
 
     pub(super) fn new() -> Result<Self> {
@@ -99,7 +101,7 @@ impl Alerting {
     }
 
     fn wait_for_notification(&self, wanted: &str, status: &str) -> Result<()> {
-        wait_for("the receiver is notified", || {
+        retry_until_ok("the receiver is notified", || {
             let received = self.received_notifications();
             let is_received = received.iter().any(|notification| {
                 notification_subject(notification) == wanted && notification.body["status"] == status
@@ -112,11 +114,13 @@ impl Alerting {
     fn end_incident(&mut self, api: &Api, incident: usize) -> Result<()> {
         self.wait_for_notification(&incident.to_string(), "firing")?;
         if incident == FIRST_OF_SHOP {
-            // Not earlier: until the lease holder has loaded the tenant's configuration, its alerts follow the operator's.
+            // Send the undeliverable alert only now: until the node with the alerting lease has
+            // loaded the tenant's Alertmanager configuration, the tenant's alerts are routed by the
+            // operator's.
             let alerts = json!([{"labels": {"alertname": UNDELIVERABLE}, "endsAt": "2100-01-01T00:00:00Z"}]);
             let request =
                 Request::post("/api/v2/alerts", "application/json", alerts.to_string().into_bytes());
-            api.with_user(User::Shop).send(&request)?;
+            api.with_user(User::Shop).send_expecting_success(&request)?;
         }
         self.ended_ms[incident] = Some(now_ms());
         write_incident_state(api, incident, 0.0)
@@ -124,34 +128,35 @@ impl Alerting {
 }
 
 impl Workload for Alerting {
-    fn configure(&self, config: &mut Config) -> Result<()> {
+    fn add_config(&self, config: &mut Config) -> Result<()> {
         let rules = config.write_file("rules.yml", &json!({"groups": [rule_group()]}))?;
         // Ignore `IsobarQuorumLost`, which a node correctly sends when a busy machine stalls it.
         let routing = self.alertmanager_config(PATH, "IsobarQuorumLost", "none");
         let routing = config.write_file("alertmanager.yml", &routing)?;
         let tenancy = json!({"overrides": {"shop": {"allowed_receiver_networks": ["127.0.0.0/8"]}}});
-        config.add(
+        config.merge_fragment(
             json!({"rule_files": [rules], "isobar": {"alertmanager_file": routing, "tenancy": tenancy}}),
         );
         Ok(())
     }
 
-    fn start(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
         let group = rule_group().to_string().into_bytes();
         let request = Request::post("/prometheus/config/v1/rules/production", "application/yaml", group);
         let shop = Api::for_node(cluster, 0).with_user(User::Shop);
         let routing = self.alertmanager_config(SHOP_PATH, UNDELIVERABLE, "broken").to_string();
         let document = json!({"alertmanager_config": routing}).to_string().into_bytes();
-        shop.send(&Request::post("/api/v1/alerts", "application/yaml", document))?;
-        shop.send(&request)?;
+        shop.send_expecting_success(&Request::post("/api/v1/alerts", "application/yaml", document))?;
+        shop.send_expecting_success(&request)?;
 
         self.receivers.set_status(BROKEN_PATH, 400);
         Ok(())
     }
 
-    fn advance(&mut self, api: &Api) -> Result<()> {
-        let visible: Value =
-            serde_json::from_str(&api.with_user(User::Shop).send(&Request::get("/api/v2/alerts"))?)?;
+    fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
+        let visible: Value = serde_json::from_str(
+            &api.with_user(User::Shop).send_expecting_success(&Request::get("/api/v2/alerts"))?,
+        )?;
         for incident in array_items(&visible).iter().filter_map(|alert| alert["labels"]["instance"].as_str())
         {
             ensure!(
@@ -173,18 +178,22 @@ impl Workload for Alerting {
         Ok(())
     }
 
-    fn check(&self, _api: &Api, _as_of_ms: i64) -> Result<()> {
+    fn check_stored_data(&self, _api: &Api, _as_of_ms: i64) -> Result<()> {
         let received = self.received_notifications();
         if let Some(stray) = received
             .iter()
             .find(|notification| notification.path != receiver_path(notification_subject(notification)))
         {
-            anyhow::bail!("I29 sent to {}, which is not its owner's: {}", stray.path, stray.body);
+            anyhow::bail!(
+                "I29 sent to {}, which is not the receiver of its owner: {}",
+                stray.path,
+                stray.body
+            );
         }
         check_notifications(&received, &self.ended_ms)
     }
 
-    fn finish(&mut self, api: &Api) -> Result<String> {
+    fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
         let count = self.ended_ms.len();
         for incident in count.saturating_sub(OPEN_INCIDENTS)..count {
             self.end_incident(api, incident)?;
@@ -194,8 +203,8 @@ impl Workload for Alerting {
         }
         self.wait_for_notification(slo::ALERT, "firing")?;
         self.wait_for_notification(slo::ABSENT_ALERT, "firing")?;
-        wait_for("the tenant's failing receiver is tried", || {
-            ensure!(count <= FIRST_OF_SHOP || !self.receivers.received(BROKEN_PATH).is_empty());
+        retry_until_ok("the tenant's failing receiver is tried", || {
+            ensure!(count <= FIRST_OF_SHOP || !self.receivers.notifications_at(BROKEN_PATH).is_empty());
             Ok(())
         })?;
         Ok(format!(

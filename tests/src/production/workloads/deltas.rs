@@ -1,4 +1,5 @@
-//! OTLP deltas, sent through all nodes and retried. Every stored sample is the true running total.
+//! A workload that sends OTLP delta sums through all nodes, with retries. Every stored sample must
+//! be the true running total.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ pub(super) struct Deltas {
     sender: Sender,
 }
 
-fn data_point(round: &Round) -> Value {
+fn otlp_delta_data_point(round: &Round) -> Value {
     json!({
         "startTimeUnixNano": (round.time_ms - INTERVAL_MS) * 1_000_000,
         "timeUnixNano": round.time_ms * 1_000_000,
@@ -24,9 +25,9 @@ fn data_point(round: &Round) -> Value {
 }
 
 impl Workload for Deltas {
-    fn start(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
         self.sender = Sender::start(cluster, User::Shop, now_ms(), |rounds| {
-            let points: Vec<Value> = rounds.iter().map(data_point).collect();
+            let points: Vec<Value> = rounds.iter().map(otlp_delta_data_point).collect();
             let sum = json!({"aggregationTemporality": 1, "isMonotonic": true, "dataPoints": points});
             let body = json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [{"name": "orders", "sum": sum}]}]}]});
             Ok(Request::post("/v1/metrics", "application/json", body.to_string().into_bytes()))
@@ -34,13 +35,13 @@ impl Workload for Deltas {
         Ok(())
     }
 
-    fn advance(&mut self, _api: &Api) -> Result<()> {
+    fn wait_for_progress(&mut self, _api: &Api) -> Result<()> {
         self.sender.wait_for_progress()
     }
 
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         let stored = api.with_user(User::Shop).query_samples("orders_total[1d]", now_ms())?;
-        let required = self.sender.acknowledged_before(as_of_ms).len();
+        let required = self.sender.rounds_acknowledged_before(as_of_ms).len();
         let counted = stored.len().saturating_sub(1);
         ensure!(counted >= required, "I27 total of deltas: {counted} of {required} are counted");
 
@@ -52,7 +53,7 @@ impl Workload for Deltas {
         Ok(())
     }
 
-    fn finish(&mut self, _api: &Api) -> Result<String> {
-        Ok(format!("OTLP: {} deltas counted once", self.sender.stop()?))
+    fn finish_and_summarize(&mut self, _api: &Api) -> Result<String> {
+        Ok(format!("OTLP: {} deltas counted once", self.sender.stop_and_drain()?))
     }
 }

@@ -32,13 +32,14 @@ pub(super) struct HaPair {
     queues: Vec<Queue>,
 }
 
-/// The timestamps of a replica's samples in these rounds. One replica is down for the last 20 seconds of each minute.
+/// Returns the timestamps of an HA replica's samples in these batches. One replica is down for the
+/// last 20 seconds of each minute.
 fn replica_timestamps(replica: usize, rounds: &[Round]) -> impl Iterator<Item = i64> {
     let is_up = move |round: &&Round| round.number / 30 % 2 != replica || round.number % 30 < 20;
     rounds.iter().filter(is_up).map(move |round| round.time_ms - replica as i64 * OFFSET_MS)
 }
 
-fn encode(cluster: &str, replicas: &[usize], rounds: &[Round]) -> Result<Request> {
+fn encode_replica_samples(cluster: &str, replicas: &[usize], rounds: &[Round]) -> Result<Request> {
     let series = |replica: &usize| {
         let labels = [("__name__", "pair_ms_total"), ("__replica__", NAMES[*replica]), ("cluster", cluster)];
         replica_timestamps(*replica, rounds)
@@ -52,8 +53,9 @@ fn encode(cluster: &str, replicas: &[usize], rounds: &[Round]) -> Result<Request
 }
 
 impl HaPair {
-    /// The timestamps of a pair's samples in the selected rounds.
-    fn pair_timestamps(&self, cluster: &str, rounds: impl Fn(&Sender) -> Vec<Round>) -> BTreeSet<i64> {
+    /// Returns the timestamps of the samples of both replicas of an HA pair, in the batches that
+    /// `rounds` selects.
+    fn ha_pair_timestamps(&self, cluster: &str, rounds: impl Fn(&Sender) -> Vec<Round>) -> BTreeSet<i64> {
         let mut times = BTreeSet::new();
         for queue in self.queues.iter().filter(|queue| queue.cluster == cluster) {
             let rounds = rounds(&queue.sender);
@@ -62,10 +64,10 @@ impl HaPair {
         times
     }
 
-    fn check_pair(&self, api: &Api, cluster: &str, as_of_ms: i64) -> Result<()> {
+    fn check_ha_pair_is_deduplicated(&self, api: &Api, cluster: &str, as_of_ms: i64) -> Result<()> {
         let query = format!("pair_ms_total{{cluster='{cluster}'}}[1d]");
         let stored = api.with_user(User::Shop).query_samples(&query, now_ms())?;
-        let sent = self.pair_timestamps(cluster, Sender::sent_rounds);
+        let sent = self.ha_pair_timestamps(cluster, Sender::sent_rounds);
         for (time, value) in &stored {
             ensure!(
                 sent.contains(time) && *value == *time as f64,
@@ -77,8 +79,9 @@ impl HaPair {
         }
 
         let stored: BTreeSet<i64> = stored.into_iter().map(|(time, _)| time).collect();
-        for time in self.pair_timestamps(cluster, |sender| sender.acknowledged_before(as_of_ms)) {
-            // The very first sample of the standby precedes the one that covers it.
+        for time in self.ha_pair_timestamps(cluster, |sender| sender.rounds_acknowledged_before(as_of_ms)) {
+            // Also accept a slightly later stored sample, because the standby replica's very first
+            // sample precedes the first stored one.
             let is_covered = stored.range(time - MAX_GAP_MS..=time + OFFSET_MS).next().is_some();
             ensure!(is_covered, "I1 lost: the pair has a gap before its acknowledged sample at {time}");
         }
@@ -87,41 +90,47 @@ impl HaPair {
 }
 
 impl Workload for HaPair {
-    fn configure(&self, config: &mut Config) -> Result<()> {
-        config.add(json!({"isobar": {"ha": {"enabled": true}}}));
+    fn add_config(&self, config: &mut Config) -> Result<()> {
+        config.merge_fragment(json!({"isobar": {"ha": {"enabled": true}}}));
         Ok(())
     }
 
-    fn start(&mut self, nodes: &Cluster) -> Result<()> {
-        // The first request has several samples, from which the leader learns the interval.
+    fn start_sending(&mut self, nodes: &Cluster) -> Result<()> {
+        // Start in the past, so that the first request has several samples from which the shard
+        // leader learns the scrape interval.
         let start_ms = now_ms() - 3 * INTERVAL_MS;
         let queues: [(&'static str, &'static [usize]); 3] =
             [("direct", &[0]), ("direct", &[1]), ("relayed", &[0, 1])];
         for (cluster, replicas) in queues {
-            let mut sender =
-                Sender::start(nodes, User::Shop, start_ms, move |rounds| encode(cluster, replicas, rounds));
+            let mut sender = Sender::start(nodes, User::Shop, start_ms, move |rounds| {
+                encode_replica_samples(cluster, replicas, rounds)
+            });
             sender.wait_for_progress()?;
             self.queues.push(Queue { cluster, replicas, sender });
         }
         Ok(())
     }
 
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        self.check_pair(api, "direct", as_of_ms)?;
-        self.check_pair(api, "relayed", as_of_ms).context("behind the relay")
+    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+        self.check_ha_pair_is_deduplicated(api, "direct", as_of_ms)?;
+        self.check_ha_pair_is_deduplicated(api, "relayed", as_of_ms).context("behind the relay")
     }
 
-    fn finish(&mut self, _api: &Api) -> Result<String> {
+    fn finish_and_summarize(&mut self, _api: &Api) -> Result<String> {
         // Wait for progress only here, not at every checkpoint, because requests are held for ten
         // seconds during a failover.
         let end_ms = now_ms() - 2 * INTERVAL_MS;
         for Queue { sender, .. } in &mut self.queues {
-            while sender.acknowledged_before(i64::MAX).last().is_none_or(|round| round.time_ms < end_ms) {
+            while sender
+                .rounds_acknowledged_before(i64::MAX)
+                .last()
+                .is_none_or(|round| round.time_ms < end_ms)
+            {
                 sender.wait_for_progress()?;
             }
         }
         let [direct, relayed] =
-            ["direct", "relayed"].map(|cluster| self.pair_timestamps(cluster, Sender::sent_rounds).len());
+            ["direct", "relayed"].map(|cluster| self.ha_pair_timestamps(cluster, Sender::sent_rounds).len());
         Ok(format!("HA pairs: {direct} samples sent directly, {relayed} through a relay"))
     }
 }

@@ -11,7 +11,7 @@ use super::scrapes::scrape_config;
 use crate::cluster::Cluster;
 use crate::peer::{ChildGuard, start_prometheus};
 use crate::production::client::{Api, Request};
-use crate::production::wait::{now_ms, wait_for};
+use crate::production::wait::{now_ms, retry_until_ok};
 use crate::scrape_targets::{METRIC, Stubs};
 use crate::tls::{PASSWORD, Security, User};
 
@@ -38,15 +38,15 @@ impl Prometheus {
         })
     }
 
-    fn reload(&self, config: &serde_json::Value) -> Result<()> {
+    fn write_and_reload_config(&self, config: &serde_json::Value) -> Result<()> {
         std::fs::write(self.directory.path().join("prometheus.yml"), config.to_string())?;
-        self.api.send(&Request::post("/-/reload", "text/plain", Vec::new())).map(drop)
+        self.api.send_expecting_success(&Request::post("/-/reload", "text/plain", Vec::new())).map(drop)
     }
 }
 
 impl Workload for Prometheus {
-    fn start(&mut self, cluster: &Cluster) -> Result<()> {
-        self.reload(&json!({
+    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+        self.write_and_reload_config(&json!({
             "scrape_configs": [scrape_config(&self.stubs, TARGETS)],
             "remote_write": [{
                 "url": format!("https://{}/api/v1/write", cluster.https_addresses[0]),
@@ -57,11 +57,12 @@ impl Workload for Prometheus {
         }))
     }
 
-    /// Prometheus sends each series in order, so a series may lag but never has a gap.
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    /// Checks that each stored series is a prefix of Prometheus's own copy. Prometheus sends each
+    /// series in order, so it may lag but never has a gap.
+    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         let query = format!("{METRIC}[5m]");
-        let stored = api.with_user(User::Shop).query(&query, as_of_ms)?;
-        let scraped = self.api.query(&query, as_of_ms)?;
+        let stored = api.with_user(User::Shop).instant_query(&query, as_of_ms)?;
+        let scraped = self.api.instant_query(&query, as_of_ms)?;
 
         for series in stored {
             let original = scraped.iter().find(|original| original.labels == series.labels);
@@ -72,14 +73,14 @@ impl Workload for Prometheus {
         Ok(())
     }
 
-    fn finish(&mut self, api: &Api) -> Result<String> {
+    fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
         let query = "{job='stubs'}[1d]";
         let end_ms = now_ms();
-        let samples: usize = wait_for("the cluster has all samples of Prometheus", || {
-            let scraped = self.api.query(query, end_ms)?;
+        let samples: usize = retry_until_ok("the cluster has all samples of Prometheus", || {
+            let scraped = self.api.instant_query(query, end_ms)?;
             ensure!(scraped.len() >= TARGETS, "Prometheus has only {} series", scraped.len());
             ensure!(
-                api.with_user(User::Shop).query(query, end_ms)? == scraped,
+                api.with_user(User::Shop).instant_query(query, end_ms)? == scraped,
                 "I1 lost: the samples differ"
             );
             Ok(scraped.iter().map(|series| series.samples.len()).sum())

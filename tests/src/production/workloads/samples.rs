@@ -10,7 +10,7 @@ use crate::cluster::{CLUSTER_TIMEOUT, Cluster};
 use crate::load::{Intensity, Load, ProgressMark};
 use crate::oracle::{Reader, Writer};
 use crate::production::client::Api;
-use crate::production::wait::{now_ms, wait_for};
+use crate::production::wait::{now_ms, retry_until_ok};
 use crate::scenario::check_histories;
 
 const INTENSITY: Intensity = Intensity { writers: 1, readers: 1, slowdown: 25 };
@@ -22,7 +22,7 @@ pub(super) struct Samples {
     clock: Arc<dyn Clock>,
     addresses: Vec<String>,
     load: Option<Load>,
-    /// Earlier writers, each with the time by which all its rounds were acknowledged.
+    /// The finished writers, each with the time by which all its write requests were acknowledged.
     finished: Vec<(Writer, i64)>,
     reads: usize,
 }
@@ -41,7 +41,7 @@ impl Samples {
         Ok(())
     }
 
-    fn finish_load(&mut self, api: &Api) -> Result<()> {
+    fn stop_load_and_check_history(&mut self, api: &Api) -> Result<()> {
         let Some(load) = self.load.take() else { return Ok(()) };
         let progressed = load.wait_for_progress(
             &ProgressMark { acked: vec![0; INTENSITY.writers], reads: 0 },
@@ -49,13 +49,13 @@ impl Samples {
             0,
             CLUSTER_TIMEOUT,
         );
-        let mut done = load.finish()?;
+        let mut done = load.stop_clients()?;
 
         let mut reader = Reader::new(INTENSITY.readers, Arc::clone(&self.clock));
         for writer in &mut done.writers {
-            wait_for("all rounds are acknowledged and read", || {
-                writer.retry_unknown(&api.address)?;
-                ensure!(writer.unknown_round_count() == 0, "{writer:?}");
+            retry_until_ok("all rounds are acknowledged and read", || {
+                writer.retry_unacknowledged_writes(&api.address)?;
+                ensure!(writer.unknown_outcome_write_count() == 0, "{writer:?}");
                 reader.read_samples(writer.spec(), 0, &api.address)
             })?;
         }
@@ -70,26 +70,27 @@ impl Samples {
 }
 
 impl Workload for Samples {
-    fn start(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
         self.addresses.clone_from(&cluster.addresses);
         self.start_load()
     }
 
-    fn advance(&mut self, api: &Api) -> Result<()> {
-        self.finish_load(api)?;
+    fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
+        self.stop_load_and_check_history(api)?;
         self.start_load()
     }
 
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         // Every sample has a different value, so one query covers all earlier writers.
         let query =
             "sum by (writer) (sum_over_time(oracle[1d]) or histogram_sum(sum_over_time(oracle_native[1d])))";
-        let stored = api.query(query, now_ms())?;
+        let stored = api.instant_query(query, now_ms())?;
 
         for (writer, _) in self.finished.iter().filter(|(_, finished_ms)| *finished_ms <= as_of_ms) {
-            let shape = writer.spec();
-            let id = shape.id.to_string();
-            let expected: f64 = (0..writer.acked_rounds() as u64).map(|round| shape.round_sum(round)).sum();
+            let spec = writer.spec();
+            let id = spec.id.to_string();
+            let expected: f64 =
+                (0..writer.acked_write_count() as u64).map(|round| spec.sum_of_round_values(round)).sum();
             let sum =
                 stored.iter().find(|series| series.labels["writer"] == id).map(|series| series.samples[0].1);
             ensure!(sum == Some(expected), "I9 sums: writer {id} has {sum:?} instead of {expected}");
@@ -97,10 +98,13 @@ impl Workload for Samples {
         Ok(())
     }
 
-    fn finish(&mut self, api: &Api) -> Result<String> {
-        self.finish_load(api)?;
-        let samples: u64 =
-            self.finished.iter().map(|(writer, _)| writer.acked_rounds() as u64 * writer.spec().series).sum();
+    fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
+        self.stop_load_and_check_history(api)?;
+        let samples: u64 = self
+            .finished
+            .iter()
+            .map(|(writer, _)| writer.acked_write_count() as u64 * writer.spec().series)
+            .sum();
         Ok(format!("remote write: {samples} samples acknowledged, {} reads checked", self.reads))
     }
 }
@@ -108,8 +112,8 @@ impl Workload for Samples {
 impl Drop for Samples {
     fn drop(&mut self) {
         if let Some(load) = self.load.take() {
-            // The run has failed already; this only stops the threads.
-            let _ = load.finish();
+            // Ignore errors: the run has already failed, and this only stops the client threads.
+            let _ = load.stop_clients();
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Targets that the nodes share: all keep being scraped, and each stored sample is one scrape of its own target.
+//! A workload of scrape targets that the nodes share. All targets must keep being scraped, and each
+//! stored sample must come from one scrape of its own target.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -6,7 +7,7 @@ use serde_json::{Value, json};
 use super::Workload;
 use crate::production::client::Api;
 use crate::production::config::Config;
-use crate::production::wait::{now_ms, wait_for};
+use crate::production::wait::{now_ms, retry_until_ok};
 use crate::scrape_targets::{METRIC, Stubs};
 
 const TARGETS: usize = 6;
@@ -24,7 +25,8 @@ impl Scrapes {
     }
 }
 
-/// A job whose targets have their path as `instance`.
+/// Returns a scrape job for the stub targets, each of which has its metrics path as `instance`
+/// label.
 pub(super) fn scrape_config(stubs: &Stubs, targets: usize) -> Value {
     let groups: Vec<Value> = (0..targets)
         .map(|number| format!("/{number}"))
@@ -34,15 +36,15 @@ pub(super) fn scrape_config(stubs: &Stubs, targets: usize) -> Value {
 }
 
 impl Workload for Scrapes {
-    fn configure(&self, config: &mut Config) -> Result<()> {
-        config.add(json!({"scrape_configs": [scrape_config(&self.stubs, TARGETS)]}));
+    fn add_config(&self, config: &mut Config) -> Result<()> {
+        config.merge_fragment(json!({"scrape_configs": [scrape_config(&self.stubs, TARGETS)]}));
         Ok(())
     }
 
-    fn advance(&mut self, api: &Api) -> Result<()> {
+    fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         let since_ms = self.checkpoints.last().map_or(0, |(time, _)| *time);
-        wait_for("every target is scraped again", || {
-            let fresh = api.query(&format!("timestamp({METRIC}) * 1000 > {since_ms}"), now_ms())?;
+        retry_until_ok("every target is scraped again", || {
+            let fresh = api.instant_query(&format!("timestamp({METRIC}) * 1000 > {since_ms}"), now_ms())?;
             ensure!(fresh.len() == TARGETS, "I21: only these have new samples: {fresh:?}");
             Ok(())
         })?;
@@ -52,9 +54,9 @@ impl Workload for Scrapes {
         Ok(())
     }
 
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        let stored = api.query(&format!("{METRIC}[1d]"), as_of_ms)?;
-        let scrapes = self.stubs.scrapes();
+    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+        let stored = api.instant_query(&format!("{METRIC}[1d]"), as_of_ms)?;
+        let scrapes = self.stubs.recorded_scrapes();
         for series in &stored {
             let target = &series.labels["instance"];
             for (time, number) in &series.samples {
@@ -80,8 +82,8 @@ impl Workload for Scrapes {
         Ok(())
     }
 
-    fn finish(&mut self, api: &Api) -> Result<String> {
-        self.advance(api)?;
+    fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
+        self.wait_for_progress(api)?;
         Ok(format!("scrapes: {} stored", self.checkpoints.last().map_or(0, |(_, count)| *count)))
     }
 }

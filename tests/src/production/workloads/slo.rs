@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::production::client::{Api, Request};
 use crate::production::config::Config;
 use crate::production::sender::Sender;
-use crate::production::wait::{now_ms, wait_for};
+use crate::production::wait::{now_ms, retry_until_ok};
 use crate::remote_write::Series;
 use crate::tls::User;
 
@@ -24,7 +24,7 @@ pub(super) struct Slo {
     sender: Sender,
 }
 
-fn absent_service() -> Value {
+fn absent_service_slo_file() -> Value {
     let slo = json!({
         "name": "availability",
         "objective": 99,
@@ -35,8 +35,8 @@ fn absent_service() -> Value {
         "alerting": {
             "page_alert": {"disable": true},
             "ticket_alert": {"disable": true},
-            // The cluster evaluates this alert before the service has written its samples, which
-            // must not page.
+            // The cluster evaluates this alert before the service has written its samples, so `for`
+            // must be long enough to prevent a page then.
             "no_data_alert": {"window": "30s", "for": "40s"},
         },
     });
@@ -44,7 +44,7 @@ fn absent_service() -> Value {
 }
 
 impl Workload for Slo {
-    fn configure(&self, config: &mut Config) -> Result<()> {
+    fn add_config(&self, config: &mut Config) -> Result<()> {
         let slo = json!({
             "name": "availability",
             "objective": 99.9,
@@ -56,16 +56,16 @@ impl Workload for Slo {
         });
         let file = config
             .write_file("slo.yml", &json!({"version": "prometheus/v1", "service": "api", "slos": [slo]}))?;
-        let absent_file = config.write_file("absent-slo.yml", &absent_service())?;
-        config.add(json!({"isobar": {"slo_files": [file, absent_file]}}));
+        let absent_file = config.write_file("absent-slo.yml", &absent_service_slo_file())?;
+        config.merge_fragment(json!({"isobar": {"slo_files": [file, absent_file]}}));
         Ok(())
     }
 
-    fn start(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
         let last_requests =
             Series::from_labels(&[("__name__", "gone_total"), ("code", "200"), ("job", ABSENT_SERVICE)]);
         Api::for_node(cluster, 0)
-            .write(&[last_requests.with_float(now_ms() - 1_000, 1.0).with_float(now_ms(), 2.0)])?;
+            .write_series(&[last_requests.with_float(now_ms() - 1_000, 1.0).with_float(now_ms(), 2.0)])?;
 
         self.sender = Sender::start(cluster, User::Operator, now_ms(), |rounds| {
             Request::remote_write(&REQUESTS_PER_ROUND.map(|(code, count)| {
@@ -83,11 +83,11 @@ impl Workload for Slo {
         Ok(())
     }
 
-    fn advance(&mut self, _api: &Api) -> Result<()> {
+    fn wait_for_progress(&mut self, _api: &Api) -> Result<()> {
         self.sender.wait_for_progress()
     }
 
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         for (code, count) in REQUESTS_PER_ROUND {
             let selector = format!("requests_total{{code='{code}'}}");
             self.sender.check_series(api, &selector, as_of_ms, |round| (round * count) as f64)?;
@@ -98,8 +98,8 @@ impl Workload for Slo {
         Ok(())
     }
 
-    fn finish(&mut self, api: &Api) -> Result<String> {
-        wait_for("the SLO has a recent error ratio", || {
+    fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
+        retry_until_ok("the SLO has a recent error ratio", || {
             ensure!(api.query_value(&format!("{RATIO}[1m]"), now_ms())?.is_some());
             Ok(())
         })?;

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::production::client::{Api, Request};
 use crate::production::config::Config;
 use crate::production::sender::Sender;
-use crate::production::wait::{now_ms, wait_for};
+use crate::production::wait::{now_ms, retry_until_ok};
 use crate::receivers::Receivers;
 use crate::remote_write::Series;
 use crate::tls::User;
@@ -29,7 +29,7 @@ pub(super) struct Tenants {
     recorded_ms: Option<i64>,
 }
 
-fn trial_series(instance: usize) -> Series {
+fn trial_tenant_series(instance: usize) -> Series {
     Series::from_labels(&[
         ("__name__", "trial_rounds"),
         ("instance", &instance.to_string()),
@@ -39,7 +39,7 @@ fn trial_series(instance: usize) -> Series {
 
 impl Tenants {
     /// Stores the tenant's own receiver and rules, and waits for their output.
-    fn start_rules(&mut self, api: &Api) -> Result<()> {
+    fn create_rules_and_wait_for_output(&mut self, api: &Api) -> Result<()> {
         let receivers = self.receivers.insert(Receivers::start()?);
         let routing = json!({
             "route": {"receiver": "own", "group_wait": "0s", "group_interval": "1s", "repeat_interval": "1d"},
@@ -54,10 +54,14 @@ impl Tenants {
             ("/prometheus/config/v1/rules/trial", group),
         ];
         for (path, document) in documents {
-            api.send(&Request::post(path, "application/yaml", document.to_string().into_bytes()))?;
+            api.send_expecting_success(&Request::post(
+                path,
+                "application/yaml",
+                document.to_string().into_bytes(),
+            ))?;
         }
 
-        let stored_ms = wait_for("the rules of a tenant at its limit are stored", || {
+        let stored_ms = retry_until_ok("the rules of a tenant at its limit are stored", || {
             let now = now_ms();
             check_rule_output(api, now).map(|()| now)
         })?;
@@ -78,8 +82,8 @@ fn check_rule_output(api: &Api, as_of_ms: i64) -> Result<()> {
 }
 
 impl Workload for Tenants {
-    fn configure(&self, config: &mut Config) -> Result<()> {
-        config.add(json!({"isobar": {"tenancy": {
+    fn add_config(&self, config: &mut Config) -> Result<()> {
+        config.merge_fragment(json!({"isobar": {"tenancy": {
             "enabled": true,
             "limits": {"max_series": 100_000},
             "overrides": {
@@ -90,23 +94,26 @@ impl Workload for Tenants {
         Ok(())
     }
 
-    fn start(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
         self.sender = Sender::start(cluster, User::Trial, now_ms(), |rounds| {
             let with_samples = |series: Series| {
                 rounds
                     .iter()
                     .fold(series, |series, round| series.with_float(round.time_ms, round.number as f64))
             };
-            Request::remote_write(&(0..MAX_SERIES).map(trial_series).map(with_samples).collect::<Vec<_>>())
+            Request::remote_write(
+                &(0..MAX_SERIES).map(trial_tenant_series).map(with_samples).collect::<Vec<_>>(),
+            )
         });
         Ok(())
     }
 
-    fn advance(&mut self, api: &Api) -> Result<()> {
+    fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         self.sender.wait_for_progress()?;
 
-        let excess = trial_series(MAX_SERIES + self.rejected).with_float(now_ms(), 1.0);
-        let (status, body) = api.with_user(User::Trial).exchange(&Request::remote_write(&[excess])?)?;
+        let excess = trial_tenant_series(MAX_SERIES + self.rejected).with_float(now_ms(), 1.0);
+        let (status, body) =
+            api.with_user(User::Trial).send_with_retries(&Request::remote_write(&[excess])?)?;
         ensure!(
             status == 400 && body.contains("max_series"),
             "I29 limit: a series beyond it got {status} {body}"
@@ -114,19 +121,19 @@ impl Workload for Tenants {
         self.rejected += 1;
 
         if self.recorded_ms.is_none() {
-            self.start_rules(&api.with_user(User::Trial))?;
+            self.create_rules_and_wait_for_output(&api.with_user(User::Trial))?;
         }
         Ok(())
     }
 
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         let api = api.with_user(User::Trial);
         for instance in 0..MAX_SERIES {
             let selector = format!("trial_rounds{{instance='{instance}'}}");
             self.sender.check_series(&api, &selector, as_of_ms, |round| round as f64)?;
         }
 
-        let stored = api.query("count_over_time(trial_rounds[1d])", as_of_ms)?;
+        let stored = api.instant_query("count_over_time(trial_rounds[1d])", as_of_ms)?;
         ensure!(stored.len() == MAX_SERIES, "I29 limit: the tenant has stored {stored:?}");
         if self.recorded_ms.is_some_and(|since| since < as_of_ms) {
             check_rule_output(&api, as_of_ms)?;
@@ -135,25 +142,28 @@ impl Workload for Tenants {
         let others = format!(
             "{{__name__=~'.+', __name__!~'{RECORDED}|ALERTS.*'}} or ALERTS{{alertname!='TrialAtLimit'}}"
         );
-        let visible = api.query(&others, as_of_ms)?;
+        let visible = api.instant_query(&others, as_of_ms)?;
         ensure!(visible.len() == MAX_SERIES, "I29 isolation: the tenant sees {visible:?}");
 
-        let headers = [("Authorization", User::Trial.authorization()), ("X-Scope-OrgID", "shop")];
-        let (status, _) = Client::new(&api.address).request("GET", "/api/v1/labels", &headers, &[])?;
+        let headers = [("Authorization", User::Trial.authorization_header()), ("X-Scope-OrgID", "shop")];
+        let (status, _) =
+            Client::new(&api.address).fetch_status_and_body("GET", "/api/v1/labels", &headers, &[])?;
         ensure!(status == 403, "I29 isolation: a request for another tenant got {status}");
         Ok(())
     }
 
-    fn finish(&mut self, _api: &Api) -> Result<String> {
+    fn finish_and_summarize(&mut self, _api: &Api) -> Result<String> {
         let receivers = self.receivers.as_ref().context("the rules were never stored")?;
-        wait_for("the receiver of a tenant at its limit is notified", || {
-            let is_paged =
-                receivers.received(PATH).iter().any(|notification| notification.body["status"] == "firing");
+        retry_until_ok("the receiver of a tenant at its limit is notified", || {
+            let is_paged = receivers
+                .notifications_at(PATH)
+                .iter()
+                .any(|notification| notification.body["status"] == "firing");
             ensure!(is_paged, "I24 lost: the alert on a recorded series of a tenant at its limit");
             Ok(())
         })?;
 
-        let samples = self.sender.stop()? * MAX_SERIES;
+        let samples = self.sender.stop_and_drain()? * MAX_SERIES;
         Ok(format!(
             "tenant at its limit: {samples} samples stored, {} new series rejected, its alert delivered",
             self.rejected

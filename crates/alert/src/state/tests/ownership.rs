@@ -1,4 +1,4 @@
-//! An alert belongs to the tenant that raised it, whatever its labels.
+//! Tests that an alert belongs to the tenant that raised it, whatever its labels.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const LABELS: &str = "alertname=A tenant=shop";
 struct NoTransport;
 
 impl Transport for NoTransport {
-    fn send<'a>(
+    fn send_request<'a>(
         &'a self,
         _: &'a HttpConfigYaml,
         _: &'a Request,
@@ -50,11 +50,11 @@ fn multi_tenant_harness(has_config: bool) -> Harness {
     Harness { config: Config { tenants, ..config_with_receiver("operator") }, ..new_harness() }
 }
 
-fn owned_alert(text: &str, owner: Option<&str>, minute: i64, end_minute: i64) -> Alert {
+fn alert_owned_by_tenant(text: &str, owner: Option<&str>, minute: i64, end_minute: i64) -> Alert {
     Alert {
         owner: owner.map(str::to_owned),
         updated_at: START + minute * MINUTE,
-        ..test_alert(text, 0, end_minute)
+        ..alert_with_labels(text, 0, end_minute)
     }
 }
 
@@ -70,16 +70,17 @@ impl Harness {
     ) -> Vec<String> {
         self.state.insert_alerts(
             &self.config,
-            vec![owned_alert(text, owner, minute, end_minute)],
+            vec![alert_owned_by_tenant(text, owner, minute, end_minute)],
             START + minute * MINUTE,
         );
-        let sent = self.flush_at(minute);
-        self.finish_all(true);
+        let sent = self.flush_at_minute(minute);
+        self.finish_all_notifications(true);
         sent
     }
 
-    /// Continues from the records, as the next lease holder does.
-    fn fail_over(&mut self, records: &mut BTreeMap<Vec<u8>, Option<Vec<u8>>>, minute: i64) {
+    /// Simulates a failover: restores the state from the persisted records, as the next lease
+    /// holder does.
+    fn simulate_failover(&mut self, records: &mut BTreeMap<Vec<u8>, Option<Vec<u8>>>, minute: i64) {
         records.extend(self.state.take_changes());
         let kept = records.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
         self.state = State::from_records(kept).0;
@@ -88,7 +89,7 @@ impl Harness {
 }
 
 #[test]
-fn equal_labels_of_two_owners_are_two_alerts_in_either_order() {
+fn alerts_of_two_tenants_with_equal_labels_stay_separate() {
     for [(first, to_first), (second, to_second)] in
         [[(OPERATOR, "operator"), (SHOP, "shop")], [(SHOP, "shop"), (OPERATOR, "operator")]]
     {
@@ -125,7 +126,7 @@ fn equal_labels_of_two_owners_are_two_alerts_in_either_order() {
 }
 
 #[test]
-fn silences_and_inhibition_follow_the_owner() {
+fn silences_and_inhibition_apply_only_to_the_owning_tenant() {
     let mut harness = multi_tenant_harness(true);
     for tenant in ["shop", TenantId::ANONYMOUS] {
         let mut silence =
@@ -136,28 +137,31 @@ fn silences_and_inhibition_follow_the_owner() {
     }
 
     harness.insert_and_flush("alertname=Outage tenant=shop", OPERATOR, 1, 999);
-    // Alert relabelling may have changed the label of a tenant's alert.
+    // A tenant's alert may have a different `tenant` label or none, because of alert relabelling.
     for (text, owner) in
         [(LABELS, OPERATOR), (LABELS, SHOP), ("alertname=A", SHOP), ("alertname=A tenant=bank", SHOP)]
     {
-        let suppression =
-            harness.state.suppression_of(&harness.config, &owned_alert(text, owner, 1, 999), START + MINUTE);
+        let suppression = harness.state.suppression_for_alert(
+            &harness.config,
+            &alert_owned_by_tenant(text, owner, 1, 999),
+            START + MINUTE,
+        );
         assert_eq!(suppression.silenced_by, [owner.unwrap()], "{text}");
         assert_eq!(suppression.inhibited_by.len(), usize::from(owner == OPERATOR), "{text}");
     }
 }
 
 #[test]
-fn an_upgrade_pages_the_operator_once() {
+fn rolling_upgrade_notifies_the_operator_only_once() {
     for has_config in [false, true] {
         let mut harness = multi_tenant_harness(has_config);
         let mut records = BTreeMap::new();
         let mut sent = harness.insert_and_flush(LABELS, None, 1, 999);
-        harness.fail_over(&mut records, 2);
+        harness.simulate_failover(&mut records, 2);
         sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 2, 999));
-        // The rule moves to a node of the earlier version.
+        // The rule moves to a node that runs an earlier Isobar version, whose alerts have no owner.
         sent.extend(harness.insert_and_flush(LABELS, None, 4, 999));
-        harness.fail_over(&mut records, 6);
+        harness.simulate_failover(&mut records, 6);
         sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 6, 999));
         sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 8, 8));
 

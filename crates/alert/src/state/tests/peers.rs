@@ -1,4 +1,4 @@
-//! Two regions with the same global alerts.
+//! Tests of two regions that evaluate the same global alerts.
 
 use super::*;
 
@@ -7,7 +7,7 @@ const FIRST: [&str; 1] = ["pager 1+0 first notification"];
 
 /// Returns two regions in which the global alert fires. The second is on standby with a delay of
 /// two minutes.
-fn two_firing_regions() -> [Harness; 2] {
+fn two_regions_with_firing_alert() -> [Harness; 2] {
     [0, 2 * MINUTE].map(|delay| {
         let mut region = new_harness();
         region.state.standby_delay = delay;
@@ -16,8 +16,8 @@ fn two_firing_regions() -> [Harness; 2] {
     })
 }
 
-fn sync_state(from: &Harness, to: &mut Harness, minute: i64) {
-    let sent = serde_json::to_vec(&from.state.shared_state(
+fn sync_peer_state(from: &Harness, to: &mut Harness, minute: i64) {
+    let sent = serde_json::to_vec(&from.state.state_to_share_with_peers(
         &["A".to_owned()].into(),
         |_| true,
         START + minute * MINUTE,
@@ -32,53 +32,53 @@ fn sync_state(from: &Harness, to: &mut Harness, minute: i64) {
 #[test]
 fn the_standby_notifies_unless_the_other_region_has_delivered() {
     for is_delivered in [true, false] {
-        let [mut eu, mut us] = two_firing_regions();
+        let [mut eu, mut us] = two_regions_with_firing_alert();
         us.fire_alerts(0, &["alertname=A severity=critical"]);
-        assert_eq!(eu.flush_at(1), FIRST);
-        assert_eq!(us.flush_at(1), FIRST, "the local alert does not wait");
-        eu.finish_all(is_delivered);
-        sync_state(&eu, &mut us, 1);
-        assert!(us.flush_at(2).is_empty());
-        assert_eq!(us.flush_at(3).is_empty(), is_delivered);
+        assert_eq!(eu.flush_at_minute(1), FIRST);
+        assert_eq!(us.flush_at_minute(1), FIRST, "the local alert does not wait");
+        eu.finish_all_notifications(is_delivered);
+        sync_peer_state(&eu, &mut us, 1);
+        assert!(us.flush_at_minute(2).is_empty());
+        assert_eq!(us.flush_at_minute(3).is_empty(), is_delivered);
     }
 }
 
 #[test]
-fn an_alert_that_ends_during_the_wait_is_not_lost() {
-    let [_, mut us] = two_firing_regions();
-    assert!(us.flush_at(1).is_empty());
+fn alert_that_resolves_during_the_standby_delay_is_still_notified() {
+    let [_, mut us] = two_regions_with_firing_alert();
+    assert!(us.flush_at_minute(1).is_empty());
     us.resolve_alert(2, GLOBAL, 0);
-    assert_eq!(us.flush_at(3), FIRST);
-    us.finish_all(true);
-    assert!(us.flush_at(6).is_empty());
-    assert_eq!(us.flush_at(8), ["pager 0+1 all alerts resolved"]);
+    assert_eq!(us.flush_at_minute(3), FIRST);
+    us.finish_all_notifications(true);
+    assert!(us.flush_at_minute(6).is_empty());
+    assert_eq!(us.flush_at_minute(8), ["pager 0+1 all alerts resolved"]);
 }
 
 #[test]
-fn returning_region_sends_no_duplicates() {
-    let [mut eu, mut us] = two_firing_regions();
-    assert_eq!(eu.flush_at(1), FIRST);
-    eu.finish_all(true);
-    sync_state(&eu, &mut us, 1);
+fn recovered_region_sends_no_duplicate_notifications() {
+    let [mut eu, mut us] = two_regions_with_firing_alert();
+    assert_eq!(eu.flush_at_minute(1), FIRST);
+    eu.finish_all_notifications(true);
+    sync_peer_state(&eu, &mut us, 1);
 
     us.state.standby_delay = 0;
     us.resolve_alert(4, GLOBAL, 0);
-    assert_eq!(us.flush_at(6), ["pager 0+1 all alerts resolved"]);
-    us.finish_all(true);
+    assert_eq!(us.flush_at_minute(6), ["pager 0+1 all alerts resolved"]);
+    us.finish_all_notifications(true);
 
-    sync_state(&us, &mut eu, 7);
-    assert!(eu.flush_at(7).is_empty(), "eu has not evaluated the rule yet");
+    sync_peer_state(&us, &mut eu, 7);
+    assert!(eu.flush_at_minute(7).is_empty(), "eu has not evaluated the rule yet");
     eu.resolve_alert(8, GLOBAL, 0);
-    sync_state(&us, &mut eu, 8);
-    assert!(eu.flush_at(12).is_empty());
+    sync_peer_state(&us, &mut eu, 8);
+    assert!(eu.flush_at_minute(12).is_empty());
 
     eu.fire_alerts(13, &[GLOBAL]);
-    assert_eq!(eu.flush_at(14), FIRST);
+    assert_eq!(eu.flush_at_minute(14), FIRST);
 }
 
 #[test]
 fn a_copied_silence_mutes_only_global_alerts_and_expires_in_both_regions() {
-    let [mut eu, mut us] = two_firing_regions();
+    let [mut eu, mut us] = two_regions_with_firing_alert();
     for name in ["A", "Local"] {
         let silence = Silence {
             id: String::new(),
@@ -95,15 +95,19 @@ fn a_copied_silence_mutes_only_global_alerts_and_expires_in_both_regions() {
         eu.state.set_silence(silence, name, START).unwrap();
     }
 
-    sync_state(&eu, &mut us, 0);
+    sync_peer_state(&eu, &mut us, 0);
     let mutes = |region: &Harness, text| {
-        region.state.silences["A"].mutes_alert(&test_alert(text, 0, 1).labels, None, START + 2 * MINUTE)
+        region.state.silences["A"].mutes_alert(
+            &alert_with_labels(text, 0, 1).labels,
+            None,
+            START + 2 * MINUTE,
+        )
     };
     assert!(us.state.silences.len() == 1 && mutes(&us, GLOBAL) && !mutes(&us, "alertname=A"));
 
     us.state.expire_silence("A", START + MINUTE);
-    sync_state(&eu, &mut us, 1);
-    sync_state(&us, &mut eu, 1);
+    sync_peer_state(&eu, &mut us, 1);
+    sync_peer_state(&us, &mut eu, 1);
     assert!(!mutes(&us, GLOBAL) && !mutes(&eu, GLOBAL));
 }
 
@@ -120,30 +124,34 @@ fn evaluate_global_rule(
     let at = START + minute * MINUTE;
     let evidence = crate::Evidence { at, regions: names(regions), missing: names(missing), is_current: true };
     let end_minute = if is_firing { minute + 1000 } else { minute };
-    let alert =
-        Alert { updated_at: at, evidence: Some(Box::new(evidence)), ..test_alert(GLOBAL, 0, end_minute) };
+    let alert = Alert {
+        updated_at: at,
+        evidence: Some(Box::new(evidence)),
+        ..alert_with_labels(GLOBAL, 0, end_minute)
+    };
     region.state.insert_alerts(&region.config, vec![alert], at);
 }
 
 #[test]
-fn resolution_waits_until_the_region_with_better_evidence_is_retired() {
+fn resolved_notification_waits_while_a_peer_fires_on_more_complete_data() {
     let mut eu = new_harness();
     let mut us = new_harness();
     evaluate_global_rule(&mut eu, 0, true, &["us", "za"], &[]);
     evaluate_global_rule(&mut us, 0, true, &["us"], &["za"]);
-    assert_eq!(us.flush_at(1), FIRST);
-    us.finish_all(true);
-    sync_state(&eu, &mut us, 1);
+    assert_eq!(us.flush_at_minute(1), FIRST);
+    us.finish_all_notifications(true);
+    sync_peer_state(&eu, &mut us, 1);
     evaluate_global_rule(&mut us, 2, false, &["us"], &["za"]);
-    assert!(us.flush_at(6).is_empty());
+    assert!(us.flush_at_minute(6).is_empty());
 
-    // The next lease holder restores the finding of eu, although eu has become unreachable.
+    // The next lease holder restores the alert state that region `eu` reported, although `eu` has
+    // become unreachable.
     let records = us.state.take_changes().into_iter().filter_map(|(key, value)| Some((key, value?)));
     us.state = State::from_records(records).0;
     us.state.resume_after_takeover(&us.config, START + 7 * MINUTE);
-    assert!(us.flush_at(12).is_empty());
-    us.state.retain_findings(&BTreeSet::new());
-    assert_eq!(us.flush_at(13), ["pager 0+1 all alerts resolved"]);
+    assert!(us.flush_at_minute(12).is_empty());
+    us.state.retain_peer_alert_states(&BTreeSet::new());
+    assert_eq!(us.flush_at_minute(13), ["pager 0+1 all alerts resolved"]);
 }
 
 #[test]
@@ -152,43 +160,43 @@ fn alert_resolved_in_another_region_is_not_repeated_until_confirmed() {
     let mut us = new_harness();
     for region in [&mut eu, &mut us] {
         evaluate_global_rule(region, 0, true, &["za"], &[]);
-        assert_eq!(region.flush_at(1), FIRST);
-        region.finish_all(true);
+        assert_eq!(region.flush_at_minute(1), FIRST);
+        region.finish_all_notifications(true);
     }
 
     evaluate_global_rule(&mut eu, 2, false, &["za"], &[]);
-    assert_eq!(eu.flush_at(6), ["pager 0+1 all alerts resolved"]);
-    eu.finish_all(true);
-    sync_state(&eu, &mut us, 7);
+    assert_eq!(eu.flush_at_minute(6), ["pager 0+1 all alerts resolved"]);
+    eu.finish_all_notifications(true);
+    sync_peer_state(&eu, &mut us, 7);
     eu.state.collect_garbage(START + 60 * MINUTE);
-    sync_state(&eu, &mut us, 60);
-    assert!(us.flush_at(70).is_empty());
+    sync_peer_state(&eu, &mut us, 60);
+    assert!(us.flush_at_minute(70).is_empty());
 
     evaluate_global_rule(&mut us, 71, true, &["za"], &[]);
-    assert_eq!(us.flush_at(75), FIRST);
+    assert_eq!(us.flush_at_minute(75), FIRST);
 }
 
 #[test]
-fn alert_from_partial_result_waits_while_a_complete_result_refutes_it() {
+fn partial_result_alert_is_held_back_while_a_peer_with_full_data_is_not_firing() {
     for is_confirmed in [true, false] {
         let mut eu = new_harness();
         let mut us = new_harness();
         us.state.complete_elsewhere = Arc::new([("other".to_owned(), ["A".to_owned()].into())].into());
         evaluate_global_rule(&mut us, 0, true, &["us"], &["za"]);
-        assert!(us.flush_at(1).is_empty());
+        assert!(us.flush_at_minute(1).is_empty());
         if is_confirmed {
             evaluate_global_rule(&mut eu, 0, true, &["us", "za"], &[]);
-            sync_state(&eu, &mut us, 1);
+            sync_peer_state(&eu, &mut us, 1);
         } else {
             // The other region no longer responds.
             us.state.complete_elsewhere = Arc::default();
         }
-        assert_eq!(us.flush_at(2), FIRST);
+        assert_eq!(us.flush_at_minute(2), FIRST);
     }
 }
 
 #[test]
-fn a_group_that_an_unreachable_region_may_resolve_is_repeated_with_every_flush() {
+fn notification_repeats_every_flush_if_an_unreachable_region_may_resolve_it() {
     for (is_unreachable, peer_has_alert, is_repeated) in
         [(true, false, true), (true, true, false), (false, false, false)]
     {
@@ -197,13 +205,17 @@ fn a_group_that_an_unreachable_region_may_resolve_is_repeated_with_every_flush()
         if peer_has_alert {
             evaluate_global_rule(&mut eu, 0, true, &["us"], &[]);
         }
-        sync_state(&eu, &mut us, 0);
+        sync_peer_state(&eu, &mut us, 0);
         us.state.unreachable_regions =
             Arc::new(is_unreachable.then(|| "other".to_owned()).into_iter().collect());
         evaluate_global_rule(&mut us, 0, true, &["us"], &["eu"]);
-        assert_eq!(us.flush_at(1), FIRST);
-        us.finish_all(true);
+        assert_eq!(us.flush_at_minute(1), FIRST);
+        us.finish_all_notifications(true);
 
-        assert_eq!(us.flush_at(6).len(), usize::from(is_repeated), "{is_unreachable} {peer_has_alert}");
+        assert_eq!(
+            us.flush_at_minute(6).len(),
+            usize::from(is_repeated),
+            "{is_unreachable} {peer_has_alert}"
+        );
     }
 }

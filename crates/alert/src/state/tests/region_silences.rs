@@ -6,7 +6,7 @@ use crate::{LatestSilences, RegionSilences};
 
 const REGION_NAMES: [&str; 3] = ["eu", "us", "za"];
 
-fn silence_for(regions: &[&str], matchers: &str) -> Silence {
+fn silence_for_regions(regions: &[&str], matchers: &str) -> Silence {
     let mut silence = Silence { matchers: parse_matchers(matchers).unwrap(), ..maintenance_silence() };
     let names: Vec<_> = regions.iter().map(|name| (*name).to_owned()).collect();
     silence.assign_to_regions(names.clone(), (regions.len() < REGION_NAMES.len()).then_some(names), None);
@@ -15,19 +15,23 @@ fn silence_for(regions: &[&str], matchers: &str) -> Silence {
 
 /// Returns whether the silence mutes each of four alerts: a local one, and global ones about eu,
 /// about za and about no region.
-fn muted_alerts(silence: &Silence, now: i64) -> [bool; 4] {
+fn which_test_alerts_are_muted(silence: &Silence, now: i64) -> [bool; 4] {
     ["", " __scope__=global source_region=eu", " __scope__=global source_region=za", " __scope__=global"].map(
         |labels| {
-            silence.mutes_alert(&test_alert(&format!("alertname=A job=db{labels}"), 0, 1).labels, None, now)
+            silence.mutes_alert(
+                &alert_with_labels(&format!("alertname=A job=db{labels}"), 0, 1).labels,
+                None,
+                now,
+            )
         },
     )
 }
 
-/// Returns the silences that a frontend polls from one region. All regions but za evaluate global
-/// rules.
-fn poll_region(regions: &[Harness; 3], index: usize) -> RegionSilences {
+/// Returns the silences that a frontend polls from one region. All regions except `za` evaluate
+/// global rules.
+fn poll_region_silences(regions: &[Harness; 3], index: usize) -> RegionSilences {
     let global_alerts = (REGION_NAMES[index] != "za").then(|| "A".to_owned()).into_iter().collect();
-    RegionSilences { silences: regions[index].state.frontend_silences(None), global_alerts }
+    RegionSilences { silences: regions[index].state.silences_created_by_frontends(None), global_alerts }
 }
 
 /// Runs one repair round of a frontend that can reach the regions in `reachable`. Returns the
@@ -35,12 +39,21 @@ fn poll_region(regions: &[Harness; 3], index: usize) -> RegionSilences {
 fn run_repair_round(regions: &mut [Harness; 3], reachable: &[usize], now: i64) -> usize {
     let mut latest = LatestSilences::default();
     for &index in reachable {
-        latest.add_region(REGION_NAMES[index], &poll_region(regions, index).silences, false);
+        latest.add_region_silences(
+            REGION_NAMES[index],
+            &poll_region_silences(regions, index).silences,
+            false,
+        );
     }
 
     let mut repairs = 0;
     for &index in reachable {
-        let missed = latest.missed_by(REGION_NAMES[index], &poll_region(regions, index), "anonymous", now);
+        let missed = latest.versions_missed_by_region(
+            REGION_NAMES[index],
+            &poll_region_silences(regions, index),
+            "anonymous",
+            now,
+        );
         for silence in missed.into_values().flatten() {
             let Harness { state, config, .. } = &mut regions[index];
             state.repair_silence(silence, None, config, now).unwrap();
@@ -51,13 +64,15 @@ fn run_repair_round(regions: &mut [Harness; 3], reachable: &[usize], now: i64) -
 }
 
 fn muted_alerts_by_region(regions: &[Harness; 3], now: i64) -> [Option<[bool; 4]>; 3] {
-    regions.each_ref().map(|region| region.state.silences.get("id").map(|silence| muted_alerts(silence, now)))
+    regions.each_ref().map(|region| {
+        region.state.silences.get("id").map(|silence| which_test_alerts_are_muted(silence, now))
+    })
 }
 
 #[test]
 fn regional_silence_mutes_global_alerts_about_that_region_everywhere() {
     let mut regions = REGION_NAMES.map(|_| new_harness());
-    regions[2].state.set_silence(silence_for(&["za"], "alertname=~\".+\""), "id", START).unwrap();
+    regions[2].state.set_silence(silence_for_regions(&["za"], "alertname=~\".+\""), "id", START).unwrap();
     run_repair_round(&mut regions, &[0, 1, 2], START);
 
     let copy = Some([false, false, true, false]);
@@ -70,27 +85,34 @@ fn regional_silence_mutes_global_alerts_about_that_region_everywhere() {
 
 #[test]
 fn user_matchers_on_the_scope_label_are_preserved() {
-    let local = silence_for(&["eu"], "job=db,__scope__!=global");
-    assert_eq!(muted_alerts(&local, START), [true, false, false, false]);
+    let local = silence_for_regions(&["eu"], "job=db,__scope__!=global");
+    assert_eq!(which_test_alerts_are_muted(&local, START), [true, false, false, false]);
 
-    let global = silence_for(&["eu"], "__scope__=global");
-    assert_eq!(muted_alerts(&global.to_global_copy("eu").to_original(), START), [false, true, false, false]);
+    let global = silence_for_regions(&["eu"], "__scope__=global");
+    assert_eq!(
+        which_test_alerts_are_muted(&global.to_global_copy("eu").revert_global_copy(), START),
+        [false, true, false, false]
+    );
 }
 
 #[test]
-fn a_silence_created_in_a_region_mutes_alerts_about_others_only_if_it_names_them() {
+fn local_silence_mutes_alerts_about_other_regions_only_by_alert_name() {
     for (matchers, names_them) in
         [("job=db", false), ("alertname=~\".+\"", false), ("alertname=~\"A|B\"", true)]
     {
         let mut silence = Silence { matchers: parse_matchers(matchers).unwrap(), ..maintenance_silence() };
         silence.scope_to_local_region("eu");
-        assert_eq!(muted_alerts(&silence, START), [true, true, names_them, true], "{matchers}");
+        assert_eq!(
+            which_test_alerts_are_muted(&silence, START),
+            [true, true, names_them, true],
+            "{matchers}"
+        );
 
-        let mut copy = Arc::new(silence).for_peers().to_global_copy("eu");
-        assert_eq!(muted_alerts(&copy, START), [false, true, names_them, true], "{matchers}");
+        let mut copy = Arc::new(silence).to_peer_version().to_global_copy("eu");
+        assert_eq!(which_test_alerts_are_muted(&copy, START), [false, true, names_them, true], "{matchers}");
         copy.clear_scope();
         assert_eq!(
-            muted_alerts(&copy, START),
+            which_test_alerts_are_muted(&copy, START),
             [false, true, names_them, true],
             "a standby that ignores the scope mutes the same alerts"
         );
@@ -98,13 +120,14 @@ fn a_silence_created_in_a_region_mutes_alerts_about_others_only_if_it_names_them
 }
 
 #[test]
-fn a_region_gets_the_creation_extension_and_expiry_that_it_missed() {
+fn missed_silence_creation_extension_and_expiry_are_repaired() {
     let mut regions = REGION_NAMES.map(|_| new_harness());
-    // The clock of eu is ahead, and us first gets a copy of the silence from its peer eu.
-    let mut silence = silence_for(&REGION_NAMES, "job=db");
+    // The clock of region `eu` is ahead, and region `us` first gets a copy of the silence directly
+    // from `eu`.
+    let mut silence = silence_for_regions(&REGION_NAMES, "job=db");
     regions[0].state.set_silence(silence.clone(), "id", START + MINUTE).unwrap();
-    let shared = regions[0].state.shared_silences(&["A".to_owned()].into(), |_| true);
-    regions[1].state.merge_silences("eu", &shared, START);
+    let shared = regions[0].state.silences_to_share_with_peers(&["A".to_owned()].into(), |_| true);
+    regions[1].state.merge_peer_silences("eu", &shared, START);
     assert_eq!(run_repair_round(&mut regions, &[1, 2], START), 2);
     assert_eq!(muted_alerts_by_region(&regions, START + MINUTE), [Some([true; 4]); 3]);
 
@@ -139,8 +162,8 @@ fn sync_silences(regions: &mut [Harness; 3], has_frontend: bool, now: i64) {
         return;
     }
     for (from, to) in [(0, 1), (1, 0)] {
-        let shared = regions[from].state.shared_silences(&["A".to_owned()].into(), |_| true);
-        regions[to].state.merge_silences(REGION_NAMES[from], &shared, now);
+        let shared = regions[from].state.silences_to_share_with_peers(&["A".to_owned()].into(), |_| true);
+        regions[to].state.merge_peer_silences(REGION_NAMES[from], &shared, now);
     }
 }
 
@@ -177,7 +200,7 @@ fn region_returning_after_weeks_learns_that_a_silence_has_ended() {
         let returned_at = START + MONTH / 2;
         sync_silences(&mut regions, has_frontend, returned_at);
         assert_eq!(muted_alerts_by_region(&regions, returned_at)[..2], [Some([false; 4]); 2]);
-        assert!(!regions[0].state.silences["id"].is_listed(returned_at));
+        assert!(!regions[0].state.silences["id"].is_within_retention(returned_at));
 
         sync_silences(&mut regions, has_frontend, START + MONTH + 1);
         assert_eq!(
@@ -223,10 +246,12 @@ fn a_silence_is_repaired_only_for_its_own_tenant() {
             Silence { id: "id".into(), tenant: Some("a".into()), updated_at: START, ..maintenance_silence() };
         silence.assign_to_regions(REGION_NAMES.map(str::to_owned).into(), None, claimed.map(str::to_owned));
         let mut latest = LatestSilences::default();
-        latest.add_region("eu", &[silence], true);
+        latest.add_region_silences("eu", &[silence], true);
 
-        let tenants: Vec<_> =
-            latest.missed_by("us", &RegionSilences::default(), "anonymous", START).into_keys().collect();
+        let tenants: Vec<_> = latest
+            .versions_missed_by_region("us", &RegionSilences::default(), "anonymous", START)
+            .into_keys()
+            .collect();
         assert_eq!(tenants, Vec::from_iter(is_repaired.then(|| Some("a".to_owned()))));
     }
 

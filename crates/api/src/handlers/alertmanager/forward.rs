@@ -10,7 +10,7 @@ use model::{Code, Failure};
 use serde::{Deserialize, Serialize};
 
 use crate::error::ApiError;
-use crate::http::body::read_limited;
+use crate::http::body::read_body_limited;
 use crate::params::alerting_tenant;
 use crate::state::{AlertingLeaseHolder, ApiState};
 
@@ -20,7 +20,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between two attempts to forward a request.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A forwarded request without its body.
+/// The method, URI, tenant and content type of an Alertmanager request that is forwarded to the
+/// lease holder.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ForwardedRequestHead {
     pub(crate) method: String,
@@ -32,7 +33,7 @@ pub(crate) struct ForwardedRequestHead {
     pub(crate) of_client: bool,
 }
 
-/// The response to a forwarded request, without its body.
+/// The status and content type of the response to a forwarded Alertmanager request.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ForwardedResponseHead {
     pub(crate) status: u16,
@@ -88,7 +89,7 @@ pub fn decode_forwarded_response(response: &[u8]) -> Result<(u16, &[u8]), Failur
 pub(crate) fn can_serve_locally(state: &ApiState, method: &Method) -> bool {
     let Some(rules) = &state.rules else { return true };
     let is_read = method == Method::GET;
-    rules.alerting.holds_lease() || is_read && rules.alerting.shows_replica()
+    rules.alerting.holds_lease() || is_read && rules.alerting.serves_from_replica()
 }
 
 /// Forwards the request of a client to the lease holder, and returns its response.
@@ -96,7 +97,7 @@ pub(crate) async fn forward_request(state: &ApiState, request: Request) -> Resul
     let (parts, body) = request.into_parts();
     let tenant = alerting_tenant(&parts, state)?;
     let settings = &state.settings;
-    let body = read_limited(body, settings.max_write_bytes, settings.body_timeout).await?;
+    let body = read_body_limited(body, settings.max_alertmanager_body_bytes, settings.body_timeout).await?;
 
     let media = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let head = ForwardedRequestHead {
@@ -151,7 +152,8 @@ async fn send_with_retry(
             {
                 tokio::select! {
                     () = tokio::time::sleep(RETRY_DELAY) => {}
-                    // This node has acquired the lease, so the next attempt is served locally.
+                    // If this node acquires the alerting lease, retry at once, since the next
+                    // attempt is then served locally.
                     () = alerting.wait_for_lease() => {}
                 }
             }

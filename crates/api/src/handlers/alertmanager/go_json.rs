@@ -8,8 +8,8 @@ use std::marker::PhantomData;
 
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, IgnoredAny, MapAccess, Visitor};
 
-/// Decodes the first JSON value of `body`.
-pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<T> {
+/// Decodes the first JSON value of `body`, as leniently as Go's `encoding/json`.
+pub(crate) fn decode_lenient_json<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<T> {
     let text = replace_invalid_utf8(body);
     T::deserialize(&mut serde_json::Deserializer::from_str(&replace_lone_surrogates(&text)))
 }
@@ -40,7 +40,7 @@ fn replace_lone_surrogates(json: &str) -> Cow<'_, str> {
         if offset < next {
             continue;
         }
-        // The escaped character may be another backslash.
+        // Skip the character after the backslash, which may itself be a backslash.
         next = offset + 2;
         match code_unit_at(offset) {
             Some(0xd800..0xdc00) if matches!(code_unit_at(offset + ESCAPE_LEN), Some(0xdc00..0xe000)) => {
@@ -59,7 +59,7 @@ pub(crate) trait Fields: Default {
     fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
 }
 
-/// A JSON object, or `null` for an empty one.
+/// Deserializes a `T` from a JSON object like a Go struct. `null` gives the default value.
 pub(crate) struct Object<T>(pub(crate) T);
 
 impl<'de, T: Fields> Deserialize<'de> for Object<T> {
@@ -90,7 +90,7 @@ impl<'de, T: Fields> Visitor<'de> for ObjectVisitor<T> {
     }
 }
 
-/// Skips the value of an unknown key.
+/// Skips the value of an unknown JSON key.
 pub(super) fn skip_value<'de, A: MapAccess<'de>>(map: &mut A) -> Result<(), A::Error> {
     map.next_value::<IgnoredAny>().map(drop)
 }
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_unicode_is_replaced_as_by_go() {
+    fn invalid_unicode_is_replaced_as_in_go() {
         for (json, expected) in [
             (&b"\"St\xf6rung\""[..], "St\u{fffd}rung"),
             (b"\"\xf0\x9f\x98\" trailing \xff", "\u{fffd}\u{fffd}\u{fffd}"),
@@ -123,10 +123,10 @@ mod tests {
             (br#""\uDE00\ud83d\ud83d\ude00\ud83d\n""#, "\u{fffd}\u{fffd}\u{1f600}\u{fffd}\n"),
             (br#""\\ud83d \\\ud83d\u0041""#, "\\ud83d \\\u{fffd}A"),
         ] {
-            assert_eq!(decode::<String>(json).unwrap(), expected);
+            assert_eq!(decode_lenient_json::<String>(json).unwrap(), expected);
         }
         for json in ["\"\\ud83\"", "\"\\uéé\"", "\"a\nb\"", "\"\\"] {
-            assert!(decode::<String>(json.as_bytes()).is_err(), "{json}");
+            assert!(decode_lenient_json::<String>(json.as_bytes()).is_err(), "{json}");
         }
     }
 }

@@ -26,11 +26,14 @@ pub(crate) struct PostedAlert {
     annotations: Option<BTreeMap<String, String>>,
     starts_at: Option<String>,
     ends_at: Option<String>,
-    /// An Isobar extension that nodes send with the alerts of their rules.
+    /// The time at which the alert was last updated. An Isobar extension that nodes send with the
+    /// alerts of their rules.
     updated_at: Option<String>,
-    /// An Isobar extension, honored only for alerts from another node's rules.
+    /// The tenant whose rule raised the alert. An Isobar extension, honored only for alerts from
+    /// another node's rules.
     owner: Option<String>,
-    /// An Isobar extension, honored only for alerts from another node's rules.
+    /// The evaluation behind an alert of a global rule. An Isobar extension, honored only for
+    /// alerts from another node's rules.
     evidence: Option<Box<alert::Evidence>>,
     generator_url: Option<String>,
 }
@@ -43,7 +46,8 @@ impl Fields for PostedAlert {
             "startsat" => &mut self.starts_at,
             "endsat" => &mut self.ends_at,
             "generatorurl" => &mut self.generator_url,
-            // Alertmanager does not know these keys, so a client may send anything in them.
+            // Alertmanager ignores these keys, so a client may send any JSON type in them, and that
+            // must not be an error.
             "updatedat" | "owner" => {
                 let field = if name == "owner" { &mut self.owner } else { &mut self.updated_at };
                 *field = map.next_value::<serde_json::Value>()?.as_str().map(str::to_owned);
@@ -62,13 +66,13 @@ impl Fields for PostedAlert {
 
 /// Returns whether `text` is empty, an absolute path or a URI with a scheme.
 fn is_uri(text: &str) -> bool {
-    let is_scheme = |is_scheme: &str| {
-        is_scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && is_scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+    let is_valid_scheme = |is_valid_scheme: &str| {
+        is_valid_scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+            && is_valid_scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
     };
     text.is_empty()
         || text.starts_with('/')
-        || text.split_once(':').is_some_and(|(before, _)| is_scheme(before))
+        || text.split_once(':').is_some_and(|(before, _)| is_valid_scheme(before))
 }
 
 impl PostedAlert {
@@ -76,8 +80,8 @@ impl PostedAlert {
     /// error messages.
     fn to_alert(&self, index: usize, from_rules: bool) -> Result<Alert, RequestRejection> {
         let generator_url = self.generator_url.clone().unwrap_or_default();
-        // The link of a rule depends on its node's external URL. An invalid one is no reason to
-        // drop an alert.
+        // The generator URL of a rule's alert is not validated: it depends on the node's external
+        // URL, and an invalid one is no reason to drop the alert.
         if !from_rules && !is_uri(&generator_url) {
             let shown = truncate_for_message(&generator_url);
             return Err(RequestRejection::Schema(
@@ -110,11 +114,12 @@ impl PostedAlert {
             updated_at,
             timeout: false,
             generator_url,
-            // The alert belongs to the operator, unless the request has a tenant, which
-            // `Alerting::take` then sets as the owner.
+            // A client's alert belongs to the anonymous tenant, unless the request has a tenant,
+            // which `Alerting::put_alerts` then sets as the owner.
             owner: if from_rules { self.owner.clone() } else { Some(model::TenantId::ANONYMOUS.to_owned()) },
             evidence: self.evidence.clone().filter(|_| from_rules),
-            // Earlier versions do not mark the requests of clients, but those have no `updatedAt`.
+            // Nodes of earlier versions forward client requests without marking them, so these look
+            // like alerts from rules. They differ in having no `updatedAt`.
             expiry: if from_rules && (1..ends_at).contains(&updated_at) {
                 Expiry::Held
             } else {
@@ -140,7 +145,7 @@ fn decode_alerts(
             Err(error) => {
                 if let RequestRejection::Message(_, text) | RequestRejection::Schema(_, text) = &error {
                     let labels = Labels::from_pairs(posted.labels.iter().flatten()).unwrap_or_default();
-                    alerting.count_dropped(DropReason::Invalid, &[labels], text);
+                    alerting.record_dropped_alerts(DropReason::Invalid, &[labels], text);
                 }
                 errors.push(error);
             }
@@ -158,16 +163,17 @@ pub(crate) async fn post_alerts(
     let alerting = require_alerting(&state, &parts)?;
     let from_rules = parts.extensions.get::<FromRules>().is_some();
     let body = read_json_body(&state, Request::from_parts(parts, body)).await?;
-    let counter = alerting.clone();
+    let drop_counter = alerting.clone();
     let (alerts, rejected) =
-        run_on_query_thread(move || decode_alerts(&body, from_rules, &counter)).await??;
-    let IntakeReport { invalid, table_full: left_out, over_limit } = alerting.put_alerts(alerts).await?;
+        run_on_query_thread(move || decode_alerts(&body, from_rules, &drop_counter)).await??;
+    let IntakeReport { invalid, table_full, over_limit } = alerting.put_alerts(alerts).await?;
 
     let mut errors = Vec::new();
-    if left_out + over_limit > 0 {
+    if table_full + over_limit > 0 {
         let reason = if over_limit > 0 { "the tenant has reached max_alerts" } else { "too many alerts" };
-        let message = format!("{} new alerts were dropped: {reason}", left_out + over_limit);
-        // A node would retry at once and hold up its other alerts; its rules resend them anyway.
+        let message = format!("{} new alerts were dropped: {reason}", table_full + over_limit);
+        // Alerts from another node's rules get no retryable error: that node would retry at once
+        // and delay its other alerts, and its rules resend them anyway.
         if !from_rules {
             return Err(Failure::unavailable(message, RETRY_AFTER_WHEN_FULL).into());
         }
@@ -198,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn alerts_are_decoded_as_by_go() {
+    fn posted_alerts_are_decoded_as_leniently_as_in_go() {
         let alert = parse_alert(
             r#"{"Labels": {"a": "0", "a": "1", "b": null, "": ""}, "LABELS": {"C": "2"}, "annotations": {"log": null},
                 "StartsAt": "1970-01-02", "startsAt": null, "endsAt": null, "generatorUrl": "http://x",
@@ -214,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn alerts_rejected_by_alertmanager_are_rejected() {
+    fn invalid_alerts_get_the_same_error_codes_as_in_alertmanager() {
         for (json, expected) in [
             (" \n", 602),
             ("null", 602),

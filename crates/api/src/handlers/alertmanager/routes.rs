@@ -1,4 +1,4 @@
-//! The routing tree, and the routes that an alert with given labels takes.
+//! Serves the Alertmanager routing tree, and the routes that an alert with given labels takes.
 
 use alert::Route;
 use axum::extract::State;

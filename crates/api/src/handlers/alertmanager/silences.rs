@@ -14,10 +14,10 @@ use serde::de::MapAccess;
 
 use super::go_json::{Fields, Object, read_string_map, skip_value};
 use super::{
-    RequestRejection, flag_or_true, format_date_time, parse_json_body, parse_matchers_param,
-    parse_posted_time, push_field, push_map, read_json_body, require_alerting, tenant_alerting,
+    RequestRejection, bool_param_or_true, format_date_time, parse_json_body, parse_matchers_param,
+    parse_posted_time, push_string_field, push_string_map, read_json_body, require_alerting, tenant_alerting,
 };
-use crate::encode::{push_list, push_string};
+use crate::encode::{push_json_array, push_json_string};
 use crate::handlers::region_matchers::is_region_matcher;
 use crate::http::body::json_response;
 use crate::http::offload::run_on_query_thread;
@@ -26,32 +26,32 @@ use crate::state::{ApiState, SharedState};
 
 fn push_silence(out: &mut String, silence: &Silence, now: i64) {
     out.push_str(r#"{"id":"#);
-    push_string(out, &silence.id);
+    push_json_string(out, &silence.id);
     out.push_str(r#","status":{"state":"#);
-    push_string(out, silence.state(now).as_str());
+    push_json_string(out, silence.state_at(now).as_str());
     out.push('}');
-    push_field(out, "updatedAt", &format_date_time(silence.updated_at));
+    push_string_field(out, "updatedAt", &format_date_time(silence.updated_at));
 
     out.push_str(r#","annotations":"#);
-    push_map(out, &silence.annotations);
-    push_field(out, "comment", &silence.comment);
-    push_field(out, "createdBy", &silence.created_by);
-    push_field(out, "endsAt", &format_date_time(silence.ends_at));
+    push_string_map(out, &silence.annotations);
+    push_string_field(out, "comment", &silence.comment);
+    push_string_field(out, "createdBy", &silence.created_by);
+    push_string_field(out, "endsAt", &format_date_time(silence.ends_at));
 
     out.push_str(r#","matchers":"#);
-    push_list(out, &silence.matchers, |out, matcher| {
+    push_json_array(out, &silence.matchers, |out, matcher| {
         let is_equal = matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex);
         let is_regex = matches!(matcher.op(), MatchOp::Regex | MatchOp::NotRegex);
         out.push_str(&format!(r#"{{"isEqual":{is_equal},"isRegex":{is_regex}"#));
-        push_field(out, "name", matcher.name());
-        push_field(out, "value", matcher.value());
+        push_string_field(out, "name", matcher.name());
+        push_string_field(out, "value", matcher.value());
         out.push('}');
     });
 
-    push_field(out, "startsAt", &format_date_time(silence.starts_at));
+    push_string_field(out, "startsAt", &format_date_time(silence.starts_at));
     if let Some(schedule) = &silence.schedule {
         out.push_str(r#","timeIntervals":"#);
-        out.push_str(schedule.json());
+        out.push_str(schedule.as_json());
     }
     out.push('}');
 }
@@ -65,7 +65,7 @@ pub(crate) fn silence_to_json(silence: &Silence) -> String {
 /// Returns the sort key of a silence: active ones by end time, then pending ones by start time,
 /// then expired ones, latest first.
 fn silence_sort_key(silence: &Silence, now: i64) -> (u8, i64, Reverse<i64>) {
-    match silence.state(now) {
+    match silence.state_at(now) {
         SilenceState::Active => (0, silence.ends_at, Reverse(0)),
         SilenceState::Pending => (1, silence.starts_at, Reverse(0)),
         SilenceState::Expired => (2, 0, Reverse(silence.ends_at)),
@@ -78,9 +78,9 @@ pub(crate) async fn list_silences(
 ) -> Result<Response, RequestRejection> {
     let filter = parse_matchers_param(&params, "filter").map_err(RequestRejection::bad_request)?;
     let states = [
-        (SilenceState::Active, flag_or_true(&params, "active")),
-        (SilenceState::Pending, flag_or_true(&params, "pending")),
-        (SilenceState::Expired, flag_or_true(&params, "expired")),
+        (SilenceState::Active, bool_param_or_true(&params, "active")),
+        (SilenceState::Pending, bool_param_or_true(&params, "pending")),
+        (SilenceState::Expired, bool_param_or_true(&params, "expired")),
     ];
     let now = state.clock.now_ms();
     let Some(alerting) = tenant_alerting(&state, &params) else { return Ok(json_response("[]".into())) };
@@ -90,19 +90,19 @@ pub(crate) async fn list_silences(
         silences.retain(|silence| {
             // A filter selects silences that contain an identical matcher; it is not evaluated
             // against labels.
-            states.contains(&(silence.state(now), true))
-                && silence.is_listed(now)
+            states.contains(&(silence.state_at(now), true))
+                && silence.is_within_retention(now)
                 && filter.iter().all(|wanted| silence.matchers.contains(wanted))
         });
         silences.sort_by_key(|silence| silence_sort_key(silence, now));
         let mut out = String::new();
-        push_list(&mut out, &silences, |out, silence| push_silence(out, silence, now));
+        push_json_array(&mut out, &silences, |out, silence| push_silence(out, silence, now));
         out
     });
     Ok(json_response(text.await?))
 }
 
-/// Fails if `id` is not a UUID.
+/// Fails if the silence ID `id` is not a UUID.
 pub(crate) fn validate_silence_id(id: &str) -> Result<(), RequestRejection> {
     let groups: Vec<usize> = id.split('-').map(str::len).collect();
     if groups == [8, 4, 4, 4, 12] && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit()) {
@@ -253,7 +253,10 @@ pub(crate) fn decode_silence(body: &[u8]) -> Result<Silence, RequestRejection> {
     })
 }
 
-pub(crate) async fn read_silence(state: &ApiState, request: Request) -> Result<Silence, RequestRejection> {
+pub(crate) async fn read_and_validate_silence(
+    state: &ApiState,
+    request: Request,
+) -> Result<Silence, RequestRejection> {
     let body = read_json_body(state, request).await?;
     decode_posted_silence(state, &body)
 }
@@ -272,8 +275,8 @@ pub(crate) fn decode_posted_silence(state: &ApiState, body: &[u8]) -> Result<Sil
     Ok(silence)
 }
 
-/// Returns the ID for a new silence: the one that a frontend has chosen for all regions, or a
-/// random one.
+/// Returns the ID for a new silence: the one that a multi-region frontend has chosen for all
+/// regions, or a random one.
 pub(crate) fn new_silence_id(params: &Params) -> Result<String, RequestRejection> {
     match params.get("new_id") {
         "" => Ok(alert::random_uuid().map_err(model::Failure::internal)?),
@@ -290,7 +293,7 @@ pub(crate) async fn post_silence(
     let params = Params::from_url(&parts.uri)?;
     let alerting = require_alerting(&state, &parts)?;
     let id = new_silence_id(&params)?;
-    let silence = read_silence(&state, Request::from_parts(parts, body)).await?;
+    let silence = read_and_validate_silence(&state, Request::from_parts(parts, body)).await?;
     store_silence(&state, &alerting, &params, silence, id).await
 }
 
@@ -302,7 +305,8 @@ pub(crate) async fn store_silence(
     mut silence: Silence,
     id: String,
 ) -> Result<Response, RequestRejection> {
-    // Only a frontend passes `new_id`, and only a frontend may set the scope of a silence.
+    // Only a multi-region frontend passes `new_id`, and only such a frontend may set the regions to
+    // which a silence applies.
     if params.get("new_id").is_empty() {
         silence.clear_scope();
         let region_matcher = silence.matchers.iter().find(|matcher| is_region_matcher(matcher));
@@ -326,7 +330,7 @@ pub(crate) async fn store_silence(
         }
     })?;
     let mut out = String::from(r#"{"silenceID":"#);
-    push_string(&mut out, &id);
+    push_json_string(&mut out, &id);
     out.push('}');
     Ok(json_response(out))
 }

@@ -10,7 +10,7 @@ use model::TenantId;
 
 use crate::error::{ApiError, ErrorKind};
 use crate::http::access::Caller;
-use crate::http::body::read_limited;
+use crate::http::body::read_body_limited;
 use crate::http::web::Role;
 use crate::params::{Params, alerting_tenant};
 use crate::state::{AlertmanagerConfigStore, ApiState, SharedState};
@@ -46,7 +46,7 @@ pub(crate) async fn get_config_or_alerts(
         return crate::handlers::region::lists::list_alerts(State(state), params).await;
     }
 
-    // The configuration contains secrets.
+    // Reading the Alertmanager configuration requires the admin role, because it contains secrets.
     request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
     let (store, tenant) = config_store_and_tenant(&state, &request.into_parts().0)?;
     let not_found =
@@ -55,16 +55,25 @@ pub(crate) async fn get_config_or_alerts(
     Ok((headers, store.get_config(&tenant)?.ok_or_else(not_found)?).into_response())
 }
 
-pub(crate) async fn set_config(State(state): SharedState, request: Request) -> Result<StatusCode, ApiError> {
+pub(crate) async fn set_tenant_config(
+    State(state): SharedState,
+    request: Request,
+) -> Result<StatusCode, ApiError> {
     let (parts, body) = request.into_parts();
     let (store, tenant) = config_store_and_tenant(&state, &parts)?;
     store
-        .set_config(tenant, Some(read_limited(body, MAX_BYTES, state.settings.body_timeout).await?.into()))
+        .set_config(
+            tenant,
+            Some(read_body_limited(body, MAX_BYTES, state.settings.body_timeout).await?.into()),
+        )
         .await?;
     Ok(StatusCode::CREATED)
 }
 
-pub(crate) async fn delete_config(State(state): SharedState, request: Parts) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete_tenant_config(
+    State(state): SharedState,
+    request: Parts,
+) -> Result<StatusCode, ApiError> {
     let (store, tenant) = config_store_and_tenant(&state, &request)?;
     store.set_config(tenant, None).await?;
     Ok(StatusCode::OK)

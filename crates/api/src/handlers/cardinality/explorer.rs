@@ -1,4 +1,5 @@
-//! `/api/v1/status/cardinality`: a day compared with the day before, for the web UI and `isobar tsdb analyze`.
+//! The cardinality explorer (`/api/v1/status/cardinality`), which compares a day with the day
+//! before, for the web UI and `isobar tsdb analyze`.
 
 use std::collections::HashMap;
 
@@ -10,7 +11,7 @@ use model::{METRIC_NAME, Matcher, TimeRange};
 use serde_json::{Value, json};
 
 use super::reads::ReadsByName;
-use super::{DAY_MS, count_series, parse_row_limit, series_count_request, suggestions, top_ranked};
+use super::{DAY_MS, count_series, parse_row_limit, series_count_request, suggestions, top_ranked_names};
 use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
 use crate::http::offload::run_on_query_thread;
@@ -62,14 +63,14 @@ pub(super) async fn explore_cardinality(
     let mut comparison = DayComparison {
         day: count_series(&state, selected.clone()).await?,
         previous: count_series(&state, previous_day).await?,
-        reads: ReadsByName::collect_reads(&state, &selected.tenant, range).await?,
+        reads: ReadsByName::collect_metric_reads(&state, &selected.tenant, range).await?,
         matchers: selected.matchers.clone(),
         order,
         limit,
     };
 
     let warnings = std::mem::take(&mut comparison.reads.warnings);
-    let suggestions = suggestions::suggest_reductions(&state, &selected, &comparison.day).await?;
+    let suggestions = suggestions::suggest_series_reductions(&state, &selected, &comparison.day).await?;
     let mut data = run_on_query_thread(move || comparison.to_json()).await?;
     (data["date"], data["suggestions"]) =
         (format_rfc3339(start).split('T').next().into(), suggestions.into());
@@ -88,7 +89,7 @@ impl DayComparison {
         if self.order == SortOrder::Growth { now as i64 - before as i64 } else { 0 }
     }
 
-    fn metric_bytes(&self, metric: &str) -> u64 {
+    fn metric_disk_bytes(&self, metric: &str) -> u64 {
         self.day.bytes_by_metric.get(metric).copied().unwrap_or(0)
     }
 
@@ -100,7 +101,7 @@ impl DayComparison {
             |(value, series)| {
                 let before = previous.get(value).copied().unwrap_or(0);
                 let bytes = if self.order == SortOrder::Disk && label == METRIC_NAME {
-                    self.metric_bytes(value)
+                    self.metric_disk_bytes(value)
                 } else {
                     0
                 };
@@ -108,15 +109,15 @@ impl DayComparison {
             },
         );
 
-        let rows = top_ranked(ranked, self.limit).into_iter().map(|(value, (.., series, before))| {
+        let rows = top_ranked_names(ranked, self.limit).into_iter().map(|(value, (.., series, before))| {
             let mut matchers = self.matchers.clone();
             matchers.retain(|matcher| matcher.name() != label);
             matchers.push(Matcher::equal(label, value));
-            let selector = suggestions::selector_text(&matchers);
+            let selector = suggestions::format_selector(&matchers);
             let mut row = json!({"name": value, "series": series, "previous": before, "selector": selector});
             if label == METRIC_NAME {
                 (row["bytes"], row["reads"]) =
-                    (self.metric_bytes(value).into(), self.reads.read_count(value).0.into());
+                    (self.metric_disk_bytes(value).into(), self.reads.read_count(value).0.into());
             } else {
                 row["labelValues"] = self.day.focus.values_by_job.get(value).copied().unwrap_or(0).into();
             }
@@ -131,7 +132,7 @@ impl DayComparison {
             let before = previous.labels.get(name).map_or(0, |(_, values)| *values);
             (name.as_str(), (self.growth_rank(values, before), values, before, series))
         });
-        let labels = top_ranked(labels, self.limit).into_iter().map(|(name, (_, values, before, series))| {
+        let labels = top_ranked_names(labels, self.limit).into_iter().map(|(name, (_, values, before, series))| {
             json!({"name": name, "values": values, "previous": before, "series": series})
         });
 

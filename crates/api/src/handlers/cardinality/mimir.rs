@@ -1,4 +1,5 @@
-//! Mimir's `/api/v1/cardinality/*`. Their responses have no envelope.
+//! Mimir's `/api/v1/cardinality/*` endpoints. Their responses lack the `status` and `data` envelope
+//! of the Prometheus API.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +11,8 @@ use model::{Matcher, TimeRange};
 use query::{Options, RawSelection};
 use serde_json::{Value, json};
 
-use super::{count_series, parse_row_limit, parse_selector_param, series_count_request, top_ranked};
-use crate::encode::{push_labels, push_list};
+use super::{count_series, parse_row_limit, parse_selector_param, series_count_request, top_ranked_names};
+use crate::encode::{push_json_array, push_labels};
 use crate::error::ApiError;
 use crate::http::body::json_response;
 use crate::http::offload::run_on_query_thread;
@@ -22,19 +23,19 @@ use crate::state::{ApiState, SharedState};
 const IN_MEMORY_MS: i64 = 2 * 3_600_000;
 const MAX_LABEL_NAMES: usize = 100;
 
-fn recent_range(state: &ApiState, ms: i64) -> TimeRange {
-    TimeRange { after: state.clock.now_ms() - ms, until: i64::MAX }
+fn recent_time_range(state: &ApiState, window_ms: i64) -> TimeRange {
+    TimeRange { after: state.clock.now_ms() - window_ms, until: i64::MAX }
 }
 
 fn recent_series_request(state: &ApiState, params: &Params) -> Result<CardinalityRequest, ApiError> {
     match params.get("count_method") {
-        "" | "inmemory" => series_count_request(state, params, recent_range(state, IN_MEMORY_MS)),
-        "active" => series_count_request(state, params, recent_range(state, ACTIVE_MS)),
+        "" | "inmemory" => series_count_request(state, params, recent_time_range(state, IN_MEMORY_MS)),
+        "active" => series_count_request(state, params, recent_time_range(state, ACTIVE_MS)),
         _ => Err(ApiError::invalid_parameter("count_method", "must be inmemory or active")),
     }
 }
 
-fn required_selector(state: &ApiState, params: &Params) -> Result<Vec<Matcher>, ApiError> {
+fn parse_required_selector(state: &ApiState, params: &Params) -> Result<Vec<Matcher>, ApiError> {
     Some(parse_selector_param(state, params)?)
         .filter(|matchers| !matchers.is_empty())
         .ok_or_else(|| ApiError::invalid_parameter("selector", "it is required"))
@@ -53,7 +54,8 @@ pub(super) async fn label_names_cardinality(
     .labels;
     let response = run_on_query_thread(move || {
         let largest =
-            top_ranked(labels.iter().map(|(name, (_, values))| (name.as_str(), values)), limit).into_iter();
+            top_ranked_names(labels.iter().map(|(name, (_, values))| (name.as_str(), values)), limit)
+                .into_iter();
         json!({
             "label_values_count_total": labels.values().map(|(_, values)| values).sum::<u64>(),
             "label_names_count": labels.len(),
@@ -80,7 +82,7 @@ pub(super) async fn label_values_cardinality(
     let report =
         count_series(&state, CardinalityRequest { count_by: Vec::from_iter(names), ..selected.clone() })
             .await?;
-    // In Mimir the total ignores the selector.
+    // As in Mimir, the total number of series ignores the selector.
     let total = match selected.matchers.is_empty() {
         true => report.series,
         false => count_series(&state, CardinalityRequest { matchers: Vec::new(), ..selected }).await?.series,
@@ -91,9 +93,9 @@ pub(super) async fn label_values_cardinality(
             .by_value
             .iter()
             .map(|(name, values)| (name.as_str(), values.iter().map(|value| value.1).sum::<u64>()));
-        let labels = top_ranked(sums.filter(|(_, series)| *series > 0), MAX_LABEL_NAMES).into_iter().map(|(name, series)| {
+        let labels = top_ranked_names(sums.filter(|(_, series)| *series > 0), MAX_LABEL_NAMES).into_iter().map(|(name, series)| {
             let values = &report.by_value[name];
-            let largest = top_ranked(values.iter().map(|(value, series)| (value.as_str(), *series)), limit).into_iter();
+            let largest = top_ranked_names(values.iter().map(|(value, series)| (value.as_str(), *series)), limit).into_iter();
             let largest = Value::from_iter(largest.map(|(value, series)| json!({"label_value": value, "series_count": series})));
             json!({"label_name": name, "label_values_count": values.len(), "series_count": series, "cardinality": largest})
         });
@@ -106,14 +108,19 @@ pub(super) async fn list_active_series(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let selectors = vec![required_selector(&state, &params)?];
+    let selectors = vec![parse_required_selector(&state, &params)?];
     let series = state
         .local_frontend
-        .series(selectors, recent_range(&state, ACTIVE_MS), 0, &Options::for_tenant(params.tenant()))
+        .lookup_series(
+            selectors,
+            recent_time_range(&state, ACTIVE_MS),
+            0,
+            &Options::for_tenant(params.tenant()),
+        )
         .await?;
     let response = run_on_query_thread(move || {
         let mut out = String::from(r#"{"data":"#);
-        push_list(&mut out, &series, push_labels);
+        push_json_array(&mut out, &series, push_labels);
         out + "}"
     });
     Ok(json_response(response.await?))
@@ -124,8 +131,8 @@ pub(super) async fn active_histogram_metrics(
     params: Params,
 ) -> Result<Response, ApiError> {
     let selections = vec![RawSelection {
-        matchers: required_selector(&state, &params)?,
-        range: recent_range(&state, ACTIVE_MS),
+        matchers: parse_required_selector(&state, &params)?,
+        range: recent_time_range(&state, ACTIVE_MS),
     }];
     let options = Options { is_internal: true, ..Options::for_tenant(params.tenant()) };
     let visit = |metrics: &mut BTreeMap<String, Vec<usize>>, _, series: &SeriesData| {

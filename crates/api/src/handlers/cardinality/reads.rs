@@ -10,7 +10,7 @@ use model::{METRIC_NAME, TenantId, TimeRange};
 use query::{Options, ReadCount};
 use serde_json::{Value, json};
 
-use super::{DAY_MS, top_ranked};
+use super::{DAY_MS, top_ranked_names};
 use crate::error::ApiError;
 use crate::http::body::json_response;
 use crate::http::offload::run_on_query_thread;
@@ -21,7 +21,7 @@ const DEFAULT_RECORDS: usize = 1000;
 
 #[derive(Default)]
 pub(super) struct ReadsByName {
-    /// The time since which reads have been recorded, in ms.
+    /// The Unix time in ms since which metric reads have been recorded.
     pub(super) since: i64,
     names: BTreeMap<String, ReadCount>,
     pub(super) warnings: Vec<String>,
@@ -30,13 +30,13 @@ pub(super) struct ReadsByName {
 impl ReadsByName {
     /// Collects the read counts of all nodes. A selector without a single metric name counts as a
     /// read of every metric that it matches in `range`.
-    pub(super) async fn collect_reads(
+    pub(super) async fn collect_metric_reads(
         state: &ApiState,
         tenant: &TenantId,
         range: TimeRange,
     ) -> Result<Self, ApiError> {
         let Some(source) = &state.cardinality else { return Ok(Self::default()) };
-        let (mut reads, mut warnings) = source.metric_reads(tenant).await?;
+        let (mut reads, mut warnings) = source.metric_read_counts(tenant).await?;
         let options = Options::for_tenant(tenant.clone());
         if reads.overflowed_at.is_some() {
             warnings.push(
@@ -68,12 +68,12 @@ pub(super) async fn metric_names_stats(
     params: Params,
 ) -> Result<Response, ApiError> {
     let limit = Some(params.parse_limit("limit")?).filter(|limit| *limit > 0).unwrap_or(DEFAULT_RECORDS);
-    let max_reads = u64::try_from(params.parse_signed("le")?).unwrap_or(u64::MAX);
+    let max_reads = u64::try_from(params.parse_signed_int("le")?).unwrap_or(u64::MAX);
     let pattern = Regex::compile_unanchored(params.get("match_pattern"))
         .map_err(|error| ApiError::invalid_parameter("match_pattern", error))?;
 
     let range = TimeRange::closed((state.clock.now_ms().div_euclid(DAY_MS) - 1) * DAY_MS, i64::MAX);
-    let reads = ReadsByName::collect_reads(&state, &params.tenant(), range).await?;
+    let reads = ReadsByName::collect_metric_reads(&state, &params.tenant(), range).await?;
     let names = state
         .local_frontend
         .label_values(METRIC_NAME, Vec::new(), range, 0, &Options::for_tenant(params.tenant()))
@@ -82,7 +82,7 @@ pub(super) async fn metric_names_stats(
     let response = run_on_query_thread(move || {
         let matching =
             names.iter().filter(|name| reads.read_count(name).0 <= max_reads && pattern.is_match(name));
-        let records = top_ranked(matching.map(|name| (name, Reverse(reads.read_count(name)))), limit).into_iter().map(|(name, Reverse((count, last_read)))| {
+        let records = top_ranked_names(matching.map(|name| (name, Reverse(reads.read_count(name)))), limit).into_iter().map(|(name, Reverse((count, last_read)))| {
             json!({"metricName": name, "queryRequestsCount": count, "lastRequestTimestamp": last_read / 1000})
         });
         json!({

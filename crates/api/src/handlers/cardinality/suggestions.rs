@@ -4,22 +4,23 @@
 use model::relabel::NameScheme;
 use model::seam::{CardinalityReport, CardinalityRequest};
 use model::{METRIC_NAME, MatchOp, Matcher, MetricKind};
-use query::{Options, matcher_text};
+use query::{Options, format_matcher};
 use serde_json::{Value, json};
 
 use crate::error::ApiError;
 use crate::state::ApiState;
 
 /// Formats matchers as a PromQL selector.
-pub(super) fn selector_text(matchers: &[Matcher]) -> String {
+pub(super) fn format_selector(matchers: &[Matcher]) -> String {
     let mut name_matchers = matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
-    // A name that contains an underscore can be neither a keyword nor a number.
+    // A metric name is written before the braces only if it contains an underscore, because it can
+    // then be neither a keyword nor a number.
     let is_plain = |name: &str| name.contains('_') && NameScheme::Legacy.is_valid_label_name(name);
     let name = name_matchers
         .next()
         .filter(|m| name_matchers.next().is_none() && m.op() == MatchOp::Equal && is_plain(m.value()));
     let rest: Vec<String> =
-        matchers.iter().filter(|matcher| Some(*matcher) != name).map(matcher_text).collect();
+        matchers.iter().filter(|matcher| Some(*matcher) != name).map(format_matcher).collect();
     let name = name.map_or("", Matcher::value);
     if rest.is_empty() { name.to_owned() } else { format!("{name}{{{}}}", rest.join(", ")) }
 }
@@ -41,7 +42,8 @@ fn relabel_config_yaml(matchers: &[Matcher], action: &str) -> Option<String> {
             let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
             Some(matcher.value().chars().flat_map(escape).collect())
         }
-        // Anchors would not match inside the joined values.
+        // A regex with anchors cannot be used, because they would not match inside the joined
+        // values of the source labels.
         MatchOp::Regex if !matcher.value().contains(['^', '$']) => Some(format!("(?:{})", matcher.value())),
         _ => None,
     };
@@ -56,7 +58,7 @@ const GUESSED_TYPE_NOTE: &str = "No metadata states the type of this metric, so 
 
 /// Returns the stream aggregation outputs that suit the type of `metric`, if its metadata has
 /// exactly one type.
-async fn outputs_for_metric_type(
+async fn aggregation_outputs_for_metric(
     state: &ApiState,
     request: &CardinalityRequest,
     metric: &str,
@@ -64,7 +66,7 @@ async fn outputs_for_metric_type(
     let options = Options::for_tenant(request.tenant.clone());
     for suffix in ["", "_total", "_bucket", "_sum", "_count"] {
         let Some(family) = metric.strip_suffix(suffix) else { continue };
-        let metadata = state.local_frontend.metadata(Some(family), &options).await?;
+        let metadata = state.local_frontend.lookup_metadata(Some(family), &options).await?;
         let Some(first) = metadata.first() else { continue };
         if metadata.iter().any(|other| other.kind != first.kind) {
             break;
@@ -84,7 +86,7 @@ async fn outputs_for_metric_type(
 
 /// Returns suggestions that reduce the selected series. Returns none unless the selection is a
 /// single metric.
-pub(super) async fn suggest_reductions(
+pub(super) async fn suggest_series_reductions(
     state: &ApiState,
     request: &CardinalityRequest,
     report: &CardinalityReport,
@@ -104,12 +106,12 @@ pub(super) async fn suggest_reductions(
         }
     };
 
-    // Buckets and quantiles cannot be added up.
+    // Never suggest removing `le` or `quantile`, because buckets and quantiles cannot be added up.
     if let Some(label) = request.focus.as_ref().filter(|label| !["le", "quantile"].contains(&label.as_str()))
     {
-        let selector = quote_yaml(&selector_text(&matchers));
+        let selector = quote_yaml(&format_selector(&matchers));
         let name = quote_yaml(label);
-        let known_output = outputs_for_metric_type(state, request, metric).await?;
+        let known_output = aggregation_outputs_for_metric(state, request, metric).await?;
         let (output, note) = match known_output {
             Some(output) => (output, KNOWN_TYPE_NOTE),
             None if metric.ends_with("_total") || metric.ends_with("_bucket") => ("total", GUESSED_TYPE_NOTE),
@@ -122,7 +124,7 @@ pub(super) async fn suggest_reductions(
         if known_output.is_some() {
             yaml += "      keep_input_for: 1d\n";
         }
-        if state.settings.tenancy {
+        if state.settings.tenancy_enabled {
             yaml += &format!("      tenant: {}\n", quote_yaml(request.tenant.as_str()));
         }
 
@@ -156,12 +158,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_values_are_escaped() {
+    fn suggestions_escape_label_names_and_values() {
         let matchers = [Matcher::equal(METRIC_NAME, "a.b"), Matcher::equal("x y", "it's (\"c\")")];
-        assert_eq!(selector_text(&matchers), r#"{__name__="a.b", "x y"="it's (\"c\")"}"#);
+        assert_eq!(format_selector(&matchers), r#"{__name__="a.b", "x y"="it's (\"c\")"}"#);
         assert!(relabel_config_yaml(&matchers, "").unwrap().contains(r#"regex: 'a\.b;it''s \("c"\)'"#));
         assert_eq!(
-            selector_text(&[Matcher::equal("job", "a"), Matcher::equal(METRIC_NAME, "m_total")]),
+            format_selector(&[Matcher::equal("job", "a"), Matcher::equal(METRIC_NAME, "m_total")]),
             r#"m_total{job="a"}"#
         );
         assert_eq!(relabel_config_yaml(&[Matcher::new("a", MatchOp::NotEqual, "b").unwrap()], ""), None);

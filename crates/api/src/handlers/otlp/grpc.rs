@@ -17,7 +17,10 @@ use http_body_util::StreamBody;
 use model::percent::{AsciiSet, CONTROLS, percent_encode_set};
 use model::text::{first_chars, truncate_for_message};
 
-use super::{Message, count_failure, header_text, is_gzip, rpc_code, store_message, unsupported_media};
+use super::{
+    OtlpMessage, grpc_code_for_error, header_value_as_str, is_gzip_encoded, record_otlp_failure,
+    store_otlp_message, unsupported_media_error,
+};
 use crate::error::ApiError;
 use crate::http::body::{Uncompressed, read_write_request};
 use crate::params::request_tenant;
@@ -29,25 +32,25 @@ const HEADERS: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc
 const STATUS: &str = "grpc-status";
 /// The size of a gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
-/// The maximum length of an error message. Clients reject more than 8 KiB of headers, and
-/// percent-encoding expands a character to up to 12 bytes.
+/// The maximum length of a gRPC error message in characters. Clients reject more than 8 KiB of
+/// headers, and percent-encoding expands a character to up to 12 bytes.
 const MAX_MESSAGE_CHARS: usize = 600;
 
 pub(crate) async fn export_metrics(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
     let export = async {
-        let content_type = header_text(&parts.headers, &header::CONTENT_TYPE)?;
+        let content_type = header_value_as_str(&parts.headers, &header::CONTENT_TYPE)?;
         if !matches!(content_type, "application/grpc" | "application/grpc+proto") {
-            return Err(unsupported_media(format!(
+            return Err(unsupported_media_error(format!(
                 "unsupported content type for gRPC: {:?}",
                 truncate_for_message(content_type)
             )));
         }
-        let may_be_gzip = is_gzip(&parts.headers, &HeaderName::from_static("grpc-encoding"))?;
+        let may_be_gzip = is_gzip_encoded(&parts.headers, &HeaderName::from_static("grpc-encoding"))?;
         let tenant = request_tenant(&parts, &state)?;
         let body = read_write_request(body, &state.settings).await?;
-        store_message(&sender, tenant, decode_grpc_frame(&body, may_be_gzip)?).await
+        store_otlp_message(&sender, tenant, decode_grpc_frame(&body, may_be_gzip)?).await
     };
 
     match export.await {
@@ -60,9 +63,9 @@ pub(crate) async fn export_metrics(State(state): SharedState, request: Request) 
             (HEADERS, Extension(Uncompressed), body).into_response()
         }
         Err(error) => {
-            count_failure(&sender, &error);
+            record_otlp_failure(&sender, &error);
             let status = [
-                (STATUS, (rpc_code(&error) as u8).to_string()),
+                (STATUS, (grpc_code_for_error(&error) as u8).to_string()),
                 ("grpc-message", percent_encode_message(&error.message)),
             ];
             (HEADERS, status, Body::empty()).into_response()
@@ -70,7 +73,7 @@ pub(crate) async fn export_metrics(State(state): SharedState, request: Request) 
     }
 }
 
-fn decode_grpc_frame(body: &Bytes, may_be_gzip: bool) -> Result<Message, ApiError> {
+fn decode_grpc_frame(body: &Bytes, may_be_gzip: bool) -> Result<OtlpMessage, ApiError> {
     let ([flag, length @ ..], rest) = body
         .split_first_chunk::<PREFIX_BYTES>()
         .ok_or_else(|| ApiError::bad_data("gRPC: the request has no message"))?;
@@ -86,7 +89,11 @@ fn decode_grpc_frame(body: &Bytes, may_be_gzip: bool) -> Result<Message, ApiErro
             "gRPC: compression flag {flag} does not match grpc-encoding"
         )));
     }
-    Ok(Message { body: body.slice(PREFIX_BYTES..), is_gzip: *flag == 1, encoding: OtlpEncoding::Protobuf })
+    Ok(OtlpMessage {
+        body: body.slice(PREFIX_BYTES..),
+        is_gzip: *flag == 1,
+        encoding: OtlpEncoding::Protobuf,
+    })
 }
 
 fn percent_encode_message(message: &str) -> String {

@@ -19,8 +19,8 @@ use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
 
 use super::alerting_call::{AlertingCall, ListFilter};
-use super::lists::{add_region_label, array_field_mut, is_global};
-use super::sources::{self, ListSource};
+use super::lists::{add_region_label, array_field_mut, is_global_alert};
+use super::sources::{self, RegionSource};
 use super::{MISSING_REGIONS_HEADER, frontend_for_region_request, with_missing_regions_header};
 use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
@@ -44,21 +44,21 @@ const FORWARDED_PARAMS: [&str; 10] = [
 ];
 
 /// Returns the part of the request path after the API version.
-fn api_resource(request: &Request) -> &str {
+fn path_after_api_version(request: &Request) -> &str {
     request.uri().path().rsplit_once("/api/v").and_then(|(_, rest)| rest.get(2..)).unwrap_or_default()
 }
 
 /// Returns whether a request to the Alertmanager API addresses all regions.
 pub(crate) fn is_multi_region_request(state: &ApiState, request: &Request) -> bool {
     let Ok(params) = Params::from_url(request.uri()) else { return false };
-    let is_set = |name| params.parse_flag(name).unwrap_or(true);
+    let is_set = |name| params.parse_bool_flag(name).unwrap_or(true);
     let is_requested = state.rules.is_none()
         || is_set("all_regions")
         || is_set("nested")
         || !params.get("region[]").is_empty();
     let is_local = is_set("own")
         || matches!(
-            (request.method(), api_resource(request)),
+            (request.method(), path_after_api_version(request)),
             (&Method::POST, "alerts") | (_, "region/alerting" | "region/silences" | "routes")
         );
     is_requested && !is_local && !state.federation.regions().is_empty()
@@ -67,21 +67,25 @@ pub(crate) fn is_multi_region_request(state: &ApiState, request: &Request) -> bo
 /// Serves an Alertmanager request across all regions. The future is boxed so that it does not
 /// enlarge the future of every local request.
 pub(crate) fn serve_all_regions(state: Arc<ApiState>, request: Request) -> BoxFuture<'static, Response> {
-    Box::pin(async move { dispatch_request(state, request).await.into_response() })
+    Box::pin(async move { dispatch_multi_region_request(state, request).await.into_response() })
 }
 
-async fn dispatch_request(state: Arc<ApiState>, request: Request) -> Result<Response, RequestRejection> {
-    let resource = api_resource(&request).to_owned();
+async fn dispatch_multi_region_request(
+    state: Arc<ApiState>,
+    request: Request,
+) -> Result<Response, RequestRejection> {
+    let resource = path_after_api_version(&request).to_owned();
     let (parts, body) = request.into_parts();
     let params = Params::from_url(&parts.uri)?;
-    params.parse_flag("all_regions")?;
+    params.parse_bool_flag("all_regions")?;
     frontend_for_region_request(&state, &params)?;
 
-    let sources = sources::request_sources(&state, &params)?;
+    let sources = sources::regions_for_request(&state, &params)?;
     let tenant = alerting_tenant(&parts, &state)?;
-    let all_regions = AllRegions { state, params, sources, tenant, missing: MissingRegions::default() };
+    let all_regions =
+        MultiRegionRequest { state, params, sources, tenant, missing: MissingRegions::default() };
     let data = match (&parts.method, resource.as_str(), resource.strip_prefix("silence/")) {
-        (&Method::POST, ..) => all_regions.set_silence(Request::from_parts(parts, body)).await?,
+        (&Method::POST, ..) => all_regions.create_or_update_silence(Request::from_parts(parts, body)).await?,
         (&Method::DELETE, _, Some(id)) => all_regions.expire_silence(id).await?,
         (.., Some(id)) => all_regions.get_silence(id).await?,
         (_, "silences", _) => all_regions.list_silences().await?,
@@ -93,35 +97,37 @@ async fn dispatch_request(state: Arc<ApiState>, request: Request) -> Result<Resp
 }
 
 /// The state of one Alertmanager request that fans out to all regions.
-struct AllRegions {
+struct MultiRegionRequest {
     state: Arc<ApiState>,
     params: Params,
-    sources: Vec<ListSource>,
+    sources: Vec<RegionSource>,
     tenant: Option<TenantId>,
     missing: MissingRegions,
 }
 
-type Responses<'s> = Vec<(&'s ListSource, Value)>;
+type Responses<'s> = Vec<(&'s RegionSource, Value)>;
 
-/// Whether the matchers on the region allow `source`. A federation decides for its own regions.
-fn allows_region(matchers: &[Matcher], source: &ListSource) -> bool {
-    source.is_federation || region_matchers::allows_local(matchers, &source.name)
+/// Whether the region matchers among `matchers` select `source`. A nested federation is always
+/// selected, because it applies them to its own regions.
+fn matchers_select_region(matchers: &[Matcher], source: &RegionSource) -> bool {
+    source.is_federation || region_matchers::selects_local_alerts(matchers, &source.name)
 }
 
-/// Whether the matchers on the region allow a global alert, as they would in a silence.
-fn allows_source_region(matchers: &[Matcher], alert: &Value) -> bool {
-    region_matchers::allows_global(
+/// Whether the region matchers among `matchers` select a global alert, by the same rules as in a
+/// silence.
+fn matchers_select_global_alert(matchers: &[Matcher], alert: &Value) -> bool {
+    region_matchers::selects_global_alerts(
         matchers,
         alert["labels"][SOURCE_REGION_LABEL].as_str().unwrap_or_default(),
     )
 }
 
-impl AllRegions {
+impl MultiRegionRequest {
     /// Sends each region the call that `call_for` returns for it, if any. Fails if some
     /// region fails and none succeeds; 404 is not a failure.
     async fn send_to_regions(
         &self,
-        call_for: impl Fn(&ListSource) -> Option<AlertingCall>,
+        call_for: impl Fn(&RegionSource) -> Option<AlertingCall>,
     ) -> Result<Responses<'_>, RequestRejection> {
         let mut calls = Vec::new();
         for source in self.sources.iter().filter(|source| source.is_isobar) {
@@ -145,7 +151,7 @@ impl AllRegions {
                                 .get(MISSING_REGIONS_HEADER)
                                 .and_then(|names| names.to_str().ok());
                             nested.iter().flat_map(|names| names.split(',')).for_each(|name| {
-                                self.record_missing(name, "not available to its federation")
+                                self.record_missing_region(name, "not available to its federation")
                             });
                             responses.push((source, data));
                             continue;
@@ -168,7 +174,7 @@ impl AllRegions {
                 Err(failure) => failure.message,
             };
             has_failed = true;
-            self.record_missing(&source.name, &error);
+            self.record_missing_region(&source.name, &error);
         }
 
         if responses.is_empty() && has_failed {
@@ -181,11 +187,11 @@ impl AllRegions {
         ApiError::unavailable(self.missing.warning_messages().join("; "), Duration::from_secs(2)).into()
     }
 
-    fn record_missing(&self, region: &str, error: &str) {
-        self.missing.record_missing(region.to_owned(), format!("region {region}: {error}"));
+    fn record_missing_region(&self, region: &str, error: &str) {
+        self.missing.record_missing_region(region.to_owned(), format!("region {region}: {error}"));
     }
 
-    fn filter_matchers(&self) -> Result<Vec<Matcher>, RequestRejection> {
+    fn parse_filter_matchers(&self) -> Result<Vec<Matcher>, RequestRejection> {
         self.params
             .get_all("filter")
             .map(|text| alert::parse_matcher(text).map_err(RequestRejection::bad_request))
@@ -194,7 +200,7 @@ impl AllRegions {
 
     /// Returns the values of the parameters `names` that are sent to `source`. Matchers on the
     /// region are only passed to federations, because the alerts of a region have no region label.
-    fn list_filter_for(&self, source: &ListSource, names: &[&str]) -> ListFilter {
+    fn list_filter_for(&self, source: &RegionSource, names: &[&str]) -> ListFilter {
         let is_on_region =
             |text: &str| alert::parse_matcher(text).is_ok_and(|matcher| is_region_matcher(&matcher));
         let forwarded = self.params.pairs().iter().filter(|(name, value)| {
@@ -207,23 +213,24 @@ impl AllRegions {
         &self,
         list_call: fn(ListFilter) -> AlertingCall,
     ) -> Result<Responses<'_>, RequestRejection> {
-        let filter = self.filter_matchers()?;
+        let filter = self.parse_filter_matchers()?;
         self.send_to_regions(|source| {
-            (source.is_selected(&self.params) && allows_region(&filter, source))
+            (source.is_selected_by_params(&self.params) && matchers_select_region(&filter, source))
                 .then(|| list_call(self.list_filter_for(source, &FORWARDED_PARAMS)))
         })
         .await
     }
 
-    /// Merges the alerts or alert groups of all regions. Global ones are listed once.
+    /// Merges the alerts or alert groups of all regions. Global alerts and groups are listed only
+    /// once.
     async fn merge_alerts(&self, resource: &str) -> Result<Value, RequestRejection> {
         let mut merged = Vec::<Value>::new();
         let mut global_indexes = BTreeMap::new();
-        let filter = self.filter_matchers()?;
+        let filter = self.parse_filter_matchers()?;
         let list_call =
             if resource == "alerts" { AlertingCall::ListAlerts } else { AlertingCall::ListAlertGroups };
         let (isobar_responses, other_responses) =
-            join(self.get_from_regions(list_call), self.alerts_of_other_stores(resource)).await;
+            join(self.get_from_regions(list_call), self.fetch_third_party_alerts(resource)).await;
         let mut responses = isobar_responses?;
         let other_responses = other_responses?;
         responses.extend(other_responses);
@@ -233,15 +240,15 @@ impl AllRegions {
 
         for (source, mut data) in responses {
             for mut item in data.as_array_mut().map(std::mem::take).unwrap_or_default() {
-                if is_global(&item) {
-                    if resource == "alerts" && !allows_source_region(&filter, &item) {
+                if is_global_alert(&item) {
+                    if resource == "alerts" && !matchers_select_global_alert(&filter, &item) {
                         continue;
                     }
                     let index = *global_indexes
                         .entry(format!("{}{}", item["labels"], item["receiver"]))
                         .or_insert(merged.len());
                     if let Some(existing) = merged.get_mut(index) {
-                        add_alerts(existing, &mut item);
+                        merge_group_alerts(existing, &mut item);
                         continue;
                     }
                 } else if !source.is_federation {
@@ -259,7 +266,7 @@ impl AllRegions {
             for entry in array_field_mut(&mut response, "data").iter_mut().filter(|entry| entry.is_object()) {
                 if !source.is_federation {
                     entry["region"] = source.name.as_str().into();
-                    if !is_global(entry) {
+                    if !is_global_alert(entry) {
                         add_region_label(entry, "labels", &source.name);
                     }
                 }
@@ -277,8 +284,8 @@ impl AllRegions {
     }
 }
 
-/// Adds the alerts that only `other` has to `group`.
-fn add_alerts(group: &mut Value, other: &mut Value) {
+/// Adds to the alert group `group` the alerts of the group `other` that it does not have yet.
+fn merge_group_alerts(group: &mut Value, other: &mut Value) {
     if let Some(Value::Array(alerts)) = group.get_mut("alerts") {
         alerts.extend(array_field_mut(other, "alerts").iter_mut().map(Value::take));
         let mut seen = BTreeSet::new();
@@ -286,8 +293,8 @@ fn add_alerts(group: &mut Value, other: &mut Value) {
     }
 }
 
-/// Adds the region label to an alert or a group. Fingerprints are salted, because equal alerts of
-/// two regions need different ones.
+/// Adds the region label to an alert or an alert group. Fingerprints are salted with the region, so
+/// that identical alerts from two regions get different fingerprints.
 fn add_region_to_alert(item: &mut Value, region: &str) {
     let salt = alert::fingerprint(&Labels::empty().with_label(REGION_LABEL, region));
     let add_salt = |fingerprint: &mut Value| {

@@ -14,7 +14,7 @@ use model::percent::query_escape;
 use model::{Failure, TenantId};
 use serde_json::json;
 
-use super::sources::{ListSource, buffer_response};
+use super::sources::{RegionSource, buffer_response};
 use super::stored_silences;
 use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
@@ -24,7 +24,8 @@ use crate::handlers::rules;
 use crate::params::Params;
 use crate::state::ApiState;
 
-/// Longer than a region waits for a new lease holder, and well below the timeout of amtool.
+/// The timeout of an Alertmanager request to a region. It is longer than a region waits for a new
+/// lease holder, and well below the timeout of amtool.
 const ALERTING_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The names and values of the parameters that filter a list.
@@ -111,7 +112,7 @@ impl AlertingCall {
     }
 }
 
-impl ListSource {
+impl RegionSource {
     /// Carries out `call` in this region on behalf of `tenant`, or of the operator with `None`. A
     /// rejection by the region is a response with an error status, not a failure.
     pub(super) async fn call_alerting(
@@ -152,8 +153,8 @@ async fn call_own_cluster(
 ) -> Result<Response, RequestRejection> {
     let params = Params::for_direct_call(state, tenant, call.query_pairs())?;
     let body = call.encode_body();
-    if body.len() > state.settings.max_write_bytes {
-        return Err(ApiError::too_large(state.settings.max_write_bytes).into());
+    if body.len() > state.settings.max_alertmanager_body_bytes {
+        return Err(ApiError::body_too_large(state.settings.max_alertmanager_body_bytes).into());
     }
 
     let method = call.http_method();

@@ -1,4 +1,5 @@
-//! The checks of a region before it serves a frontend, and the information that it returns about itself.
+//! Validates requests from a multi-region frontend before this region serves them, and identifies
+//! this cluster in the responses.
 
 use std::sync::Arc;
 
@@ -20,7 +21,8 @@ pub(crate) async fn frontend_handshake(
     request: Request,
     next: Next,
 ) -> Response {
-    // Frontends of earlier versions send no header.
+    // Frontends of earlier versions do not send the `FRONTEND` header, so they are recognized by
+    // their query parameters.
     let has_scope = request.uri().query().is_some_and(|query| {
         query.contains("own=true&region=") || query.split('&').any(|pair| pair == "nested=true")
     });
@@ -46,12 +48,13 @@ pub(crate) async fn frontend_handshake(
 fn check_frontend_request(state: &ApiState, request: &Request, cluster: Option<u64>) -> Result<(), String> {
     let headers = request.headers();
     let params = Params::from_url(request.uri());
-    let is_set = |name| params.as_ref().is_ok_and(|params| params.parse_flag(name).unwrap_or(false));
+    let is_set = |name| params.as_ref().is_ok_and(|params| params.parse_bool_flag(name).unwrap_or(false));
     if !is_set("own") && !is_set("nested") {
         if cluster.is_some() && headers.get(FRONTEND) == cluster.map(HeaderValue::from).as_ref() {
             return Err("this endpoint is the frontend's own cluster, not another kind of store".into());
         }
-        // This node's regions may include the requesting frontend.
+        // Reject the request to prevent a loop, because this node's regions may include the
+        // requesting frontend.
         if !state.federation.regions().is_empty() {
             return Err("this endpoint is an Isobar frontend: list it with kind isobar or federation".into());
         }
@@ -63,7 +66,7 @@ fn check_frontend_request(state: &ApiState, request: &Request, cluster: Option<u
         false => tenant == TenantId::anonymous().as_str(),
     };
     match headers.get("x-scope-orgid") {
-        Some(tenant) if !state.settings.tenancy && !is_default(tenant) => Err(format!(
+        Some(tenant) if !state.settings.tenancy_enabled && !is_default(tenant) => Err(format!(
             "this region has no tenants (--tenancy.enabled), and {tenant:?} is not the frontend's default tenant"
         )),
         _ => Ok(()),

@@ -12,21 +12,22 @@ use model::{Failure, Matcher};
 use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
 
-use super::sources::{self, ListSource, buffer_response};
+use super::sources::{self, RegionSource, buffer_response};
 use super::{frontend_for_region_request, partial_success_response};
 use crate::error::ApiError;
-use crate::handlers::rules::{RuleFilter, unknown_token_error};
+use crate::handlers::rules::{RuleFilter, unknown_page_token_error};
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-/// The parameters that are forwarded to each region unchanged.
+/// The query parameters of a rule, alert or target request that are forwarded to each region
+/// unchanged.
 const FORWARDED_PARAMS: [&str; 6] =
     ["type", "rule_name[]", "rule_group[]", "exclude_alerts", "state", "scrapePool"];
 
-/// The responses of all regions to one list request.
+/// The responses of all regions to one request for rules, alerts or targets.
 struct RegionResponses {
     /// The `data` field of each region's response.
-    responses: Vec<(ListSource, Value)>,
+    responses: Vec<(RegionSource, Value)>,
     warnings: Vec<String>,
     missing: MissingRegions,
 }
@@ -40,9 +41,9 @@ impl RegionResponses {
         name: &str,
     ) -> Result<Option<Self>, ApiError> {
         frontend_for_region_request(state, params)?;
-        let mut regions = sources::request_sources(state, params)?;
-        regions.retain(|region| region.is_selected(params));
-        if regions.is_empty() || params.parse_flag("own")? {
+        let mut regions = sources::regions_for_request(state, params)?;
+        regions.retain(|region| region.is_selected_by_params(params));
+        if regions.is_empty() || params.parse_bool_flag("own")? {
             return Ok(None);
         }
 
@@ -53,7 +54,7 @@ impl RegionResponses {
         let path = format!("/api/v1/{name}?{}", query.join("&"));
         let tenant = params.tenant();
 
-        let get = |region: &ListSource| {
+        let get = |region: &RegionSource| {
             let link = region.link.clone();
             let path = &path;
             let tenant = &tenant;
@@ -61,9 +62,10 @@ impl RegionResponses {
                 match link {
                     Some(link) => link.get(tenant, path).await,
                     None => {
-                        let response = serve_local_list(state, params.restricted_to(&FORWARDED_PARAMS), name)
-                            .await
-                            .map_err(|error| Failure::internal(error.message))?;
+                        let response =
+                            serve_local_list(state, params.with_only_params(&FORWARDED_PARAMS), name)
+                                .await
+                                .map_err(|error| Failure::internal(error.message))?;
                         Ok(Some(buffer_response(response).await?.into_body()))
                     }
                 }
@@ -74,7 +76,8 @@ impl RegionResponses {
         let mut result =
             Self { responses: Vec::new(), warnings: Vec::new(), missing: MissingRegions::default() };
         for (region, body) in regions.into_iter().zip(bodies) {
-            // These requests may just have revealed that this cluster is one of the listed regions.
+            // Skip the local response if the requests above have just revealed that this cluster is
+            // also one of the configured regions.
             if region.link.is_none() && state.federation.find_local_region().is_some() {
                 continue;
             }
@@ -91,7 +94,7 @@ impl RegionResponses {
                 }
                 Err(error) => result
                     .missing
-                    .record_missing(name.clone(), format!("region {name} is not available: {error}")),
+                    .record_missing_region(name.clone(), format!("region {name} is not available: {error}")),
             }
         }
         Ok(Some(result))
@@ -103,7 +106,7 @@ impl RegionResponses {
         let mut merged = Vec::new();
         for (region, data) in &mut self.responses {
             for item in array_field_mut(data, key) {
-                // A federation has already added the regions to its items.
+                // The items of a nested federation already have their region labels.
                 if !region.is_federation {
                     add_region(item, &region.name);
                 }
@@ -113,7 +116,7 @@ impl RegionResponses {
         merged
     }
 
-    fn into_response_with(self, data: &Value) -> Response {
+    fn into_response_with_data(self, data: &Value) -> Response {
         partial_success_response(&self.missing, self.warnings, |out| out.push_str(&data.to_string()))
     }
 }
@@ -131,7 +134,7 @@ async fn serve_local_list(state: &Arc<ApiState>, params: Params, name: &str) -> 
 }
 
 /// Whether an alert, or a group of them, comes from a global rule and so belongs to no region.
-pub(super) fn is_global(item: &Value) -> bool {
+pub(super) fn is_global_alert(item: &Value) -> bool {
     item["labels"][SCOPE_LABEL] == GLOBAL
 }
 
@@ -153,16 +156,16 @@ pub(crate) async fn list_alerts(State(state): SharedState, params: Params) -> Re
         return Ok(crate::handlers::rules::list_local_alerts(State(state), params).await);
     };
     let mut alerts = regions.merge_lists("alerts", |alert, region| {
-        if !is_global(alert) {
+        if !is_global_alert(alert) {
             add_region_label(alert, "labels", region);
         }
     });
 
     // A global alert is listed once, as firing if it fires in any region.
-    alerts.sort_by_key(|alert| is_global(alert) && alert["state"] != "firing");
+    alerts.sort_by_key(|alert| is_global_alert(alert) && alert["state"] != "firing");
     let mut seen = BTreeSet::new();
-    alerts.retain(|alert| !is_global(alert) || seen.insert(alert["labels"].to_string()));
-    Ok(regions.into_response_with(&json!({"alerts": alerts})))
+    alerts.retain(|alert| !is_global_alert(alert) || seen.insert(alert["labels"].to_string()));
+    Ok(regions.into_response_with_data(&json!({"alerts": alerts})))
 }
 
 pub(crate) async fn list_targets(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
@@ -179,7 +182,7 @@ pub(crate) async fn list_targets(State(state): SharedState, params: Params) -> R
     {
         counts[pool] = counts[pool].as_u64().unwrap_or(0).saturating_add(count.as_u64().unwrap_or(0)).into();
     }
-    Ok(regions.into_response_with(
+    Ok(regions.into_response_with_data(
         &json!({"activeTargets": active, "droppedTargets": dropped, "droppedTargetCounts": counts}),
     ))
 }
@@ -195,11 +198,12 @@ pub(crate) async fn list_scrape_pools(
     let mut pools = regions.merge_lists("scrapePools", |_, _| ());
     pools.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
     pools.dedup();
-    Ok(regions.into_response_with(&json!({"scrapePools": pools})))
+    Ok(regions.into_response_with_data(&json!({"scrapePools": pools})))
 }
 
 fn add_region_to_rule_group(group: &mut Value, region: &str) {
-    // Clients identify groups by file and name, which can be equal across regions.
+    // Prefix the file with the region, because clients identify rule groups by file and name, which
+    // can be equal across regions.
     if let Some(Value::String(file)) = group.get_mut("file") {
         *file = format!("{region}:{file}");
     }
@@ -228,12 +232,12 @@ pub(crate) async fn list_rules(State(state): SharedState, params: Params) -> Res
             ..groups
                 .iter()
                 .position(|group| token(group) == next)
-                .ok_or_else(|| unknown_token_error(next))?,
+                .ok_or_else(|| unknown_page_token_error(next))?,
         );
     }
 
     groups.retain_mut(|group| {
-        let is_selected_file = filter.param_allows("file[]", &text(&group["file"]));
+        let is_selected_file = filter.param_is_absent_or_includes("file[]", &text(&group["file"]));
         let Some(Value::Array(rules)) = group.get_mut("rules") else { return false };
         rules.retain(|rule| {
             is_selected_file
@@ -248,5 +252,5 @@ pub(crate) async fn list_rules(State(state): SharedState, params: Params) -> Res
         groups.truncate(filter.group_limit);
     }
     data["groups"] = groups.into();
-    Ok(regions.into_response_with(&data))
+    Ok(regions.into_response_with_data(&data))
 }

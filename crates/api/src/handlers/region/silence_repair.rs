@@ -1,7 +1,7 @@
 //! Delivers the changes of silences that a region has missed, and copies silences to the regions that evaluate global rules.
 //!
-//! Every standalone frontend does this, and the alerting lease holder of every cluster that lists regions.
-//! [`alert::LatestSilences`] decides what is missing.
+//! This runs on every standalone frontend, and on the alerting lease holder of every cluster that
+//! has regions configured. [`alert::LatestSilences`] determines which silences a region lacks.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,31 +14,34 @@ use model::TenantId;
 use model::text::first_chars;
 
 use super::alerting_call::AlertingCall;
-use super::sources::{self, ListSource};
+use super::sources::{self, RegionSource};
 use crate::state::ApiState;
 
-const INTERVAL: Duration = Duration::from_secs(3);
-/// A slow region delays the repair of the others by no more than this.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(3);
+/// The timeout for polling a region's silences, which bounds how long a slow region delays the
+/// repair of the others.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Silences per request, which keeps the largest ones within the limit of a body.
-const BATCH: usize = 32;
+/// The number of silences per repair request. Even this many of the largest silences stay within
+/// the size limit of a request body.
+const SILENCES_PER_REQUEST: usize = 32;
 
-/// The last polled state of one region.
+/// The silences of one region as of the last poll, and the last error in repairing them.
 #[derive(Default)]
 struct PolledRegion {
     last: RegionSilencesResponse,
-    /// The failure that was logged last.
+    /// The last logged error in updating the region's silences, so that it is not logged
+    /// repeatedly.
     error: Option<String>,
 }
 
 impl PolledRegion {
     /// Polls the region's silences and returns whether it responded with them. A failure is not
     /// logged, because every list of silences reports the missing regions.
-    async fn poll_silences(&mut self, state: &Arc<ApiState>, source: &ListSource) -> bool {
+    async fn poll_silences(&mut self, state: &Arc<ApiState>, source: &RegionSource) -> bool {
         let call = AlertingCall::ListRegionSilences { known_version: Some(self.last.version.clone()) };
         let request = source.call_alerting(state, None, call);
         let Ok(Ok(response)) = tokio::time::timeout(POLL_TIMEOUT, request).await else { return false };
-        // An earlier version responds with 404.
+        // A region that runs an earlier version responds with 404, whose body does not parse.
         let Ok(latest) = serde_json::from_slice::<RegionSilencesResponse>(response.body()) else {
             return false;
         };
@@ -48,7 +51,7 @@ impl PolledRegion {
         self.last.state.is_some()
     }
 
-    fn log_outcome(&mut self, region: &str, outcome: Result<usize, String>) {
+    fn log_repair_outcome(&mut self, region: &str, outcome: Result<usize, String>) {
         match &outcome {
             Ok(0) => {}
             Ok(count) => tracing::debug!(region, count, "updated silences in a region"),
@@ -60,42 +63,49 @@ impl PolledRegion {
 }
 
 /// Sends a region the silences of `latest` that it lacks, and returns their number.
-async fn repair_region(
+async fn send_missed_silences(
     state: &Arc<ApiState>,
-    source: &ListSource,
+    source: &RegionSource,
     stored: &RegionSilences,
     latest: &LatestSilences,
 ) -> Result<usize, String> {
     let default_tenant = state.settings.default_tenant.as_str();
     let mut outcome = Ok(0);
-    for (tenant, mut silences) in latest.missed_by(&source.name, stored, default_tenant, state.clock.now_ms())
+    for (tenant, mut silences) in
+        latest.versions_missed_by_region(&source.name, stored, default_tenant, state.clock.now_ms())
     {
-        // All unnamed clusters use the same default name, so the scope of a silence may refer to
-        // another cluster.
+        // All unnamed clusters use the same default region name, so the scope of a silence may
+        // refer to another cluster. An unnamed cluster therefore gets only copies, and updates of
+        // silences that it already has.
         if source.link.is_none() && state.settings.region.is_none() {
-            let is_stored =
-                |id: &str| stored.silences.iter().any(|silence| silence.id == id && !silence.is_copy());
-            silences.retain(|silence| silence.is_copy() || is_stored(&silence.id));
+            let is_stored = |id: &str| {
+                stored.silences.iter().any(|silence| silence.id == id && !silence.is_copy_from_peer())
+            };
+            silences.retain(|silence| silence.is_copy_from_peer() || is_stored(&silence.id));
         }
-        for batch in silences.chunks(BATCH) {
-            let sent = send_batch(state, source, tenant.as_deref(), batch).await;
+        for batch in silences.chunks(SILENCES_PER_REQUEST) {
+            let sent = send_silence_batch(state, source, tenant.as_deref(), batch).await;
             outcome = outcome.and_then(|count| sent.map(|()| count + batch.len()));
         }
     }
     outcome
 }
 
-/// Sends a region the silences of `trusted` that it lacks. Fails if the only ones that it lacks are
-/// untrusted silences of `all`.
-async fn repair_from_trusted(
+/// Sends a region the silences of `trusted` that it lacks. Fails if there are none, but the region
+/// lacks silences of `all` that only untrusted regions have.
+async fn send_missed_trusted_silences(
     state: &Arc<ApiState>,
-    source: &ListSource,
+    source: &RegionSource,
     stored: &RegionSilences,
     (all, trusted): (&LatestSilences, &LatestSilences),
 ) -> Result<usize, String> {
-    let sent = repair_region(state, source, stored, trusted).await?;
-    let missed =
-        all.missed_by(&source.name, stored, state.settings.default_tenant.as_str(), state.clock.now_ms());
+    let sent = send_missed_silences(state, source, stored, trusted).await?;
+    let missed = all.versions_missed_by_region(
+        &source.name,
+        stored,
+        state.settings.default_tenant.as_str(),
+        state.clock.now_ms(),
+    );
     match missed.values().map(Vec::len).sum::<usize>() {
         count if sent == 0 && count > 0 => Err(format!(
             "it lacks {count} silences that only regions without trust_silences have; set that key, or create them again"
@@ -104,9 +114,9 @@ async fn repair_from_trusted(
     }
 }
 
-async fn send_batch(
+async fn send_silence_batch(
     state: &Arc<ApiState>,
-    source: &ListSource,
+    source: &RegionSource,
     tenant: Option<&str>,
     silences: &[Silence],
 ) -> Result<(), String> {
@@ -123,20 +133,21 @@ async fn send_batch(
     }
 }
 
-/// Repairs the silences of a frontend's regions. Holds the last polled state of each region by
-/// name.
+/// Keeps the silences of a frontend's regions in sync. Holds the last polled state of each region,
+/// by name.
 #[derive(Default)]
 pub(super) struct SilenceRepair(BTreeMap<String, PolledRegion>);
 
 impl SilenceRepair {
-    /// Brings all reachable `sources` up to date with each other and with `latest`. Returns those that were updated.
-    pub(super) async fn repair_regions<'s>(
+    /// Sends each reachable region in `sources` the silences that it lacks, from the other regions
+    /// and from `latest`. Returns the regions that were updated.
+    pub(super) async fn repair_region_silences<'s>(
         &mut self,
         state: &Arc<ApiState>,
-        sources: &'s [ListSource],
+        sources: &'s [RegionSource],
         mut latest: LatestSilences,
-    ) -> Vec<&'s ListSource> {
-        // A federation repairs its own regions.
+    ) -> Vec<&'s RegionSource> {
+        // Nested federations are skipped, because each repairs the silences of its own regions.
         let direct = sources.iter().filter(|source| source.is_isobar && !source.is_federation);
         let mut previous = std::mem::take(&mut self.0);
         let mut polls = Vec::new();
@@ -146,16 +157,17 @@ impl SilenceRepair {
         }
         let polled = join_all(polls).await;
 
-        // Only `trusted` may be sent with credentials: a region's administrators must not gain this
-        // node's permissions in other regions.
+        // Only the silences in `trusted` may be sent with this node's credentials, because a
+        // region's administrators must not gain this node's permissions in other regions.
         let mut trusted = latest.clone();
         let now = state.clock.now_ms();
         for (source, _, region) in polled.iter().filter(|(_, has_responded, _)| *has_responded) {
             let mut silences =
                 region.last.state.as_ref().map(|stored| stored.silences.clone()).unwrap_or_default();
-            latest.add_region(&source.name, &silences, state.settings.tenancy);
-            silences.retain(|silence| source.is_trusted || silence.is_harmless_from(&source.name, now));
-            trusted.add_region(&source.name, &silences, state.settings.tenancy);
+            latest.add_region_silences(&source.name, &silences, state.settings.tenancy_enabled);
+            silences
+                .retain(|silence| source.is_trusted || silence.is_safe_to_propagate_from(&source.name, now));
+            trusted.add_region_silences(&source.name, &silences, state.settings.tenancy_enabled);
         }
 
         let latest = &latest;
@@ -165,9 +177,9 @@ impl SilenceRepair {
             repairs.push(async move {
                 let outcome = match region.last.state.as_ref().filter(|_| has_responded) {
                     Some(stored) if source.has_credentials => {
-                        repair_from_trusted(state, source, stored, (latest, trusted)).await
+                        send_missed_trusted_silences(state, source, stored, (latest, trusted)).await
                     }
-                    Some(stored) => repair_region(state, source, stored, latest).await,
+                    Some(stored) => send_missed_silences(state, source, stored, latest).await,
                     None => Ok(0),
                 };
                 (source, region, outcome)
@@ -177,22 +189,27 @@ impl SilenceRepair {
         let mut updated = Vec::new();
         for (source, mut region, outcome) in join_all(repairs).await {
             updated.extend(outcome.as_ref().is_ok_and(|count| *count > 0).then_some(source));
-            region.log_outcome(&source.name, outcome);
+            region.log_repair_outcome(&source.name, outcome);
             self.0.insert(source.name.clone(), region);
         }
         updated
     }
 }
 
-/// Repairs the silences of all regions for as long as the API is served.
-pub(crate) async fn run_repair_loop(state: Weak<ApiState>) {
+/// Periodically sends each region the silence changes that it has missed, for as long as the API is
+/// served.
+pub(crate) async fn run_silence_repair_loop(state: Weak<ApiState>) {
     let mut repair = SilenceRepair::default();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(REPAIR_INTERVAL).await;
         let Some(state) = state.upgrade() else { return };
         if state.rules.as_ref().is_none_or(|rules| rules.alerting.holds_lease()) {
             repair
-                .repair_regions(&state, &sources::sources_including_local(&state), LatestSilences::default())
+                .repair_region_silences(
+                    &state,
+                    &sources::regions_including_local(&state),
+                    LatestSilences::default(),
+                )
                 .await;
         }
     }

@@ -10,27 +10,28 @@ use crate::error::ApiError;
 use crate::params::Params;
 use crate::state::ApiState;
 
-/// A listed region, or this cluster if it is not listed.
-pub(super) struct ListSource {
+/// A region that is queried for alerts, rules, targets or silences: a configured region, or this
+/// cluster if it is not configured as one.
+pub(super) struct RegionSource {
     pub(super) name: String,
     pub(super) is_federation: bool,
     pub(super) is_isobar: bool,
     /// See [`query::Region::has_credentials`].
     pub(super) has_credentials: bool,
-    /// Whether the region's administrators may use this node's credentials for silences, as those
-    /// of this cluster can anyway.
+    /// Whether silences from this region may be sent to other regions with this node's credentials.
+    /// This is always true of this cluster, whose administrators have those credentials anyway.
     pub(super) is_trusted: bool,
     /// The connection to the region; `None` for this cluster.
     pub(super) link: Option<Arc<dyn RegionLink>>,
 }
 
-/// Returns the listed regions, and this cluster if it is not among them. Returns none on a node
-/// without regions.
-pub(super) fn sources_including_local(state: &ApiState) -> Vec<ListSource> {
+/// Returns the configured regions, and this cluster if it is not among them. Returns an empty list
+/// on a node without regions.
+pub(super) fn regions_including_local(state: &ApiState) -> Vec<RegionSource> {
     let listed = state.federation.regions().into_iter();
     let local_name = state.federation.find_local_region().map(|region| region.name);
-    let mut sources: Vec<ListSource> = listed
-        .map(|region| ListSource {
+    let mut sources: Vec<RegionSource> = listed
+        .map(|region| RegionSource {
             has_credentials: region.has_credentials,
             is_trusted: region.trust_silences || local_name.as_ref() == Some(&region.name),
             name: region.name,
@@ -43,7 +44,7 @@ pub(super) fn sources_including_local(state: &ApiState) -> Vec<ListSource> {
     if !sources.is_empty() && state.rules.is_some() && state.federation.find_local_region().is_none() {
         let name = state.settings.region.as_deref().unwrap_or("local").to_owned();
         let has_credentials = sources.iter().any(|source| source.has_credentials);
-        sources.push(ListSource {
+        sources.push(RegionSource {
             name,
             has_credentials,
             is_trusted: true,
@@ -56,9 +57,9 @@ pub(super) fn sources_including_local(state: &ApiState) -> Vec<ListSource> {
 }
 
 /// Returns the regions that a request may cover. Fails if `region[]` names an unknown one.
-pub(super) fn request_sources(state: &ApiState, params: &Params) -> Result<Vec<ListSource>, ApiError> {
-    let mut sources = sources_including_local(state);
-    if sources.iter().any(|source| source.link.is_none()) && params.parse_flag("nested")? {
+pub(super) fn regions_for_request(state: &ApiState, params: &Params) -> Result<Vec<RegionSource>, ApiError> {
+    let mut sources = regions_including_local(state);
+    if sources.iter().any(|source| source.link.is_none()) && params.parse_bool_flag("nested")? {
         sources.retain(|source| source.link.is_some());
     }
     match params.get_all("region[]").find(|name| sources.iter().all(|source| source.name != *name)) {
@@ -77,9 +78,9 @@ pub(super) async fn buffer_response(response: Response) -> Result<http::Response
     Ok(http::Response::from_parts(head, body.into()))
 }
 
-impl ListSource {
+impl RegionSource {
     /// Returns whether the parameter `region[]` names this region or is absent.
-    pub(super) fn is_selected(&self, params: &Params) -> bool {
+    pub(super) fn is_selected_by_params(&self, params: &Params) -> bool {
         params.get_all("region[]").next().is_none()
             || params.get_all("region[]").any(|name| name == self.name)
     }

@@ -22,7 +22,7 @@ pub(crate) async fn list_region_silences(
     frontend_for_region_request(&state, &params)?;
     let response = match tenant_alerting(&state, &params) {
         Some(alerting) => {
-            alerting.region_silences(&state.settings.default_tenant, params.get("version")).await?
+            alerting.respond_to_silence_poll(&state.settings.default_tenant, params.get("version")).await?
         }
         None => RegionSilencesResponse::default(),
     };

@@ -34,7 +34,7 @@ impl Search {
     }
 
     /// Returns the best score of `text` over all terms, or `None` if it matches none.
-    pub(super) fn best_score(&self, text: &str) -> Option<f64> {
+    pub(super) fn best_match_score(&self, text: &str) -> Option<f64> {
         if self.terms.is_empty() {
             return Some(1.0);
         }
@@ -84,7 +84,8 @@ fn subsequence_score(term: &[char], text: &[char]) -> f64 {
         if text[start] != term[0] {
             continue;
         }
-        // If the term cannot be matched from this start, it cannot be matched from a later one.
+        // If the search term does not match from this start position, it cannot match from a later
+        // one either.
         let Some(score) = subsequence_score_from(term, text, start) else { break };
         best = best.max(score);
     }
@@ -146,12 +147,12 @@ mod tests {
     use super::*;
 
     fn search_score(term: &str, text: &str, algorithm: Algorithm, threshold: f64) -> Option<f64> {
-        Search::new(&[term], threshold, algorithm, true).best_score(text)
+        Search::new(&[term], threshold, algorithm, true).best_match_score(text)
     }
 
     #[test]
     fn subsequence_score_rewards_runs_and_penalizes_gaps() {
-        let check = |term: &str, text: &str, expected: Option<f64>| {
+        let assert_score = |term: &str, text: &str, expected: Option<f64>| {
             let actual = search_score(term, text, Algorithm::Subsequence, 0.0);
             let same = match (actual, expected) {
                 (Some(a), Some(b)) => (a - b).abs() < 1e-9,
@@ -160,15 +161,17 @@ mod tests {
             assert!(same, "{term} in {text}: {actual:?}, expected {expected:?}");
         };
 
-        check("up", "up", Some(1.0));
-        check("node", "node_cpu", Some(1.0));
-        check("x", "node", None);
-        check("dn", "node", None);
-        // "cpu" at 5 of 8 characters: 9 - 5/8, over 9.
-        check("cpu", "node_cpu", Some((9.0 - 5.0 / 8.0) / 9.0 * 0.999));
-        // "n" and "c" apart: 1 + 1 - 4/8 - 2/8/2, over 4.
-        check("nc", "node_cpu", Some((2.0 - 4.0 / 8.0 - 2.0 / 8.0 / 2.0) / 4.0 * 0.999));
-        check("é", "caféé", Some((1.0 - 3.0 / 5.0 - 0.5 / 5.0) * 0.999));
+        assert_score("up", "up", Some(1.0));
+        assert_score("node", "node_cpu", Some(1.0));
+        assert_score("x", "node", None);
+        assert_score("dn", "node", None);
+        // "cpu" is one run of 3 characters (3² = 9) after a gap of 5 of the text's 8 characters.
+        // The score is divided by the squared term length, 9.
+        assert_score("cpu", "node_cpu", Some((9.0 - 5.0 / 8.0) / 9.0 * 0.999));
+        // "n" and "c" are two runs of 1, with an inner gap of 4 and a trailing gap of 2 (counted
+        // half) of the text's 8 characters. The score is divided by the squared term length, 4.
+        assert_score("nc", "node_cpu", Some((2.0 - 4.0 / 8.0 - 2.0 / 8.0 / 2.0) / 4.0 * 0.999));
+        assert_score("é", "caféé", Some((1.0 - 3.0 / 5.0 - 0.5 / 5.0) * 0.999));
         assert_eq!(search_score("nc", "node_cpu", Algorithm::Subsequence, 0.5), None, "below the threshold");
     }
 
@@ -186,8 +189,8 @@ mod tests {
     #[test]
     fn case_insensitive_search_matches_any_term() {
         let search = Search::new(&["CPU", "", "mem"], 0.0, Algorithm::Subsequence, false);
-        assert!(search.best_score("Node_cpu").is_some() && search.best_score("MEM").is_some());
-        assert_eq!(search.best_score("disk"), None);
-        assert_eq!(Search::new(&[""], 0.0, Algorithm::Subsequence, true).best_score("x"), Some(1.0));
+        assert!(search.best_match_score("Node_cpu").is_some() && search.best_match_score("MEM").is_some());
+        assert_eq!(search.best_match_score("disk"), None);
+        assert_eq!(Search::new(&[""], 0.0, Algorithm::Subsequence, true).best_match_score("x"), Some(1.0));
     }
 }

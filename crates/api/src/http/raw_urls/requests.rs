@@ -3,40 +3,42 @@
 
 use super::REST_HEADER;
 
-/// The number of bytes kept of each line: enough for the headers that specify the body length.
+/// The number of bytes that the scanner keeps of each line of a request, which is enough for the
+/// headers that specify the body length.
 const MAX_LINE_BYTES: usize = 64;
-/// The HTTP library rejects URLs of 64 KiB. What exceeds this length becomes the value of the header [`REST_HEADER`].
-const MAX_URL: usize = 65_000;
+/// The maximum URL length in bytes that is passed to hyper, which rejects URLs of 64 KiB. The rest
+/// of a longer URL becomes the value of the header [`REST_HEADER`].
+const MAX_URL_BYTES: usize = 65_000;
 /// The path suffixes of the endpoints whose handlers read [`REST_HEADER`].
 const QUERY_PATHS: [&str; 7] =
     ["/query", "/query_range", "/query_exemplars", "/series", "/labels", "/values", "/federate"];
 
-/// The part of a request that the scanner expects next.
+/// The part of an HTTP/1 request that the scanner expects next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Part {
-    /// The method, up to a space.
+    /// The scanner is in the HTTP method, which ends at a space.
     #[default]
     Method,
-    /// The URL, up to a space.
+    /// The scanner is in the request URL, which ends at a space.
     Url,
-    /// The version, up to the end of the line.
+    /// The scanner is in the HTTP version, which ends the request line.
     Version,
-    /// Lines of headers.
+    /// The scanner is in the header lines of a request.
     Headers,
-    /// A body with this many bytes remaining.
+    /// The scanner is in a request body of known length, with this many bytes remaining.
     Body(u64),
-    /// The line with the length of a chunk.
+    /// The scanner is in the line that gives the length of the next chunk of a chunked body.
     ChunkLength,
-    /// A chunk with this many bytes remaining.
+    /// The scanner is in a chunk of a chunked body, with this many bytes remaining.
     Chunk(u64),
-    /// The line break after a chunk.
+    /// The scanner is in the line break that follows a chunk of a chunked body.
     ChunkEnd,
-    /// The trailer lines after the last chunk.
+    /// The scanner is in the trailer lines after the last chunk of a chunked body.
     Trailers,
     /// The connection uses HTTP/2 and is no longer scanned.
     Http2,
-    /// Unexpected input; the connection is no longer scanned.
-    Other,
+    /// The input was not valid HTTP/1, so the connection is no longer scanned.
+    Unrecognized,
 }
 
 /// The length of a request body, as declared by its headers.
@@ -53,11 +55,12 @@ enum BodyLength {
 pub(super) struct RequestScanner {
     part: Part,
     length: BodyLength,
-    /// The start of the current line or method.
+    /// The first bytes of the line or HTTP method that is being scanned.
     line: Vec<u8>,
     /// Whether the current line was longer than [`MAX_LINE_BYTES`].
     is_truncated: bool,
-    /// The number of bytes of the current URL that have been passed on.
+    /// The number of bytes of the current URL, after escaping, that have been passed on to the HTTP
+    /// library.
     url_bytes: usize,
     /// Whether the `?` of the URL has been seen. `line` then holds the end of the path.
     in_query: bool,
@@ -83,7 +86,7 @@ impl RequestScanner {
         while index < bytes.len() {
             let from = index;
             match self.part {
-                Part::Http2 | Part::Other => index = bytes.len(),
+                Part::Http2 | Part::Unrecognized => index = bytes.len(),
                 Part::Body(remaining) => {
                     index = self.skip_body_bytes(remaining, bytes, index, Part::Body, Part::Method)
                 }
@@ -97,9 +100,9 @@ impl RequestScanner {
                             self.line.clear();
                             (self.part, self.url_bytes, self.in_query) = (Part::Version, 0, false);
                         }
-                        b'\r' | b'\n' => self.part = Part::Other,
+                        b'\r' | b'\n' => self.part = Part::Unrecognized,
                         byte => {
-                            if let Some(replacement) = self.rewrite_in_url(byte) {
+                            if let Some(replacement) = self.rewrite_url_byte(byte) {
                                 out.get_or_insert_with(|| bytes[..from].to_vec())
                                     .extend_from_slice(replacement.as_bytes());
                                 continue;
@@ -112,6 +115,7 @@ impl RequestScanner {
                     self.scan_line_byte(bytes[from]);
                 }
             }
+
             if let Some(out) = &mut out {
                 out.extend_from_slice(&bytes[from..index]);
             }
@@ -120,7 +124,7 @@ impl RequestScanner {
     }
 
     /// Returns the replacement for the next byte of a URL, if it needs one.
-    fn rewrite_in_url(&mut self, byte: u8) -> Option<String> {
+    fn rewrite_url_byte(&mut self, byte: u8) -> Option<String> {
         self.in_query |= byte == b'?';
         if !self.in_query {
             if self.line.len() == MAX_LINE_BYTES {
@@ -132,7 +136,7 @@ impl RequestScanner {
         let before = self.url_bytes;
         let is_escaped = needs_escaping(byte);
         self.url_bytes += if is_escaped { 3 } else { 1 };
-        let overflows = (before..self.url_bytes).contains(&MAX_URL)
+        let overflows = (before..self.url_bytes).contains(&MAX_URL_BYTES)
             && self.in_query
             && QUERY_PATHS.iter().any(|path| self.line.ends_with(path.as_bytes()));
         let text = || if is_escaped { format!("%{byte:02X}") } else { char::from(byte).to_string() };
@@ -159,8 +163,8 @@ impl RequestScanner {
         start + skipped
     }
 
-    /// Consumes one byte of a line-based part, and advances to the next part at the end of the
-    /// line.
+    /// Consumes one byte of a line-based part of an HTTP request, such as a header, and advances to
+    /// the next part at the end of the line.
     fn scan_line_byte(&mut self, byte: u8) {
         let is_end = byte == if self.part == Part::Method { b' ' } else { b'\n' };
         if !is_end {
@@ -181,9 +185,9 @@ impl RequestScanner {
         self.part = match self.part {
             Part::Method => match text {
                 b"PRI" => Part::Http2,
-                b"CONNECT" => Part::Other,
+                b"CONNECT" => Part::Unrecognized,
                 text if is_complete && text.iter().all(u8::is_ascii_graphic) => Part::Url,
-                _ => Part::Other,
+                _ => Part::Unrecognized,
             },
             Part::Version => {
                 self.length = BodyLength::None;
@@ -201,12 +205,12 @@ impl RequestScanner {
                     }
                     Part::Headers
                 }
-                Err(()) => Part::Other,
+                Err(()) => Part::Unrecognized,
             },
             Part::ChunkLength => match parse_chunk_length(text) {
                 Some(0) => Part::Trailers,
                 Some(count) => Part::Chunk(count),
-                None => Part::Other,
+                None => Part::Unrecognized,
             },
             Part::ChunkEnd => Part::ChunkLength,
             Part::Trailers if text.is_empty() => Part::Method,
@@ -257,7 +261,7 @@ mod tests {
 
     #[test]
     fn the_rest_of_a_long_query_moves_into_a_header() {
-        let start = format!("/p/api/v1/query?query={}", "a".repeat(MAX_URL - 22));
+        let start = format!("/p/api/v1/query?query={}", "a".repeat(MAX_URL_BYTES - 22));
         let input = format!("GET {start}\"b\" HTTP/1.1\r\nhost: h\r\n\r\n");
         let expected = format!("GET {start} HTTP/1.1\r\n{REST_HEADER}: %22b%22 HTTP/1.1\r\nhost: h\r\n\r\n");
         assert_escaped(&input.repeat(2), &expected.repeat(2));
@@ -296,7 +300,7 @@ mod tests {
     }
 
     /// Generates a request whose body resembles further requests, together with its escaped form.
-    fn request_strategy() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
+    fn raw_and_escaped_request_strategy() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
         let body = prop::collection::vec(prop::sample::select(b"GET /\" \r\n<0a".to_vec()), 0..40);
         (body, 0..3usize, prop::sample::select(vec!["/x", "/\"<", "/a>b"])).prop_map(|(body, kind, url)| {
             let rest = match kind {
@@ -324,7 +328,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn escaping_is_independent_of_read_boundaries(requests in prop::collection::vec(request_strategy(), 1..5), cuts in prop::collection::vec(1usize..50, 1..60)) {
+        fn escaping_is_independent_of_read_boundaries(requests in prop::collection::vec(raw_and_escaped_request_strategy(), 1..5), cuts in prop::collection::vec(1usize..50, 1..60)) {
             let (input, expected): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
             let input = input.concat();
             let expected = expected.concat();

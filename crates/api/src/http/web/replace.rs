@@ -14,8 +14,8 @@ use crate::banner::Notifications;
 /// The banner in the web UI after a failed reload of the web configuration.
 const RELOAD_FAILED: &str = "Web configuration reload has failed.";
 
-/// Reports the outcome of reloads as a metric and a banner. Does nothing until the HTTP interface
-/// is built.
+/// Reports the outcome of web configuration reloads as a metric and a UI banner. Does nothing until
+/// the HTTP interface is built.
 #[derive(Default)]
 pub(super) struct ReloadReporter(OnceLock<ReportTargets>);
 
@@ -27,13 +27,18 @@ struct ReportTargets {
 
 impl ReloadReporter {
     /// Sets the gauge and the banner list to which reloads are reported.
-    fn set_targets(&self, successful: Gauge, notifications: Arc<Notifications>, clock: Arc<dyn Clock>) {
+    fn set_report_targets(
+        &self,
+        successful: Gauge,
+        notifications: Arc<Notifications>,
+        clock: Arc<dyn Clock>,
+    ) {
         successful.set(1);
-        // If several HTTP interfaces are built, the first one keeps receiving the reports.
+        // If several HTTP interfaces are built, the first one keeps receiving the reload outcomes.
         let _ = self.0.set(ReportTargets { successful, notifications, clock });
     }
 
-    fn report_outcome(&self, successful: bool) {
+    fn report_reload_outcome(&self, successful: bool) {
         let Some(targets) = self.0.get() else { return };
         targets.successful.set(successful.into());
         targets.notifications.set_active(RELOAD_FAILED, !successful, targets.clock.now_ms());
@@ -49,7 +54,7 @@ impl Web {
         notifications: Arc<Notifications>,
         clock: Arc<dyn Clock>,
     ) {
-        self.reload_reporter.set_targets(successful, notifications, clock);
+        self.reload_reporter.set_report_targets(successful, notifications, clock);
     }
 }
 
@@ -75,7 +80,7 @@ pub fn apply_reloaded_config(source: &WebSource, loaded: Result<Web, String>) ->
         source.store(Arc::new(Web { reload_reporter: Arc::clone(&before.reload_reporter), ..loaded }));
         Ok(true)
     });
-    before.reload_reporter.report_outcome(outcome.is_ok());
+    before.reload_reporter.report_reload_outcome(outcome.is_ok());
     outcome
 }
 
@@ -136,7 +141,7 @@ mod tests {
     use super::*;
     use crate::http::web::TlsServerSettings;
 
-    fn web_settings(users: &[&str], restricted: &[&str], tls: Option<TlsServerSettings>) -> WebSettings {
+    fn test_web_settings(users: &[&str], restricted: &[&str], tls: Option<TlsServerSettings>) -> WebSettings {
         WebSettings {
             users: users.iter().map(|user| ((*user).to_owned(), "hash".to_owned())).collect(),
             user_tenants: restricted.iter().map(|user| ((*user).to_owned(), Vec::new())).collect(),
@@ -152,16 +157,25 @@ mod tests {
             Some(TlsServerSettings { client_auth, client_allowed_sans, ..TlsServerSettings::default() })
         };
         use ClientAuth::{NoClientCert, RequireAndVerifyClientCert as Verify, RequireAnyClientCert as Any};
-        let full = web_settings(&["a", "b"], &["b"], tls(Verify, Some("x")));
+        let full = test_web_settings(&["a", "b"], &["b"], tls(Verify, Some("x")));
 
         for (after, expected) in [
-            (web_settings(&[], &[], tls(Verify, Some("x"))), Some("basic_auth_users is missing (it had 2)")),
-            (web_settings(&["a", "b"], &[], tls(Verify, Some("x"))), Some("isobar.user_tenants lacks \"b\"")),
-            (web_settings(&["b"], &["b"], tls(Any, Some("x"))), Some("RequireAnyClientCert instead of")),
-            (web_settings(&["b"], &["b"], tls(NoClientCert, Some("x"))), Some("NoClientCert instead of")),
-            (web_settings(&["b"], &["b"], tls(Verify, None)), Some("client_allowed_sans is missing")),
-            (web_settings(&["a"], &[], tls(Verify, Some("y"))), None),
-            (web_settings(&["a", "b", "c"], &["a", "b"], tls(Verify, Some("x"))), None),
+            (
+                test_web_settings(&[], &[], tls(Verify, Some("x"))),
+                Some("basic_auth_users is missing (it had 2)"),
+            ),
+            (
+                test_web_settings(&["a", "b"], &[], tls(Verify, Some("x"))),
+                Some("isobar.user_tenants lacks \"b\""),
+            ),
+            (test_web_settings(&["b"], &["b"], tls(Any, Some("x"))), Some("RequireAnyClientCert instead of")),
+            (
+                test_web_settings(&["b"], &["b"], tls(NoClientCert, Some("x"))),
+                Some("NoClientCert instead of"),
+            ),
+            (test_web_settings(&["b"], &["b"], tls(Verify, None)), Some("client_allowed_sans is missing")),
+            (test_web_settings(&["a"], &[], tls(Verify, Some("y"))), None),
+            (test_web_settings(&["a", "b", "c"], &["a", "b"], tls(Verify, Some("x"))), None),
         ] {
             let actual = find_weakened_protection(&full, &after);
             assert_eq!(actual.is_some(), expected.is_some(), "{actual:?}");

@@ -15,13 +15,13 @@ use tokio_rustls::rustls::{
 /// A TLS version, as named in the web configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsVersion {
-    /// `TLS10`; not supported.
+    /// TLS 1.0, named `TLS10` in the web configuration. It is not supported.
     Tls10,
-    /// `TLS11`; not supported.
+    /// TLS 1.1, named `TLS11` in the web configuration. It is not supported.
     Tls11,
-    /// `TLS12`.
+    /// TLS 1.2, named `TLS12` in the web configuration.
     Tls12,
-    /// `TLS13`.
+    /// TLS 1.3, named `TLS13` in the web configuration.
     Tls13,
 }
 
@@ -44,13 +44,13 @@ pub enum ClientAuth {
 /// The TLS section of the web configuration file, including the files that it references.
 #[derive(Clone, PartialEq)]
 pub struct TlsServerSettings {
-    /// The certificate chain, PEM.
+    /// The server's certificate chain in PEM format.
     pub cert: String,
-    /// The key, PEM. Secret.
+    /// The server's private key in PEM format. It is a secret.
     pub key: String,
-    /// The CA certificates for verifying clients, PEM. Empty if there are none.
+    /// The CA certificates for verifying clients, in PEM format. Empty if there are none.
     pub client_ca: String,
-    /// The policy for client certificates.
+    /// Whether TLS client certificates are requested, required and verified.
     pub client_auth: ClientAuth,
     /// The subject alternative names of which a client certificate must have one. `None` allows
     /// any.
@@ -117,7 +117,7 @@ const OTHER_SUITES: [&str; 8] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
 ];
 
-/// Whether the file may name the cipher suite `name`.
+/// Whether `name` is a TLS cipher suite that the web configuration file may list.
 pub fn is_known_cipher_suite(name: &str) -> bool {
     SUITES.iter().any(|(go_name, _)| *go_name == name) || OTHER_SUITES.contains(&name)
 }
@@ -156,7 +156,8 @@ fn build_crypto_provider(settings: &TlsServerSettings) -> Result<CryptoProvider,
                 "CurveP384" => aws_lc_rs::kx_group::SECP384R1,
                 "X25519" => aws_lc_rs::kx_group::X25519,
                 "X25519MLKEM768" => aws_lc_rs::kx_group::X25519MLKEM768,
-                // Go supports this curve, but rustls does not. The rest of the list still applies.
+                // Skip the P-521 curve, which Go supports but rustls does not. The other configured
+                // curves still apply.
                 "CurveP521" => continue,
                 _ => return Err(format!("unknown curve: {configured}")),
             });
@@ -170,7 +171,10 @@ fn build_crypto_provider(settings: &TlsServerSettings) -> Result<CryptoProvider,
 }
 
 /// Builds the rustls server configuration for `settings`.
-pub(super) fn server_config(settings: &TlsServerSettings, http2: bool) -> Result<ServerConfig, String> {
+pub(super) fn build_tls_server_config(
+    settings: &TlsServerSettings,
+    http2: bool,
+) -> Result<ServerConfig, String> {
     let provider = Arc::new(build_crypto_provider(settings)?);
     let mut versions: Vec<&'static SupportedProtocolVersion> = Vec::new();
     for (name, supported) in [(TlsVersion::Tls12, &version::TLS12), (TlsVersion::Tls13, &version::TLS13)] {
@@ -185,7 +189,7 @@ pub(super) fn server_config(settings: &TlsServerSettings, http2: bool) -> Result
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)
         .map_err(|error| format!("TLS versions and cipher suites: {error}"))?;
-    let builder = match client_verifier(settings, &provider)? {
+    let builder = match build_client_cert_verifier(settings, &provider)? {
         None => builder.with_no_client_auth(),
         Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
@@ -198,7 +202,7 @@ pub(super) fn server_config(settings: &TlsServerSettings, http2: bool) -> Result
     Ok(config)
 }
 
-fn client_verifier(
+fn build_client_cert_verifier(
     settings: &TlsServerSettings,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, String> {

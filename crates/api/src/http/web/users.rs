@@ -1,4 +1,4 @@
-//! Users and their passwords (bcrypt).
+//! Verifies the passwords of basic authentication users against their bcrypt hashes.
 //!
 //! Checking a hash takes tens of milliseconds by design. Checks therefore run on blocking threads,
 //! few at a time and with a short queue, and their results are cached. An unknown user takes as
@@ -18,7 +18,8 @@ const MAX_WAITING: usize = 64;
 /// The maximum number of cached valid credentials, and of cached invalid ones.
 const MAX_CACHED: usize = 1_000;
 
-/// Longer passwords are checked but not cached. bcrypt itself reads only 72 bytes.
+/// The maximum length in bytes of a cached user name or password. Longer ones are checked but not
+/// cached. bcrypt itself reads only 72 bytes.
 const MAX_CACHED_BYTES: usize = 256;
 
 /// The highest accepted bcrypt cost. Each step doubles the time of a check; 14 takes about a
@@ -37,7 +38,8 @@ pub(crate) enum AuthRejection {
 /// Verifies the passwords of the basic authentication users.
 pub(crate) struct Users {
     hashes: BTreeMap<String, Arc<str>>,
-    /// The hash against which the password of an unknown user is checked, so that it takes as long.
+    /// The hash against which the password of an unknown user is checked, so that the check takes
+    /// as long as for a known user.
     decoy: Arc<str>,
     checks: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
@@ -48,7 +50,7 @@ pub(crate) struct Users {
 }
 
 /// Checks that `hash` is a bcrypt hash with an accepted cost.
-pub fn check_hash(hash: &str) -> Result<(), String> {
+pub fn validate_bcrypt_hash(hash: &str) -> Result<(), String> {
     parse_bcrypt_cost(hash).map(|_| ())
 }
 
@@ -80,8 +82,8 @@ impl Users {
                 max_cost.max(parse_bcrypt_cost(hash).map_err(|error| format!("user {user:?}: {error}"))?);
         }
 
-        // The hash of an unknown password. Only its cost matters, which equals the highest cost
-        // among the users.
+        // The decoy for unknown users is the hash of an unknown password. Only its bcrypt cost
+        // matters, which equals the highest cost among the users.
         let decoy = format!("$2y${max_cost:02}$QOauhQNbBCuQDKes6eFzPeMqBSjb7Mr5DUmpZ/VcEd00UAV/LDeSi");
         let parallel = std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2);
         Ok(Self {
@@ -115,8 +117,8 @@ impl Users {
         let waiting = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| AuthRejection::Busy)?;
         let permit = Arc::clone(&self.checks).acquire_owned().await.map_err(|_| AuthRejection::Busy)?;
         let password = key.1.clone();
-        // The permits move into the task, so that a disconnecting client releases none before the
-        // check has finished.
+        // The permits move into the blocking task, so that they are held until the password check
+        // has finished, even if the client disconnects.
         let checked = tokio::task::spawn_blocking(move || {
             let _held = (waiting, permit);
             bcrypt::verify(password, &hash).unwrap_or(false)
@@ -142,7 +144,7 @@ pub(crate) fn basic_auth_user(header: Option<&[u8]>) -> Option<String> {
 }
 
 /// Returns the SHA-256 hash of the token of a `Bearer` authorization, in hexadecimal.
-pub(super) fn token_hash(header: &[u8]) -> Option<String> {
+pub(super) fn bearer_token_hash(header: &[u8]) -> Option<String> {
     let (_, token) =
         header.split_at_checked(7).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "))?;
     let token = Some(token.trim_ascii()).filter(|token| !token.is_empty())?;
@@ -221,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn checks_beyond_the_queue_limit_are_rejected() {
+    async fn password_checks_beyond_the_queue_limit_are_rejected() {
         let users = test_users();
         let held = Arc::clone(&users.waiting).acquire_many_owned(MAX_WAITING as u32).await.unwrap();
         assert_eq!(
@@ -236,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_checked_before_they_are_used() {
+    fn invalid_bcrypt_hashes_are_rejected_at_load() {
         let good = bcrypt::hash("x", 4).unwrap();
-        assert!(check_hash(&good).is_ok());
+        assert!(validate_bcrypt_hash(&good).is_ok());
         for bad in ["", "secret", "$2y$10$short", &format!("{}é", &good[..58]), &good.replace("$04$", "$xx$")]
         {
-            assert_eq!(check_hash(bad).unwrap_err(), "not a bcrypt hash", "{bad}");
+            assert_eq!(validate_bcrypt_hash(bad).unwrap_err(), "not a bcrypt hash", "{bad}");
         }
-        assert!(check_hash(&good.replace("$04$", "$31$")).unwrap_err().contains("cost 31"));
+        assert!(validate_bcrypt_hash(&good.replace("$04$", "$31$")).unwrap_err().contains("cost 31"));
         let error = Users::new(&[("bob".to_owned(), "x".to_owned())].into()).err().unwrap();
         assert_eq!(error, "user \"bob\": not a bcrypt hash");
     }

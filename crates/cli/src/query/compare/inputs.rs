@@ -8,31 +8,31 @@ use promql::quote::quote;
 use promql::{Expr, ParseOptions, ValueType};
 use serde_json::Value;
 
-use super::Grid;
+use super::EvalGrid;
 use super::variables::Variables;
 
 /// An expression to compare: a rule, or a query of a dashboard panel.
-pub(super) struct Input {
-    /// The file, and the rule or panel in it.
+pub(super) struct InputExpression {
+    /// The location of the expression: the file name, and the rule or dashboard panel.
     pub(super) origin: String,
     /// The expression as written in the file.
     pub(super) text: String,
     /// The expression to evaluate, or the reason for skipping it.
     pub(super) expr: Result<Expr, String>,
     /// The metric that a recording rule writes.
-    record: Option<String>,
+    recorded_metric: Option<String>,
 }
 
-impl Input {
+impl InputExpression {
     /// Returns selectors for the series that the expression reads or records, without ranges and
     /// offsets.
-    pub(super) fn selectors(&self) -> Vec<String> {
-        let read = self.expr.iter().flat_map(Expr::selectors).map(|(selector, _)| {
+    pub(super) fn read_and_recorded_selectors(&self) -> Vec<String> {
+        let read = self.expr.iter().flat_map(Expr::all_selectors).map(|(selector, _)| {
             Selector { modifiers: Modifiers::default(), extended: Extended::None, ..selector.clone() }
                 .to_string()
         });
-        let recorded = self.record.iter().map(|name| match parse_range_expression(name) {
-            Ok(expr) if matches!(expr.selectors()[..], [(selector, _)] if selector.name == *name) => {
+        let recorded = self.recorded_metric.iter().map(|name| match parse_range_expression(name) {
+            Ok(expr) if matches!(expr.all_selectors()[..], [(selector, _)] if selector.name == *name) => {
                 name.clone()
             }
             _ => format!("{{{METRIC_NAME}={}}}", quote(name)),
@@ -52,7 +52,7 @@ pub(super) fn parse_range_expression(text: &str) -> Result<Expr, String> {
     let expr = promql::parse(text, &permissive_parse_options()).map_err(|error| error.to_string())?;
     match expr.value_type() {
         ValueType::Scalar | ValueType::Vector => Ok(expr),
-        other => Err(format!("a range query cannot evaluate a {}", other.documented_name())),
+        other => Err(format!("a range query cannot evaluate a {}", other.name_in_messages())),
     }
 }
 
@@ -61,17 +61,17 @@ pub(super) fn parse_range_expression(text: &str) -> Result<Expr, String> {
 pub(super) fn read_expressions(
     file: &Path,
     overrides: &[(String, String)],
-    grid: Grid,
-) -> Result<Vec<Input>, String> {
-    let text = ruler::read_text(file)?;
+    grid: EvalGrid,
+) -> Result<Vec<InputExpression>, String> {
+    let text = ruler::read_rule_file_text(file)?;
     let name = file.display().to_string();
-    // A rule file may be JSON too.
+    // A rule file may also be valid JSON, so JSON is a dashboard only if it has no `groups` key.
     let inputs = match serde_json::from_str::<Value>(&text) {
         Ok(json) if json.get("groups").is_none() => {
-            // Grafana's API wraps a dashboard.
+            // A response of Grafana's API has the dashboard under the key `dashboard`.
             let dashboard = json.get("dashboard").unwrap_or(&json);
             let mut inputs = Vec::new();
-            read_panels(
+            read_panel_queries(
                 dashboard,
                 &name,
                 &Variables::from_dashboard(dashboard, overrides, grid),
@@ -82,7 +82,7 @@ pub(super) fn read_expressions(
         Err(error) if file.extension().is_some_and(|extension| extension == "json") => {
             return Err(format!("invalid JSON: {error}"));
         }
-        _ => read_rules(&text, &name)?,
+        _ => read_rule_expressions(&text, &name)?,
     };
 
     if inputs.is_empty() {
@@ -91,22 +91,24 @@ pub(super) fn read_expressions(
     Ok(inputs)
 }
 
-fn read_rules(text: &str, file: &str) -> Result<Vec<Input>, String> {
+fn read_rule_expressions(text: &str, file: &str) -> Result<Vec<InputExpression>, String> {
     // Ignore unknown fields, because the files of Thanos and Mimir have extra ones.
-    let rules = ruler::parse(text, true, &permissive_parse_options()).map_err(|errors| errors.join("; "))?;
+    let rules = ruler::parse_rule_file(text, true, &permissive_parse_options())
+        .map_err(|errors| errors.join("; "))?;
     let inputs = rules.groups.iter().flat_map(|group| {
-        group.rules.iter().map(|rule| Input {
+        group.rules.iter().map(|rule| InputExpression {
             origin: format!("{file}: group {:?}, rule {:?}", group.name, rule.name()),
             text: rule.expr.clone(),
             expr: parse_range_expression(&rule.expr),
-            record: Some(rule.record.clone()).filter(|name| !name.is_empty()),
+            recorded_metric: Some(rule.record.clone()).filter(|name| !name.is_empty()),
         })
     });
     Ok(inputs.collect())
 }
 
-/// Adds the queries of the panels in `parent`: a dashboard, or a row of the old or the current schema.
-fn read_panels(parent: &Value, file: &str, variables: &Variables, inputs: &mut Vec<Input>) {
+/// Appends the queries of the Grafana panels in `parent` to `inputs`. `parent` is a dashboard, or a
+/// row in the old or the current dashboard schema.
+fn read_panel_queries(parent: &Value, file: &str, variables: &Variables, inputs: &mut Vec<InputExpression>) {
     for panel in ["rows", "panels"].into_iter().filter_map(|key| parent[key].as_array()).flatten() {
         let title = panel["title"].as_str().or(panel["libraryPanel"]["name"].as_str()).unwrap_or("");
         let origin = format!("{file}: panel {title:?}");
@@ -116,7 +118,12 @@ fn read_panels(parent: &Value, file: &str, variables: &Variables, inputs: &mut V
         let targets = panel["targets"].as_array().filter(|_| has_queries).map_or(&[][..], Vec::as_slice);
         if targets.is_empty() && panel.get("libraryPanel").is_some() {
             let expr = Err("the queries of a library panel are not in the file".to_owned());
-            inputs.push(Input { origin: origin.clone(), text: String::new(), expr, record: None });
+            inputs.push(InputExpression {
+                origin: origin.clone(),
+                text: String::new(),
+                expr,
+                recorded_metric: None,
+            });
         }
 
         for (position, target) in (1..).zip(targets) {
@@ -126,21 +133,22 @@ fn read_panels(parent: &Value, file: &str, variables: &Variables, inputs: &mut V
             let expr = match source.filter(|kind| !is_promql_source(kind)) {
                 Some(kind) => Err(format!("its data source is of type {kind}")),
                 None if text.is_empty() => Err("it has no PromQL expression".to_owned()),
-                None => variables.resolve(text),
+                None => variables.substitute_and_parse(text),
             };
-            inputs.push(Input {
+            inputs.push(InputExpression {
                 origin: format!("{origin}, query {id}"),
                 text: text.to_owned(),
                 expr,
-                record: None,
+                recorded_metric: None,
             });
         }
 
-        read_panels(panel, file, variables, inputs);
+        read_panel_queries(panel, file, variables, inputs);
     }
 }
 
-/// Whether a type of data source may take PromQL. `datasource` is the type of a panel with mixed sources.
+/// Whether a Grafana data source of type `kind` may accept PromQL. The type `datasource` belongs to
+/// a panel with mixed data sources.
 fn is_promql_source(kind: &str) -> bool {
     kind.contains("prometheus")
         || kind.starts_with("victoriametrics-metrics")

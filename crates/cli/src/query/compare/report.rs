@@ -11,20 +11,20 @@ use super::results::Difference;
 
 /// The maximum number of differences per expression in the text output.
 const MAX_SHOWN_DIFFERENCES: usize = 5;
-/// The names of the outcomes, in the order of the totals.
+/// The names of the comparison outcomes, in the order in which their totals are printed.
 const OUTCOMES: [&str; 5] = ["equal", "different", "failed", "empty", "skipped"];
 
-/// The kind of comparison.
+/// The kind of comparison between the two servers: expression results or metric history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Subject {
-    /// An expression from a file.
+pub(super) enum ComparisonKind {
+    /// Compares the results of an expression from a rule file or dashboard.
     Expression,
-    /// The number of series of a selector in the past.
+    /// Compares how many series matched a selector over the history range.
     History,
 }
 
-impl Subject {
-    fn name(self) -> &'static str {
+impl ComparisonKind {
+    fn display_name(self) -> &'static str {
         match self {
             Self::Expression => "expression",
             Self::History => "history",
@@ -35,7 +35,7 @@ impl Subject {
 pub(super) enum Outcome {
     Equal,
     Different(Vec<Difference>),
-    /// A server returned an error.
+    /// At least one of the servers returned an error for the query.
     Failed(String),
     /// There is no data to compare, which is no evidence that the servers agree.
     Empty,
@@ -44,7 +44,7 @@ pub(super) enum Outcome {
 
 pub(super) struct Report {
     json: bool,
-    totals: BTreeMap<(Subject, &'static str), usize>,
+    totals: BTreeMap<(ComparisonKind, &'static str), usize>,
     /// For each server, the label names of the series that the other server lacks.
     unmatched_label_names: BTreeMap<&'static str, BTreeSet<String>>,
 }
@@ -56,7 +56,7 @@ impl Report {
 
     pub(super) fn record_outcome(
         &mut self,
-        subject: Subject,
+        subject: ComparisonKind,
         origin: &str,
         expr: &str,
         outcome: Outcome,
@@ -84,23 +84,23 @@ impl Report {
         *self.totals.entry((subject, name)).or_default() += 1;
 
         if self.json {
-            let line = json!({"check": subject.name(), "outcome": name, "origin": origin, "expr": expr, "details": details});
+            let line = json!({"check": subject.display_name(), "outcome": name, "origin": origin, "expr": expr, "details": details});
             return print_json(&line);
         }
 
-        if name == "equal" || (subject, name) == (Subject::History, "empty") {
+        if name == "equal" || (subject, name) == (ComparisonKind::History, "empty") {
             return Ok(());
         }
-        print_line(&format!("{name} {}: {origin}", subject.name()))?;
+        print_escaped_line(&format!("{name} {}: {origin}", subject.display_name()))?;
         if !expr.is_empty() {
-            print_line(&format!("  {}", expr.lines().map(str::trim).collect::<Vec<_>>().join(" ")))?;
+            print_escaped_line(&format!("  {}", expr.lines().map(str::trim).collect::<Vec<_>>().join(" ")))?;
         }
         details
             .iter()
             .take(MAX_SHOWN_DIFFERENCES)
-            .try_for_each(|detail| print_line(&format!("    {detail}")))?;
+            .try_for_each(|detail| print_escaped_line(&format!("    {detail}")))?;
         if details.len() > MAX_SHOWN_DIFFERENCES {
-            print_line(&format!(
+            print_escaped_line(&format!(
                 "    and {} more; -o json lists all",
                 details.len() - MAX_SHOWN_DIFFERENCES
             ))?;
@@ -108,24 +108,26 @@ impl Report {
         Ok(())
     }
 
-    /// Prints the totals. Fails unless they show that the servers agree.
-    pub(super) fn finish(self) -> Result<(), String> {
+    /// Prints the total of each comparison outcome. Returns an error unless the totals show that
+    /// the servers agree.
+    pub(super) fn print_totals_and_check(self) -> Result<(), String> {
         let total = |subject, name| self.totals.get(&(subject, name)).copied().unwrap_or(0);
         for (subject, title) in
-            [(Subject::Expression, "expressions"), (Subject::History, "history of metrics")]
+            [(ComparisonKind::Expression, "expressions"), (ComparisonKind::History, "history of metrics")]
         {
             if !self.json && self.totals.keys().any(|(counted, _)| *counted == subject) {
                 let counts = OUTCOMES.map(|name| format!("{} {name}", total(subject, name)));
-                print_line(&format!("{title}: {}", counts.join(", ")))?;
+                print_escaped_line(&format!("{title}: {}", counts.join(", ")))?;
             }
         }
 
-        let has_outcome = |name| total(Subject::Expression, name) + total(Subject::History, name) > 0;
+        let has_outcome =
+            |name| total(ComparisonKind::Expression, name) + total(ComparisonKind::History, name) > 0;
         if has_outcome("different") {
             Err(format!("the servers differ{}", self.external_labels_hint()))
         } else if has_outcome("failed") {
             Err("some queries failed".to_owned())
-        } else if total(Subject::Expression, "equal") == 0 {
+        } else if total(ComparisonKind::Expression, "equal") == 0 {
             Err("nothing was compared: every expression is empty or skipped".to_owned())
         } else {
             Ok(())
@@ -156,7 +158,7 @@ impl Report {
     }
 }
 
-fn print_line(line: &str) -> Result<(), String> {
+fn print_escaped_line(line: &str) -> Result<(), String> {
     write_stdout(&format!("{}\n", escape_for_terminal(line)))
 }
 

@@ -1,4 +1,5 @@
-//! The results of a range query on one server, and their differences from those of another.
+//! The results of a range query on one server, and their differences from the results of another
+//! server.
 //!
 //! Replicas scrape at different times. A point therefore also counts as equal if it lies between
 //! the other server's values shortly before and after it, and it does not count as missing if the
@@ -27,7 +28,8 @@ impl fmt::Display for SeriesLabels {
     }
 }
 
-/// A label that is removed from results: always, or only where it has `value`.
+/// A label that is removed from query results before they are compared: always, or only if it has
+/// the given `value`.
 #[derive(Clone, Debug)]
 pub(super) struct IgnoredLabel {
     name: String,
@@ -57,17 +59,17 @@ pub(super) struct Tolerance {
 }
 
 impl Tolerance {
-    fn is_close(self, a: f64, b: f64) -> bool {
+    fn is_within_tolerance(self, a: f64, b: f64) -> bool {
         if !a.is_finite() || !b.is_finite() {
             return a == b || a.is_nan() && b.is_nan();
         }
         (a - b).abs() <= self.absolute.max(self.relative.max(ROUNDING_TOLERANCE) * a.abs().max(b.abs()))
     }
 
-    /// Whether `value` is close to one of `others`, or between two of them.
+    /// Whether `value` is within the tolerance of one of the `others`, or lies between two of them.
     fn is_close_or_between(self, value: f64, others: &[f64]) -> bool {
         let finite = || others.iter().filter(|other| other.is_finite());
-        others.iter().any(|other| self.is_close(value, *other))
+        others.iter().any(|other| self.is_within_tolerance(value, *other))
             || finite().any(|other| *other < value) && finite().any(|other| *other > value)
     }
 }
@@ -82,19 +84,24 @@ enum Point {
 impl Point {
     fn parse_histogram(json: &Value) -> Option<Self> {
         let mut parts = BTreeMap::from([
-            ("count".to_owned(), parse_number(&json["count"])?),
-            ("sum".to_owned(), parse_number(&json["sum"])?),
+            ("count".to_owned(), parse_float_string(&json["count"])?),
+            ("sum".to_owned(), parse_float_string(&json["sum"])?),
         ]);
         for bucket in json["buckets"].as_array().into_iter().flatten() {
-            // Rounded, because servers compute the boundaries.
-            let name =
-                format!("bucket {:.6e} to {:.6e}", parse_number(&bucket[1])?, parse_number(&bucket[2])?);
-            *parts.entry(name).or_default() += parse_number(&bucket[3])?;
+            // Round the bucket boundaries, because each server computes them and may get slightly
+            // different values.
+            let name = format!(
+                "bucket {:.6e} to {:.6e}",
+                parse_float_string(&bucket[1])?,
+                parse_float_string(&bucket[2])?
+            );
+            *parts.entry(name).or_default() += parse_float_string(&bucket[3])?;
         }
         Some(Self::Histogram(parts))
     }
 
-    /// Returns the names of the point's components. A float has one component, with an empty name.
+    /// Returns the names of the compared components of the point: the count, sum and buckets of a
+    /// histogram, or one empty name for a float.
     fn component_names(&self) -> Vec<&str> {
         match self {
             Self::Float(_) => vec![""],
@@ -102,9 +109,9 @@ impl Point {
         }
     }
 
-    /// Returns the value of a component: 0 for an absent bucket, or `None` if `name` belongs to the
-    /// other kind of point.
-    fn component(&self, name: &str) -> Option<f64> {
+    /// Returns the value of the component `name` of the point, which is 0 for an absent bucket.
+    /// Returns `None` if `name` is a histogram component and the point is a float, or vice versa.
+    fn component_value(&self, name: &str) -> Option<f64> {
         match self {
             Self::Float(value) => name.is_empty().then_some(*value),
             Self::Histogram(parts) => (!name.is_empty()).then(|| parts.get(name).copied().unwrap_or(0.0)),
@@ -112,15 +119,16 @@ impl Point {
     }
 }
 
-fn parse_number(json: &Value) -> Option<f64> {
+fn parse_float_string(json: &Value) -> Option<f64> {
     parse_float(json.as_str()?).ok()
 }
 
-/// The points of a series, by time.
+/// The points of one series in a range query result, by timestamp.
 #[derive(Debug, Default)]
 struct Series {
     points: BTreeMap<i64, Point>,
-    /// The points evaluated slightly earlier and later, by the time that they are compared at.
+    /// The points evaluated slightly earlier and later (by the time tolerance), keyed by the
+    /// unshifted timestamp at which they are compared.
     nearby: BTreeMap<i64, Vec<Point>>,
 }
 
@@ -130,13 +138,14 @@ impl Series {
     }
 }
 
-/// The series of a result, keyed by their compared labels and then by all labels, because several
-/// may differ only in ignored labels.
+/// The series of a range query result. They are keyed by their compared labels and then by all
+/// labels, because several series may differ only in ignored labels.
 #[derive(Debug, Default)]
-pub(super) struct Results(BTreeMap<SeriesLabels, BTreeMap<SeriesLabels, Series>>);
+pub(super) struct RangeResults(BTreeMap<SeriesLabels, BTreeMap<SeriesLabels, Series>>);
 
-impl Results {
-    /// Reads the `data` of a response and subtracts `shift` from its times; `None` if it is not a valid matrix.
+impl RangeResults {
+    /// Parses the `data` of a range query response and subtracts `shift` from its timestamps.
+    /// Returns `None` if it is not a valid matrix.
     pub(super) fn parse(data: &Value, shift: i64, ignored: &[IgnoredLabel]) -> Option<Self> {
         if data["resultType"] != "matrix" {
             return None;
@@ -163,7 +172,7 @@ impl Results {
                 let point = if pair[1].is_object() {
                     Point::parse_histogram(&pair[1])?
                 } else {
-                    Point::Float(parse_number(&pair[1])?)
+                    Point::Float(parse_float_string(&pair[1])?)
                 };
                 series
                     .points
@@ -173,13 +182,15 @@ impl Results {
         Some(results)
     }
 
-    /// Whether there are no points at the compared times.
+    /// Whether the result has no points at the compared timestamps. Time-shifted points do not
+    /// count.
     pub(super) fn is_empty(&self) -> bool {
         self.0.values().flat_map(BTreeMap::values).all(|series| series.points.is_empty())
     }
 
-    /// Adds the results of the same query at slightly different times.
-    pub(super) fn add_nearby(&mut self, other: Self) {
+    /// Adds the results of the same query, evaluated slightly earlier or later, as nearby points
+    /// for the time tolerance.
+    pub(super) fn add_nearby_points(&mut self, other: Self) {
         for (compared, group) in other.0 {
             let existing = self.0.entry(compared).or_default();
             for (all_labels, series) in group {
@@ -197,7 +208,7 @@ impl Results {
     }
 }
 
-/// One difference in one series.
+/// A difference between the results of the two servers for one series.
 #[derive(Debug)]
 pub(super) struct Difference {
     pub(super) series: SeriesLabels,
@@ -206,9 +217,14 @@ pub(super) struct Difference {
     pub(super) text: String,
 }
 
-/// Returns all differences between two results, with those of series that one server lacks first.
-pub(super) fn find_differences(old: &Results, new: &Results, tolerance: Tolerance) -> Vec<Difference> {
-    let mut found = Vec::new();
+/// Returns all differences between two query results. Series that one server lacks are listed
+/// first.
+pub(super) fn find_differences(
+    old: &RangeResults,
+    new: &RangeResults,
+    tolerance: Tolerance,
+) -> Vec<Difference> {
+    let mut differences = Vec::new();
     for labels in old.0.keys().chain(new.0.keys()).collect::<BTreeSet<_>>() {
         let old = old.series_with_labels(labels);
         let mut new = new.series_with_labels(labels);
@@ -216,7 +232,7 @@ pub(super) fn find_differences(old: &Results, new: &Results, tolerance: Toleranc
             continue;
         }
 
-        let mut add = |only_on, text| found.push(Difference { series: labels.clone(), only_on, text });
+        let mut add = |only_on, text| differences.push(Difference { series: labels.clone(), only_on, text });
         match (old.len(), new.len()) {
             (_, 0) => add(Some("old"), "missing on the new server".to_owned()),
             (0, _) => add(Some("new"), "missing on the old server".to_owned()),
@@ -231,7 +247,9 @@ pub(super) fn find_differences(old: &Results, new: &Results, tolerance: Toleranc
             _ => {
                 let mut unmatched = Vec::new();
                 for series in old {
-                    match new.iter().position(|other| point_differences(series, other, tolerance).is_empty())
+                    match new
+                        .iter()
+                        .position(|other| describe_point_differences(series, other, tolerance).is_empty())
                     {
                         Some(index) => drop(new.remove(index)),
                         None => unmatched.push(series),
@@ -240,19 +258,19 @@ pub(super) fn find_differences(old: &Results, new: &Results, tolerance: Toleranc
                 let texts = unmatched
                     .into_iter()
                     .zip(new)
-                    .flat_map(|(old, new)| point_differences(old, new, tolerance));
+                    .flat_map(|(old, new)| describe_point_differences(old, new, tolerance));
                 texts.for_each(|text| add(None, text));
             }
         }
     }
 
-    found.sort_by_key(|difference| difference.only_on.is_none());
-    found
+    differences.sort_by_key(|difference| difference.only_on.is_none());
+    differences
 }
 
-fn point_differences(old: &Series, new: &Series, tolerance: Tolerance) -> Vec<String> {
+fn describe_point_differences(old: &Series, new: &Series, tolerance: Tolerance) -> Vec<String> {
     let mut texts = Vec::new();
-    for (present_in, missing_in, name) in [(old, new, "new"), (new, old, "old")] {
+    for (present_in, missing_in, server_name) in [(old, new, "new"), (new, old, "old")] {
         let missing: Vec<i64> = present_in
             .points
             .keys()
@@ -263,7 +281,7 @@ fn point_differences(old: &Series, new: &Series, tolerance: Tolerance) -> Vec<St
             let first = format_rfc3339(*first);
             let last = format_rfc3339(*last);
             texts.push(format!(
-                "{} of {} points are missing on the {name} server, from {first} to {last}",
+                "{} of {} points are missing on the {server_name} server, from {first} to {last}",
                 missing.len(),
                 present_in.points.len()
             ));
@@ -277,8 +295,8 @@ fn point_differences(old: &Series, new: &Series, tolerance: Tolerance) -> Vec<St
         compared += 1;
         let agrees_with = |point: &Point, other: &Series, part: &str| {
             let others: Vec<f64> =
-                other.points_near(time).filter_map(|point| point.component(part)).collect();
-            point.component(part).is_some_and(|value| tolerance.is_close_or_between(value, &others))
+                other.points_near(time).filter_map(|point| point.component_value(part)).collect();
+            point.component_value(part).is_some_and(|value| tolerance.is_close_or_between(value, &others))
         };
         let mut parts = a.component_names().into_iter().chain(b.component_names());
         unequal.extend(
@@ -289,7 +307,7 @@ fn point_differences(old: &Series, new: &Series, tolerance: Tolerance) -> Vec<St
     }
 
     if let Some((time, part, a, b)) = unequal.first() {
-        let values = match (a.component(part), b.component(part)) {
+        let values = match (a.component_value(part), b.component_value(part)) {
             (Some(a), Some(b)) => format!("{part} old {}, new {}", format_float(a), format_float(b)),
             _ => "a float on one server, a histogram on the other".to_owned(),
         };
@@ -311,18 +329,19 @@ mod tests {
 
     const PERCENT: Tolerance = Tolerance { relative: 0.01, absolute: 0.0 };
 
-    /// Builds results from pairs of a value of the ignored label `replica` and a list of points,
-    /// one per second. `_` is a missing point.
-    fn build_results(series: &[(&str, &str)]) -> Results {
+    /// Builds a range query result with one series per pair. A pair has the value of the ignored
+    /// label `replica` and the space-separated sample values, one per second, with `_` for a
+    /// missing point.
+    fn build_range_results(series: &[(&str, &str)]) -> RangeResults {
         let series = series.iter().map(|(replica, values)| {
             let values: Vec<_> = values.split(' ').enumerate().filter(|(_, value)| *value != "_").collect();
             json!({"metric": {"replica": replica}, "values": values})
         });
         let data = json!({"resultType": "matrix", "result": series.collect::<Vec<_>>()});
-        Results::parse(&data, 0, &["replica".to_owned().into()]).unwrap()
+        RangeResults::parse(&data, 0, &["replica".to_owned().into()]).unwrap()
     }
 
-    fn difference_texts(old: &Results, new: &Results) -> Vec<String> {
+    fn describe_differences(old: &RangeResults, new: &RangeResults) -> Vec<String> {
         find_differences(old, new, PERCENT).into_iter().map(|difference| difference.text).collect()
     }
 
@@ -339,22 +358,26 @@ mod tests {
             ("0", "1e-12", false),
         ] {
             assert_eq!(
-                difference_texts(&build_results(&[("a", old)]), &build_results(&[("b", new)])).is_empty(),
+                describe_differences(
+                    &build_range_results(&[("a", old)]),
+                    &build_range_results(&[("b", new)])
+                )
+                .is_empty(),
                 is_equal,
                 "{old} {new}"
             );
         }
-        assert!(Tolerance { relative: 0.0, absolute: 0.5 }.is_close(0.0, 0.5));
+        assert!(Tolerance { relative: 0.0, absolute: 0.5 }.is_within_tolerance(0.0, 0.5));
     }
 
     #[test]
     fn time_tolerance_accepts_shifts_but_not_gaps_or_different_values() {
-        let old = build_results(&[("a", "10 20 30 40 50")]);
-        let mut new = build_results(&[("b", "_ 15 60 _ _")]);
-        new.add_nearby(build_results(&[("b", "_ 5 50 _ _")]));
-        new.add_nearby(build_results(&[("b", "15 25 70 _ _")]));
+        let old = build_range_results(&[("a", "10 20 30 40 50")]);
+        let mut new = build_range_results(&[("b", "_ 15 60 _ _")]);
+        new.add_nearby_points(build_range_results(&[("b", "_ 5 50 _ _")]));
+        new.add_nearby_points(build_range_results(&[("b", "15 25 70 _ _")]));
         assert_eq!(
-            difference_texts(&old, &new),
+            describe_differences(&old, &new),
             [
                 "2 of 5 points are missing on the new server, from 1970-01-01T00:00:03Z to 1970-01-01T00:00:04Z",
                 "1 of 2 points differ, first at 1970-01-01T00:00:02Z: old 30, new 60"
@@ -364,11 +387,11 @@ mod tests {
 
     #[test]
     fn series_that_differ_only_in_ignored_labels_are_not_merged() {
-        let two = build_results(&[("a", "1"), ("b", "2")]);
-        assert!(difference_texts(&two, &build_results(&[("c", "2"), ("d", "1")])).is_empty());
-        assert_eq!(difference_texts(&two, &build_results(&[("c", "1"), ("d", "1")])).len(), 1);
+        let two = build_range_results(&[("a", "1"), ("b", "2")]);
+        assert!(describe_differences(&two, &build_range_results(&[("c", "2"), ("d", "1")])).is_empty());
+        assert_eq!(describe_differences(&two, &build_range_results(&[("c", "1"), ("d", "1")])).len(), 1);
         assert!(
-            difference_texts(&build_results(&[("a", "1")]), &two)[0]
+            describe_differences(&build_range_results(&[("a", "1")]), &two)[0]
                 .starts_with("1 series on the old server and 2")
         );
     }
@@ -380,12 +403,14 @@ mod tests {
                 json!({"count": "3", "sum": "5", "buckets": [[0, "1", "2", low], [0, "2", "4", high]]});
             let data =
                 json!({"resultType": "matrix", "result": [{"metric": {}, "histograms": [[0, value]]}]});
-            Results::parse(&data, 0, &[]).unwrap()
+            RangeResults::parse(&data, 0, &[]).unwrap()
         };
-        assert!(difference_texts(&histogram("1", "2"), &histogram("1", "2")).is_empty());
-        assert!(difference_texts(&histogram("1", "2"), &histogram("2", "1"))[0].ends_with("old 1, new 2"));
+        assert!(describe_differences(&histogram("1", "2"), &histogram("1", "2")).is_empty());
         assert!(
-            difference_texts(&histogram("1", "2"), &build_results(&[("a", "3")]))[0]
+            describe_differences(&histogram("1", "2"), &histogram("2", "1"))[0].ends_with("old 1, new 2")
+        );
+        assert!(
+            describe_differences(&histogram("1", "2"), &build_range_results(&[("a", "3")]))[0]
                 .ends_with("a histogram on the other")
         );
     }

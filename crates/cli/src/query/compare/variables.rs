@@ -1,7 +1,8 @@
 //! Replaces the variables of a Grafana dashboard in its expressions, without running the queries of variables.
 //!
-//! A variable has the value from the command line, or else the one saved in the dashboard. If that is All or missing, the
-//! matchers that use it are removed, which covers every value that a viewer could select.
+//! A variable takes its value from the command line, or else from the dashboard's saved selection.
+//! If that value is "All" or missing, the matchers that use the variable are removed, which covers
+//! every value that a viewer could select.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,9 +11,10 @@ use promql::Expr;
 use serde_json::Value;
 
 use super::inputs::parse_range_expression;
-use super::{Grid, for_each_selector_mut};
+use super::{EvalGrid, for_each_selector_mut};
 
-/// The value of Grafana's automatic intervals. It spans several scrapes at every usual scrape interval.
+/// The value substituted for Grafana's automatic intervals, such as `$__interval`. It spans several
+/// scrapes at every usual scrape interval.
 const INTERVAL_MS: i64 = 300_000;
 /// The placeholder for a variable without a value, until the expression is parsed.
 const UNSET_PLACEHOLDER: &str = "__unset_variable__";
@@ -21,11 +23,12 @@ const MAX_DEPTH: usize = 4;
 
 #[derive(Debug)]
 enum Variable {
-    /// The selection is All, or no value is saved.
+    /// The dashboard variable is set to "All", or has no saved value.
     Unset,
-    /// A value that is inserted without escaping.
+    /// A variable value that is inserted into the expression without escaping.
     Raw(String),
-    /// Selected values; with `is_regex`, Grafana makes a regular expression of them.
+    /// The selected values of a dashboard variable. If `is_regex` is set, Grafana combines them
+    /// into a regular expression.
     Selected { values: Vec<String>, is_regex: bool },
 }
 
@@ -34,7 +37,7 @@ pub(super) struct Variables(BTreeMap<String, Variable>);
 
 /// The variables that an expression uses and that have no value.
 #[derive(Default)]
-struct Unresolved {
+struct UnresolvedVariables {
     unset: BTreeSet<String>,
     /// Variables that the dashboard does not define. They stay in the text, as in Grafana, because
     /// `label_replace` has references of the same form.
@@ -42,7 +45,7 @@ struct Unresolved {
 }
 
 impl Variables {
-    pub(super) fn from_dashboard(dashboard: &Value, overrides: &[(String, String)], grid: Grid) -> Self {
+    pub(super) fn from_dashboard(dashboard: &Value, overrides: &[(String, String)], grid: EvalGrid) -> Self {
         let range = (grid.end - grid.start).max(1000);
         let built_in = [
             ("__interval", format_duration(INTERVAL_MS)),
@@ -60,7 +63,7 @@ impl Variables {
             built_in.into_iter().map(|(name, value)| (name.to_owned(), Variable::Raw(value))).collect();
         for definition in dashboard["templating"]["list"].as_array().into_iter().flatten() {
             if let Some(name) = definition["name"].as_str() {
-                variables.insert(name.to_owned(), saved_value(definition));
+                variables.insert(name.to_owned(), saved_variable_value(definition));
             }
         }
 
@@ -72,10 +75,10 @@ impl Variables {
         Self(variables)
     }
 
-    /// Substitutes the variables in `text` and parses the result. The error is the reason why that
-    /// is impossible.
-    pub(super) fn resolve(&self, text: &str) -> Result<Expr, String> {
-        let mut unresolved = Unresolved::default();
+    /// Substitutes the dashboard variables in `text` and parses the result as PromQL. An error
+    /// explains why the expression cannot be resolved.
+    pub(super) fn substitute_and_parse(&self, text: &str) -> Result<Expr, String> {
+        let mut unresolved = UnresolvedVariables::default();
         let expanded = self.expand_variables(text, 0, &mut unresolved)?;
         let missing_value_error = |names: Vec<&String>| {
             let flags: Vec<String> = names.iter().map(|name| format!("--var={name}=VALUE")).collect();
@@ -116,14 +119,14 @@ impl Variables {
         &self,
         text: &str,
         depth: usize,
-        unresolved: &mut Unresolved,
+        unresolved: &mut UnresolvedVariables,
     ) -> Result<String, String> {
         let mut out = String::new();
         let mut rest = text;
         while let Some(start) = rest.find(['$', '[']) {
             out.push_str(&rest[..start]);
             rest = &rest[start..];
-            let (name, format, length) = parse_reference(rest).unwrap_or(("", "", 1));
+            let (name, format, length) = parse_variable_reference(rest).unwrap_or(("", "", 1));
             match self.0.get(name) {
                 Some(_) if depth == MAX_DEPTH => return Err(format!("the variable {name} refers to itself")),
                 Some(Variable::Unset) => {
@@ -131,13 +134,13 @@ impl Variables {
                     out.push_str(UNSET_PLACEHOLDER);
                 }
                 Some(Variable::Raw(value)) => {
-                    // The supported formats do not change a raw value. This call only rejects
-                    // unsupported formats.
-                    format_values(&[], false, format)?;
+                    // The supported variable formats do not change a raw value, so
+                    // `format_variable_values` is called only to reject unsupported formats.
+                    format_variable_values(&[], false, format)?;
                     out.push_str(&self.expand_variables(value, depth + 1, unresolved)?);
                 }
                 Some(Variable::Selected { values, is_regex }) => {
-                    out.push_str(&format_values(values, *is_regex, format)?)
+                    out.push_str(&format_variable_values(values, *is_regex, format)?)
                 }
                 None => {
                     if name.starts_with(|c: char| !c.is_ascii_digit()) {
@@ -154,7 +157,7 @@ impl Variables {
 
 /// Parses the variable reference that `text` starts with: `$name`, `${name:format}` or
 /// `[[name:format]]`. Returns its name, format and length.
-fn parse_reference(text: &str) -> Option<(&str, &str, usize)> {
+fn parse_variable_reference(text: &str) -> Option<(&str, &str, usize)> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     for (open, close) in [("${", "}"), ("[[", "]]")] {
         if let Some(rest) = text.strip_prefix(open) {
@@ -173,7 +176,7 @@ fn parse_reference(text: &str) -> Option<(&str, &str, usize)> {
 }
 
 /// Returns the value that a dashboard has saved for the variable with this `definition`.
-fn saved_value(definition: &Value) -> Variable {
+fn saved_variable_value(definition: &Value) -> Variable {
     let kind = definition["type"].as_str().unwrap_or("");
     let query = definition["query"].as_str().unwrap_or("");
     let mut values: Vec<&str> = match &definition["current"]["value"] {
@@ -186,7 +189,7 @@ fn saved_value(definition: &Value) -> Variable {
     if values.is_empty() {
         match kind {
             "constant" | "textbox" => values.push(query),
-            // The first option, which may be of the form `text : value`.
+            // The variable defaults to its first option, which may be of the form `text : value`.
             "custom" | "interval" => values
                 .extend(query.split(',').next().and_then(|first| first.rsplit(" : ").next()).map(str::trim)),
             _ => return Variable::Unset,
@@ -196,7 +199,8 @@ fn saved_value(definition: &Value) -> Variable {
     let is_regex = definition["multi"] == true || definition["includeAll"] == true || values.len() > 1;
     match values[..] {
         _ if values.contains(&"$__all") => match definition["allValue"].as_str() {
-            // A panel that repeats for each value matches with `=`, where these patterns would select nothing.
+            // Treat these match-all patterns as unset: a panel that is repeated for each value uses
+            // `=` matchers, with which the patterns would select nothing.
             None | Some("" | ".*") => Variable::Unset,
             Some(value) => Variable::Raw(value.to_owned()),
         },
@@ -209,7 +213,7 @@ fn saved_value(definition: &Value) -> Variable {
 }
 
 /// Renders `values` in one of Grafana's formats, for use in a PromQL string.
-fn format_values(values: &[String], is_regex: bool, format: &str) -> Result<String, String> {
+fn format_variable_values(values: &[String], is_regex: bool, format: &str) -> Result<String, String> {
     let escape_for_string = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"");
     match format {
         "raw" | "csv" | "text" => Ok(values.join(",")),
@@ -232,7 +236,7 @@ mod tests {
 
     use super::*;
 
-    fn resolve(text: &str) -> Result<String, String> {
+    fn resolve_with_test_dashboard(text: &str) -> Result<String, String> {
         let dashboard = json!({"templating": {"list": [
             {"name": "job", "type": "query", "current": {"value": "node"}},
             {"name": "host", "type": "query", "multi": true, "current": {"value": ["a.b", "c"]}},
@@ -245,9 +249,9 @@ mod tests {
             {"name": "loop", "type": "constant", "query": "$loop"},
             {"name": "set", "type": "query", "current": {"value": "saved"}},
         ]}});
-        let grid = Grid { start: 0, end: 3_600_000, step: 60_000 };
+        let grid = EvalGrid { start: 0, end: 3_600_000, step: 60_000 };
         let variables = Variables::from_dashboard(&dashboard, &[("set".into(), "given".into())], grid);
-        variables.resolve(text).map(|expr| expr.to_string())
+        variables.substitute_and_parse(text).map(|expr| expr.to_string())
     }
 
     #[test]
@@ -269,7 +273,7 @@ mod tests {
                 r#"label_replace(x, "a", "$1$n", "b", "(?P<n>.*)")"#,
             ),
         ] {
-            assert_eq!(resolve(text).as_deref(), Ok(expected));
+            assert_eq!(resolve_with_test_dashboard(text).as_deref(), Ok(expected));
         }
     }
 
@@ -286,7 +290,7 @@ mod tests {
             ("$loop", "refers to itself"),
             ("x[5m]", "range vector"),
         ] {
-            let reason = resolve(text).unwrap_err();
+            let reason = resolve_with_test_dashboard(text).unwrap_err();
             assert!(reason.contains(expected), "{text}: {reason}");
         }
     }

@@ -1,4 +1,4 @@
-//! A server's backup endpoints as the source of a backup.
+//! A [`BackupSource`] that reads the data to back up from a server's backup HTTP endpoints.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,18 +7,19 @@ use std::time::Duration;
 use bytes::BytesMut;
 use http_client::{OutboundRequest, RequestClient, Secret, StreamedResponse};
 use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream, SystemClock};
-use model::text::{first_chars, without_passwords};
+use model::text::{first_chars, mask_url_passwords};
 use model::{Code, Failure};
 use serde_json::Value;
 
-use crate::tsdb::import::client::{parse_headers, read_body};
+use crate::tsdb::import::client::{parse_headers, read_response_body};
 
-/// The timeout for the response headers and for each piece of the body. An export waits for a flush
-/// and for a step of compaction.
+/// The timeout for the response headers and for each chunk of the body. It is long because an
+/// export waits for a flush and for a compaction step.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// The size limit of a frame or a response, far above any valid one.
+/// The size limit of a backup response or of one frame of an export stream, far above any valid
+/// size.
 const MAX_BYTES: usize = 64 << 20;
-/// The size of a frame header: one byte for the kind and four for the length.
+/// The size of a frame header in an export stream: one byte for the kind and four for the length.
 const FRAME_HEADER_BYTES: usize = 5;
 
 pub(super) struct BackupClient {
@@ -44,11 +45,11 @@ impl BackupClient {
         Ok(Self { client, headers, server: format!("{scheme}{}", server.trim_end_matches('/')) })
     }
 
-    fn server_failure(&self, code: Code, reason: &str) -> Failure {
-        Failure::new(code, format!("{}: {reason}", without_passwords(&self.server)))
+    fn failure_with_server_url(&self, code: Code, reason: &str) -> Failure {
+        Failure::new(code, format!("{}: {reason}", mask_url_passwords(&self.server)))
     }
 
-    async fn post(&self, path: &str, body: Vec<u8>) -> Result<StreamedResponse, Failure> {
+    async fn post_backup_request(&self, path: &str, body: Vec<u8>) -> Result<StreamedResponse, Failure> {
         let request = OutboundRequest {
             method: http::Method::POST,
             url: &Secret::new(format!("{}/api/v1/admin/tsdb/backup/{path}", self.server)),
@@ -60,21 +61,21 @@ impl BackupClient {
 
         let mut response = self
             .client
-            .call_streaming(request)
+            .send_with_streamed_response(request)
             .await
-            .map_err(|error| self.server_failure(Code::Unavailable, &error))?;
+            .map_err(|error| self.failure_with_server_url(Code::Unavailable, &error))?;
         if matches!(response.status, 200 | 204) {
             return Ok(response);
         }
 
-        let body = read_body(&mut response, MAX_BYTES).await.unwrap_or_else(String::into_bytes);
+        let body = read_response_body(&mut response, MAX_BYTES).await.unwrap_or_else(String::into_bytes);
         let json = serde_json::from_slice::<Value>(&body).unwrap_or_default();
         let text = json["error"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
         let hint =
             if text == "admin APIs disabled" { "; start the node with --web.enable-admin-api" } else { "" };
         let code =
             if matches!(response.status, 429 | 500 | 502..=504) { Code::Unavailable } else { Code::Invalid };
-        Err(self.server_failure(
+        Err(self.failure_with_server_url(
             code,
             &format!("status {}: {}{hint}", response.status, first_chars(text.trim(), 500)),
         ))
@@ -84,15 +85,19 @@ impl BackupClient {
 impl BackupSource for BackupClient {
     fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async {
-            let body = read_body(&mut self.post("plan", Vec::new()).await?, MAX_BYTES).await;
+            let body =
+                read_response_body(&mut self.post_backup_request("plan", Vec::new()).await?, MAX_BYTES).await;
             let json: Value = serde_json::from_slice(
-                &body.map_err(|error| self.server_failure(Code::Unavailable, &error))?,
+                &body.map_err(|error| self.failure_with_server_url(Code::Unavailable, &error))?,
             )
             .unwrap_or_default();
             match (json["data"]["clusterId"].as_str(), serde_json::from_value(json["data"]["groups"].clone()))
             {
                 (Some(id), Ok(groups)) => Ok(BackupPlan { cluster_id: id.to_owned(), groups }),
-                _ => Err(self.server_failure(Code::Invalid, "the response is not that of an Isobar node")),
+                _ => {
+                    Err(self
+                        .failure_with_server_url(Code::Invalid, "the response is not that of an Isobar node"))
+                }
             }
         })
     }
@@ -104,13 +109,13 @@ impl BackupSource for BackupClient {
     ) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
             let known = known.into_iter().flat_map(u128::to_le_bytes).collect();
-            let response = self.post(&format!("export?group={group}"), known).await?;
+            let response = self.post_backup_request(&format!("export?group={group}"), known).await?;
             Ok(Box::new(ExportResponse { response, buffer: BytesMut::new() }) as _)
         })
     }
 
     fn record_manual_backup(&self) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async { self.post("complete", Vec::new()).await.map(drop) })
+        Box::pin(async { self.post_backup_request("complete", Vec::new()).await.map(drop) })
     }
 }
 

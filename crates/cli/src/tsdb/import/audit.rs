@@ -1,7 +1,7 @@
 //! Checks a merged series against the replicas that it was merged from.
 //!
-//! The server is compared with the merged series, so an error in merging would pass unnoticed. This check shares no logic with
-//! the merging: it only counts samples and counter resets.
+//! Verification compares the server with the merged series, so it would not notice an error in
+//! merging. This check shares no logic with the merge: it only counts samples and counter resets.
 
 use formats::import::{counter_resets, is_stale_at};
 use model::seam::SeriesData;
@@ -10,29 +10,31 @@ use model::time::format_rfc3339;
 /// The merged series must have a sample within every run of this many consecutive samples of a
 /// replica.
 const GAP_SAMPLES: usize = 4;
-/// The length of the runs of samples whose density is compared.
+/// The number of consecutive samples of a replica over which its sample density is compared with
+/// that of the merged series.
 const DENSITY_SAMPLES: usize = 8;
 
-fn value_timestamps(data: &SeriesData) -> Vec<i64> {
+fn non_stale_timestamps(data: &SeriesData) -> Vec<i64> {
     (0..data.timestamps.len())
         .filter(|index| !is_stale_at(data, *index))
         .map(|index| data.timestamps[index])
         .collect()
 }
 
-fn count_within_run(timestamps: &[i64], run: &[i64]) -> usize {
+fn count_timestamps_in_span(timestamps: &[i64], run: &[i64]) -> usize {
     timestamps.partition_point(|timestamp| *timestamp <= run[run.len() - 1])
         - timestamps.partition_point(|timestamp| *timestamp < run[0])
 }
 
-/// Whether `run` is evenly spaced: no sample is missing, so no other replica has anything to add.
+/// Whether the timestamps in `run` are evenly spaced. If so, no sample is missing, and no other
+/// replica has a sample to add.
 fn is_evenly_spaced(run: &[i64]) -> bool {
-    let first = run[1].abs_diff(run[0]);
-    run.windows(2).all(|pair| pair[1].abs_diff(pair[0]).abs_diff(first) <= first / 10)
+    let first_interval = run[1].abs_diff(run[0]);
+    run.windows(2).all(|pair| pair[1].abs_diff(pair[0]).abs_diff(first_interval) <= first_interval / 10)
 }
 
 /// Returns the time of the first counter reset in `merged` that no replica has.
-fn find_false_reset(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<i64> {
+fn find_false_counter_reset(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<i64> {
     let resets = counter_resets(merged);
     if resets.is_empty() {
         return None;
@@ -43,22 +45,25 @@ fn find_false_reset(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<i64
     resets.into_iter().find(|reset| !is_real(*reset)).map(|(_, timestamp)| timestamp)
 }
 
-/// Describes the first false counter reset, gap or doubling of `merged`.
+/// Describes the first error that merging the `replicas` introduced into `merged`: a false counter
+/// reset, a gap, or doubled samples. Returns `None` if there is no such error.
 pub(super) fn find_merge_error(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<String> {
-    if let Some(timestamp) = find_false_reset(merged, replicas) {
+    if let Some(timestamp) = find_false_counter_reset(merged, replicas) {
         return Some(format!("has a counter reset at {} that no replica has", format_rfc3339(timestamp)));
     }
 
-    let merged = value_timestamps(merged);
-    let replicas: Vec<Vec<i64>> = replicas.iter().map(|replica| value_timestamps(replica)).collect();
+    let merged = non_stale_timestamps(merged);
+    let replicas: Vec<Vec<i64>> = replicas.iter().map(|replica| non_stale_timestamps(replica)).collect();
 
     for replica in &replicas {
-        if let Some(run) = replica.windows(GAP_SAMPLES).find(|run| count_within_run(&merged, run) == 0) {
+        if let Some(run) =
+            replica.windows(GAP_SAMPLES).find(|run| count_timestamps_in_span(&merged, run) == 0)
+        {
             return Some(format!("has a gap at {} that a replica could fill", format_rfc3339(run[0])));
         }
         for run in replica.as_chunks::<DENSITY_SAMPLES>().0.iter().filter(|run| is_evenly_spaced(*run)) {
-            let densest = replicas.iter().map(|other| count_within_run(other, run)).max()?;
-            if count_within_run(&merged, run) > densest + densest * 3 / 4 {
+            let densest = replicas.iter().map(|other| count_timestamps_in_span(other, run)).max()?;
+            if count_timestamps_in_span(&merged, run) > densest + densest * 3 / 4 {
                 return Some(format!("is doubled at {}", format_rfc3339(run[0])));
             }
         }
@@ -70,17 +75,25 @@ pub(super) fn find_merge_error(merged: &SeriesData, replicas: &[&SeriesData]) ->
 mod tests {
     use super::*;
 
-    fn series_at(timestamps: impl Iterator<Item = i64>) -> SeriesData {
+    fn series_with_timestamps(timestamps: impl Iterator<Item = i64>) -> SeriesData {
         let timestamps: Vec<i64> = timestamps.collect();
         SeriesData { values: vec![1.0; timestamps.len()], timestamps, ..SeriesData::default() }
     }
 
     #[test]
     fn gaps_and_doubled_samples_are_found() {
-        let [a, b] = [0, 5].map(|offset| series_at((offset..200).step_by(10)));
+        let [a, b] = [0, 5].map(|offset| series_with_timestamps((offset..200).step_by(10)));
 
         assert_eq!(find_merge_error(&a, &[&a, &b]), None);
-        assert!(find_merge_error(&series_at((0..200).step_by(5)), &[&a, &b]).unwrap().contains("doubled"));
-        assert!(find_merge_error(&series_at((0..150).step_by(10)), &[&a, &b]).unwrap().contains("gap"));
+        assert!(
+            find_merge_error(&series_with_timestamps((0..200).step_by(5)), &[&a, &b])
+                .unwrap()
+                .contains("doubled")
+        );
+        assert!(
+            find_merge_error(&series_with_timestamps((0..150).step_by(10)), &[&a, &b])
+                .unwrap()
+                .contains("gap")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Cuts the series of a window into batches, and keeps a bounded number of requests for them in flight.
+//! Splits the series of an import time window into batches, and keeps a bounded number of batch
+//! requests in flight.
 
 use formats::import::{self, Series};
 use model::TimeRange;
@@ -10,13 +11,13 @@ use super::progress::Progress;
 use super::retention::Retention;
 use super::source::{Source, target_hash};
 
-/// The maximum batch size, as measured by [`import::estimate_memory`]: 700,000 floats, or two hours of a
+/// The maximum batch size, as measured by [`import::estimate_memory_bytes`]: 700,000 floats, or two hours of a
 /// target with 1,400 series at 15 s.
 const MAX_BATCH_BYTES: usize = 16 << 20;
 /// The maximum number of series in a batch. The server joins their label values into a selector.
 const MAX_BATCH_SERIES: usize = 10_000;
 
-pub(super) struct Pipeline<'a> {
+pub(super) struct BatchPipeline<'a> {
     pub(super) runtime: &'a Runtime,
     concurrency: usize,
     batch_bytes: usize,
@@ -24,7 +25,7 @@ pub(super) struct Pipeline<'a> {
 
 /// The batch being built and the requests in flight for one window.
 struct WindowRequests<'a, T, R, D> {
-    pipeline: &'a Pipeline<'a>,
+    pipeline: &'a BatchPipeline<'a>,
     request: R,
     on_result: D,
     in_flight: JoinSet<Result<T, String>>,
@@ -33,14 +34,15 @@ struct WindowRequests<'a, T, R, D> {
     target: u32,
 }
 
-impl<'a> Pipeline<'a> {
+impl<'a> BatchPipeline<'a> {
     pub(super) fn new(runtime: &'a Runtime, concurrency: usize, max_request_bytes: usize) -> Self {
         Self { runtime, concurrency, batch_bytes: MAX_BATCH_BYTES.min(max_request_bytes / 2) }
     }
 
-    /// Runs `request` for each batch of `range` and passes its result to `on_result`. When all have
-    /// finished, returns the number of samples that were left out because of the `retention`.
-    pub(super) fn process_window<
+    /// Runs `request` for each batch of series in `range` and passes its result to `on_result`.
+    /// When all requests have finished, returns the number of samples that were left out because of
+    /// the `retention`.
+    pub(super) fn send_window_in_batches<
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
     >(
@@ -63,13 +65,13 @@ impl<'a> Pipeline<'a> {
         };
 
         let mut expired = 0;
-        source.read(range, &mut |mut data, work| {
-            progress.advance(work, data.timestamps.len());
-            expired += retention.remove_expired(&mut data);
-            if data.timestamps.is_empty() { Ok(()) } else { requests.push(range, data) }
+        source.read_window(range, &mut |mut data, work| {
+            progress.record_progress(work, data.timestamps.len());
+            expired += retention.remove_expired_samples(&mut data);
+            if data.timestamps.is_empty() { Ok(()) } else { requests.add_series_to_batch(range, data) }
         })?;
 
-        requests.flush()?;
+        requests.send_batch()?;
         requests.wait_for_requests(0)?;
         Ok(expired)
     }
@@ -82,25 +84,32 @@ where
     R: Fn(Vec<Series>) -> F,
     D: FnMut(T),
 {
-    fn push(&mut self, range: TimeRange, data: SeriesData) -> Result<(), String> {
-        let bytes = import::estimate_memory(&data);
+    fn add_series_to_batch(&mut self, range: TimeRange, data: SeriesData) -> Result<(), String> {
+        let bytes = import::estimate_memory_bytes(&data);
         let limit = self.pipeline.batch_bytes;
         let count = data.timestamps.len();
         if bytes > limit && count > 1 {
             let middle = data.timestamps[count / 2 - 1];
-            self.push(TimeRange { until: middle, ..range }, import::select_samples(&data, 0..count / 2))?;
-            // The second half must not overtake the first.
-            self.flush()?;
+            self.add_series_to_batch(
+                TimeRange { until: middle, ..range },
+                import::select_samples(&data, 0..count / 2),
+            )?;
+            // Wait for the first half of the samples to be sent, so that the second half cannot
+            // arrive before it.
+            self.send_batch()?;
             self.wait_for_requests(0)?;
-            return self
-                .push(TimeRange { after: middle, ..range }, import::select_samples(&data, count / 2..count));
+            return self.add_series_to_batch(
+                TimeRange { after: middle, ..range },
+                import::select_samples(&data, count / 2..count),
+            );
         }
 
         let target = target_hash(&data.labels);
-        // Ending a batch early, between two targets, leaves room for a whole target in the next.
+        // Ending a batch early, between two scrape targets, leaves room for all series of the new
+        // target in the next batch.
         let ends_early = target != self.target && self.bytes >= limit / 5;
         if ends_early || self.bytes + bytes > limit || self.batch.len() >= MAX_BATCH_SERIES {
-            self.flush()?;
+            self.send_batch()?;
         }
 
         (self.target, self.bytes) = (target, self.bytes + bytes);
@@ -108,7 +117,7 @@ where
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), String> {
+    fn send_batch(&mut self) -> Result<(), String> {
         if !self.batch.is_empty() {
             self.wait_for_requests(self.pipeline.concurrency - 1)?;
             self.bytes = 0;

@@ -1,4 +1,4 @@
-//! Reads the series of one block. Every error names the file.
+//! Reads the series of one TSDB block. Every error includes the file name.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use formats::import::join_overlapping;
+use formats::import::merge_overlapping_series;
 use formats::tsdb::{ChunkMeta, Index, MAX_DECODED_CHUNK, Segment, SeriesEntry, Tombstones};
 use model::seam::SeriesData;
 use model::time::format_rfc3339;
@@ -14,9 +14,9 @@ use model::{Labels, TimeRange};
 
 use super::catalog::{Block, error_in_file};
 use super::label_policy::LabelPolicy;
-use super::merge::Replicas;
+use super::merge::SeriesReplicas;
 use super::selection::{Relabeled, Selection, format_series};
-use super::source::intersection;
+use super::source::intersect_ranges;
 
 /// The maximum number of chunk files of a block that stay open.
 const MAX_OPEN_SEGMENTS: usize = 32;
@@ -32,7 +32,7 @@ pub(super) struct OpenBlock {
 
 /// Returns the part of `range` that `chunk` covers, if any.
 pub(super) fn chunk_overlap(chunk: &ChunkMeta, range: TimeRange) -> Option<TimeRange> {
-    intersection(TimeRange::closed(chunk.min_time, chunk.max_time), range)
+    intersect_ranges(TimeRange::closed(chunk.min_time, chunk.max_time), range)
 }
 
 impl OpenBlock {
@@ -43,7 +43,7 @@ impl OpenBlock {
         let index = Index::open(file).map_err(error_in_file(&index_path))?;
         let tombstones = match std::fs::read(&path) {
             Ok(bytes) => Tombstones::parse(&bytes).map_err(error_in_file(&path))?,
-            // Thanos and Mimir do not upload the file.
+            // Thanos and Mimir do not upload the tombstones file, so it may be missing.
             Err(error) if error.kind() == ErrorKind::NotFound => Tombstones::default(),
             Err(error) => return Err(error_in_file(&path)(error)),
         };
@@ -59,7 +59,7 @@ impl OpenBlock {
 
     /// Closes the chunk files, empties the symbol cache and limits it to `bytes`.
     pub(super) fn reset_caches(&mut self, bytes: usize) {
-        self.index.reset_cache(bytes);
+        self.index.reset_symbol_cache(bytes);
         self.segments.open.clear();
     }
 
@@ -71,14 +71,15 @@ impl OpenBlock {
         mut visit: impl FnMut(&SeriesEntry, &Relabeled) -> Result<(), String>,
     ) -> Result<(), String> {
         let mut position = 0;
-        while let Some(series) = self.next_selected(&mut position, range, selection)? {
+        while let Some(series) = self.next_selected_series(&mut position, range, selection)? {
             visit(&self.entry, &series).map_err(error_in_file(&self.index_path))?;
         }
         Ok(())
     }
 
-    /// Advances to the next selected series that has a chunk in `range`. `position` starts at 0.
-    pub(super) fn next_selected(
+    /// Advances to the next selected series that has a chunk in `range`. `position` is the cursor
+    /// in the block index, and starts at 0.
+    pub(super) fn next_selected_series(
         &mut self,
         position: &mut u64,
         range: TimeRange,
@@ -95,7 +96,8 @@ impl OpenBlock {
         Ok(None)
     }
 
-    /// Decodes the chunks in `range` of the `series` that [`OpenBlock::next_selected`] has returned, one at a time.
+    /// Decodes the chunks of `series` that overlap `range`, and calls `visit` for each. `series`
+    /// must be the last one returned by [`OpenBlock::next_selected_series`].
     pub(super) fn visit_chunks(
         &mut self,
         series: &Relabeled,
@@ -114,7 +116,7 @@ impl OpenBlock {
 
     fn relabel_current_series(&mut self, selection: &Selection) -> Result<Relabeled, String> {
         let original = self.index.resolve_labels(&self.entry).map_err(error_in_file(&self.index_path))?;
-        selection.relabel(original, &self.block.external, &self.block.series_replica_labels)
+        selection.relabel_series(original, &self.block.external, &self.block.series_replica_labels)
     }
 
     /// Returns the labels and chunks of series `id`.
@@ -127,13 +129,14 @@ impl OpenBlock {
         Ok((self.relabel_current_series(selection)?, &self.entry.chunks))
     }
 
-    /// Adds the samples of series `id` in `range` that are not deleted to `replicas`.
+    /// Reads the samples of series `id` in `range`, except those deleted by tombstones, and adds
+    /// them to `replicas`.
     pub(super) fn read_series_into(
         &mut self,
         id: u64,
         range: TimeRange,
         selection: &Selection,
-        replicas: &mut Replicas,
+        replicas: &mut SeriesReplicas,
     ) -> Result<(), String> {
         let (series, _) = self.look_up_series(id, selection)?;
         let mut data = SeriesData { labels: series.labels, ..SeriesData::default() };
@@ -144,7 +147,7 @@ impl OpenBlock {
             if data.timestamps.last().is_some_and(|last| *last >= chunk.min_time) {
                 let mut overlapping = SeriesData::default();
                 self.segments.decode_chunk(chunk, &series.original, &keep, &mut overlapping)?;
-                replicas.conflicts += join_overlapping(&mut data, &overlapping);
+                replicas.conflicts += merge_overlapping_series(&mut data, &overlapping);
             } else {
                 self.segments.decode_chunk(chunk, &series.original, &keep, &mut data)?;
             }
@@ -152,7 +155,7 @@ impl OpenBlock {
         }
 
         replicas.has_scraper_blocks |= !LabelPolicy::has_receiver_replicas(&self.block.meta);
-        replicas.add((series.replica, self.block.replica.clone()), data);
+        replicas.add_replica_samples((series.replica, self.block.replica.clone()), data);
         Ok(())
     }
 }
@@ -164,7 +167,8 @@ struct Segments {
 }
 
 impl Segments {
-    /// Appends the samples of a chunk of `series` that `keep` accepts.
+    /// Decodes a chunk of `series`, and appends the samples whose timestamps `keep` accepts to
+    /// `into`.
     fn decode_chunk(
         &mut self,
         chunk: &ChunkMeta,

@@ -1,48 +1,55 @@
-//! Blocks as a source: merges the series of blocks that overlap, and takes each from one replica at a time.
+//! Reads TSDB blocks as an import source. Merges the series of overlapping blocks, and takes the
+//! samples of a series from one replica at a time.
 //!
-//! An index is sorted by metric name, and series are sent by target, so a window's series are sorted by their key first.
-//! That also brings together the entries of one series. If there are too many to sort at once, the indexes are scanned again
-//! for each range of keys.
+//! A block index is sorted by metric name, but series are sent by target, so the series of a window
+//! are first sorted by their `SeriesKey`. Sorting also brings together the index entries of one
+//! series. If there are too many entries to sort at once, the indexes are scanned again for each
+//! range of keys.
 
 use model::TimeRange;
 
 use super::block::{OpenBlock, chunk_overlap};
 use super::catalog::Block;
-use super::collisions::{self, CollisionCandidates, SurveyedBlock};
+use super::collisions::{self, CollisionCandidates, ScannedBlock};
 use super::entries::{Entry, MAX_ENTRIES, SmallestEntries};
 use super::label_policy::AMBIGUOUS_LABEL;
-use super::merge::{MergeReport, Replicas};
+use super::merge::{MergeReport, SeriesReplicas};
 use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, format_series};
-use super::slow_series::{SlowSampleFinder, SlowSamples};
-use super::source::{Emit, Plan, Purpose, Source, Survey, Window, intersection, union};
+use super::slow_series::{IsolatedSampleFinder, IsolatedSamples};
+use super::source::{
+    EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, enclosing_range, intersect_ranges,
+};
 use super::target_replicas::TargetReplicaCheck;
 
 /// The total size of the symbol caches of all blocks that are read together.
 pub(super) const SYMBOL_CACHE_BYTES: usize = 32 << 20;
-/// How far beyond a window the replicas of a sparse series are read from the blocks of that window.
+/// How far beyond a time window the window's blocks are read, in milliseconds, for a series that
+/// has too few samples in the window to merge its replicas.
 const CONTEXT_MS: i64 = 25 * super::HOUR_MS;
 
-pub(super) struct Blocks {
-    /// The blocks, in the order of the catalog.
+pub(super) struct BlockSource {
+    /// The blocks to import, sorted by external labels, replica and ID.
     blocks: Vec<BlockState>,
     selection: Selection,
-    /// The slow samples of the blocks that have replicas. Filled by `check_samples`.
-    slow_samples: SlowSamples,
+    /// The isolated samples (those far from their neighbours in time) of the blocks that have
+    /// replicas. Filled by `check_samples`.
+    isolated_samples: IsolatedSamples,
     report: MergeReport,
 }
 
 struct BlockState {
     block: Block,
-    /// The time range of the block's selected chunks. Set by the survey.
+    /// The time range of the block's selected chunks. Set by `plan_windows`.
     range: Option<TimeRange>,
-    /// Whether the block or any of its series has a replica label. Complete after the survey.
+    /// Whether the block or any of its series has a replica label. The series are taken into
+    /// account only after `plan_windows`.
     has_replicas: bool,
     open: Option<OpenBlock>,
 }
 
-impl Blocks {
+impl BlockSource {
     pub(super) fn new(blocks: Vec<Block>, selection: Selection) -> Self {
         let initial_state = |block: Block| BlockState {
             has_replicas: !block.replica.is_empty(),
@@ -53,14 +60,14 @@ impl Blocks {
         Self {
             blocks: blocks.into_iter().map(initial_state).collect(),
             selection,
-            slow_samples: SlowSamples::default(),
+            isolated_samples: IsolatedSamples::default(),
             report: MergeReport::default(),
         }
     }
 
     /// Returns a plan with one window per block, for the progress of a pass that reads block by
     /// block.
-    fn one_step_per_block(&self) -> Plan {
+    fn per_block_progress_plan(&self) -> Plan {
         let step = |BlockState { block, .. }: &BlockState| Window {
             range: TimeRange::closed(block.meta.min_time, block.meta.max_time),
             work: 1,
@@ -69,21 +76,21 @@ impl Blocks {
     }
 }
 
-impl Source for Blocks {
-    fn identity(&self) -> String {
+impl Source for BlockSource {
+    fn checkpoint_identity(&self) -> String {
         let describe = |BlockState { block, .. }: &BlockState| {
             format!("{} {:?} {:?};", block.meta.ulid, block.external, block.replica)
         };
         self.blocks.iter().map(describe).collect()
     }
 
-    fn survey(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
+    fn plan_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
         let selection = &self.selection;
         let candidates = CollisionCandidates::new(self.blocks.iter().map(|state| &state.block), selection)?;
-        let mut survey = Survey::default();
-        let mut surveyed = Vec::new();
+        let mut plan_builder = PlanBuilder::default();
+        let mut scanned_blocks = Vec::new();
 
-        let steps = self.one_step_per_block();
+        let steps = self.per_block_progress_plan();
         let mut progress = Progress::new("reading indexes", &steps);
 
         for (BlockState { block, range: selected, has_replicas, .. }, step) in
@@ -103,26 +110,26 @@ impl Source for Blocks {
                     ));
                 }
                 *has_replicas |= !series.replica.is_empty();
-                has_candidates = has_candidates || candidates.contains(block, series, selection);
+                has_candidates = has_candidates || candidates.may_collide(block, series, selection);
 
                 for range in entry.chunks.iter().filter_map(|chunk| chunk_overlap(chunk, selection.range)) {
-                    survey.add(range)?;
-                    retention.add(&series.labels, range);
-                    *selected = Some(selected.map_or(range, |so_far| union(so_far, range)));
+                    plan_builder.add_range(range)?;
+                    retention.record_series_range(&series.labels, range);
+                    *selected = Some(selected.map_or(range, |so_far| enclosing_range(so_far, range)));
                 }
                 Ok(())
             })?;
-            surveyed.extend(selected.map(|range| SurveyedBlock { block, range, has_candidates }));
-            progress.advance(1, 0);
+            scanned_blocks.extend(selected.map(|range| ScannedBlock { block, range, has_candidates }));
+            progress.record_progress(1, 0);
         }
-        progress.finish();
+        progress.finish_pass();
 
-        collisions::check_collisions(&surveyed, &candidates, selection)?;
-        survey.finish()
+        collisions::check_label_collisions(&scanned_blocks, &candidates, selection)?;
+        plan_builder.build_plan()
     }
 
     fn check_samples(&mut self, purpose: Purpose) -> Result<(), String> {
-        let steps = self.one_step_per_block();
+        let steps = self.per_block_progress_plan();
         let mut progress = Progress::new("checking samples", &steps);
         let mut steps = steps.windows.iter();
 
@@ -131,18 +138,18 @@ impl Source for Blocks {
             for (state, step) in group.iter().zip(&mut steps) {
                 progress.begin_window(step);
                 if state.range.is_some() && (has_replicas || purpose == Purpose::Write) {
-                    let slow_samples = has_replicas.then_some(&mut self.slow_samples);
-                    decode_block(&state.block, &self.selection, slow_samples, &mut progress)?;
+                    let isolated_samples = has_replicas.then_some(&mut self.isolated_samples);
+                    check_block_chunks(&state.block, &self.selection, isolated_samples, &mut progress)?;
                 }
             }
         }
-        progress.finish();
+        progress.finish_pass();
 
-        self.slow_samples.sort();
+        self.isolated_samples.sort_and_deduplicate();
         Ok(())
     }
 
-    fn read(&mut self, range: TimeRange, emit: &mut Emit<'_>) -> Result<(), String> {
+    fn read_window(&mut self, range: TimeRange, emit: &mut EmitSeries<'_>) -> Result<(), String> {
         for group in self.blocks.chunk_by_mut(|a, b| a.block.external == b.block.external) {
             let margin = if group.iter().any(|state| state.has_replicas) { CONTEXT_MS } else { 0 };
             let context = TimeRange {
@@ -152,7 +159,7 @@ impl Source for Blocks {
 
             let mut blocks = Vec::new();
             for BlockState { block, range: selected, open, .. } in group {
-                if selected.and_then(|selected| intersection(selected, range)).is_none() {
+                if selected.and_then(|selected| intersect_ranges(selected, range)).is_none() {
                     *open = None;
                     continue;
                 }
@@ -167,7 +174,7 @@ impl Source for Blocks {
                 range,
                 context,
                 &self.selection,
-                &self.slow_samples,
+                &self.isolated_samples,
                 &mut self.report,
                 emit,
             )?;
@@ -176,16 +183,17 @@ impl Source for Blocks {
         Ok(())
     }
 
-    fn take_report(&mut self) -> MergeReport {
+    fn take_merge_report(&mut self) -> MergeReport {
         std::mem::take(&mut self.report)
     }
 }
 
-/// Decodes and checks every selected chunk of `block`, and collects the slow samples if they are needed.
-fn decode_block(
+/// Decodes and checks every selected chunk of `block`. If `isolated_samples` is given, adds the
+/// samples to it that are far from their neighbours in time.
+fn check_block_chunks(
     block: &Block,
     selection: &Selection,
-    mut slow_samples: Option<&mut SlowSamples>,
+    mut isolated_samples: Option<&mut IsolatedSamples>,
     progress: &mut Progress,
 ) -> Result<(), String> {
     let mut open = OpenBlock::new(block)?;
@@ -193,39 +201,40 @@ fn decode_block(
 
     let mut target_replicas = TargetReplicaCheck::default();
     let mut position = 0;
-    while let Some(series) = open.next_selected(&mut position, selection.range, selection)? {
-        let mut finder = SlowSampleFinder::default();
-        // For the blocks of Thanos Receive, the user already had to state what the `replica` label
-        // means.
+    while let Some(series) = open.next_selected_series(&mut position, selection.range, selection)? {
+        let mut finder = IsolatedSampleFinder::default();
+        // Blocks of Thanos Receive need no check, because the user already had to state what their
+        // `replica` label means.
         let mut needs_check = !block.is_from_receive;
         open.visit_chunks(&series, selection.range, |chunk| {
-            progress.advance(0, chunk.timestamps.len());
-            if slow_samples.is_some() {
+            progress.record_progress(0, chunk.timestamps.len());
+            if isolated_samples.is_some() {
                 finder.add_chunk(chunk);
             }
             if std::mem::take(&mut needs_check) {
-                target_replicas.check(&series, chunk)?;
+                target_replicas.check_replica_label(&series, chunk)?;
             }
             Ok(())
         })?;
 
-        if let Some(slow_samples) = &mut slow_samples {
-            slow_samples.add_series(&series.labels, (series.replica, block.replica.clone()), finder);
+        if let Some(isolated_samples) = &mut isolated_samples {
+            isolated_samples.add_series(&series.labels, (series.replica, block.replica.clone()), finder);
         }
     }
     Ok(())
 }
 
-/// Emits the samples in `range` of blocks with the same external labels. Sparse series are merged with their samples in
-/// `context`, and with their `slow_samples`.
+/// Emits the samples in `range` from blocks that have the same external labels. To merge the
+/// replicas of a sparse series, also uses its samples in the wider range `context` and its
+/// `isolated_samples`.
 fn read_block_group(
     blocks: &mut [&mut OpenBlock],
     range: TimeRange,
     context: TimeRange,
     selection: &Selection,
-    slow_samples: &SlowSamples,
+    isolated_samples: &IsolatedSamples,
     report: &mut MergeReport,
-    emit: &mut Emit<'_>,
+    emit: &mut EmitSeries<'_>,
 ) -> Result<(), String> {
     let mut from = None;
     loop {
@@ -240,13 +249,13 @@ fn read_block_group(
 
         for entries in smallest.entries.chunk_by(|a, b| a.key == b.key) {
             let mut replicas = read_series_replicas(blocks, entries, range, selection)?;
-            let Replicas { chunks, conflicts, .. } = replicas;
+            let SeriesReplicas { chunks, conflicts, .. } = replicas;
             if context != range && replicas.is_sparse() {
                 replicas = read_series_replicas(blocks, entries, context, selection)?;
                 replicas.conflicts = conflicts;
-                replicas.add_neighbours(slow_samples, range);
+                replicas.add_neighbouring_samples(isolated_samples, range);
             }
-            emit(replicas.merge(range, report), chunks)?;
+            emit(replicas.merge_replicas(range, report), chunks)?;
         }
 
         from = smallest.next_key;
@@ -261,8 +270,8 @@ fn read_series_replicas(
     entries: &[Entry],
     range: TimeRange,
     selection: &Selection,
-) -> Result<Replicas, String> {
-    let mut replicas = Replicas::default();
+) -> Result<SeriesReplicas, String> {
+    let mut replicas = SeriesReplicas::default();
     for entry in entries {
         blocks[entry.block as usize].read_series_into(entry.id.into(), range, selection, &mut replicas)?;
     }

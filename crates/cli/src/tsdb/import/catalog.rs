@@ -11,7 +11,7 @@ use model::{Labels, TimeRange};
 
 use super::label_policy::{LabelPolicy, REPLICA_LABELS};
 use super::selection::format_series;
-use super::source::intersection;
+use super::source::intersect_ranges;
 
 const META: &str = "meta.json";
 const DELETION_MARK: &str = "deletion-mark.json";
@@ -29,7 +29,8 @@ pub(super) struct Block {
     pub(super) replica: Labels,
     /// The names of the replica labels inside the block's series.
     pub(super) series_replica_labels: Vec<String>,
-    /// See [`LabelPolicy::is_replica_label_ambiguous`].
+    /// Whether the user has to state if the `replica` label of the block's series identifies an HA
+    /// replica. See [`LabelPolicy::is_replica_label_ambiguous`].
     pub(super) is_replica_ambiguous: bool,
     pub(super) is_from_receive: bool,
 }
@@ -38,7 +39,8 @@ pub(super) struct Block {
 pub(super) struct Catalog {
     /// The blocks to import, sorted by external labels, replica and ID.
     pub(super) blocks: Vec<Block>,
-    /// Messages about decisions that lose no samples.
+    /// Informational messages about import decisions that lose no samples, such as skipping a block
+    /// that others replace.
     pub(super) notes: Vec<String>,
     /// Messages about samples in the directory that will not be imported.
     pub(super) omissions: Vec<String>,
@@ -67,20 +69,21 @@ fn file_name(path: &Path) -> String {
 
 /// Whether `dir` is a block. Unfinished blocks, which have a suffix such as `.tmp-for-creation`
 /// after their ID, do not count.
-fn is_block(dir: &Path) -> Result<bool, String> {
+fn is_block_dir(dir: &Path) -> Result<bool, String> {
     let name = file_name(dir);
     let is_id =
         name.len() == 26 && name.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
     Ok(dir.is_dir() && (is_id || !name.contains(".tmp") && path_exists(&dir.join(META))?))
 }
 
-fn block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
+fn list_block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
     if path_exists(&source.join(META))? || path_exists(&source.join("index"))? {
         return Ok(vec![source.to_owned()]);
     }
+
     let mut dirs = Vec::new();
     for dir in sorted_dir_entries(source)? {
-        if is_block(&dir)? {
+        if is_block_dir(&dir)? {
             dirs.push(dir);
         }
     }
@@ -91,19 +94,20 @@ fn block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
 pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Result<Catalog, String> {
     let mut catalog = Catalog::default();
     let mut downsampled = Vec::new();
-    let mut marked = Vec::new();
-    let mut newest = None;
+    let mut marked_for_deletion = Vec::new();
+    let mut newest_block_end = None;
     let mut has_other_tenants = false;
 
-    let dirs = block_dirs(source)?;
+    let dirs = list_block_dirs(source)?;
     for dir in &dirs {
         let mark = read_deletion_mark(source, dir)?;
-        // Deleting a block removes its `meta.json` first.
+        // Deleting a block removes its `meta.json` first, so a marked block without that file is
+        // partly deleted.
         if mark.is_some() && !path_exists(&dir.join(META))? {
             catalog.notes.push(format!("skipping block {}: it is marked for deletion", file_name(dir)));
             continue;
         }
-        let block = read_block(dir, policy)?;
+        let block = read_block_meta(dir, policy)?;
         if !policy.is_tenant_selected(&block.meta) {
             has_other_tenants = true;
             continue;
@@ -114,11 +118,11 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
         }
 
         if mark.is_none() {
-            newest = newest.max(Some(block.meta.max_time));
+            newest_block_end = newest_block_end.max(Some(block.meta.max_time));
         }
-        if intersection(range, TimeRange::closed(block.meta.min_time, block.meta.max_time)).is_some() {
+        if intersect_ranges(range, TimeRange::closed(block.meta.min_time, block.meta.max_time)).is_some() {
             match mark {
-                Some(mark) => marked.push((block, mark)),
+                Some(mark) => marked_for_deletion.push((block, mark)),
                 None if block.meta.resolution == 0 => catalog.blocks.push(block),
                 None => downsampled.push(block),
             }
@@ -126,30 +130,30 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
     }
     catalog.blocks.sort_by(|a, b| (&a.external, &a.replica, &a.dir).cmp(&(&b.external, &b.replica, &b.dir)));
 
-    for (block, mark) in &marked {
-        catalog.skip_marked(block, mark);
+    for (block, mark) in &marked_for_deletion {
+        catalog.skip_block_marked_for_deletion(block, mark);
     }
     for block in &downsampled {
-        catalog.skip_downsampled(block);
+        catalog.skip_downsampled_block(block);
     }
 
     let metas: Vec<&Meta> = catalog.blocks.iter().map(|block| &block.meta).collect();
-    policy.check_tenants(&metas).map_err(error_in_file(source))?;
-    catalog.warn_of_kept_labels(policy);
+    policy.check_tenants_not_mixed(&metas).map_err(error_in_file(source))?;
+    catalog.warn_about_kept_external_labels(policy);
     if has_other_tenants && policy.server_has_tenants == Some(false) {
         catalog.keep_tenant_label(policy);
     }
-    catalog.add_label_notes();
+    catalog.add_external_label_notes();
 
-    let head = match newest {
-        Some(newest) if newest > range.until => out_of_order_warning(source)?,
-        _ => head_warning(source, newest)?,
+    let head_omission = match newest_block_end {
+        Some(newest) if newest > range.until => out_of_order_samples_warning(source)?,
+        _ => wal_only_samples_warning(source, newest_block_end)?,
     };
     let nested = subdirectories_with_blocks(source, &dirs)?;
     if dirs.is_empty() {
-        return Err(no_blocks_error(source, head, &nested));
+        return Err(no_blocks_error(source, head_omission, &nested));
     }
-    catalog.omissions.extend(head);
+    catalog.omissions.extend(head_omission);
     if !nested.is_empty() {
         let nested = nested.join(", ");
         catalog.omissions.push(format!(
@@ -161,7 +165,7 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
 
 /// Returns the text of the block's deletion mark, if it has one.
 fn read_deletion_mark(source: &Path, dir: &Path) -> Result<Option<String>, String> {
-    // Mimir has a copy of each mark in one directory.
+    // Mimir also keeps a copy of each deletion mark in the `markers` directory.
     let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", file_name(dir)));
     for path in [dir.join(DELETION_MARK), global_mark] {
         if path_exists(&path)? {
@@ -171,7 +175,7 @@ fn read_deletion_mark(source: &Path, dir: &Path) -> Result<Option<String>, Strin
     Ok(None)
 }
 
-fn read_block(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
+fn read_block_meta(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
     let path = dir.join(META);
     let json = std::fs::read(&path).map_err(|error| {
         format!(
@@ -188,14 +192,14 @@ fn read_block(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
         replica: labels.filter_by_name(|name| policy.is_block_replica_label(name)),
         series_replica_labels: policy.series_replica_labels(&meta),
         is_replica_ambiguous: policy.is_replica_label_ambiguous(&meta),
-        is_from_receive: policy.is_from_receive(&meta),
+        is_from_receive: policy.is_from_thanos_receive(&meta),
         meta,
     })
 }
 
 impl Catalog {
     /// Whether the imported blocks include every compaction source of `block`.
-    fn has_sources_of(&self, block: &Block) -> bool {
+    fn includes_compaction_sources_of(&self, block: &Block) -> bool {
         let mut missing: BTreeSet<&String> = block.meta.sources.iter().collect();
         for source in self.blocks.iter().flat_map(|imported| &imported.meta.sources) {
             missing.remove(source);
@@ -203,8 +207,9 @@ impl Catalog {
         missing.is_empty()
     }
 
-    /// Whether the imported blocks span the time range of `block`. Those of another replica do not count: it may have had an outage.
-    fn spans_range_of(&self, block: &Block) -> bool {
+    /// Whether the imported blocks cover the time range of `block`. Blocks of another replica do
+    /// not count, because that replica may have had an outage.
+    fn covers_time_range_of(&self, block: &Block) -> bool {
         let is_same_sender = |raw: &&Block| {
             raw.external == block.external && (raw.replica == block.replica || raw.replica.is_empty())
         };
@@ -219,14 +224,15 @@ impl Catalog {
         raw.iter().fold(block.meta.min_time, extend) >= block.meta.max_time
     }
 
-    /// Records that a block with a deletion mark is skipped, as an omission unless other blocks
-    /// replace it. A copy made during a compaction can have the mark but lack the replacement.
-    fn skip_marked(&mut self, block: &Block, mark: &str) {
+    /// Records that a block with a deletion mark is skipped. Unless other blocks replace it, this
+    /// is reported as omitted data: a copy of the directory made during a compaction can have the
+    /// mark but lack the replacement block.
+    fn skip_block_marked_for_deletion(&mut self, block: &Block, mark: &str) {
         let skipping = format!("skipping block {}: it is marked for deletion", file_name(&block.dir));
         let was_compacted = mark.contains("compacted block");
         if block.meta.resolution != 0
-            || self.has_sources_of(block)
-            || !was_compacted && self.spans_range_of(block)
+            || self.includes_compaction_sources_of(block)
+            || !was_compacted && self.covers_time_range_of(block)
         {
             self.notes.push(skipping);
         } else {
@@ -235,14 +241,14 @@ impl Catalog {
         }
     }
 
-    fn skip_downsampled(&mut self, block: &Block) {
+    fn skip_downsampled_block(&mut self, block: &Block) {
         let Meta { min_time, max_time, resolution, .. } = block.meta;
         let skipping = format!(
             "skipping block {}: it is downsampled to {}",
             file_name(&block.dir),
             format_duration(resolution)
         );
-        if self.has_sources_of(block) || self.spans_range_of(block) {
+        if self.includes_compaction_sources_of(block) || self.covers_time_range_of(block) {
             self.notes.push(format!("{skipping}, and raw blocks cover its time range"));
         } else {
             let from = format_rfc3339(min_time);
@@ -265,7 +271,7 @@ impl Catalog {
         ));
     }
 
-    fn warn_of_kept_labels(&mut self, policy: &LabelPolicy) {
+    fn warn_about_kept_external_labels(&mut self, policy: &LabelPolicy) {
         let replicas = REPLICA_LABELS.map(|name| (name, "--replica-label"));
         for (name, flag) in replicas.into_iter().chain([(policy.tenant_label.as_str(), "--source.tenant")]) {
             if self.blocks.iter().any(|block| block.external.get(name).is_some()) {
@@ -276,7 +282,7 @@ impl Catalog {
         }
     }
 
-    fn add_label_notes(&mut self) {
+    fn add_external_label_notes(&mut self) {
         for blocks in self.blocks.chunk_by(|a, b| a.external == b.external) {
             let replicas: BTreeSet<&Labels> = blocks.iter().map(|block| &block.replica).collect();
             let mut note = format!("{} block{}", blocks.len(), if blocks.len() == 1 { "" } else { "s" });
@@ -294,7 +300,7 @@ impl Catalog {
 
 /// Returns the warning for a data directory whose WAL has samples after `newest`, the end of its
 /// blocks.
-fn head_warning(source: &Path, newest: Option<i64>) -> Result<Option<String>, String> {
+fn wal_only_samples_warning(source: &Path, newest: Option<i64>) -> Result<Option<String>, String> {
     let wal = source.join("wal");
     if !path_exists(&wal)? {
         return Ok(None);
@@ -325,7 +331,7 @@ fn head_warning(source: &Path, newest: Option<i64>) -> Result<Option<String>, St
 
 /// Returns the warning for a data directory whose head has out-of-order samples, which can be older
 /// than the end of its blocks.
-fn out_of_order_warning(source: &Path) -> Result<Option<String>, String> {
+fn out_of_order_samples_warning(source: &Path) -> Result<Option<String>, String> {
     let log = source.join("wbl");
     if !path_exists(&log)? {
         return Ok(None);
@@ -358,12 +364,12 @@ fn subdirectories_with_blocks(source: &Path, blocks: &[PathBuf]) -> Result<Vec<S
 }
 
 fn contains_blocks(dir: &Path, depth: usize) -> Result<bool, String> {
-    // Only root can list lost+found.
+    // Skip `lost+found`, because only root can list it.
     if depth == 0 || !dir.is_dir() || file_name(dir).contains(".tmp") || file_name(dir) == "lost+found" {
         return Ok(false);
     }
     for entry in sorted_dir_entries(dir)? {
-        if is_block(&entry)? || contains_blocks(&entry, depth - 1)? {
+        if is_block_dir(&entry)? || contains_blocks(&entry, depth - 1)? {
             return Ok(true);
         }
     }

@@ -12,8 +12,8 @@ use aws_lc_rs::digest::{SHA256, digest};
 
 pub(super) struct Checkpoint {
     path: PathBuf,
-    /// A hash of the source, the selection and the server. They are hashed because they may include
-    /// passwords.
+    /// The ID of the import: a hash of the source, the selection and the server. They are hashed
+    /// because they may include passwords.
     id: String,
 }
 
@@ -24,18 +24,18 @@ impl Checkpoint {
         Self { path: path.unwrap_or_else(|| format!("isobar-import-{id}.progress").into()), id }
     }
 
-    fn error_message(&self, problem: impl fmt::Display) -> String {
+    fn format_checkpoint_error(&self, problem: impl fmt::Display) -> String {
         format!("{self}: {problem}; choose another file with --progress-file")
     }
 
-    pub(super) fn load(&self) -> Result<Option<i64>, String> {
+    pub(super) fn load_imported_until(&self) -> Result<Option<i64>, String> {
         let text = match std::fs::read_to_string(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            other => other.map_err(|error| self.error_message(error))?,
+            other => other.map_err(|error| self.format_checkpoint_error(error))?,
         };
         match text.strip_suffix('\n').unwrap_or("").split(' ').collect::<Vec<_>>()[..] {
             ["isobar-import", id, timestamp] if id == self.id => {
-                timestamp.parse().map(Some).map_err(|e| self.error_message(e))
+                timestamp.parse().map(Some).map_err(|e| self.format_checkpoint_error(e))
             }
             _ if text.is_empty() || text.starts_with("isobar-import ") => {
                 eprintln!(
@@ -43,20 +43,20 @@ impl Checkpoint {
                 );
                 Ok(None)
             }
-            _ => Err(self.error_message("not a progress file")),
+            _ => Err(self.format_checkpoint_error("not a progress file")),
         }
     }
 
-    pub(super) fn save(&self, timestamp: i64) -> Result<(), String> {
+    pub(super) fn save_imported_until(&self, timestamp: i64) -> Result<(), String> {
         let mut temporary = self.path.clone().into_os_string();
         temporary.push(".tmp");
         let written = std::fs::write(&temporary, format!("isobar-import {} {timestamp}\n", self.id));
         written
             .and_then(|()| std::fs::rename(&temporary, &self.path))
-            .map_err(|error| self.error_message(error))
+            .map_err(|error| self.format_checkpoint_error(error))
     }
 
-    pub(super) fn remove(&self) -> Result<(), String> {
+    pub(super) fn remove_progress_file(&self) -> Result<(), String> {
         std::fs::remove_file(&self.path).map_err(|error| format!("removing {self}: {error}"))
     }
 }

@@ -1,4 +1,4 @@
-//! HTTP requests with retries, and the import endpoints of the server.
+//! An HTTP client with retries, and a client for the import endpoints of the destination server.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderName, HeaderValue, Method};
 use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret, StreamedResponse};
 use model::seam::SystemClock;
-use model::text::{first_chars, without_passwords};
+use model::text::{first_chars, mask_url_passwords};
 use model::{MatchOp, Matcher};
 use promql::quote::escape_for_terminal;
 use serde_json::Value;
@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use super::retention::Retention;
 
-/// Longer than a server's default query timeout and the write timeouts of one batch.
+/// The timeout of one HTTP request. It is longer than a server's default query timeout and the
+/// write timeouts of one batch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 const FIRST_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
@@ -30,7 +31,7 @@ pub(super) struct RequestError {
 }
 
 impl RequestError {
-    fn retryable(message: String) -> Self {
+    fn new_retryable(message: String) -> Self {
         Self { message, is_retryable: true }
     }
 }
@@ -56,14 +57,15 @@ impl Endpoint {
         Ok(Self { client, headers: parse_headers(headers)?, retry_timeout })
     }
 
-    /// Returns a string that identifies the `--header` values, and so the tenant.
-    pub(super) fn identity(&self) -> String {
+    /// Returns a string that identifies the `--header` values, and with them the tenant, in the ID
+    /// of the progress file.
+    pub(super) fn checkpoint_identity(&self) -> String {
         format!("{:?}", self.headers)
     }
 
     /// Sends one request without retries. The body of a POST is compressed protobuf. Any status but
     /// 200 is an error.
-    pub(super) async fn send_once(
+    pub(super) async fn send_without_retry(
         &self,
         method: Method,
         url: &Secret,
@@ -85,24 +87,27 @@ impl Endpoint {
             timeout: REQUEST_TIMEOUT,
         };
 
-        let mut response = self.client.call_streaming(request).await.map_err(RequestError::retryable)?;
+        let mut response =
+            self.client.send_with_streamed_response(request).await.map_err(RequestError::new_retryable)?;
         if response.status == 200 {
             return Ok(response);
         }
 
-        let body = read_body(&mut response, MAX_RESPONSE_BYTES).await.unwrap_or_else(String::into_bytes);
+        let body =
+            read_response_body(&mut response, MAX_RESPONSE_BYTES).await.unwrap_or_else(String::into_bytes);
         let json = serde_json::from_slice::<Value>(&body).unwrap_or_default();
         let text = json["error"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
         Err(RequestError {
             message: format!("status {}: {}", response.status, first_chars(text.trim(), 500)),
-            // Not 507: the import would exceed retention-size, which only the operator can change.
+            // Status 507 is not retried: it means that the import would exceed `retention-size`,
+            // which only the operator can change.
             is_retryable: matches!(response.status, 429 | 500 | 502..=504),
         })
     }
 
     /// Repeats `attempt` until it succeeds, fails permanently, or the retry timeout has passed
     /// since its first failure.
-    pub(super) async fn retry<T, F: Future<Output = Result<T, RequestError>>>(
+    pub(super) async fn retry_with_backoff<T, F: Future<Output = Result<T, RequestError>>>(
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, String> {
@@ -135,7 +140,7 @@ pub(in crate::tsdb) fn parse_headers(headers: &[String]) -> Result<Vec<(HeaderNa
     headers.iter().map(parse).collect()
 }
 
-pub(in crate::tsdb) async fn read_body(
+pub(in crate::tsdb) async fn read_response_body(
     response: &mut StreamedResponse,
     limit: usize,
 ) -> Result<Vec<u8>, String> {
@@ -181,17 +186,19 @@ impl Client {
         Self { endpoint, base_url: format!("{scheme}{}/api/v1/import", server.trim_end_matches('/')) }
     }
 
-    fn error_message(&self, path: &str, problem: &str) -> String {
-        format!("{}/{path}: {problem}", without_passwords(&self.base_url))
+    fn format_endpoint_error(&self, path: &str, problem: &str) -> String {
+        format!("{}/{path}: {problem}", mask_url_passwords(&self.base_url))
     }
 
     /// Sends a GET, or a POST of `body`, without retries. Returns the `data` of the response.
-    async fn request_once(&self, path: &str, body: Option<&Bytes>) -> Result<Value, RequestError> {
+    async fn request_without_retry(&self, path: &str, body: Option<&Bytes>) -> Result<Value, RequestError> {
         let method = if body.is_some() { Method::POST } else { Method::GET };
         let url = Secret::new(format!("{}/{path}", self.base_url));
         let mut response =
-            self.endpoint.send_once(method, &url, body.cloned().unwrap_or_default(), None).await?;
-        let body = read_body(&mut response, MAX_RESPONSE_BYTES).await.map_err(RequestError::retryable)?;
+            self.endpoint.send_without_retry(method, &url, body.cloned().unwrap_or_default(), None).await?;
+        let body = read_response_body(&mut response, MAX_RESPONSE_BYTES)
+            .await
+            .map_err(RequestError::new_retryable)?;
         let json = serde_json::from_slice::<Value>(&body);
         let data = json.ok().and_then(|mut json| json.get_mut("data").map(Value::take));
         data.ok_or_else(|| RequestError {
@@ -208,7 +215,7 @@ impl Client {
     ) -> Result<T, String> {
         let body = formats::snappy::compress(&import::encode(series)).map_err(|error| error.to_string())?;
         let body = Bytes::from(body);
-        let data = self.endpoint.retry(|| self.request_once(path, Some(&body))).await;
+        let data = self.endpoint.retry_with_backoff(|| self.request_without_retry(path, Some(&body))).await;
         self.parse_response(path, data, parse)
     }
 
@@ -218,15 +225,16 @@ impl Client {
         data: Result<Value, String>,
         parse: impl Fn(&Value) -> Option<T>,
     ) -> Result<T, String> {
-        parse(&data.map_err(|error| self.error_message(path, &error))?)
-            .ok_or_else(|| self.error_message(path, "unexpected response"))
+        parse(&data.map_err(|error| self.format_endpoint_error(path, &error))?)
+            .ok_or_else(|| self.format_endpoint_error(path, "unexpected response"))
     }
 
-    /// Like [`Client::fetch_limits`], but without retries.
-    pub(super) async fn fetch_limits_once(&self) -> Result<Limits, String> {
+    /// Fetches the server's import limits and settings. Unlike [`Client::fetch_limits`], does not
+    /// retry.
+    pub(super) async fn fetch_limits_without_retry(&self) -> Result<Limits, String> {
         self.parse_response(
             "limits",
-            self.request_once("limits", None).await.map_err(|error| error.message),
+            self.request_without_retry("limits", None).await.map_err(|error| error.message),
             parse_limits,
         )
     }
@@ -234,7 +242,7 @@ impl Client {
     pub(super) async fn fetch_limits(&self) -> Result<Limits, String> {
         self.parse_response(
             "limits",
-            self.endpoint.retry(|| self.request_once("limits", None)).await,
+            self.endpoint.retry_with_backoff(|| self.request_without_retry("limits", None)).await,
             parse_limits,
         )
     }
@@ -266,7 +274,7 @@ impl Client {
                 checksum: u64::from_str_radix(item[1].as_str()?, 16).ok()?,
             })
         };
-        self.post_series("checksums", series, |data| parse_array(data, series.len(), digest)).await
+        self.post_series("checksums", series, |data| parse_array_of_length(data, series.len(), digest)).await
     }
 
     pub(super) async fn compare_series(&self, series: &[Series]) -> Result<Vec<Comparison>, String> {
@@ -281,11 +289,16 @@ impl Client {
                 first_other: item["firstOther"].as_i64(),
             })
         };
-        self.post_series("compare", series, |data| parse_array(data, series.len(), comparison)).await
+        self.post_series("compare", series, |data| parse_array_of_length(data, series.len(), comparison))
+            .await
     }
 }
 
-fn parse_array<T>(data: &Value, length: usize, parse_item: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
+fn parse_array_of_length<T>(
+    data: &Value,
+    length: usize,
+    parse_item: impl Fn(&Value) -> Option<T>,
+) -> Option<Vec<T>> {
     data.as_array().filter(|items| items.len() == length)?.iter().map(parse_item).collect()
 }
 

@@ -1,7 +1,9 @@
-//! Finds different series of blocks that would get the same labels at the same time. Reads only indexes.
+//! Finds different series in TSDB blocks that the import would give the same labels in overlapping
+//! time ranges. Reads only the block indexes.
 //!
-//! Two series can collide only if the labels of one no longer show where they came from. Such *candidates* are usually few, so
-//! only they are held in memory, and all other series are looked up among them.
+//! Two series can collide only if relabeling hides where the labels of one of them came from. Such
+//! collision *candidates* are usually few, so only they are held in memory, and all other series
+//! are looked up among them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +14,15 @@ use super::blocks::SYMBOL_CACHE_BYTES;
 use super::catalog::Block;
 use super::entries::{Entry, MAX_ENTRIES, SmallestEntries};
 use super::progress::Progress;
-use super::selection::{Relabeled, Selection, collision_error, format_series};
-use super::source::{Plan, Window, intersection};
+use super::selection::{Relabeled, Selection, format_collision_error, format_series};
+use super::source::{Plan, Window, intersect_ranges};
 
 /// Recognises the candidates: the series that may collide with another after relabeling.
 pub(super) struct CollisionCandidates {
     /// The names of the labels that are added to some series.
     added_names: BTreeSet<String>,
-    /// The external label sets that become equal to another block's once the flags are applied.
+    /// The external label sets that become equal to those of another block once `--label` and
+    /// `--remove-label` are applied.
     merged_externals: BTreeSet<Labels>,
 }
 
@@ -30,7 +33,7 @@ impl CollisionCandidates {
     ) -> Result<Self, String> {
         let mut by_result: BTreeMap<Labels, BTreeSet<Labels>> = BTreeMap::new();
         for block in blocks {
-            let result = selection.relabel(Labels::empty(), &block.external, &[])?.labels;
+            let result = selection.relabel_series(Labels::empty(), &block.external, &[])?.labels;
             by_result.entry(result).or_default().insert(block.external.clone());
         }
         Ok(Self {
@@ -43,30 +46,30 @@ impl CollisionCandidates {
         })
     }
 
-    pub(super) fn contains(&self, block: &Block, series: &Relabeled, selection: &Selection) -> bool {
+    pub(super) fn may_collide(&self, block: &Block, series: &Relabeled, selection: &Selection) -> bool {
         self.merged_externals.contains(&block.external)
-            || series
-                .original
-                .iter()
-                .any(|(name, value)| self.added_names.contains(name) || selection.is_removed(name, value))
+            || series.original.iter().any(|(name, value)| {
+                self.added_names.contains(name) || selection.is_label_removed(name, value)
+            })
     }
 }
 
-/// A block with the range of its selected chunks.
-pub(super) struct SurveyedBlock<'a> {
+/// A block whose index has been scanned, with the time range of its selected chunks.
+pub(super) struct ScannedBlock<'a> {
     pub(super) block: &'a Block,
     pub(super) range: TimeRange,
     pub(super) has_candidates: bool,
 }
 
-pub(super) fn check_collisions(
-    blocks: &[SurveyedBlock<'_>],
+pub(super) fn check_label_collisions(
+    blocks: &[ScannedBlock<'_>],
     candidates: &CollisionCandidates,
     selection: &Selection,
 ) -> Result<(), String> {
     let mut ranges: Vec<TimeRange> =
         blocks.iter().filter(|block| block.has_candidates).map(|block| block.range).collect();
-    // Blocks of different senders cover nearly the same ranges, which are checked once.
+    // Blocks from different senders cover nearly the same time ranges. Merge such ranges, so that
+    // they are checked only once.
     ranges.sort_by_key(|range| range.after);
     ranges.dedup_by(|next, range| {
         let is_similar = next.after <= range.after.midpoint(range.until);
@@ -80,22 +83,27 @@ pub(super) fn check_collisions(
     let mut progress = Progress::new("checking labels", &plan);
     for window in &plan.windows {
         progress.begin_window(window);
-        let overlapping = blocks.iter().filter(|block| intersection(block.range, window.range).is_some());
+        let overlapping = blocks.iter().filter(|block| intersect_ranges(block.range, window.range).is_some());
         let blocks = overlapping.map(|surveyed| surveyed.block).collect();
-        RangeCheck { blocks, range: window.range, selection }.run(candidates, &mut progress)?;
+        CollisionCheck { blocks, range: window.range, selection }
+            .check_for_collisions(candidates, &mut progress)?;
     }
-    progress.finish();
+    progress.finish_pass();
     Ok(())
 }
 
-struct RangeCheck<'a> {
+struct CollisionCheck<'a> {
     blocks: Vec<&'a Block>,
     range: TimeRange,
     selection: &'a Selection,
 }
 
-impl RangeCheck<'_> {
-    fn run(&self, candidates: &CollisionCandidates, progress: &mut Progress) -> Result<(), String> {
+impl CollisionCheck<'_> {
+    fn check_for_collisions(
+        &self,
+        candidates: &CollisionCandidates,
+        progress: &mut Progress,
+    ) -> Result<(), String> {
         let mut open: Vec<OpenBlock> =
             self.blocks.iter().map(|block| OpenBlock::new(block)).collect::<Result<_, _>>()?;
         open.iter_mut().for_each(|block| block.reset_caches(SYMBOL_CACHE_BYTES / self.blocks.len()));
@@ -104,7 +112,7 @@ impl RangeCheck<'_> {
         loop {
             let mut smallest = SmallestEntries::new(from, MAX_ENTRIES);
             self.scan_blocks(&mut open, progress, |entry, block, series| {
-                if candidates.contains(block, series, self.selection) {
+                if candidates.may_collide(block, series, self.selection) {
                     smallest.push(entry);
                 }
             })?;
@@ -114,7 +122,7 @@ impl RangeCheck<'_> {
             let mut others = Vec::new();
             self.scan_blocks(&mut open, progress, |entry, block, series| {
                 if entries.binary_search_by_key(&entry.key, |candidate| candidate.key).is_ok()
-                    && !candidates.contains(block, series, self.selection)
+                    && !candidates.may_collide(block, series, self.selection)
                 {
                     others.push(entry);
                 }
@@ -123,7 +131,7 @@ impl RangeCheck<'_> {
             entries.sort_unstable();
 
             for same_labels in entries.chunk_by(|a, b| a.key == b.key).filter(|entries| entries.len() > 1) {
-                self.check_overlap(&mut open, same_labels)?;
+                self.check_no_chunk_overlap(&mut open, same_labels)?;
             }
             from = smallest.next_key;
             if from.is_none() {
@@ -143,13 +151,13 @@ impl RangeCheck<'_> {
                 visit(Entry::new(position, entry, &series.labels)?, block, series);
                 Ok(())
             })?;
-            progress.advance(0, 0);
+            progress.record_progress(0, 0);
         }
         Ok(())
     }
 
     /// Fails if chunks of different series among `entries` overlap.
-    fn check_overlap(&self, open: &mut [OpenBlock], entries: &[Entry]) -> Result<(), String> {
+    fn check_no_chunk_overlap(&self, open: &mut [OpenBlock], entries: &[Entry]) -> Result<(), String> {
         let describe = |(original, external): &(Labels, &Labels)| {
             format!("{} with the external labels {}", format_series(original), format_series(external))
         };
@@ -163,10 +171,10 @@ impl RangeCheck<'_> {
                 chunks.iter().filter_map(|chunk| chunk_overlap(chunk, self.range)).collect();
 
             for (other, other_ranges) in seen.iter().filter(|(other, _)| **other != origin) {
-                if ranges.iter().any(|a| other_ranges.iter().any(|b| intersection(*a, *b).is_some())) {
+                if ranges.iter().any(|a| other_ranges.iter().any(|b| intersect_ranges(*a, *b).is_some())) {
                     let remedy = "If they are replicas, name the label with --replica-label. Otherwise keep them apart with \
                                   --prefer-external-labels, or leave them out with --match";
-                    return Err(collision_error(
+                    return Err(format_collision_error(
                         &describe(other),
                         &describe(&origin),
                         &series.labels,

@@ -5,10 +5,10 @@ use model::Labels;
 
 use super::source::SeriesKey;
 
-/// The maximum number of entries in memory, of 32 bytes each.
+/// The maximum number of series entries that are sorted in memory at once. Each takes 32 bytes.
 pub(super) const MAX_ENTRIES: usize = 2 << 20;
 
-/// A series of a block.
+/// A reference to a series in one block, with the key by which it is sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Entry {
     pub(super) key: SeriesKey,
@@ -23,11 +23,12 @@ impl Entry {
     }
 }
 
-/// Collects the entries with the smallest keys from `from` on, in bounded memory. The entries of
-/// one key stay together.
+/// Collects, in bounded memory, the series entries with the smallest keys that are at least `from`.
+/// Entries with the same key are never split between two scans.
 pub(super) struct SmallestEntries {
     from: Option<SeriesKey>,
-    /// The first key that is left for the next scan.
+    /// The smallest key that did not fit in memory, at which the next scan starts. `None` if all
+    /// remaining entries fit.
     pub(super) next_key: Option<SeriesKey>,
     pub(super) entries: Vec<Entry>,
     limit: usize,

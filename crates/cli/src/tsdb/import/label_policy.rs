@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use formats::tsdb::Meta;
 
-/// A replica label that targets use too, for example for the replicas of a database.
+/// The name of an HA replica label that scrape targets also use for their own purposes, for example
+/// for the replicas of a database.
 pub(super) const AMBIGUOUS_LABEL: &str = "replica";
 /// The replica label names used in the guides of Thanos, Mimir and the Prometheus Operator.
 pub(super) const REPLICA_LABELS: [&str; 6] = [
@@ -24,15 +25,16 @@ pub(super) struct LabelPolicy {
     /// The replica labels that the server removes from live writes.
     pub(super) server_replica_labels: Vec<String>,
     pub(super) tenant_label: String,
-    /// Only this tenant's blocks are imported.
+    /// The value of `--source.tenant`. If it is set, only the blocks of this tenant are imported.
     pub(super) tenant: Option<String>,
     /// Whether the server has multi-tenancy enabled. `None` in a dry run.
     pub(super) server_has_tenants: Option<bool>,
 }
 
 impl LabelPolicy {
-    /// A text that differs between policies. Progress files store its hash, so its names must not change.
-    pub(super) fn identity(&self) -> String {
+    /// Returns a string that differs between label policies. Progress files store its hash, so the
+    /// field names in it must not change.
+    pub(super) fn checkpoint_identity(&self) -> String {
         let Self { replica_labels, server_replica_labels, tenant_label, tenant, server_has_tenants } = self;
         format!(
             "LabelPolicy {{ replica_labels: {replica_labels:?}, server_replica_labels: {server_replica_labels:?}, \
@@ -50,7 +52,7 @@ impl LabelPolicy {
             || self.replica_labels.is_empty() && REPLICA_LABELS.contains(&name)
     }
 
-    /// Whether an external label is added to the series.
+    /// Whether the external label `name` of a block is added to the imported series.
     pub(super) fn is_added_to_series(&self, name: &str) -> bool {
         // Mimir's __org_id__, __compactor_shard_id__ and the like describe the block, not its series.
         !(self.is_block_replica_label(name)
@@ -60,12 +62,13 @@ impl LabelPolicy {
 
     /// Whether a block comes from Thanos Receive, which stores the external labels of its senders
     /// inside the series.
-    pub(super) fn is_from_receive(&self, meta: &Meta) -> bool {
+    pub(super) fn is_from_thanos_receive(&self, meta: &Meta) -> bool {
         meta.labels.contains_key(&self.tenant_label) || meta.labels.contains_key("receive_replica")
     }
 
-    /// Whether the replicas of a block certainly are receivers, each with a part of the same writes, and not scrapers. A
-    /// sidecar can have a tenant label too.
+    /// Whether the replicas of a block are certain to be Thanos Receive instances, which each hold
+    /// a part of the same writes, and not scrapers. A tenant label is no proof, because a sidecar
+    /// can have one too.
     pub(super) fn has_receiver_replicas(meta: &Meta) -> bool {
         meta.labels.contains_key("receive_replica") || meta.labels.contains_key("receive")
     }
@@ -79,26 +82,28 @@ impl LabelPolicy {
             );
         }
 
-        // Omitting `replica` from --replica-label is the only way to declare it a target label.
+        // Omitting `replica` from --replica-label is the only way to declare that it is a target's
+        // label and not an HA replica label.
         if !self.replica_labels.is_empty()
             && !self.replica_labels.iter().any(|name| name == AMBIGUOUS_LABEL)
-            && !self.is_from_receive(meta)
+            && !self.is_from_thanos_receive(meta)
         {
             names.retain(|name| name != AMBIGUOUS_LABEL);
         }
 
-        // A sidecar names its replica in the block, so a label of that name inside a series is the target's.
-        names.retain(|name| self.is_from_receive(meta) || !meta.labels.contains_key(name));
+        // A Thanos sidecar puts its replica label in the block's external labels, so a label of the
+        // same name inside a series belongs to the target.
+        names.retain(|name| self.is_from_thanos_receive(meta) || !meta.labels.contains_key(name));
         names
     }
 
     /// Whether the user has to state what [`AMBIGUOUS_LABEL`] means inside the series of a block.
     pub(super) fn is_replica_label_ambiguous(&self, meta: &Meta) -> bool {
-        self.replica_labels.is_empty() && self.is_from_receive(meta)
+        self.replica_labels.is_empty() && self.is_from_thanos_receive(meta)
     }
 
     /// Returns the tenant of a block, or an empty string if it has none.
-    fn tenant_of<'a>(&self, meta: &'a Meta) -> &'a str {
+    fn tenant_of_block<'a>(&self, meta: &'a Meta) -> &'a str {
         meta.labels
             .get(&self.tenant_label)
             .or_else(|| meta.labels.get(MIMIR_TENANT_LABEL))
@@ -106,17 +111,18 @@ impl LabelPolicy {
     }
 
     pub(super) fn is_tenant_selected(&self, meta: &Meta) -> bool {
-        self.tenant.as_ref().is_none_or(|tenant| tenant == self.tenant_of(meta))
+        self.tenant.as_ref().is_none_or(|tenant| tenant == self.tenant_of_block(meta))
     }
 
-    /// Fails if one tenant would get the series of another. Without tenants on the server, Receive's label keeps them apart.
-    pub(super) fn check_tenants(&self, blocks: &[&Meta]) -> Result<(), String> {
+    /// Fails if the blocks belong to several tenants whose series would be mixed. On a server
+    /// without multi-tenancy, the tenant label of Thanos Receive keeps them apart.
+    pub(super) fn check_tenants_not_mixed(&self, blocks: &[&Meta]) -> Result<(), String> {
         let mimir_tenants: BTreeSet<_> =
             blocks.iter().filter_map(|meta| meta.labels.get(MIMIR_TENANT_LABEL)).collect();
         let receive_tenants: BTreeSet<_> =
             blocks.iter().map(|meta| meta.labels.get(&self.tenant_label)).collect();
         if mimir_tenants.len() > 1 || self.server_has_tenants == Some(true) && receive_tenants.len() > 1 {
-            let tenants: BTreeSet<&str> = blocks.iter().map(|meta| self.tenant_of(meta)).collect();
+            let tenants: BTreeSet<&str> = blocks.iter().map(|meta| self.tenant_of_block(meta)).collect();
             return Err(format!(
                 "blocks of several tenants, {tenants:?}: import each on its own with --source.tenant=NAME"
             ));
@@ -130,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_identity_of_a_policy_is_stable() {
+    fn label_policy_checkpoint_identity_is_stable() {
         let policy = LabelPolicy {
             replica_labels: vec!["a".to_owned()],
             server_replica_labels: vec!["b".to_owned()],
@@ -140,6 +146,6 @@ mod tests {
         };
         let expected = "LabelPolicy { replica_labels: [\"a\"], server_replica_labels: [\"b\"], tenant_label: \"c\", \
             tenant: Some(\"d\"), server_has_tenants: Some(true) }";
-        assert_eq!(policy.identity(), expected);
+        assert_eq!(policy.checkpoint_identity(), expected);
     }
 }

@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use formats::import::{fill_gaps, join_overlapping, positions_in_range, select_samples};
+use formats::import::{fill_gaps, merge_overlapping_series, positions_in_range, select_samples};
 use model::seam::SeriesData;
 use model::{Labels, TimeRange};
 
 use super::audit;
 use super::selection::format_series;
-use super::slow_series::SlowSamples;
+use super::slow_series::IsolatedSamples;
 
 /// Statistics about the samples that merging has left out.
 #[derive(Debug, Default)]
 pub(super) struct MergeReport {
-    /// The number of samples left out in favour of another replica's.
+    /// The number of samples that were dropped because another replica's samples were used instead.
     pub(super) deduplicated: u64,
     /// The number of samples that have a different value at the same timestamp in the same replica.
     conflicts: u64,
@@ -25,7 +25,7 @@ pub(super) struct MergeReport {
 
 impl MergeReport {
     /// Returns the reasons why the merged result is not equivalent to the source.
-    pub(super) fn omissions(self) -> impl Iterator<Item = String> {
+    pub(super) fn into_omission_messages(self) -> impl Iterator<Item = String> {
         let conflicts = self.conflict_example.map(|labels| {
             format!(
                 "{} samples have another value in an overlapping block or chunk, which was imported instead; the first is of {}",
@@ -37,40 +37,45 @@ impl MergeReport {
     }
 }
 
-/// The replica labels of a series, and those of its block.
+/// Identifies a replica: the replica labels inside a series, and the replica labels of the series'
+/// block.
 pub(super) type ReplicaName = (Labels, Labels);
 
 /// The samples of one series, by replica.
 #[derive(Default)]
-pub(super) struct Replicas {
+pub(super) struct SeriesReplicas {
     samples: BTreeMap<ReplicaName, SeriesData>,
     pub(super) chunks: u64,
     pub(super) conflicts: u64,
-    /// Whether any block may come from a scraper. If not, the blocks of one sender hold parts of
-    /// the same writes.
+    /// Whether any block of the series may come from a scraper and not from Thanos Receive. If none
+    /// does, the blocks of one sender hold parts of the same writes.
     pub(super) has_scraper_blocks: bool,
 }
 
-impl Replicas {
-    pub(super) fn add(&mut self, name: ReplicaName, data: SeriesData) {
+impl SeriesReplicas {
+    pub(super) fn add_replica_samples(&mut self, name: ReplicaName, data: SeriesData) {
         if data.timestamps.is_empty() {
             return;
         }
         match self.samples.entry(name) {
-            Entry::Occupied(existing) => self.conflicts += join_overlapping(existing.into_mut(), &data),
+            Entry::Occupied(existing) => {
+                self.conflicts += merge_overlapping_series(existing.into_mut(), &data)
+            }
             Entry::Vacant(vacant) => _ = vacant.insert(data),
         }
     }
 
-    /// Whether there are samples, but too few to show their interval.
+    /// Whether the series has samples, but at most one per replica, which is too few to infer the
+    /// sample interval.
     pub(super) fn is_sparse(&self) -> bool {
         self.samples.values().map(|data| data.timestamps.len()).max() == Some(1)
     }
 
-    /// Adds the samples that other blocks have around `range`. They show the interval, and are not part of the result.
-    pub(super) fn add_neighbours(&mut self, slow_samples: &SlowSamples, range: TimeRange) {
+    /// Adds the samples that other blocks have for the series before and after `range`. They serve
+    /// only to infer the sample interval, and are not part of the merged result.
+    pub(super) fn add_neighbouring_samples(&mut self, isolated_samples: &IsolatedSamples, range: TimeRange) {
         let Some(labels) = self.samples.values().next().map(|data| data.labels.clone()) else { return };
-        for (name, neighbours) in slow_samples.neighbours_of_range(&labels, range) {
+        for (name, neighbours) in isolated_samples.neighbours_of_range(&labels, range) {
             self.samples
                 .entry(name)
                 .and_modify(|existing| existing.merge_samples(&neighbours))
@@ -79,11 +84,11 @@ impl Replicas {
     }
 
     /// Merges the replicas and returns the samples in `range`.
-    pub(super) fn merge(mut self, range: TimeRange, report: &mut MergeReport) -> SeriesData {
+    pub(super) fn merge_replicas(mut self, range: TimeRange, report: &mut MergeReport) -> SeriesData {
         let samples_read: usize =
             self.samples.values().map(|data| positions_in_range(data, range).len()).sum();
         let merged = if self.samples.len() > 1 {
-            self.deduplicate(report)
+            self.deduplicate_replicas(report)
         } else {
             self.samples.pop_first().map(|(_, data)| data).unwrap_or_default()
         };
@@ -99,7 +104,7 @@ impl Replicas {
 
     /// Merges the replicas into one series. Each sender's samples are first completed from all
     /// blocks, since each replica of Thanos Receive holds only a part of them.
-    fn deduplicate(&self, report: &mut MergeReport) -> SeriesData {
+    fn deduplicate_replicas(&self, report: &mut MergeReport) -> SeriesData {
         let mut senders: BTreeMap<&Labels, SeriesData> = BTreeMap::new();
         for ((sender, _), data) in &self.samples {
             senders

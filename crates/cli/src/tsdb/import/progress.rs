@@ -17,9 +17,9 @@ pub(super) struct Progress {
     activity: &'static str,
     total: u64,
     done: u64,
-    /// The value of `done` at the end of the current window.
+    /// The total amount of work that will be done at the end of the current time window.
     window_end: u64,
-    /// The start of the current window.
+    /// The start time of the window being processed, in milliseconds.
     position: i64,
     samples: u64,
     started: Instant,
@@ -50,30 +50,32 @@ impl Progress {
         self.window_end += window.work;
     }
 
-    pub(super) fn advance(&mut self, work: u64, samples: usize) {
+    pub(super) fn record_progress(&mut self, work: u64, samples: usize) {
         self.done = (self.done + work).min(self.window_end);
         self.samples += samples as u64;
         if self.last_printed.elapsed() >= if self.is_terminal { TERMINAL_INTERVAL } else { LOG_INTERVAL } {
             self.last_printed = Instant::now();
-            // The cursor returns to the start of the line, so that any other message overwrites it.
+            // On a terminal, the cursor returns to the start of the line, so that any other message
+            // overwrites the progress line.
             eprint!(
                 "{}{}",
-                self.format_line(self.started.elapsed()),
+                self.format_progress_line(self.started.elapsed()),
                 if self.is_terminal { "\x1b[K\r" } else { "\n" }
             );
         }
     }
 
-    fn format_line(&self, elapsed: Duration) -> String {
+    fn format_progress_line(&self, elapsed: Duration) -> String {
         let fraction = self.done as f64 / self.total.max(1) as f64;
-        // Below 0.1%, the scan of the first indexes would dominate the estimate.
+        // No remaining time is estimated below 0.1% progress, because the scan of the first indexes
+        // would dominate the estimate.
         let remaining = if fraction < 0.001 {
             "unknown time".to_owned()
         } else {
             format_duration((elapsed.as_secs_f64() * (1.0 - fraction) / fraction).ceil() as i64 * 1000)
         };
 
-        // Passes over indexes read no samples.
+        // Passes that only scan indexes read no samples, so the sample count is omitted for them.
         let samples = match self.samples {
             0 => String::new(),
             count => format!("{count} samples, {:.0} samples/s, ", count as f64 / elapsed.as_secs_f64()),
@@ -87,8 +89,8 @@ impl Progress {
         )
     }
 
-    /// Ends the pass, and returns how long it took.
-    pub(super) fn finish(self) -> Duration {
+    /// Clears the progress line on a terminal, and returns how long the pass over the source took.
+    pub(super) fn finish_pass(self) -> Duration {
         if self.is_terminal {
             eprint!("\x1b[K");
         }
@@ -109,12 +111,12 @@ mod tests {
         let mut progress = Progress::new("importing", &plan);
 
         progress.begin_window(&plan.windows[0]);
-        assert!(progress.format_line(Duration::from_secs(1)).ends_with("unknown time remaining"));
+        assert!(progress.format_progress_line(Duration::from_secs(1)).ends_with("unknown time remaining"));
 
         progress.begin_window(&plan.windows[1]);
-        progress.advance(15, 6_000);
+        progress.record_progress(15, 6_000);
         assert_eq!(
-            progress.format_line(Duration::from_secs(60)),
+            progress.format_progress_line(Duration::from_secs(60)),
             "importing: 25%, at 1970-01-01T00:00:00Z, 6000 samples, 100 samples/s, 3m remaining"
         );
     }

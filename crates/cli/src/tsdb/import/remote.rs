@@ -1,4 +1,5 @@
-//! A remote read endpoint as a source: one request for each window and selector.
+//! Reads a remote read endpoint as an import source, with one request for each time window and
+//! selector.
 
 use std::collections::HashMap;
 
@@ -9,18 +10,19 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method};
 use http_client::{Secret, StreamedResponse};
 use model::seam::SeriesData;
-use model::text::without_passwords;
+use model::text::mask_url_passwords;
 use model::{Labels, LabelsBuilder, MatchOp, Matcher, TimeRange};
 use tokio::runtime::Handle;
 
-use super::client::{Endpoint, RequestError, read_body};
+use super::client::{Endpoint, RequestError, read_response_body};
 use super::label_policy::REPLICA_LABELS;
 use super::progress::Progress;
 use super::retention::RetentionCheck;
-use super::selection::{Selection, collision_error, format_series};
-use super::source::{Emit, Plan, Purpose, SeriesKey, Source, Survey, Window};
+use super::selection::{Selection, format_collision_error, format_series};
+use super::source::{EmitSeries, Plan, PlanBuilder, Purpose, SeriesKey, Source, Window};
 
-/// Chunks are collected up to this size, to send them by target.
+/// How many bytes of streamed chunks are buffered, so that their series can be sorted by target
+/// before they are sent.
 const BUFFER_BYTES: usize = 32 << 20;
 /// The maximum decompressed size of a response from a server that cannot stream.
 const MAX_SAMPLES_BYTES: usize = 256 << 20;
@@ -32,10 +34,11 @@ pub(super) struct RemoteRead {
     runtime: Handle,
     replica_labels: Vec<String>,
     has_warned: bool,
-    /// Set during the survey of a window: maps the hash of a series' imported labels to the hash of
-    /// its original labels.
+    /// Detects label collisions while `plan_windows` reads a window: maps the hash of a series'
+    /// imported labels to the hash of its original labels.
     origins: Option<HashMap<u128, u128>>,
-    /// The windows that the survey did not have to read.
+    /// The time windows that `plan_windows` did not have to read, so that their samples are still
+    /// unchecked.
     unchecked_windows: Vec<Window>,
 }
 
@@ -59,12 +62,12 @@ impl RemoteRead {
         }
     }
 
-    fn error_message(&self, problem: impl std::fmt::Display) -> String {
-        format!("remote read from {}: {problem}", without_passwords(&self.url))
+    fn format_remote_read_error(&self, problem: impl std::fmt::Display) -> String {
+        format!("remote read from {}: {problem}", mask_url_passwords(&self.url))
     }
 
-    /// Returns the matchers of selector `selector_index` that the source can evaluate. Matchers on
-    /// labels that are added or removed here are left out.
+    /// Returns the matchers of selector `selector_index` that the remote read endpoint can
+    /// evaluate. Matchers on labels that the import adds or removes are left out.
     fn pushdown_matchers(&self, selector_index: usize) -> Result<Vec<Matcher>, String> {
         let Selection { added, removed, selectors, .. } = &self.selection;
         let is_unchanged = |matcher: &&Matcher| {
@@ -85,8 +88,13 @@ impl RemoteRead {
 
     /// Returns the labels to import a series with. Returns `None` unless `selector_index` is the
     /// first selector that matches it.
-    fn select_series(&mut self, original: &Labels, selector_index: usize) -> Result<Option<Labels>, String> {
-        let labels = self.selection.relabel(original.clone(), &Labels::empty(), &self.replica_labels)?.labels;
+    fn relabel_if_selected(
+        &mut self,
+        original: &Labels,
+        selector_index: usize,
+    ) -> Result<Option<Labels>, String> {
+        let labels =
+            self.selection.relabel_series(original.clone(), &Labels::empty(), &self.replica_labels)?.labels;
         if self.selection.first_matching_selector(&labels) != Some(selector_index) {
             return Ok(None);
         }
@@ -97,7 +105,7 @@ impl RemoteRead {
                 .is_some_and(|other| other != original.hash128())
         {
             let remedy = "Remote read cannot merge replicas: import blocks instead, or leave the series out with --match";
-            return Err(collision_error(&format_series(original), "another series", &labels, remedy));
+            return Err(format_collision_error(&format_series(original), "another series", &labels, remedy));
         }
 
         if !self.has_warned
@@ -118,59 +126,64 @@ impl RemoteRead {
         let version =
             (HeaderName::from_static("x-prometheus-remote-read-version"), HeaderValue::from_static("0.1.0"));
         self.endpoint
-            .send_once(Method::POST, &Secret::new(self.url.clone()), body.clone(), Some(version))
+            .send_without_retry(Method::POST, &Secret::new(self.url.clone()), body.clone(), Some(version))
             .await
     }
 
-    fn read_selector(
+    fn read_series_for_selector(
         &mut self,
         selector_index: usize,
         range: TimeRange,
-        emit: &mut Emit<'_>,
+        emit: &mut EmitSeries<'_>,
     ) -> Result<(), String> {
         let body = remote_read::encode_streamed_request(range, &self.pushdown_matchers(selector_index)?)
-            .map_err(|error| self.error_message(error))?;
+            .map_err(|error| self.format_remote_read_error(error))?;
         let body = Bytes::from(body);
-        let response = self.runtime.block_on(self.endpoint.retry(|| self.send_read_request(&body)));
-        let mut response = response.map_err(|error| self.error_message(error))?;
+        let response =
+            self.runtime.block_on(self.endpoint.retry_with_backoff(|| self.send_read_request(&body)));
+        let mut response = response.map_err(|error| self.format_remote_read_error(error))?;
 
         let content_type = response.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
         if content_type.starts_with(b"application/x-streamed-protobuf") {
-            self.read_chunks(&mut response, selector_index, range, emit)
+            self.read_streamed_response(&mut response, selector_index, range, emit)
         } else {
-            self.read_samples(&mut response, selector_index, range, emit)
+            self.read_samples_response(&mut response, selector_index, range, emit)
         }
     }
 
     /// Reads a streamed response. A broken stream is not retried, since part of it has been emitted
     /// and would count twice.
-    fn read_chunks(
+    fn read_streamed_response(
         &mut self,
         response: &mut StreamedResponse,
         selector_index: usize,
         range: TimeRange,
-        emit: &mut Emit<'_>,
+        emit: &mut EmitSeries<'_>,
     ) -> Result<(), String> {
         let mut unread = Vec::new();
         let mut buffered = Vec::<ChunkedSeries>::new();
         let mut bytes = 0;
-        while let Some(piece) =
-            self.runtime.block_on(response.next_chunk()).map_err(|error| self.error_message(error))?
+        while let Some(piece) = self
+            .runtime
+            .block_on(response.next_chunk())
+            .map_err(|error| self.format_remote_read_error(error))?
         {
             unread.extend_from_slice(&piece);
             let mut consumed = 0;
-            while let Some((frame, length)) =
-                remote_read::read_frame(&unread[consumed..]).map_err(|error| self.error_message(error))?
+            while let Some((frame, length)) = remote_read::read_frame(&unread[consumed..])
+                .map_err(|error| self.format_remote_read_error(error))?
             {
                 consumed += length;
                 for mut series in frame {
-                    let Some(labels) = self.select_series(&series.labels, selector_index)? else { continue };
+                    let Some(labels) = self.relabel_if_selected(&series.labels, selector_index)? else {
+                        continue;
+                    };
                     if let Some(last) = buffered.last_mut().filter(|last| last.labels == labels) {
                         last.chunks.append(&mut series.chunks);
                         continue;
                     }
                     if bytes >= BUFFER_BYTES {
-                        self.emit_buffered(&mut buffered, range, emit)?;
+                        self.emit_buffered_series(&mut buffered, range, emit)?;
                         bytes = 0;
                     }
                     buffered.push(ChunkedSeries { labels, chunks: series.chunks });
@@ -181,28 +194,32 @@ impl RemoteRead {
         }
 
         if !unread.is_empty() {
-            // Prometheus appends the text of an error that occurs after the first frame.
+            // The leftover bytes may be an error message: Prometheus appends the text of an error
+            // that occurs after the first frame.
             let rest = String::from_utf8_lossy(&unread);
-            return Err(self.error_message(format!(
+            return Err(self.format_remote_read_error(format!(
                 "the response ends within a frame: {:?}",
                 model::text::first_chars(&rest, 200)
             )));
         }
-        self.emit_buffered(&mut buffered, range, emit)
+        self.emit_buffered_series(&mut buffered, range, emit)
     }
 
-    fn emit_buffered(
+    fn emit_buffered_series(
         &self,
         buffered: &mut Vec<ChunkedSeries>,
         range: TimeRange,
-        emit: &mut Emit<'_>,
+        emit: &mut EmitSeries<'_>,
     ) -> Result<(), String> {
         buffered.sort_by_cached_key(|series| SeriesKey::from_labels(&series.labels));
         for series in buffered.drain(..) {
-            let data = series.decode(MAX_DECODED_CHUNK, range);
+            let data = series.decode_samples(MAX_DECODED_CHUNK, range);
             emit(
                 data.map_err(|error| {
-                    self.error_message(format!("series {}: {error}", format_series(&series.labels)))
+                    self.format_remote_read_error(format!(
+                        "series {}: {error}",
+                        format_series(&series.labels)
+                    ))
                 })?,
                 0,
             )?;
@@ -210,26 +227,28 @@ impl RemoteRead {
         Ok(())
     }
 
-    fn read_samples(
+    fn read_samples_response(
         &mut self,
         response: &mut StreamedResponse,
         selector_index: usize,
         range: TimeRange,
-        emit: &mut Emit<'_>,
+        emit: &mut EmitSeries<'_>,
     ) -> Result<(), String> {
-        let body = self.runtime.block_on(read_body(response, MAX_SAMPLES_BYTES));
+        let body = self.runtime.block_on(read_response_body(response, MAX_SAMPLES_BYTES));
         let decoded = body.and_then(|body| {
             remote_read::decode_response(&body, MAX_SAMPLES_BYTES).map_err(|error| error.to_string())
         });
         let hint = "check the URL; if a response is too large, import in parts with --match";
-        let batch = decoded.map_err(|error| self.error_message(format!("{error}; {hint}")))?.batch;
+        let batch = decoded.map_err(|error| self.format_remote_read_error(format!("{error}; {hint}")))?.batch;
 
         let mut builder = LabelsBuilder::new();
         let mut selected = Vec::new();
         for series in &batch.series {
-            let original =
-                batch.series_labels(series, &mut builder).map_err(|error| self.error_message(error))?;
-            selected.extend(self.select_series(&original, selector_index)?.map(|labels| (labels, series)));
+            let original = batch
+                .series_labels(series, &mut builder)
+                .map_err(|error| self.format_remote_read_error(error))?;
+            selected
+                .extend(self.relabel_if_selected(&original, selector_index)?.map(|labels| (labels, series)));
         }
 
         selected.sort_by_cached_key(|(labels, _)| SeriesKey::from_labels(labels));
@@ -241,36 +260,37 @@ impl RemoteRead {
 }
 
 impl Source for RemoteRead {
-    fn identity(&self) -> String {
-        format!("{} {}", self.url, self.endpoint.identity())
+    fn checkpoint_identity(&self) -> String {
+        format!("{} {}", self.url, self.endpoint.checkpoint_identity())
     }
 
-    fn survey(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
-        let mut survey = Survey::default();
-        survey.add(self.selection.range)?;
-        let plan = survey.finish()?;
+    fn plan_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
+        let mut plan_builder = PlanBuilder::default();
+        plan_builder.add_range(self.selection.range)?;
+        let plan = plan_builder.build_plan()?;
 
-        // There is no index, so the checks have to read the samples.
+        // Remote read offers no index, so the collision and retention checks have to read the
+        // samples.
         let can_collide = !(self.selection.added.is_empty()
             && self.selection.removed.is_empty()
             && self.replica_labels.is_empty());
         let mut progress = Progress::new("checking labels", &plan);
         for window in &plan.windows {
             progress.begin_window(window);
-            if !can_collide && !retention.applies_to(window.range) {
+            if !can_collide && !retention.needs_to_check_range(window.range) {
                 self.unchecked_windows.push(*window);
                 continue;
             }
             self.origins = can_collide.then(HashMap::new);
-            self.read(window.range, &mut |data, work| {
-                progress.advance(work, data.timestamps.len());
+            self.read_window(window.range, &mut |data, work| {
+                progress.record_progress(work, data.timestamps.len());
                 if let Some((first, last)) = data.timestamps.first().zip(data.timestamps.last()) {
-                    retention.add(&data.labels, TimeRange::closed(*first, *last));
+                    retention.record_series_range(&data.labels, TimeRange::closed(*first, *last));
                 }
                 Ok(())
             })?;
         }
-        progress.finish();
+        progress.finish_pass();
         self.origins = None;
         Ok(plan)
     }
@@ -284,17 +304,17 @@ impl Source for RemoteRead {
         let mut progress = Progress::new("checking samples", &plan);
         for window in &plan.windows {
             progress.begin_window(window);
-            self.read(window.range, &mut |data, work| {
-                progress.advance(work, data.timestamps.len());
+            self.read_window(window.range, &mut |data, work| {
+                progress.record_progress(work, data.timestamps.len());
                 Ok(())
             })?;
         }
-        progress.finish();
+        progress.finish_pass();
         Ok(())
     }
 
-    fn read(&mut self, range: TimeRange, emit: &mut Emit<'_>) -> Result<(), String> {
+    fn read_window(&mut self, range: TimeRange, emit: &mut EmitSeries<'_>) -> Result<(), String> {
         (0..self.selection.selectors.len().max(1))
-            .try_for_each(|index| self.read_selector(index, range, emit))
+            .try_for_each(|index| self.read_series_for_selector(index, range, emit))
     }
 }

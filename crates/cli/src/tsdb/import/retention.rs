@@ -1,4 +1,5 @@
-//! The server's retention, applied to the source: as a check before the import, and as a filter during it.
+//! Applies the server's retention to the import source: as a check before the import, and as a
+//! filter during it.
 
 use formats::import::{positions_in_range, select_samples};
 use model::seam::SeriesData;
@@ -6,12 +7,12 @@ use model::time::format_rfc3339;
 use model::{Labels, Matcher, TimeRange};
 
 use super::HOUR_MS;
-use super::selection::{format_series, matches_all};
+use super::selection::{format_series, labels_match_all};
 
-/// The oldest timestamps that the server keeps.
+/// The server's retention, expressed as the oldest timestamps that it keeps.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Retention {
-    /// The cluster's setting, in words.
+    /// The cluster's retention setting as human-readable text, for error messages.
     pub(super) description: String,
     /// The oldest timestamp that is kept for any series.
     pub(super) oldest: Option<i64>,
@@ -22,21 +23,22 @@ pub(super) struct Retention {
 
 impl Retention {
     /// Returns the timestamp from which every series is kept.
-    fn latest_cutoff(&self) -> i64 {
+    fn latest_retention_cutoff(&self) -> i64 {
         self.rules.iter().map(|(_, cutoff)| *cutoff).chain(self.oldest).max().unwrap_or(i64::MIN)
     }
 
-    /// Returns the oldest timestamp that is kept for a series, if `timestamp` is before it.
+    /// Returns the retention cutoff (the oldest kept timestamp) of the series with `labels` if
+    /// `timestamp` is before it, and `None` otherwise.
     fn cutoff_if_expired(&self, labels: &Labels, timestamp: i64) -> Option<i64> {
-        if timestamp >= self.latest_cutoff() {
+        if timestamp >= self.latest_retention_cutoff() {
             return None;
         }
-        let rule = self.rules.iter().find(|(matchers, _)| matches_all(matchers, labels));
+        let rule = self.rules.iter().find(|(matchers, _)| labels_match_all(matchers, labels));
         rule.map(|(_, cutoff)| *cutoff).max(self.oldest).filter(|cutoff| timestamp < *cutoff)
     }
 
     /// Removes the samples that the server does not keep, and returns their number.
-    pub(super) fn remove_expired(&self, data: &mut SeriesData) -> u64 {
+    pub(super) fn remove_expired_samples(&self, data: &mut SeriesData) -> u64 {
         let Some(cutoff) =
             data.timestamps.first().and_then(|first| self.cutoff_if_expired(&data.labels, *first))
         else {
@@ -49,13 +51,15 @@ impl Retention {
     }
 }
 
-/// Finds out during the survey whether the server would drop samples. The default accepts everything.
+/// Checks, while the import is planned, whether the server's retention would drop samples. The
+/// default value accepts all samples.
 #[derive(Debug, Default)]
 pub(super) struct RetentionCheck {
     retention: Retention,
     /// Samples up to this timestamp were imported by an earlier run.
     imported_until: Option<i64>,
-    /// The latest retention cutoff that a series has samples before, and the labels of that series.
+    /// The latest retention cutoff before which a series was found to have samples, and the labels
+    /// of that series.
     violation: Option<(i64, Labels)>,
 }
 
@@ -64,31 +68,34 @@ impl RetentionCheck {
         Self { retention, imported_until, violation: None }
     }
 
-    fn first_to_import(&self, range: TimeRange) -> Option<i64> {
+    fn first_timestamp_to_import(&self, range: TimeRange) -> Option<i64> {
         let after = range.after.max(self.imported_until.unwrap_or(i64::MIN));
         (after < range.until).then(|| after + 1)
     }
 
-    /// Whether series in `range` can still change the result.
-    pub(super) fn applies_to(&self, range: TimeRange) -> bool {
-        let latest = self.retention.latest_cutoff();
-        self.first_to_import(range).is_some_and(|first| first < latest)
+    /// Whether series in `range` can still change the result of the retention check.
+    pub(super) fn needs_to_check_range(&self, range: TimeRange) -> bool {
+        let latest = self.retention.latest_retention_cutoff();
+        self.first_timestamp_to_import(range).is_some_and(|first| first < latest)
             && self.violation.as_ref().is_none_or(|(cutoff, _)| *cutoff < latest)
     }
 
-    /// Records that a series has samples in `range`.
-    pub(super) fn add(&mut self, labels: &Labels, range: TimeRange) {
-        if let Some(cutoff) =
-            self.first_to_import(range).and_then(|first| self.retention.cutoff_if_expired(labels, first))
+    /// Records that the series with `labels` has samples in `range`, which is a violation if
+    /// retention would drop any of them.
+    pub(super) fn record_series_range(&mut self, labels: &Labels, range: TimeRange) {
+        if let Some(cutoff) = self
+            .first_timestamp_to_import(range)
+            .and_then(|first| self.retention.cutoff_if_expired(labels, first))
             && self.violation.as_ref().is_none_or(|(previous, _)| *previous < cutoff)
         {
             self.violation = Some((cutoff, labels.clone()));
         }
     }
 
-    pub(super) fn finish(self) -> Result<(), String> {
+    pub(super) fn fail_if_violated(self) -> Result<(), String> {
         let Some((cutoff, labels)) = self.violation else { return Ok(()) };
-        // Suggest a later start, because the cutoff advances while the import starts.
+        // Suggest a start time somewhat after the retention cutoff, because the cutoff advances
+        // until the import is run again.
         let suggested_start = (cutoff.div_euclid(HOUR_MS) + 2) * HOUR_MS;
         Err(format!(
             "the source has samples of {} before {}, which the server's retention ({}), a pending change of it or a retention \

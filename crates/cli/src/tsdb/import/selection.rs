@@ -7,7 +7,7 @@ pub(super) struct Selection {
     pub(super) range: TimeRange,
     pub(super) added: Labels,
     pub(super) removed: Vec<(String, String)>,
-    /// Whether the external labels of a block replace a series' own.
+    /// Whether the external labels of a block override series labels of the same name.
     pub(super) prefer_external: bool,
     /// A series must match at least one of these selectors, if there are any.
     pub(super) selectors: Vec<Vec<Matcher>>,
@@ -33,9 +33,10 @@ pub(super) fn parse_label_flag(text: &str) -> Result<(String, String), String> {
 }
 
 impl Selection {
-    /// Relabels a series of a block with `external` labels. By default its own labels win, as they do in remote write, so
-    /// that its history and its live samples are one series.
-    pub(super) fn relabel(
+    /// Relabels a series of a block that has the `external` labels. By default the series' own
+    /// labels take precedence, as they do in remote write, so that its history and its live samples
+    /// form one series.
+    pub(super) fn relabel_series(
         &self,
         mut original: Labels,
         external: &Labels,
@@ -54,7 +55,7 @@ impl Selection {
         let mut builder = LabelsBuilder::from_labels(&self.added);
         let layers = if self.prefer_external { [&original, external] } else { [external, &original] };
         for (name, value) in
-            layers.into_iter().flatten().filter(|(name, value)| !self.is_removed(name, value))
+            layers.into_iter().flatten().filter(|(name, value)| !self.is_label_removed(name, value))
         {
             builder.set(name, value);
         }
@@ -62,7 +63,7 @@ impl Selection {
         Ok(Relabeled { labels, original, replica })
     }
 
-    pub(super) fn is_removed(&self, name: &str, value: &str) -> bool {
+    pub(super) fn is_label_removed(&self, name: &str, value: &str) -> bool {
         self.removed.iter().any(|pair| pair.0 == name && pair.1 == value)
     }
 
@@ -71,12 +72,13 @@ impl Selection {
         if self.selectors.is_empty() {
             Some(0)
         } else {
-            self.selectors.iter().position(|matchers| matches_all(matchers, labels))
+            self.selectors.iter().position(|matchers| labels_match_all(matchers, labels))
         }
     }
 
-    /// Returns a string that identifies this selection.
-    pub(super) fn identity(&self) -> String {
+    /// Returns a string that identifies the selected time range, series and label changes, for the
+    /// ID of the progress file.
+    pub(super) fn checkpoint_identity(&self) -> String {
         let describe = |matchers: &Vec<Matcher>| matchers.iter().map(Matcher::to_string).collect::<Vec<_>>();
         let selectors: Vec<_> = self.selectors.iter().map(describe).collect();
         let TimeRange { after, until } = self.range;
@@ -85,12 +87,12 @@ impl Selection {
     }
 }
 
-pub(super) fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
+pub(super) fn labels_match_all(matchers: &[Matcher], labels: &Labels) -> bool {
     matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or("")))
 }
 
 /// Returns the error message for two series of the source that would get the same `labels`.
-pub(super) fn collision_error(first: &str, second: &str, labels: &Labels, remedy: &str) -> String {
+pub(super) fn format_collision_error(first: &str, second: &str, labels: &Labels, remedy: &str) -> String {
     format!("{first} and {second} would both become {}. Nothing was written. {remedy}", format_series(labels))
 }
 
@@ -107,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_identity_of_a_selection_is_stable() {
+    fn selection_checkpoint_identity_is_stable() {
         let selection = Selection {
             range: TimeRange { after: 1, until: 2 },
             added: Labels::empty().with_label("a", "b"),
@@ -116,6 +118,6 @@ mod tests {
             selectors: vec![vec![Matcher::equal("e", "f")]],
         };
         let expected = r#"TimeRange { after: 1, until: 2 } {"a": "b"} [("c", "d")] true [["e=\"f\""]]"#;
-        assert_eq!(selection.identity(), expected);
+        assert_eq!(selection.checkpoint_identity(), expected);
     }
 }

@@ -1,4 +1,5 @@
-//! The pass that writes: sends each window, and records it in the progress file once all of it is acknowledged.
+//! The write pass of an import: sends each time window, and records it in the progress file once
+//! all of its samples are acknowledged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,24 +7,25 @@ use std::sync::Arc;
 use formats::import::Series;
 use promql::quote::escape_for_terminal;
 
-use super::batches::Pipeline;
+use super::batches::BatchPipeline;
 use super::checkpoint::Checkpoint;
 use super::client::{Client, StoreResult};
 use super::progress::Progress;
 use super::retention::Retention;
 use super::source::{Plan, Source};
 
-pub(super) fn run(
+pub(super) fn send_windows(
     source: &mut dyn Source,
     plan: &Plan,
-    pipeline: &Pipeline<'_>,
+    pipeline: &BatchPipeline<'_>,
     client: &Arc<Client>,
     retention: &Retention,
     checkpoint: &Checkpoint,
 ) -> Result<(), String> {
     let Some(first) = plan.windows.first() else { return Ok(()) };
-    // Fails before anything is sent if the file is not writable.
-    checkpoint.save(first.range.after)?;
+    // Write the progress file first, so that the import fails before anything is sent if the file
+    // is not writable.
+    checkpoint.save_imported_until(first.range.after)?;
 
     let mut progress = Progress::new("importing", plan);
     let mut written = 0;
@@ -51,18 +53,24 @@ pub(super) fn run(
             }
         };
 
-        let sent =
-            pipeline.process_window(source, window.range, retention, &mut progress, request, on_stored);
-        sent.map_err(|error| {
+        let result = pipeline.send_window_in_batches(
+            source,
+            window.range,
+            retention,
+            &mut progress,
+            request,
+            on_stored,
+        );
+        result.map_err(|error| {
             format!(
                 "{}. Once that is fixed, the same command resumes the import",
                 error.trim_end_matches('.')
             )
         })?;
-        checkpoint.save(window.range.until)?;
+        checkpoint.save_imported_until(window.range.until)?;
     }
 
-    let seconds = progress.finish().as_secs_f64();
+    let seconds = progress.finish_pass().as_secs_f64();
     println!(
         "imported {written} samples in {seconds:.1} s ({:.0} samples/s); skipped {skipped} where the server had samples",
         written as f64 / seconds

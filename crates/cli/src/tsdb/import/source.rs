@@ -1,5 +1,5 @@
-//! The interface shared by blocks and remote read: a plan of time windows, and the series of a
-//! window.
+//! The interface of an import source, implemented for TSDB blocks and for remote read: planning the
+//! time windows, and reading the series of a window.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -10,7 +10,8 @@ use model::{Labels, TimeRange};
 use super::merge::MergeReport;
 use super::retention::RetentionCheck;
 
-/// The range of Prometheus's smallest blocks. Windows are aligned, so none crosses midnight UTC.
+/// The length of an import time window: the range of Prometheus's smallest blocks. Windows are
+/// aligned, so none crosses midnight UTC.
 pub(super) const WINDOW_MS: i64 = 2 * super::HOUR_MS;
 
 /// The maximum number of windows that a chunk or a remote read may span: about a century.
@@ -18,43 +19,48 @@ const MAX_WINDOWS: i64 = 500_000;
 
 pub(super) const NOTHING_SELECTED: &str = "the source has no samples that match --match, --start, --end and --source.tenant, or they are all in skipped blocks";
 
-/// A callback for the samples of one series in a window, and the amount of planned work that they
-/// account for.
-pub(super) type Emit<'a> = dyn FnMut(SeriesData, u64) -> Result<(), String> + 'a;
+/// A callback that receives the samples of one series in a time window, and the amount of planned
+/// work that they account for in the progress report.
+pub(super) type EmitSeries<'a> = dyn FnMut(SeriesData, u64) -> Result<(), String> + 'a;
 
-/// The reason for reading the samples.
+/// Whether the samples of the source are read in order to write them to the server, or only to
+/// count or verify them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// A dry run or a verification, which may fail halfway.
+    /// The samples are read for a dry run or a verification, which writes nothing and may therefore
+    /// fail halfway.
     Read,
     Write,
 }
 
 pub(super) trait Source {
-    /// Returns a string that identifies this source.
-    fn identity(&self) -> String;
+    /// Returns a string that identifies this import source, for the ID of the progress file.
+    fn checkpoint_identity(&self) -> String;
 
-    /// Finds the windows that may have selected samples, and passes their series to `retention`.
-    /// Fails if different series would become one. Must be called before any read.
-    fn survey(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
+    /// Finds the time windows that may have selected samples, and passes their series to
+    /// `retention`. Fails if different series would get the same labels. Must be called before any
+    /// samples are read.
+    fn plan_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
 
-    /// Checks the samples after the survey. For a write, fails unless every selected sample can be
-    /// decoded.
+    /// Checks the samples of the source, after `plan_windows`. For a write, fails unless every
+    /// selected sample can be decoded.
     fn check_samples(&mut self, purpose: Purpose) -> Result<(), String>;
 
-    /// Returns the report of the samples that reads have left out since the last call.
-    fn take_report(&mut self) -> MergeReport {
+    /// Returns the statistics about samples that were dropped while merging replicas and
+    /// overlapping blocks since the last call.
+    fn take_merge_report(&mut self) -> MergeReport {
         MergeReport::default()
     }
 
     /// Emits the selected series of `range`, grouped by target.
-    fn read(&mut self, range: TimeRange, emit: &mut Emit<'_>) -> Result<(), String>;
+    fn read_window(&mut self, range: TimeRange, emit: &mut EmitSeries<'_>) -> Result<(), String>;
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
     pub(super) range: TimeRange,
-    /// The amount of work in this window, in a unit that the source chooses.
+    /// The amount of work in this time window, for progress reporting, in a unit that the source
+    /// chooses.
     pub(super) work: u64,
 }
 
@@ -78,15 +84,16 @@ impl Plan {
 
 /// Builds a [`Plan`] from the time ranges that have samples.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
-    /// The amount of work, by window number.
+pub(super) struct PlanBuilder {
+    /// The amount of work in each time window, keyed by the window's start time divided by
+    /// [`WINDOW_MS`].
     work: BTreeMap<i64, u64>,
     range: Option<TimeRange>,
 }
 
-impl Survey {
-    /// Counts a unit of work in each window of `range`, which is not empty.
-    pub(super) fn add(&mut self, range: TimeRange) -> Result<(), String> {
+impl PlanBuilder {
+    /// Adds one unit of work to each time window that `range` overlaps. `range` must not be empty.
+    pub(super) fn add_range(&mut self, range: TimeRange) -> Result<(), String> {
         let first = (range.after + 1).div_euclid(WINDOW_MS);
         let last = range.until.div_euclid(WINDOW_MS);
         if last - first > MAX_WINDOWS {
@@ -95,38 +102,40 @@ impl Survey {
         for window in first..=last {
             *self.work.entry(window).or_default() += 1;
         }
-        self.range = Some(self.range.map_or(range, |so_far| union(so_far, range)));
+        self.range = Some(self.range.map_or(range, |so_far| enclosing_range(so_far, range)));
         Ok(())
     }
 
-    pub(super) fn finish(self) -> Result<Plan, String> {
+    pub(super) fn build_plan(self) -> Result<Plan, String> {
         let total_range = self.range.ok_or(NOTHING_SELECTED)?;
         let window = |(number, work): (i64, u64)| {
             let start = number.saturating_mul(WINDOW_MS);
             let range =
-                intersection(total_range, TimeRange::closed(start, start.saturating_add(WINDOW_MS - 1)))?;
+                intersect_ranges(total_range, TimeRange::closed(start, start.saturating_add(WINDOW_MS - 1)))?;
             Some(Window { range, work })
         };
         Ok(Plan { windows: self.work.into_iter().filter_map(window).collect() })
     }
 }
 
-pub(super) fn union(a: TimeRange, b: TimeRange) -> TimeRange {
+pub(super) fn enclosing_range(a: TimeRange, b: TimeRange) -> TimeRange {
     TimeRange { after: a.after.min(b.after), until: a.until.max(b.until) }
 }
 
-pub(super) fn intersection(a: TimeRange, b: TimeRange) -> Option<TimeRange> {
+pub(super) fn intersect_ranges(a: TimeRange, b: TimeRange) -> Option<TimeRange> {
     Some(TimeRange { after: a.after.max(b.after), until: a.until.min(b.until) })
         .filter(|both| both.after < both.until)
 }
 
-/// The order in which series are sent. Storage keeps the series of a target together, and the server looks up those of a batch
-/// by the labels that they have in common, so those of a metric must be neighbours too.
+/// The sort key that determines the order in which series are sent: by target, then by metric.
+/// Storage keeps the series of a target together. The server looks up the series of a batch by the
+/// labels that they have in common, so the series of a metric must be adjacent too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SeriesKey {
     target: u32,
     metric: u32,
-    /// Not a `u128`, whose alignment would waste a third of an entry.
+    /// The 128-bit hash of the series labels. It is not a `u128`, whose alignment would waste a
+    /// third of each sorted entry.
     series: [u64; 2],
 }
 

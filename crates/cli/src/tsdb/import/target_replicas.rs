@@ -1,7 +1,7 @@
 //! Recognises series of one target that differ only in a label `replica`, such as the lag of each replica of a database.
 //!
-//! The replicas of an HA pair scrape at different times. Series with the same timestamps and other values come from one scrape,
-//! and merging them would drop all but one.
+//! The replicas of an HA pair scrape at different times. Series with the same timestamps but
+//! different values come from one scrape, and merging them would drop all but one.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -21,8 +21,13 @@ pub(super) struct TargetReplicaCheck {
 }
 
 impl TargetReplicaCheck {
-    pub(super) fn check(&mut self, series: &Relabeled, first_chunk: &SeriesData) -> Result<(), String> {
-        // The replicas of a pair evaluate rules at the same times.
+    pub(super) fn check_replica_label(
+        &mut self,
+        series: &Relabeled,
+        first_chunk: &SeriesData,
+    ) -> Result<(), String> {
+        // Series written by rules are exempt, because the replicas of an HA pair evaluate rules at
+        // the same timestamps.
         let name = series.original.metric_name();
         let is_from_rule = name.contains(':') || name.starts_with("ALERTS");
         if series.replica.get(AMBIGUOUS_LABEL).is_none() || is_from_rule {

@@ -1,4 +1,5 @@
-//! The pass that verifies: reads the source again, and compares counts and checksums with the server's.
+//! The verification pass of an import: reads the source again, and compares its sample counts and
+//! checksums with the server's.
 //!
 //! Checksums are compared for each series and window, and reported for each day. Where they differ, the samples are sent
 //! along for the server to compare, which distinguishes missing samples from those of another sender.
@@ -12,7 +13,7 @@ use model::time::format_rfc3339;
 use model::{Labels, TimeRange};
 use promql::quote::escape_for_terminal;
 
-use super::batches::Pipeline;
+use super::batches::BatchPipeline;
 use super::client::Client;
 use super::progress::Progress;
 use super::selection::format_series;
@@ -22,7 +23,8 @@ const DAY_MS: i64 = 24 * super::HOUR_MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The server has every sample, or from `--live-since` on another sender's.
+    /// The server has every sample of the source, except that from `--live-since` on it may have
+    /// another sender's samples instead.
     Equal,
     /// The server has samples that differ from the source's, before `--live-since`.
     OtherSender,
@@ -31,28 +33,31 @@ pub(super) enum Verdict {
     Incomplete,
 }
 
-/// The inputs to the verdict other than the comparison.
+/// The information that the result of a verification depends on, apart from the comparison of
+/// samples.
 pub(super) struct VerificationScope {
     pub(super) live_since: Option<i64>,
     /// Messages about selected samples of the source that the import leaves out.
     pub(super) omissions: Vec<String>,
-    /// The flags that select a part of the source.
+    /// The command-line flags in use that restrict the import to a part of the source, such as
+    /// `--match`.
     pub(super) selecting_flags: Vec<&'static str>,
 }
 
 /// The verification result of a batch, a day or all days.
 #[derive(Debug, Default)]
-struct Tally {
+struct VerificationTotals {
     source: Digest,
     server: Digest,
     comparison: Comparison,
-    /// The series of `comparison.first_missing` and of `comparison.first_other`.
+    /// The labels of the series that have the first missing sample (`comparison.first_missing`) and
+    /// the first sample of another sender (`comparison.first_other`).
     missing_example: Labels,
     other_example: Labels,
 }
 
-impl Tally {
-    fn add(&mut self, other: &Self) {
+impl VerificationTotals {
+    fn add_totals(&mut self, other: &Self) {
         let before = self.comparison;
         self.source += other.source;
         self.server += other.server;
@@ -65,7 +70,7 @@ impl Tally {
         }
     }
 
-    fn verdict(&self, live_since: Option<i64>) -> Verdict {
+    fn determine_verdict(&self, live_since: Option<i64>) -> Verdict {
         match self.comparison.first_other {
             _ if self.comparison.missing > 0 => Verdict::Missing,
             Some(first) if live_since.is_none_or(|since| first < since) => Verdict::OtherSender,
@@ -74,18 +79,18 @@ impl Tally {
     }
 }
 
-pub(super) fn run(
+pub(super) fn verify_import(
     source: &mut dyn Source,
     plan: &Plan,
-    pipeline: &Pipeline<'_>,
+    pipeline: &BatchPipeline<'_>,
     client: &Arc<Client>,
     mut scope: VerificationScope,
 ) -> Result<Verdict, String> {
     let mut progress = Progress::new("verifying", plan);
-    let mut days = BTreeMap::<i64, Tally>::new();
+    let mut days = BTreeMap::<i64, VerificationTotals>::new();
     let mut expired = 0;
     // Discard the report of the write pass, which counted the same samples.
-    source.take_report();
+    source.take_merge_report();
 
     for window in &plan.windows {
         progress.begin_window(window);
@@ -94,32 +99,36 @@ pub(super) fn run(
         let retention = pipeline.runtime.block_on(client.fetch_limits())?.retention;
         let day = window.range.until.div_euclid(DAY_MS);
         let request = |batch| verify_batch(Arc::clone(client), batch);
-        expired +=
-            pipeline.process_window(source, window.range, &retention, &mut progress, request, |tally| {
-                days.entry(day).or_default().add(&tally)
-            })?;
+        expired += pipeline.send_window_in_batches(
+            source,
+            window.range,
+            &retention,
+            &mut progress,
+            request,
+            |tally| days.entry(day).or_default().add_totals(&tally),
+        )?;
     }
-    progress.finish();
+    progress.finish_pass();
     if days.is_empty() && expired == 0 {
         return Err(NOTHING_SELECTED.to_owned());
     }
 
-    let total = print_days(&days, scope.live_since);
-    let merged = source.take_report();
-    if merged.deduplicated > 0 {
-        println!("{} samples were left out in favour of another replica's.", merged.deduplicated);
+    let total = print_daily_results(&days, scope.live_since);
+    let merge_report = source.take_merge_report();
+    if merge_report.deduplicated > 0 {
+        println!("{} samples were left out in favour of another replica's.", merge_report.deduplicated);
     }
-    scope.omissions.extend(merged.omissions());
+    scope.omissions.extend(merge_report.into_omission_messages());
     if expired > 0 {
         scope.omissions.push(format!("{expired} samples are older than the server's retention"));
     }
     Ok(print_verdict(&total, &scope))
 }
 
-async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, String> {
-    // Compare each series only from its first to its last sample, so that live writes after the
-    // source's end are no difference.
-    let span = |Series { range, data }: &Series| Series {
+async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<VerificationTotals, String> {
+    // Compare each series only from its first to its last sample, so that live writes after the end
+    // of the source do not count as a difference.
+    let without_samples = |Series { range, data }: &Series| Series {
         range: data
             .timestamps
             .first()
@@ -127,9 +136,9 @@ async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, 
             .map_or(*range, |(first, last)| TimeRange::closed(*first, *last)),
         data: SeriesData { labels: data.labels.clone(), ..SeriesData::default() },
     };
-    let stored = client.fetch_checksums(&batch.iter().map(span).collect::<Vec<_>>()).await?;
+    let stored = client.fetch_checksums(&batch.iter().map(without_samples).collect::<Vec<_>>()).await?;
 
-    let mut tally = Tally::default();
+    let mut tally = VerificationTotals::default();
     let mut differing = Vec::new();
     for (series, stored) in batch.into_iter().zip(stored) {
         let expected = Digest::from_samples(&series.data, series.range);
@@ -146,24 +155,32 @@ async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, 
         for (series, comparison) in differing.iter().zip(client.compare_series(&differing).await?) {
             let missing_example = series.data.labels.clone();
             let other_example = series.data.labels.clone();
-            tally.add(&Tally { comparison, missing_example, other_example, ..Tally::default() });
+            tally.add_totals(&VerificationTotals {
+                comparison,
+                missing_example,
+                other_example,
+                ..VerificationTotals::default()
+            });
         }
     }
     Ok(tally)
 }
 
-/// Prints one line per day, and returns the total.
-fn print_days(days: &BTreeMap<i64, Tally>, live_since: Option<i64>) -> Tally {
+/// Prints the verification result of each day on one line, and returns the totals over all days.
+fn print_daily_results(
+    days: &BTreeMap<i64, VerificationTotals>,
+    live_since: Option<i64>,
+) -> VerificationTotals {
     println!("day (UTC)   source samples  source checksum   server samples  server checksum   result");
-    let mut total = Tally::default();
+    let mut total = VerificationTotals::default();
     for (day, tally) in days {
-        let result = match tally.verdict(live_since) {
+        let result = match tally.determine_verdict(live_since) {
             Verdict::Missing => "MISSING SAMPLES",
             Verdict::OtherSender => "OTHER SAMPLES",
             _ if tally.comparison.first_other.is_some() => "overlaps live writes",
             _ => "equal",
         };
-        let Tally { source, server, .. } = tally;
+        let VerificationTotals { source, server, .. } = tally;
         let date = format_rfc3339(day * DAY_MS);
         println!(
             "{}  {:>14}  {:016x}  {:>14}  {:016x}  {result}",
@@ -173,12 +190,12 @@ fn print_days(days: &BTreeMap<i64, Tally>, live_since: Option<i64>) -> Tally {
             server.samples,
             server.checksum
         );
-        total.add(tally);
+        total.add_totals(tally);
     }
     total
 }
 
-fn print_verdict(total: &Tally, scope: &VerificationScope) -> Verdict {
+fn print_verdict(total: &VerificationTotals, scope: &VerificationScope) -> Verdict {
     let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
         total.comparison;
     println!("{identical} of {} samples are identical on the server.", total.source.samples);
@@ -193,7 +210,7 @@ fn print_verdict(total: &Tally, scope: &VerificationScope) -> Verdict {
         println!("not verified: {}", escape_for_terminal(omission));
     }
 
-    let verdict = match total.verdict(scope.live_since) {
+    let verdict = match total.determine_verdict(scope.live_since) {
         Verdict::Equal if !scope.omissions.is_empty() => Verdict::Incomplete,
         verdict => verdict,
     };

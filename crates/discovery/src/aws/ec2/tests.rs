@@ -30,7 +30,7 @@ const ZONES: &str = "<R><availabilityZoneInfo><item><zoneName>eu-1a</zoneName><z
 const STS_RESPONSE: &str = "<R><Result><Credentials><AccessKeyId>STS</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
                    <SessionToken>t</SessionToken></Credentials></Result></R>";
 
-fn respond(request: &RecordedRequest) -> TestResponse {
+fn mock_aws_response(request: &RecordedRequest) -> TestResponse {
     let form = String::from_utf8_lossy(&request.body).into_owned();
     let action = form.split('&').find_map(|pair| pair.strip_prefix("Action=")).unwrap_or_default();
     let xml = |body: &str| ok_response("text/xml", body.to_owned());
@@ -68,7 +68,7 @@ fn mock_account(server: &Server) -> Account {
 
 #[tokio::test]
 async fn instances_are_discovered_across_pages() {
-    let server = Server::start(respond).await;
+    let server = Server::start(mock_aws_response).await;
     let keys = Some((Secret::new("KEY"), Secret::new("CANARY")));
     let account = Account { region: "eu-1".into(), keys, ..mock_account(&server) };
     let filters = vec![Filter { name: "tag:a".into(), values: vec!["b".into(), "c".into()] }];
@@ -92,8 +92,8 @@ async fn instances_are_discovered_across_pages() {
 }
 
 #[tokio::test]
-async fn the_instance_provides_the_region_and_assumes_the_role() {
-    let server = Server::start(respond).await;
+async fn instance_metadata_provides_the_region_and_the_credentials_to_assume_a_role() {
+    let server = Server::start(mock_aws_response).await;
     let account = Account { role_arn: "arn:r".into(), ..mock_account(&server) };
     let found = discover_as_text(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
     assert!(found.contains("region=eu-1"), "{found}");

@@ -13,7 +13,8 @@ use crate::meta_labels::{MetaLabels, join_host_port};
 /// The label that names the service of an endpoint slice.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// The pods that endpoints refer to, each with the ports that are already targets.
+/// The pods that endpoints refer to, by namespace and name, each with its ports that already have a
+/// target.
 type SeenPods<'a> = BTreeMap<(&'a str, &'a str), (&'a Pod, Vec<i32>)>;
 
 impl Views {
@@ -22,7 +23,7 @@ impl Views {
         let mut common = self.new_labels();
         common.set("namespace", &*metadata.namespace);
         if let Some(service) = self.services.get(&metadata.namespace, &metadata.name) {
-            common.merge(&self.service_labels(service));
+            common.merge_labels_from(&self.service_labels(service));
         }
         add_metadata(&mut common, metadata, "endpoints");
         self.attach_namespace_metadata(&mut common, &metadata.namespace);
@@ -39,7 +40,7 @@ impl Views {
                     let mut labels = common.clone();
                     self.add_address_labels(&mut labels, address, port, ready);
                     if let Some(pod) = self.referenced_pod(address.target_ref.as_ref()) {
-                        labels.merge(&self.pod_labels(pod));
+                        labels.merge_labels_from(&self.pod_labels(pod));
                         add_container_labels(&mut labels, pod, port.port, Some(&port.protocol));
                         record_seen_port(&mut seen, pod, Some(port.port));
                     }
@@ -74,7 +75,7 @@ impl Views {
         let service = metadata.labels.get(SERVICE_NAME_LABEL);
         let service = service.and_then(|name| self.services.get(&metadata.namespace, name));
         if let Some(service) = service {
-            common.merge(&self.service_labels(service));
+            common.merge_labels_from(&self.service_labels(service));
         }
         self.attach_namespace_metadata(&mut common, &metadata.namespace);
         if service.is_some_and(|service| is_secondary_ip_family(service, slice)) {
@@ -90,7 +91,7 @@ impl Views {
                     let mut labels = common.clone();
                     self.add_endpoint_labels(&mut labels, endpoint, port);
                     if let Some(pod) = self.referenced_pod(endpoint.target_ref.as_ref()) {
-                        labels.merge(&self.pod_labels(pod));
+                        labels.merge_labels_from(&self.pod_labels(pod));
                         if let Some(port) = port.port {
                             add_container_labels(&mut labels, pod, port, None);
                         }
@@ -153,7 +154,7 @@ impl Views {
         self.pods.get(&target.namespace, &target.name)
     }
 
-    /// Adds a target for each container port of the seen pods that no endpoint covers.
+    /// Adds a target for each container port of the pods in `seen` that no endpoint covers.
     fn add_remaining_port_targets(
         &self,
         common: &MetaLabels,
@@ -167,7 +168,7 @@ impl Views {
                     container.ports.iter().filter(|port| !covered_ports.contains(&port.container_port))
                 {
                     let mut labels = common.clone();
-                    labels.merge(&self.pod_labels(pod));
+                    labels.merge_labels_from(&self.pod_labels(pod));
                     labels
                         .set("pod_container_name", &*container.name)
                         .set("pod_container_image", &*container.image)

@@ -36,7 +36,7 @@ fn assert_targets(role: Role, attach: Attach, objects: &Value, want: &str) {
     assert_eq!(got, want, "got:\n{got}");
 }
 
-fn sample_pods() -> Value {
+fn pods_fixture() -> Value {
     json!([{
         "metadata": {
             "name": "web-1", "namespace": "shop", "uid": "u1", "creationTimestamp": null,
@@ -86,11 +86,11 @@ fn pods_have_a_target_for_each_port_of_a_container() {
     };
 
     let want = [port("http", 8080), port("metrics", 9100), portless("side", false), portless("init", true)];
-    assert_targets(Role::Pod, Attach::default(), &json!({"pods": sample_pods()}), &want.concat());
+    assert_targets(Role::Pod, Attach::default(), &json!({"pods": pods_fixture()}), &want.concat());
 
     // Pods on a node that the selectors exclude are excluded too.
     let attach = Attach { node: true, ..Attach::default() };
-    assert_targets(Role::Pod, attach, &json!({"pods": sample_pods(), "nodes": []}), "");
+    assert_targets(Role::Pod, attach, &json!({"pods": pods_fixture(), "nodes": []}), "");
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn ingresses_have_a_target_for_each_path() {
 #[test]
 fn endpoints_have_the_labels_of_their_pods_and_services() {
     let objects = json!({
-        "pods": sample_pods(),
+        "pods": pods_fixture(),
         "services": [{"metadata": {"name": "web", "namespace": "shop", "labels": {"team": "t"}}}],
         "endpoints": [{
             "metadata": {"name": "web", "namespace": "shop"},

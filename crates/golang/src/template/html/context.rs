@@ -6,34 +6,34 @@ use std::fmt;
 pub(super) enum State {
     #[default]
     Text,
-    /// In a tag, before an attribute or the `>`.
+    /// The parser is inside an HTML tag, before an attribute name or the closing `>`.
     Tag,
     AttrName,
     AfterName,
-    /// After the `=` of an attribute.
+    /// The parser is between the `=` of an HTML attribute and its value.
     BeforeValue,
-    /// In `<textarea>` or `<title>`.
+    /// The parser is in the text of a `<textarea>` or `<title>` element.
     Rcdata,
-    /// In the value of a plain attribute.
+    /// The parser is in an HTML attribute value that holds plain text.
     Attr,
     Url,
     Srcset,
-    /// In the `content` of `<meta>`.
+    /// The parser is in the `content` attribute of a `<meta>` element.
     MetaContent,
-    /// After `url=` in the `content` of `<meta>`.
+    /// The parser is after `url=` in the `content` attribute of a `<meta>` element.
     MetaContentUrl,
     Js,
-    /// In a JavaScript string with this quote character.
+    /// The parser is in a JavaScript string literal delimited by the given quote character.
     JsString(char),
     JsTemplate,
     JsRegexp,
     Css,
-    /// In a CSS string with this quote character.
+    /// The parser is in a CSS string delimited by the given quote character.
     CssString(char),
-    /// In `url(…)`, with the quote if there is one.
+    /// The parser is in a CSS `url(…)`. Holds the quote character if the URL is quoted.
     CssUrl(Option<char>),
     Comment(Comment),
-    /// After `break` or `continue`.
+    /// Unreachable template text after a `{{break}}` or `{{continue}}`.
     Dead,
 }
 
@@ -42,9 +42,9 @@ pub(super) enum Comment {
     Html,
     JsBlock,
     JsLine,
-    /// `<!--` in a script, which starts a line comment.
+    /// A JavaScript line comment that starts with `<!--`.
     JsHtmlOpen,
-    /// `-->` in a script, which also starts a line comment.
+    /// A JavaScript line comment that starts with `-->`.
     JsHtmlClose,
     CssBlock,
     CssLine,
@@ -66,21 +66,23 @@ pub(super) enum UrlPart {
     None,
     PreQuery,
     QueryOrFrag,
-    /// The part of the URL depends on which branch is taken.
+    /// The template's branches end in different parts of the URL, so the current part is ambiguous.
     Unknown,
 }
 
-/// The meaning of a `/` at this point of a script.
+/// Whether a `/` at the current position in JavaScript starts a regular expression or is a
+/// division.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum JsCtx {
     #[default]
     Regexp,
     DivOp,
-    /// The meaning of a `/` depends on which branch is taken.
+    /// A `/` starts a regular expression after one branch of the template, but is a division after
+    /// another.
     Unknown,
 }
 
-/// The elements that need special treatment.
+/// The HTML elements whose content or attributes have their own escaping rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Element {
     #[default]
@@ -92,7 +94,7 @@ pub(super) enum Element {
     Meta,
 }
 
-/// The language of an attribute's value.
+/// The content type of an HTML attribute's value, such as script, style or URL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Attr {
     #[default]
@@ -122,7 +124,7 @@ impl State {
         matches!(self, Self::JsString(_) | Self::JsTemplate | Self::JsRegexp)
     }
 
-    fn go_name(self) -> String {
+    fn go_constant_name(self) -> String {
         let quote = |quote: char| if quote == '"' { "Dq" } else { "Sq" };
         let name = match self {
             Self::JsString(c) => format!("Js{}Str", quote(c)),
@@ -144,7 +146,7 @@ fn uppercase_acronyms(name: String) -> String {
 
 impl Attr {
     /// Returns the parser state at the start of the attribute's value.
-    pub(super) fn initial_state(self) -> State {
+    pub(super) fn state_at_value_start(self) -> State {
         match self {
             Self::None | Self::ScriptType => State::Attr,
             Self::Script => State::Js,
@@ -161,18 +163,18 @@ impl Context {
         Self { state, ..Self::default() }
     }
 
-    pub(super) fn in_element(state: State, element: Element) -> Self {
+    pub(super) fn from_state_and_element(state: State, element: Element) -> Self {
         Self { element, ..Self::from_state(state) }
     }
 
     /// Returns the context of an action whose output may start an attribute name or value (Go's
     /// `nudge`).
-    pub(super) fn nudged_for_action(&self) -> Self {
+    pub(super) fn context_for_action_output(&self) -> Self {
         match self.state {
             State::Tag => Self { state: State::AttrName, ..self.clone() },
             State::AfterName => Self { state: State::AttrName, attr: Attr::None, ..self.clone() },
             State::BeforeValue => Self {
-                state: self.attr.initial_state(),
+                state: self.attr.state_at_value_start(),
                 delim: Delim::SpaceOrTagEnd,
                 attr: Attr::None,
                 ..self.clone()
@@ -183,7 +185,7 @@ impl Context {
 
     /// Returns the context after two alternative branches, or `None` if their contexts are
     /// incompatible.
-    pub(super) fn join(&self, other: &Self) -> Option<Self> {
+    pub(super) fn join_with_branch(&self, other: &Self) -> Option<Self> {
         if self.state == State::Dead {
             Some(other.clone())
         } else if other.state == State::Dead || self == other {
@@ -193,17 +195,17 @@ impl Context {
         } else if *other == (Self { js: other.js, ..self.clone() }) {
             Some(Self { js: JsCtx::Unknown, ..self.clone() })
         } else {
-            let first = self.nudged_for_action();
-            let second = other.nudged_for_action();
-            if first == *self && second == *other { None } else { first.join(&second) }
+            let first = self.context_for_action_output();
+            let second = other.context_for_action_output();
+            if first == *self && second == *other { None } else { first.join_with_branch(&second) }
         }
     }
 
-    /// Returns the values of the fields as Go prints them, in order.
-    fn go_field_values(&self) -> [String; 7] {
+    /// Formats each field of the HTML context as Go prints it, in declaration order.
+    fn format_fields_like_go(&self) -> [String; 7] {
         let braces: Vec<String> = self.braces.iter().map(usize::to_string).collect();
         [
-            self.state.go_name(),
+            self.state.go_constant_name(),
             format!("delim{:?}", self.delim),
             format!("urlPart{:?}", self.url_part),
             format!("jsCtx{:?}", self.js),
@@ -219,9 +221,9 @@ impl Context {
             return name.to_owned();
         }
         let parts = self
-            .go_field_values()
+            .format_fields_like_go()
             .into_iter()
-            .zip(Self::default().go_field_values())
+            .zip(Self::default().format_fields_like_go())
             .filter(|(actual, default)| actual != default);
         parts.fold(format!("{name}$htmltemplate"), |name, (part, _)| format!("{name}_{part}"))
     }
@@ -229,6 +231,6 @@ impl Context {
 
 impl fmt::Display for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{{{} <nil>}}", self.go_field_values().join(" "))
+        write!(f, "{{{} <nil>}}", self.format_fields_like_go().join(" "))
     }
 }

@@ -1,15 +1,16 @@
-//! Escapes or filters a value for one context.
+//! The escapers of `html/template`, each of which escapes or filters a value for one HTML context.
 
 use super::context::Attr;
-use super::markup::{attribute_language, is_space};
+use super::markup::{attribute_content_type, is_space};
 use super::{script, style, text};
 use crate::template::builtins;
 use crate::value::{Markup, Value};
 
-/// Go's replacement for an unsafe value.
-const REJECTED: &str = "ZgotmplZ";
+/// The placeholder that Go's `html/template` outputs instead of an unsafe value.
+const UNSAFE_VALUE_PLACEHOLDER: &str = "ZgotmplZ";
 
-/// Attributes that a value may not name, in addition to those with scripts, styles and URLs.
+/// HTML attribute names that a template action may not output, in addition to those that hold
+/// scripts, styles and URLs.
 const SENSITIVE_ATTRIBUTES: [&str; 20] = [
     "async",
     "challenge",
@@ -38,11 +39,11 @@ pub(in crate::template) enum Escaper {
     Text,
     Rcdata,
     Attr,
-    /// In an attribute value without quotes.
+    /// Escapes an unquoted HTML attribute value.
     BareAttr,
     AttrName,
     Comment,
-    /// Rejects unsafe schemes.
+    /// Replaces a URL that has an unsafe scheme with a placeholder.
     UrlFilter,
     UrlNormalize,
     UrlQuery,
@@ -67,7 +68,7 @@ impl Escaper {
         }
     }
 
-    pub(in crate::template) fn apply(self, value: &Value) -> String {
+    pub(in crate::template) fn escape_value(self, value: &Value) -> String {
         let is_html = matches!(value, Value::Markup(Markup::Html, _));
         let is_url = matches!(value, Value::Markup(Markup::Url, _));
         let text = match value {
@@ -81,7 +82,7 @@ impl Escaper {
 
         match self {
             Self::Text if is_html => text,
-            Self::BareAttr if text.is_empty() => REJECTED.into(),
+            Self::BareAttr if text.is_empty() => UNSAFE_VALUE_PLACEHOLDER.into(),
             Self::Attr | Self::BareAttr if is_html => {
                 escape_html_text(&text::strip_tags(&text), true, self == Self::BareAttr)
             }
@@ -91,7 +92,7 @@ impl Escaper {
             Self::AttrName => filter_attribute_name(&text),
             Self::Comment => String::new(),
             Self::UrlFilter if is_url || has_safe_scheme(&text) => text,
-            Self::UrlFilter => format!("#{REJECTED}"),
+            Self::UrlFilter => format!("#{UNSAFE_VALUE_PLACEHOLDER}"),
             Self::UrlNormalize | Self::UrlQuery => {
                 percent_encode(&text, is_url || self == Self::UrlNormalize)
             }
@@ -110,20 +111,20 @@ impl Escaper {
     }
 }
 
-/// Escapes text for HTML. With `keeps_references`, a `&` is not escaped. With `is_bare`, the
+/// Escapes text for HTML. With `keeps_references`, a `&` is not escaped. With `is_unquoted`, the
 /// characters that would end an unquoted attribute are escaped too.
-fn escape_html_text(text: &str, keeps_references: bool, is_bare: bool) -> String {
+fn escape_html_text(text: &str, keeps_references: bool, is_unquoted: bool) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         let code = u32::from(c);
         match c {
-            '\0' => out.push_str(if is_bare { "&#xfffd;" } else { "\u{fffd}" }),
+            '\0' => out.push_str(if is_unquoted { "&#xfffd;" } else { "\u{fffd}" }),
             '&' if !keeps_references => out.push_str("&amp;"),
             '<' => out.push_str("&lt;"),
             '>' => out.push_str("&gt;"),
             '"' | '\'' | '+' => out.push_str(&format!("&#{code};")),
-            '\t'..='\r' | ' ' | '=' | '`' if is_bare => out.push_str(&format!("&#{code};")),
-            '\u{fdd0}'..='\u{fdef}' | '\u{fff0}'..='\u{ffff}' if is_bare => {
+            '\t'..='\r' | ' ' | '=' | '`' if is_unquoted => out.push_str(&format!("&#{code};")),
+            '\u{fdd0}'..='\u{fdef}' | '\u{fff0}'..='\u{ffff}' if is_unquoted => {
                 out.push_str(&format!("&#x{code:x};"))
             }
             _ => out.push(c),
@@ -136,10 +137,10 @@ fn filter_attribute_name(text: &str) -> String {
     let name = crate::to_lower(text);
     let is_harmless = !name.is_empty()
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric())
-        && attribute_language(&name) == Attr::None
+        && attribute_content_type(&name) == Attr::None
         && name != "srcdoc"
         && !SENSITIVE_ATTRIBUTES.contains(&name.as_str());
-    if is_harmless { name } else { REJECTED.into() }
+    if is_harmless { name } else { UNSAFE_VALUE_PLACEHOLDER.into() }
 }
 
 fn has_safe_scheme(url: &str) -> bool {
@@ -179,7 +180,7 @@ fn escape_srcset_entry(entry: &str) -> String {
     if has_safe_scheme(address) && descriptor.chars().all(|c| is_space(c) || c.is_ascii_alphanumeric()) {
         format!("{}{}{descriptor}", &entry[..entry.len() - rest.len()], percent_encode(address, true))
     } else {
-        format!("#{REJECTED}")
+        format!("#{UNSAFE_VALUE_PLACEHOLDER}")
     }
 }
 
@@ -190,13 +191,15 @@ fn encode_js_value(value: &Value) -> String {
         // Spaces keep a number or keyword apart from adjacent words.
         Ok(json) if json.ends_with(script::is_identifier_part) => format!(" {json} "),
         Ok(json) => json,
-        // The message contains no text from the value.
+        // The error message contains no text from the value, so it is safe inside a JavaScript
+        // comment.
         Err(error) => format!(" /* {error} */null "),
     }
 }
 
-/// Escapes text in a JavaScript literal. The characters of `coded` also become `\u…`, and those of `quoted` get a backslash.
-fn escape_js_literal(text: &str, coded: &str, quoted: &str) -> String {
+/// Escapes text for a JavaScript literal. In addition to the standard escapes, the characters in
+/// `unicode_escaped` become `\u…`, and those in `backslash_escaped` get a backslash.
+fn escape_js_literal(text: &str, unicode_escaped: &str, backslash_escaped: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -204,8 +207,8 @@ fn escape_js_literal(text: &str, coded: &str, quoted: &str) -> String {
             '\n' => out.push_str("\\n"),
             '\x0c' => out.push_str("\\f"),
             '\r' => out.push_str("\\r"),
-            _ if matches!(c, '/' | '\\') || quoted.contains(c) => out.extend(['\\', c]),
-            _ if c < ' ' || "\"&'+<>\u{2028}\u{2029}".contains(c) || coded.contains(c) => {
+            _ if matches!(c, '/' | '\\') || backslash_escaped.contains(c) => out.extend(['\\', c]),
+            _ if c < ' ' || "\"&'+<>\u{2028}\u{2029}".contains(c) || unicode_escaped.contains(c) => {
                 out.push_str(&format!("\\u{:04x}", u32::from(c)));
             }
             _ => out.push(c),
@@ -219,12 +222,12 @@ fn escape_js_literal(text: &str, coded: &str, quoted: &str) -> String {
 fn filter_css_value(text: &str) -> String {
     let value = style::decode_css_escapes(text);
     let letters =
-        value.replace(|c: char| !c.is_ascii() || !style::is_name_part(c) || c == '-', "").to_lowercase();
+        value.replace(|c: char| !c.is_ascii() || !style::is_css_name_char(c) || c == '-', "").to_lowercase();
     let is_unsafe = value.contains(|c| "\0\"'()/;@[\\]`{}<>".contains(c))
         || value.contains("--")
         || letters.contains("expression")
         || letters.contains("mozbinding");
-    if is_unsafe { REJECTED.into() } else { value }
+    if is_unsafe { UNSAFE_VALUE_PLACEHOLDER.into() } else { value }
 }
 
 fn escape_css_string(text: &str) -> String {
@@ -234,7 +237,8 @@ fn escape_css_string(text: &str) -> String {
         if c == '\\' {
             out.push_str("\\\\");
         } else if "\0\t\n\x0c\r\"&'()+/:;<>{}".contains(c) {
-            // A space ends the escape where the next character could continue it.
+            // Terminate the CSS hex escape with a space if the next character could be read as part
+            // of it.
             let needs_space = chars.peek().is_none_or(|next| next.is_ascii_hexdigit() || is_space(*next));
             out.push_str(&format!("\\{:x}{}", u32::from(c), if needs_space { " " } else { "" }));
         } else {

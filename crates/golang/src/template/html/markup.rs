@@ -2,10 +2,11 @@
 
 use super::context::{Attr, Comment, Context, Delim, Element, State, UrlPart};
 use super::{script, style};
-use crate::print::format;
+use crate::print::sprintf;
 use crate::value::Value;
 
-/// The number of bytes that a transition has consumed, or an error message.
+/// The result of advancing the HTML context over text: the number of bytes consumed, or an error
+/// message.
 pub(super) type TransitionResult = Result<usize, String>;
 
 const URL_ATTRIBUTES: [&str; 16] = [
@@ -41,14 +42,15 @@ pub(super) fn starts_with_ignoring_case(text: &str, prefix: &str) -> bool {
 
 /// Returns the start of `text`, quoted for an error message.
 pub(super) fn quoted_excerpt(text: &str) -> String {
-    format("%.32q", &[Value::text(text)])
+    sprintf("%.32q", &[Value::text(text)])
 }
 
-/// Consumes `text` up to the next change of context, or all of it.
+/// Consumes `text` up to the next change of the HTML context, or to its end, and updates `context`.
+/// Returns the number of bytes consumed.
 pub(super) fn advance_context(context: &mut Context, text: &str) -> TransitionResult {
     match context.state {
-        State::Text => Ok(advance_in_text(context, text)),
-        State::Tag => advance_in_tag(context, text),
+        State::Text => Ok(advance_in_html_text(context, text)),
+        State::Tag => advance_in_html_tag(context, text),
         State::AttrName => {
             let len = attribute_name_end(text, 0)?;
             if len < text.len() {
@@ -71,16 +73,19 @@ pub(super) fn advance_context(context: &mut Context, text: &str) -> TransitionRe
                     .then(|| text[offset + 3..].trim_ascii_start())?
                     .strip_prefix('=')
             });
-            Ok(switch_state_at(
+            Ok(switch_state_at_offset(
                 context,
                 State::MetaContentUrl,
                 value.map(|value| text.len() - value.len()),
                 text,
             ))
         }
-        State::MetaContentUrl => {
-            Ok(switch_state_at(context, State::MetaContent, text.find(';').map(|offset| offset + 1), text))
-        }
+        State::MetaContentUrl => Ok(switch_state_at_offset(
+            context,
+            State::MetaContent,
+            text.find(';').map(|offset| offset + 1),
+            text,
+        )),
         State::Js => script::advance_in_js_code(context, text),
         State::JsString(_) | State::JsTemplate | State::JsRegexp => {
             script::advance_in_js_literal(context, text)
@@ -98,18 +103,18 @@ pub(super) fn advance_context(context: &mut Context, text: &str) -> TransitionRe
                     (State::Js, text.find(script::LINE_ENDS))
                 }
             };
-            Ok(switch_state_at(context, state, end, text))
+            Ok(switch_state_at_offset(context, state, end, text))
         }
     }
 }
 
-/// Enters `state` if there is an `offset`. Returns the number of bytes consumed: `offset`, or else
-/// all of `text`.
-fn switch_state_at(context: &mut Context, state: State, offset: Option<usize>, text: &str) -> usize {
+/// Sets the parser state to `state` and returns `offset` as the number of bytes consumed. If
+/// `offset` is `None`, keeps the state and consumes all of `text`.
+fn switch_state_at_offset(context: &mut Context, state: State, offset: Option<usize>, text: &str) -> usize {
     offset.inspect(|_| context.state = state).unwrap_or(text.len())
 }
 
-fn advance_in_text(context: &mut Context, text: &str) -> usize {
+fn advance_in_html_text(context: &mut Context, text: &str) -> usize {
     for (offset, _) in text.match_indices('<') {
         if text[offset..].starts_with("<!--") {
             *context = Context::from_state(State::Comment(Comment::Html));
@@ -118,7 +123,7 @@ fn advance_in_text(context: &mut Context, text: &str) -> usize {
 
         let is_end_tag = text[offset + 1..].starts_with('/');
         let start = offset + 1 + usize::from(is_end_tag);
-        let name = tag_name(&text[start..]);
+        let name = leading_tag_name(&text[start..]);
         if !name.is_empty() {
             let element = match name.to_ascii_lowercase().as_str() {
                 _ if is_end_tag => Element::None,
@@ -129,7 +134,7 @@ fn advance_in_text(context: &mut Context, text: &str) -> usize {
                 "meta" => Element::Meta,
                 _ => Element::None,
             };
-            *context = Context::in_element(State::Tag, element);
+            *context = Context::from_state_and_element(State::Tag, element);
             return start + name.len();
         }
     }
@@ -138,7 +143,7 @@ fn advance_in_text(context: &mut Context, text: &str) -> usize {
 
 /// Returns the tag name at the start of `text`: a letter, then letters and digits with single `-`
 /// or `:` between them.
-fn tag_name(text: &str) -> &str {
+fn leading_tag_name(text: &str) -> &str {
     let bytes = text.as_bytes();
     let continues = |index: &usize| match bytes[*index] {
         byte if *index == 0 => byte.is_ascii_alphabetic(),
@@ -148,7 +153,7 @@ fn tag_name(text: &str) -> &str {
     &text[..(0..bytes.len()).take_while(continues).count()]
 }
 
-fn advance_in_tag(context: &mut Context, text: &str) -> TransitionResult {
+fn advance_in_html_tag(context: &mut Context, text: &str) -> TransitionResult {
     let start = leading_space_len(text);
     if start == text.len() {
         return Ok(start);
@@ -158,9 +163,9 @@ fn advance_in_tag(context: &mut Context, text: &str) -> TransitionResult {
     if text[start..].starts_with('>') {
         *context = match element {
             Element::None | Element::Meta => Context::default(),
-            Element::Script => Context::in_element(State::Js, element),
-            Element::Style => Context::in_element(State::Css, element),
-            Element::Textarea | Element::Title => Context::in_element(State::Rcdata, element),
+            Element::Script => Context::from_state_and_element(State::Js, element),
+            Element::Style => Context::from_state_and_element(State::Css, element),
+            Element::Textarea | Element::Title => Context::from_state_and_element(State::Rcdata, element),
         };
         return Ok(start + 1);
     }
@@ -176,10 +181,10 @@ fn advance_in_tag(context: &mut Context, text: &str) -> TransitionResult {
     let attr = match (element, text[start..end].to_lowercase().as_str()) {
         (Element::Script, "type") => Attr::ScriptType,
         (Element::Meta, "content") => Attr::MetaContent,
-        (_, name) => attribute_language(name),
+        (_, name) => attribute_content_type(name),
     };
     let state = if end == text.len() { State::AttrName } else { State::AfterName };
-    *context = Context { attr, ..Context::in_element(state, element) };
+    *context = Context { attr, ..Context::from_state_and_element(state, element) };
     Ok(end)
 }
 
@@ -197,8 +202,9 @@ fn attribute_name_end(text: &str, start: usize) -> TransitionResult {
     Ok(end)
 }
 
-/// Returns the language of an attribute's value. `name` must be in lower case.
-pub(super) fn attribute_language(name: &str) -> Attr {
+/// Returns the content type (script, style, URL, …) of the value of the HTML attribute `name`,
+/// which must be in lower case.
+pub(super) fn attribute_content_type(name: &str) -> Attr {
     let name = match (name.strip_prefix("data-"), name.split_once(':')) {
         (None, Some(("xmlns", _))) => return Attr::Url,
         (Some(name), _) | (None, Some((_, name))) => name,
@@ -225,9 +231,9 @@ fn advance_around_equals_sign(context: &mut Context, text: &str) -> usize {
         (_, None) => return start,
         (State::AfterName, Some('=')) => (State::BeforeValue, Delim::None, 1),
         (State::AfterName, _) => (State::Tag, Delim::None, 0),
-        (_, Some('"')) => (context.attr.initial_state(), Delim::DoubleQuote, 1),
-        (_, Some('\'')) => (context.attr.initial_state(), Delim::SingleQuote, 1),
-        _ => (context.attr.initial_state(), Delim::SpaceOrTagEnd, 0),
+        (_, Some('"')) => (context.attr.state_at_value_start(), Delim::DoubleQuote, 1),
+        (_, Some('\'')) => (context.attr.state_at_value_start(), Delim::SingleQuote, 1),
+        _ => (context.attr.state_at_value_start(), Delim::SpaceOrTagEnd, 0),
     };
     (context.state, context.delim) = (state, delim);
     start + len
@@ -242,12 +248,12 @@ pub(super) fn update_url_part(context: &mut Context, text: &str) {
 }
 
 /// Whether an end tag is ignored in `context`, as it is in the literals and comments of a script.
-pub(super) fn hides_end_tag(context: &Context) -> bool {
+pub(super) fn is_end_tag_ignored(context: &Context) -> bool {
     context.element == Element::Script
         && (context.state.is_script_literal() || matches!(context.state, State::Comment(_)))
 }
 
-/// Returns the offset of the end tag of the current special element.
+/// Returns the offset in `text` of the end tag of `context.element`, such as `</script>`.
 pub(super) fn find_end_tag(context: &Context, text: &str) -> Option<usize> {
     let name = match context.element {
         Element::None => return None,

@@ -29,7 +29,7 @@ pub(super) fn is_identifier_part(c: char) -> bool {
 }
 
 /// Whether a `<script>` of this `type` holds JavaScript or JSON.
-pub(super) fn is_script_type(mime_type: &str) -> bool {
+pub(super) fn is_js_mime_type(mime_type: &str) -> bool {
     let mime_type = mime_type.split(';').next().unwrap_or_default().trim().to_lowercase();
     match mime_type.split_once('/') {
         None => matches!(mime_type.as_str(), "" | "module"),
@@ -42,13 +42,13 @@ pub(super) fn is_script_type(mime_type: &str) -> bool {
     }
 }
 
-/// Returns the meaning of a `/` after `code`, which has no strings, comments or regular
-/// expressions.
+/// Returns whether a `/` after the JavaScript `code` starts a regular expression or is a division.
+/// `code` must have no strings, comments or regular expressions.
 fn js_context_after(code: &str, before: JsCtx) -> JsCtx {
     let code = code.trim_end_matches(|c: char| c.is_whitespace() && c != '\u{85}' || c == '\u{feff}');
     let Some(last) = code.chars().next_back() else { return before };
     let expects_operand = match last {
-        // `++` and `--` end an operand.
+        // A single `+` or `-` expects an operand, whereas `++` and `--` end one.
         '+' | '-' => (code.len() - code.trim_end_matches(last).len()) % 2 == 1,
         '.' => !code[..code.len() - 1].ends_with(|c: char| c.is_ascii_digit()),
         _ if ",<>=*%&|^?!~([:;{}".contains(last) => true,
@@ -102,7 +102,7 @@ pub(super) fn advance_in_js_code(context: &mut Context, text: &str) -> Transitio
 
 /// Advances the context in a JavaScript string, template literal or regular expression.
 pub(super) fn advance_in_js_literal(context: &mut Context, text: &str) -> TransitionResult {
-    let mut in_class = false;
+    let mut in_char_class = false;
     let mut chars = text.char_indices();
     while let Some((offset, c)) = chars.next() {
         match (context.state, c) {
@@ -118,13 +118,14 @@ pub(super) fn advance_in_js_literal(context: &mut Context, text: &str) -> Transi
                 context.state = State::Js;
                 return Ok(offset + 1);
             }
-            (State::JsRegexp, '[' | ']') => in_class = c == '[',
-            // `</script` in a literal is escaped later.
+            (State::JsRegexp, '[' | ']') => in_char_class = c == '[',
+            // The `/` of `</script` does not end the regular expression; its `<` is escaped when
+            // the text node is rewritten.
             (State::JsRegexp, '/')
                 if text[..offset].ends_with('<') && starts_with_ignoring_case(&text[offset..], "/script") => {
             }
             (State::JsRegexp, '/') | (State::JsString('"'), '"') | (State::JsString('\''), '\'')
-                if !in_class =>
+                if !in_char_class =>
             {
                 (context.state, context.js) = (State::Js, JsCtx::DivOp);
                 return Ok(offset + 1);
@@ -132,5 +133,5 @@ pub(super) fn advance_in_js_literal(context: &mut Context, text: &str) -> Transi
             _ => {}
         }
     }
-    if in_class { Err(format!("unfinished JS regexp charset: {}", quote(text))) } else { Ok(text.len()) }
+    if in_char_class { Err(format!("unfinished JS regexp charset: {}", quote(text))) } else { Ok(text.len()) }
 }

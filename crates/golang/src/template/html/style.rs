@@ -3,7 +3,7 @@
 use super::context::{Comment, Context, State};
 use super::markup::{TransitionResult, is_space, update_url_part};
 
-pub(super) fn is_name_part(c: char) -> bool {
+pub(super) fn is_css_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_') || !c.is_ascii()
 }
 
@@ -15,7 +15,7 @@ pub(super) fn advance_in_css_code(context: &mut Context, text: &str) -> usize {
             "'" => (State::CssString('\''), rest),
             "/" if rest.starts_with('/') => (State::Comment(Comment::CssLine), &rest[1..]),
             "/" if rest.starts_with('*') => (State::Comment(Comment::CssBlock), &rest[1..]),
-            "(" if ends_with_url(text[..offset].trim_ascii_end()) => {
+            "(" if ends_with_url_keyword(text[..offset].trim_ascii_end()) => {
                 let rest = rest.trim_ascii_start();
                 let quote = rest.chars().next().filter(|c| matches!(c, '"' | '\''));
                 (State::CssUrl(quote), &rest[usize::from(quote.is_some())..])
@@ -28,8 +28,8 @@ pub(super) fn advance_in_css_code(context: &mut Context, text: &str) -> usize {
     text.len()
 }
 
-fn ends_with_url(text: &str) -> bool {
-    text[text.trim_end_matches(is_name_part).len()..].eq_ignore_ascii_case("url")
+fn ends_with_url_keyword(text: &str) -> bool {
+    text[text.trim_end_matches(is_css_name_char).len()..].eq_ignore_ascii_case("url")
 }
 
 /// Advances the context in a CSS string or `url(…)`. Any string may be a URL, so the part of the
@@ -45,7 +45,8 @@ pub(super) fn advance_in_css_string(context: &mut Context, text: &str) -> Transi
     let mut chars = text.char_indices();
     while let Some((offset, c)) = chars.next() {
         if is_terminator(c) {
-            // As in Go, the text after the last escape of a closed string does not count.
+            // As in Go, when a CSS string closes, only the text up to its last escape sequence
+            // updates the URL part.
             update_url_part(context, &decode_css_escapes(&text[..after_escape]));
             context.state = State::Css;
             return Ok(offset + 1);
@@ -61,7 +62,7 @@ pub(super) fn advance_in_css_string(context: &mut Context, text: &str) -> Transi
     Ok(text.len())
 }
 
-/// Resolves escapes such as `\"` and `\3c `.
+/// Decodes CSS escape sequences such as `\"` and `\3c `.
 pub(super) fn decode_css_escapes(mut text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     while let Some((before, after)) = text.split_once('\\') {

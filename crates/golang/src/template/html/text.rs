@@ -5,8 +5,9 @@ use super::markup::{self, TransitionResult, is_space, starts_with_ignoring_case}
 use super::script;
 use crate::quote::quote;
 
-/// The named character references that can affect the context in an attribute.
-const REFERENCES: [(&str, char); 32] = [
+/// The named HTML character references, such as `&quot;`, that can change the escaping context
+/// inside an attribute value.
+const CHARACTER_REFERENCES: [(&str, char); 32] = [
     ("quot", '"'),
     ("QUOT", '"'),
     ("amp", '&'),
@@ -53,10 +54,10 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
         let len = if in_attribute {
             advance_in_attribute_value(context, &text[position..])?
         } else {
-            // Search for the end tag again only after passing the previous result, so that a long
-            // script takes linear time.
+            // Cache the offset of the element's end tag, and search again only once it has been
+            // passed, so that a long script takes linear time.
             let end = match end_tag {
-                _ if markup::hides_end_tag(context) || context.element == Element::None => text.len(),
+                _ if markup::is_end_tag_ignored(context) || context.element == Element::None => text.len(),
                 Some((element, end)) if element == context.element && end >= position => end,
                 _ => {
                     let end = markup::find_end_tag(context, &text[position..])
@@ -82,27 +83,29 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
             && state != context.state
             && !in_attribute
         {
-            let marker = match kind {
+            let comment_opener_len = match kind {
                 Comment::Html | Comment::JsHtmlOpen => "<!--".len(),
                 Comment::JsHtmlClose => "-->".len(),
                 _ => "/*".len(),
             };
-            piece = &piece[..piece.len() - marker];
+            piece = &piece[..piece.len() - comment_opener_len];
         }
 
         match state {
             State::Text | State::Rcdata => {
-                let tag = piece.rfind('<').filter(|_| context.state == State::Tag).unwrap_or(piece.len());
-                replace_brackets(&mut out, piece, "&lt;", |offset| {
-                    offset < tag && !starts_with_ignoring_case(&text[position + offset..], "<!DOCTYPE")
+                let tag_start =
+                    piece.rfind('<').filter(|_| context.state == State::Tag).unwrap_or(piece.len());
+                replace_angle_brackets(&mut out, piece, "&lt;", |offset| {
+                    offset < tag_start && !starts_with_ignoring_case(&text[position + offset..], "<!DOCTYPE")
                 });
             }
             State::Comment(_) if in_attribute => out.push_str(piece),
-            // A block comment separates tokens, and in a script possibly statements.
+            // Replace a block comment with white space: it separates tokens, and in a script its
+            // line breaks may separate statements.
             State::Comment(Comment::JsBlock) if piece.contains(script::LINE_ENDS) => out.push('\n'),
             State::Comment(Comment::JsBlock | Comment::CssBlock) => out.push(' '),
             State::Comment(_) => {}
-            _ if state.is_script_literal() => replace_brackets(&mut out, piece, "\\x3C", |offset| {
+            _ if state.is_script_literal() => replace_angle_brackets(&mut out, piece, "\\x3C", |offset| {
                 ["<script", "</script", "<!--"]
                     .iter()
                     .any(|tag| starts_with_ignoring_case(&piece[offset..], tag))
@@ -114,10 +117,16 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
     Ok(out)
 }
 
-/// Appends `text`, replacing each `<` at an offset for which `applies` is true.
-fn replace_brackets(out: &mut String, text: &str, replacement: &str, applies: impl Fn(usize) -> bool) {
+/// Appends `text` to `out`, writing `replacement` for each `<` whose offset satisfies
+/// `should_replace`.
+fn replace_angle_brackets(
+    out: &mut String,
+    text: &str,
+    replacement: &str,
+    should_replace: impl Fn(usize) -> bool,
+) {
     let mut written = 0;
-    for (offset, _) in text.match_indices('<').filter(|(offset, _)| applies(*offset)) {
+    for (offset, _) in text.match_indices('<').filter(|(offset, _)| should_replace(*offset)) {
         out.extend([&text[written..offset], replacement]);
         written = offset + 1;
     }
@@ -125,7 +134,7 @@ fn replace_brackets(out: &mut String, text: &str, replacement: &str, applies: im
 }
 
 /// Returns the end of the current attribute value, and the offset after its delimiter.
-fn find_value_end(delim: Delim, text: &str) -> Option<(usize, usize)> {
+fn find_attribute_value_end(delim: Delim, text: &str) -> Option<(usize, usize)> {
     match delim {
         Delim::DoubleQuote => text.find('"').map(|end| (end, end + 1)),
         Delim::SingleQuote => text.find('\'').map(|end| (end, end + 1)),
@@ -134,7 +143,7 @@ fn find_value_end(delim: Delim, text: &str) -> Option<(usize, usize)> {
 }
 
 fn advance_in_attribute_value(context: &mut Context, text: &str) -> TransitionResult {
-    let end = find_value_end(context.delim, text);
+    let end = find_attribute_value_end(context.delim, text);
     let value = end.map_or(text, |(end, _)| &text[..end]);
     if context.delim == Delim::SpaceOrTagEnd
         && let Some(bad) = value.matches(['"', '\'', '<', '=', '`']).next()
@@ -143,7 +152,7 @@ fn advance_in_attribute_value(context: &mut Context, text: &str) -> TransitionRe
     }
 
     let Some((_, len)) = end else {
-        let decoded = decode_references(text);
+        let decoded = decode_character_references(text);
         let mut rest = decoded.as_str();
         while !rest.is_empty() {
             rest = &rest[markup::advance_context(context, rest)?..];
@@ -151,12 +160,13 @@ fn advance_in_attribute_value(context: &mut Context, text: &str) -> TransitionRe
         return Ok(text.len());
     };
 
-    let holds_data = context.attr == Attr::ScriptType && !script::is_script_type(value);
-    *context = Context::in_element(State::Tag, if holds_data { Element::None } else { context.element });
+    let holds_data = context.attr == Attr::ScriptType && !script::is_js_mime_type(value);
+    *context =
+        Context::from_state_and_element(State::Tag, if holds_data { Element::None } else { context.element });
     Ok(len)
 }
 
-fn decode_references(text: &str) -> String {
+fn decode_character_references(text: &str) -> String {
     let mut parts = text.split('&');
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -177,7 +187,7 @@ fn parse_character_reference(text: &str) -> Option<(char, &str)> {
             (char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER), rest)
         }
         None => {
-            let (name, c) = REFERENCES.iter().find(|(name, _)| text.starts_with(name))?;
+            let (name, c) = CHARACTER_REFERENCES.iter().find(|(name, _)| text.starts_with(name))?;
             (*c, &text[name.trim_end_matches(';').len()..])
         }
     };
@@ -192,8 +202,8 @@ pub(super) fn strip_tags(html: &str) -> String {
     let mut is_all_text = true;
     while !rest.is_empty() {
         if context.delim != Delim::None {
-            let Some((_, len)) = find_value_end(context.delim, rest) else { break };
-            (context, rest) = (Context::in_element(State::Tag, context.element), &rest[len..]);
+            let Some((_, len)) = find_attribute_value_end(context.delim, rest) else { break };
+            (context, rest) = (Context::from_state_and_element(State::Tag, context.element), &rest[len..]);
             continue;
         }
 

@@ -6,7 +6,8 @@ use std::process::Command;
 use super::generate::Generator;
 use super::{Mode, execute_with_test_data};
 
-/// Patch releases of Go change the HTML escaper.
+/// The oldest Go version to compare with. It includes the patch number, because patch releases of
+/// Go change the HTML escaper.
 const OLDEST_GO: [u32; 3] = [1, 26, 8];
 
 fn go_command(arguments: &[&str]) -> Command {
@@ -16,13 +17,13 @@ fn go_command(arguments: &[&str]) -> Command {
     command
 }
 
-fn has_recent_go() -> bool {
+fn is_recent_go_installed() -> bool {
     let output = go_command(&["env", "GOVERSION"]).output().map(|output| output.stdout).unwrap_or_default();
     let version = String::from_utf8_lossy(&output);
     version.split(|c: char| !c.is_ascii_digit()).filter_map(|part| part.parse::<u32>().ok()).ge(OLDEST_GO)
 }
 
-/// Runs the cases through Go, and returns the output and the error of each.
+/// Executes each test template with Go's own packages, and returns its output and error message.
 fn run_cases_in_go(cases: &[(&str, String)]) -> Vec<(String, String)> {
     let mut input = tempfile::tempfile().unwrap();
     input.write_all(&serde_json::to_vec(cases).unwrap()).unwrap();
@@ -42,7 +43,7 @@ fn normalize_error(error: &str) -> String {
 #[test]
 #[allow(clippy::disallowed_methods, reason = "the environment selects the seed")]
 fn generated_templates_match_go() {
-    if !has_recent_go() {
+    if !is_recent_go_installed() {
         println!(
             "skipped: tier peers: Go {} or newer is not installed",
             OLDEST_GO.map(|n| n.to_string()).join(".")
@@ -55,10 +56,10 @@ fn generated_templates_match_go() {
     let mut cases = Vec::new();
     for _ in 0..2_000 {
         cases.extend(
-            [generator.random_program(), generator.random_printf(), generator.random_time_action()]
+            [generator.random_text_template(), generator.random_printf(), generator.random_time_action()]
                 .map(|text| ("text", text)),
         );
-        cases.push(("text", generator.mutated_program()));
+        cases.push(("text", generator.random_mutated_template()));
         cases.extend(
             [generator.random_html_page(), generator.random_malformed_markup()].map(|text| ("html", text)),
         );

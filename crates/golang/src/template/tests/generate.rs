@@ -12,7 +12,7 @@ const DURATIONS: &str =
 const TIME_METHODS: &str = "String¦GoString¦Year¦Month¦Day¦Weekday¦YearDay¦Hour¦Minute¦Second¦Nanosecond¦Unix¦UnixMilli¦UnixMicro¦UnixNano¦IsZero¦IsDST¦UTC¦Local¦Location¦Location.String¦Month.String¦MarshalText¦MarshalJSON¦MarshalBinary¦GobEncode¦Date¦Clock¦ISOWeek¦Zone¦ZoneBounds¦Compare $.At¦Before $.At¦After $.At¦Equal $.At¦Sub $.At¦AppendText nil¦AppendBinary nil¦AppendFormat $.At.MarshalText \"06\"";
 const DURATION_METHODS: &str =
     "String¦Hours¦Minutes¦Seconds¦Milliseconds¦Microseconds¦Nanoseconds¦Abs¦Round $.For¦Truncate 7000000";
-/// Well-formed markup in which `@` stands for an action.
+/// Well-formed HTML snippets, in which `@` is a placeholder for a template action.
 const CONTEXTS: &str = r#"a < b @ <= <5¦<b>@</b>¦<title>a<b @</title>¦<textarea>@</textarea>¦<!-- @ -->¦<!DOCTYPE html>¦<p title="@" id='a@' lang=@>¦<p @="x" a@>¦<a href="@">¦<a href='/a/@?b=@#@'>¦<a href=@>¦<img srcset="@, b @" data-src="@">¦<svg xlink:href="@" xmlns:a="@">¦<meta content="@; URL = @;@">¦<p style="color: @; background: url(@) url('@') url(&quot;a?@&quot;)">¦<style>a { b: @; c: "@" '/@' '\3f @' /* @ */ } // @
 </style>¦<p onclick="f(@, '@', &quot;@&quot;) /* @ */">¦<script>a = @ / 2; b = /@[/]/; return /x@/ // @
 </script>¦<script>a = "@</script>" + '<!--@' + `@${ {a: @} }@` /*
@@ -37,13 +37,14 @@ impl Generator {
         choices[self.random_below(choices.len())].to_owned()
     }
 
-    /// Concatenates 1 to `max` generated parts.
-    fn repeat_parts(&mut self, max: usize, part: impl Fn(&mut Self) -> String) -> String {
+    /// Calls the generator `part` a random number of times, from 1 to `max`, and concatenates the
+    /// results.
+    fn concat_random_parts(&mut self, max: usize, part: impl Fn(&mut Self) -> String) -> String {
         (0..=self.random_below(max)).map(|_| part(self)).collect()
     }
 
-    /// Replaces each `@` in `pattern` with a generated part.
-    fn fill_pattern(&mut self, pattern: &str, part: impl Fn(&mut Self) -> String) -> String {
+    /// Replaces each `@` in `pattern` with text from the generator `part`.
+    fn fill_placeholders(&mut self, pattern: &str, part: impl Fn(&mut Self) -> String) -> String {
         pattern.chars().map(|c| if c == '@' { part(self) } else { c.to_string() }).collect()
     }
 
@@ -61,11 +62,12 @@ impl Generator {
             "@¦@¦@¦F @¦F @ @¦@ | F¦@ | F @¦and @ @ @¦print @ @¦slice $.Bad 1 4¦index $.Any \"k\" 1",
         );
         let pattern = pattern.replace('F', &self.pick_alternative(FUNCTIONS));
-        self.fill_pattern(&pattern, argument)
+        self.fill_placeholders(&pattern, argument)
     }
 
-    /// Generates control structures around the parts that `leaf` generates.
-    fn random_structure(&mut self, depth: usize, leaf: fn(&mut Self) -> String) -> String {
+    /// Generates random nested template blocks (`if`, `with`, `range`, `block`) around text from
+    /// the generator `leaf`.
+    fn random_control_structure(&mut self, depth: usize, leaf: fn(&mut Self) -> String) -> String {
         if depth == 0 || self.random_below(2) == 0 {
             return leaf(self);
         }
@@ -79,19 +81,19 @@ impl Generator {
         );
         let pattern = pattern.replace('C', &self.pick_alternative("0¦1¦$.Name¦$.Any.none"));
         let pattern = pattern.replace('T', &format!("t{}", self.random_below(1 << 30)));
-        self.fill_pattern(&pattern, |this| this.random_structure(depth - 1, leaf))
+        self.fill_placeholders(&pattern, |this| this.random_control_structure(depth - 1, leaf))
     }
 
-    pub(super) fn random_program(&mut self) -> String {
-        self.random_structure(2, |this| match this.random_below(8) {
+    pub(super) fn random_text_template(&mut self) -> String {
+        self.random_control_structure(2, |this| match this.random_below(8) {
             0 => format!("{{{{range {}}}}}{{{{.}}}}{{{{end}}}}", this.pick_alternative(OTHERS)),
             _ => format!("{{{{{}}}}}", this.random_pipeline(1)),
         })
     }
 
-    /// Generates a program with a few pieces of syntax inserted or characters removed.
-    pub(super) fn mutated_program(&mut self) -> String {
-        let mut text = self.random_structure(1, |this| {
+    /// Generates a template with a few syntax tokens inserted or characters removed at random.
+    pub(super) fn random_mutated_template(&mut self) -> String {
+        let mut text = self.random_control_structure(1, |this| {
             this.pick_alternative("{{.Name}}¦{{$x := 1.5}}{{$x}}¦{{print 'a' `b` (len \"c\")}}¦x")
         });
         for _ in 0..=self.random_below(2) {
@@ -103,23 +105,24 @@ impl Generator {
     }
 
     pub(super) fn random_printf(&mut self) -> String {
-        let format = self.repeat_parts(2, |this| {
-            let flags = this.repeat_parts(2, |this| this.pick_alternative("¦¦¦+¦-¦#¦ ¦0"));
+        let format = self.concat_random_parts(2, |this| {
+            let flags = this.concat_random_parts(2, |this| this.pick_alternative("¦¦¦+¦-¦#¦ ¦0"));
             let size = this.pick_alternative("¦¦¦¦7¦12¦.0¦.2¦9.3¦.¦*¦.*¦[1]¦[2]¦[3]¦[1]4¦[x]");
             format!("%{flags}{size}{}|", this.pick_alternative("v¦v¦s¦d¦f¦q¦x¦X¦b¦o¦O¦c¦U¦e¦E¦g¦G¦t¦T¦%¦z¦"))
         });
-        // A width from `*` could exceed the limit on output.
-        let operands = self.repeat_parts(2, |this| {
+        // Replace the large numbers among the operands: as the width of a `*` verb, they could
+        // exceed the output limit.
+        let operands = self.concat_random_parts(2, |this| {
             format!(" {}", this.random_operand().replace("$.F", "5").replace("$.At.Unix", "6"))
         });
         format!("{{{{printf {format:?}{operands}}}}}")
     }
 
-    fn random_time(&mut self, depth: usize) -> String {
+    fn random_time_expression(&mut self, depth: usize) -> String {
         if depth == 0 {
             return format!("(tz {:?} $.At)", self.pick_alternative(ZONES));
         }
-        let receiver = self.random_time(depth - 1);
+        let receiver = self.random_time_expression(depth - 1);
         match self.random_below(4) {
             0 => format!(
                 "({receiver}.AddDate {} {} {})",
@@ -127,7 +130,7 @@ impl Generator {
                 self.random_below(40) as i64 - 20,
                 self.random_below(200)
             ),
-            1 => format!("({receiver}.In {}.Location)", self.random_time(0)),
+            1 => format!("({receiver}.In {}.Location)", self.random_time_expression(0)),
             _ => format!(
                 "({receiver}.{} {})",
                 self.pick_alternative("Add¦Round¦Truncate"),
@@ -138,9 +141,10 @@ impl Generator {
 
     pub(super) fn random_time_action(&mut self) -> String {
         let depth = self.random_below(3);
-        let time = self.random_time(depth);
-        let layout =
-            self.repeat_parts(6, |this| this.pick_alternative(LAYOUTS) + &this.pick_alternative(" ¦ ¦-¦:¦/"));
+        let time = self.random_time_expression(depth);
+        let layout = self.concat_random_parts(6, |this| {
+            this.pick_alternative(LAYOUTS) + &this.pick_alternative(" ¦ ¦-¦:¦/")
+        });
         match self.random_below(4) {
             0 => format!("{{{{{time}.Format {layout:?}}}}}"),
             1 => format!("{{{{toDate {layout:?} ({time}.Format {layout:?})}}}}"),
@@ -149,21 +153,22 @@ impl Generator {
         }
     }
 
-    fn html_action(&mut self) -> String {
+    fn random_html_action(&mut self) -> String {
         let pattern = self.pick_alternative(
             "@¦@¦@¦@¦@¦@¦@¦@¦@¦@¦$.At¦@ | html¦@ | urlquery¦urlquery @ @¦html @¦@ | js¦$x := @",
         );
-        format!("{{{{{}}}}}", self.fill_pattern(&pattern, Self::random_operand))
+        format!("{{{{{}}}}}", self.fill_placeholders(&pattern, Self::random_operand))
     }
 
     pub(super) fn random_html_page(&mut self) -> String {
-        self.random_structure(1, |this| {
+        self.random_control_structure(1, |this| {
             let markup = this.pick_alternative(CONTEXTS);
-            this.fill_pattern(&markup, |this| this.random_structure(1, Self::html_action))
+            this.fill_placeholders(&markup, |this| this.random_control_structure(1, Self::random_html_action))
         })
     }
 
-    /// Generates markup that is mostly malformed.
+    /// Generates an HTML template from random fragments of markup, so that most results are
+    /// malformed.
     pub(super) fn random_malformed_markup(&mut self) -> String {
         let wrappers = [
             ("", ""),
@@ -174,10 +179,14 @@ impl Generator {
         ];
         let (start, end) = wrappers[self.random_below(wrappers.len())];
         let leaf = |this: &mut Self| {
-            this.repeat_parts(6, |this| {
-                if this.random_below(4) == 0 { this.html_action() } else { this.pick_alternative(MARKUP) }
+            this.concat_random_parts(6, |this| {
+                if this.random_below(4) == 0 {
+                    this.random_html_action()
+                } else {
+                    this.pick_alternative(MARKUP)
+                }
             })
         };
-        format!("{start}{}{end}", self.random_structure(1, leaf))
+        format!("{start}{}{end}", self.random_control_structure(1, leaf))
     }
 }

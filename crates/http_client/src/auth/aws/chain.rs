@@ -10,7 +10,8 @@ use super::{Keys, metadata, process};
 use crate::api::{Api, ApiError};
 use crate::auth::environment::first_non_empty;
 
-/// Properties that name a source of credentials. A profile can have one of them.
+/// The AWS profile properties that name a source of credentials. A profile can have at most one of
+/// them.
 const SOURCE_PROPERTIES: [&str; 4] =
     ["source_profile", "credential_source", "web_identity_token_file", "credential_process"];
 /// The properties of credential sources that need an interactive login.
@@ -25,9 +26,10 @@ pub(super) struct CredentialChain<'a> {
 }
 
 impl CredentialChain<'_> {
-    /// Returns the keys of the configured role, or the base keys if no role is configured.
+    /// Returns the AWS keys found by the credential chain or, if a role is configured, the keys
+    /// from assuming that role with them.
     pub(super) async fn resolve_keys(&self) -> Result<Keys, ApiError> {
-        let keys = self.base_keys().await?;
+        let keys = self.keys_before_assuming_role().await?;
         let account = self.settings.account;
         if account.role_arn.is_empty() {
             return Ok(keys);
@@ -39,21 +41,23 @@ impl CredentialChain<'_> {
         .await
     }
 
-    async fn base_keys(&self) -> Result<Keys, ApiError> {
+    async fn keys_before_assuming_role(&self) -> Result<Keys, ApiError> {
         let settings = self.settings;
         if let Some((id, secret)) = &settings.account.keys {
             return Ok(Keys::new(id.expose(), secret.expose(), ""));
         }
         if settings.account.profile.is_empty() {
-            if let Some(keys) = self.environment_keys() {
+            if let Some(keys) = self.keys_from_environment() {
                 return Ok(keys);
             }
             let [file, arn, session_name] =
                 ["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN", "AWS_ROLE_SESSION_NAME"]
-                    .map(|name| settings.variable(name));
+                    .map(|name| settings.environment_variable(name));
             if !file.is_empty() {
                 if arn.is_empty() {
-                    return Err(ApiError::other("AWS_WEB_IDENTITY_TOKEN_FILE is set without AWS_ROLE_ARN"));
+                    return Err(ApiError::from_message(
+                        "AWS_WEB_IDENTITY_TOKEN_FILE is set without AWS_ROLE_ARN",
+                    ));
                 }
                 return self
                     .assume_role_with_web_identity(&Role { arn, session_name, ..Role::default() }, file)
@@ -61,43 +65,46 @@ impl CredentialChain<'_> {
             }
         }
 
-        match settings.profile_name() {
-            "" => self.host_keys().await,
-            name => self.profile_keys(name).await,
+        match settings.selected_profile_name() {
+            "" => self.container_or_instance_keys().await,
+            name => self.keys_from_profile(name).await,
         }
     }
 
-    fn environment_keys(&self) -> Option<Keys> {
-        let either = |names: [&str; 2]| first_non_empty(names.map(|name| self.settings.variable(name)));
+    fn keys_from_environment(&self) -> Option<Keys> {
+        let either =
+            |names: [&str; 2]| first_non_empty(names.map(|name| self.settings.environment_variable(name)));
         let id = either(["AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY"]);
         let secret = either(["AWS_SECRET_ACCESS_KEY", "AWS_SECRET_KEY"]);
         if id.is_empty() != secret.is_empty() {
             tracing::warn!("ignoring AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: only one of them is set");
         }
-        let token = self.settings.variable("AWS_SESSION_TOKEN");
+        let token = self.settings.environment_variable("AWS_SESSION_TOKEN");
         (!id.is_empty() && !secret.is_empty()).then(|| Keys::new(id, secret, token))
     }
 
-    async fn host_keys(&self) -> Result<Keys, ApiError> {
-        if let Some(keys) = metadata::container_keys(self.api, self.settings).await? {
+    async fn container_or_instance_keys(&self) -> Result<Keys, ApiError> {
+        if let Some(keys) = metadata::fetch_container_keys(self.api, self.settings).await? {
             return Ok(keys);
         }
-        let keys = metadata::instance_keys(self.api, self.settings).await;
-        keys.map_err(|error| ApiError::other(format!("found no AWS credentials: {error}")))
+        let keys = metadata::fetch_instance_keys(self.api, self.settings).await;
+        keys.map_err(|error| ApiError::from_message(format!("found no AWS credentials: {error}")))
     }
 
-    /// Follows `source_profile` to a profile with credentials, then assumes the roles on the way back.
-    async fn profile_keys(&self, selected: &str) -> Result<Keys, ApiError> {
+    /// Follows the `source_profile` links to an AWS profile with credentials, then assumes the
+    /// roles of the visited profiles in reverse order.
+    async fn keys_from_profile(&self, selected: &str) -> Result<Keys, ApiError> {
         let mut name = selected;
         let mut seen = BTreeSet::new();
         let mut roles = Vec::new();
         let mut keys = loop {
-            let profile = self.settings.profile(name)?;
-            let error = |reason: String| ApiError::other(format!("profile {name:?}: {reason}"));
+            let profile = self.settings.find_profile(name)?;
+            let error = |reason: String| ApiError::from_message(format!("profile {name:?}: {reason}"));
             let is_source = !seen.is_empty();
             let static_keys = validate_profile(profile).map_err(error)?;
             if !seen.insert(name) {
-                // A profile can be the source of its own role.
+                // A profile can name itself as `source_profile`; its static keys are then used to
+                // assume its role.
                 break static_keys.ok_or_else(|| error("source_profile forms a cycle".into()))?;
             }
 
@@ -117,7 +124,12 @@ impl CredentialChain<'_> {
             match static_keys {
                 Some(keys) if is_source || !profile.is_set("source_profile") => break keys,
                 _ if profile.is_set("source_profile") => name = profile.get("source_profile"),
-                _ => break self.external_keys(profile, is_source).await.map_err(|e| error(e.to_string()))?,
+                _ => {
+                    break self
+                        .keys_from_external_source(profile, is_source)
+                        .await
+                        .map_err(|e| error(e.to_string()))?;
+                }
             }
         };
 
@@ -128,30 +140,30 @@ impl CredentialChain<'_> {
     }
 
     /// Returns the keys of a profile that has neither static keys nor a source profile.
-    async fn external_keys(&self, profile: &Profile, is_source: bool) -> Result<Keys, ApiError> {
-        let missing = |what: &str| ApiError::other(format!("credential_source needs {what}"));
+    async fn keys_from_external_source(&self, profile: &Profile, is_source: bool) -> Result<Keys, ApiError> {
+        let missing = |what: &str| ApiError::from_message(format!("credential_source needs {what}"));
         match profile.get("credential_source") {
             "" => {}
             "Environment" => {
                 return self
-                    .environment_keys()
+                    .keys_from_environment()
                     .ok_or_else(|| missing("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
             }
             "EcsContainer" => {
-                let keys = metadata::container_keys(self.api, self.settings).await?;
+                let keys = metadata::fetch_container_keys(self.api, self.settings).await?;
                 return keys.ok_or_else(|| missing("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI or _FULL_URI"));
             }
-            "Ec2InstanceMetadata" => return metadata::instance_keys(self.api, self.settings).await,
+            "Ec2InstanceMetadata" => return metadata::fetch_instance_keys(self.api, self.settings).await,
             _ => return Err(missing("the value EcsContainer, Ec2InstanceMetadata or Environment")),
         }
 
         if let Some(key) = INTERACTIVE_PROPERTIES.into_iter().find(|key| profile.is_set(key)) {
             let hint = "use credential_process with `aws configure export-credentials`";
-            return Err(ApiError::other(format!("{key} is not supported; {hint}")));
+            return Err(ApiError::from_message(format!("{key} is not supported; {hint}")));
         }
         match profile.get("credential_process") {
-            "" if is_source => Err(ApiError::other("it is a source_profile without credentials")),
-            "" => self.host_keys().await,
+            "" if is_source => Err(ApiError::from_message("it is a source_profile without credentials")),
+            "" => self.container_or_instance_keys().await,
             command => process::keys_from_command(command).await,
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::Keys;
 use super::settings::Settings;
-use crate::api::{Api, ApiError, Request, parse, percent_encode};
+use crate::api::{Api, ApiError, Request, parse_json_response, percent_encode};
 use crate::auth::environment::read_credentials_file;
 use crate::auth::token::redact_error;
 use crate::url::Url;
@@ -26,12 +26,16 @@ const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fetches keys from the container credentials endpoint. Returns `None` if the environment names no
 /// such endpoint.
-pub(super) async fn container_keys(api: &Api, settings: &Settings<'_>) -> Result<Option<Keys>, ApiError> {
-    let variable = |name: &str| settings.variable(&format!("AWS_CONTAINER_{name}"));
+pub(super) async fn fetch_container_keys(
+    api: &Api,
+    settings: &Settings<'_>,
+) -> Result<Option<Keys>, ApiError> {
+    let variable = |name: &str| settings.environment_variable(&format!("AWS_CONTAINER_{name}"));
     let url = match (variable("CREDENTIALS_RELATIVE_URI"), variable("CREDENTIALS_FULL_URI")) {
         ("", "") => return Ok(None),
         ("", url) => {
-            let invalid = |reason| ApiError::other(format!("AWS_CONTAINER_CREDENTIALS_FULL_URI: {reason}"));
+            let invalid =
+                |reason| ApiError::from_message(format!("AWS_CONTAINER_CREDENTIALS_FULL_URI: {reason}"));
             check_credentials_url(url).await.map_err(invalid)?;
             url.to_owned()
         }
@@ -44,10 +48,11 @@ pub(super) async fn container_keys(api: &Api, settings: &Settings<'_>) -> Result
     };
     let mut request = Request::get(&url);
     if !token.is_empty() {
-        request = request.header("authorization", token.trim())?;
+        request = request.with_header("authorization", token.trim())?;
     }
 
-    // On ECS, the path alone grants the credentials.
+    // The relative URI is a secret too: on ECS, knowing the path is enough to obtain the
+    // credentials.
     let secrets = [token.trim(), variable("CREDENTIALS_RELATIVE_URI")];
     let response = api
         .metadata_client(TIMEOUT)
@@ -76,12 +81,14 @@ pub(super) fn is_local_credentials_host(address: IpAddr) -> bool {
 }
 
 /// Fetches the keys of the instance role.
-pub(super) async fn instance_keys(api: &Api, settings: &Settings<'_>) -> Result<Keys, ApiError> {
-    let mut imds = Imds::open(api, settings).await?;
-    let roles = imds.get("iam/security-credentials/").await?;
-    let role = roles.lines().next().ok_or_else(|| ApiError::other("the instance has no role"))?;
-    let response = imds.get(&format!("iam/security-credentials/{}", escape_role(role.trim()))).await?;
-    let mut keys = Keys::from_response(&parse(&imds.server, response.as_bytes())?, "Token")?;
+pub(super) async fn fetch_instance_keys(api: &Api, settings: &Settings<'_>) -> Result<Keys, ApiError> {
+    let mut imds = Imds::open_session(api, settings).await?;
+    let roles = imds.fetch_metadata("iam/security-credentials/").await?;
+    let role = roles.lines().next().ok_or_else(|| ApiError::from_message("the instance has no role"))?;
+    let response = imds
+        .fetch_metadata(&format!("iam/security-credentials/{}", percent_encode_role_name(role.trim())))
+        .await?;
+    let mut keys = Keys::from_response(&parse_json_response(&imds.server, response.as_bytes())?, "Token")?;
     // While IMDS cannot renew keys, it returns expired ones, which AWS keeps accepting.
     keys.expiry = keys.expiry.filter(|expiry| *expiry > api.now_ms());
     Ok(keys)
@@ -89,15 +96,15 @@ pub(super) async fn instance_keys(api: &Api, settings: &Settings<'_>) -> Result<
 
 /// Percent-encodes a role name, except for `+=,@`, which role names can contain and which are valid
 /// in a path.
-fn escape_role(role: &str) -> String {
+fn percent_encode_role_name(role: &str) -> String {
     role.chars()
         .map(|c| if "+=,@".contains(c) { c.to_string() } else { percent_encode(&c.to_string()) })
         .collect()
 }
 
 /// Fetches the region of the instance.
-pub(super) async fn instance_region(api: &Api, settings: &Settings<'_>) -> Result<String, ApiError> {
-    let region = Imds::open(api, settings).await?.get("placement/region").await?;
+pub(super) async fn fetch_instance_region(api: &Api, settings: &Settings<'_>) -> Result<String, ApiError> {
+    let region = Imds::open_session(api, settings).await?.fetch_metadata("placement/region").await?;
     Ok(region.trim().to_owned())
 }
 
@@ -109,15 +116,18 @@ struct Imds {
 }
 
 impl Imds {
-    async fn open(api: &Api, settings: &Settings<'_>) -> Result<Self, ApiError> {
-        if settings.variable("AWS_EC2_METADATA_DISABLED").eq_ignore_ascii_case("true") {
-            return Err(ApiError::other(
+    async fn open_session(api: &Api, settings: &Settings<'_>) -> Result<Self, ApiError> {
+        if settings.environment_variable("AWS_EC2_METADATA_DISABLED").eq_ignore_ascii_case("true") {
+            return Err(ApiError::from_message(
                 "the instance metadata service is disabled by AWS_EC2_METADATA_DISABLED",
             ));
         }
 
-        let server = match settings.get("ec2_metadata_service_endpoint") {
-            "" if settings.get("ec2_metadata_service_endpoint_mode").eq_ignore_ascii_case("ipv6") => {
+        let server = match settings.variable_or_property("ec2_metadata_service_endpoint") {
+            "" if settings
+                .variable_or_property("ec2_metadata_service_endpoint_mode")
+                .eq_ignore_ascii_case("ipv6") =>
+            {
                 IMDS_IPV6
             }
             "" => IMDS_IPV4,
@@ -136,19 +146,21 @@ impl Imds {
         Ok(Self { api: api.metadata_client(TIMEOUT), server: server.to_owned(), token })
     }
 
-    async fn get(&mut self, path: &str) -> Result<String, ApiError> {
+    async fn fetch_metadata(&mut self, path: &str) -> Result<String, ApiError> {
         loop {
-            let mut request = Request::get(format!("{}/latest/meta-data/{path}", self.server)).accept("*/*");
+            let mut request =
+                Request::get(format!("{}/latest/meta-data/{path}", self.server)).with_accept("*/*");
             if let Some(token) = &self.token {
-                request = request.header("x-aws-ec2-metadata-token", token)?;
+                request = request.with_header("x-aws-ec2-metadata-token", token)?;
             }
             match self.api.send(request).await {
-                // The instance requires a token. The first request for one may only have timed out,
-                // so try again.
+                // The instance requires an IMDSv2 session token. The first token request may only
+                // have timed out, so request a token again.
                 Err(error) if error.status() == Some(401) && self.token.is_none() => {
                     let hint = "the instance requires IMDSv2; a container needs a hop limit of 2";
                     let token = fetch_session_token(&self.api, &self.server).await;
-                    self.token = Some(token.map_err(|error| ApiError::other(format!("{error} ({hint})")))?);
+                    self.token =
+                        Some(token.map_err(|error| ApiError::from_message(format!("{error} ({hint})")))?);
                 }
                 outcome => return Ok(String::from_utf8_lossy(&outcome?.body).into_owned()),
             }
@@ -157,8 +169,9 @@ impl Imds {
 }
 
 async fn fetch_session_token(api: &Api, server: &str) -> Result<String, ApiError> {
-    let request = Request::put(format!("{server}/latest/api/token")).accept("*/*");
-    let request =
-        request.header("x-aws-ec2-metadata-token-ttl-seconds", "300")?.header("content-length", "0")?;
+    let request = Request::put(format!("{server}/latest/api/token")).with_accept("*/*");
+    let request = request
+        .with_header("x-aws-ec2-metadata-token-ttl-seconds", "300")?
+        .with_header("content-length", "0")?;
     Ok(String::from_utf8_lossy(&api.send(request).await?.body).trim().to_owned())
 }

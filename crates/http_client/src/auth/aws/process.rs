@@ -18,7 +18,7 @@ struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // Both fail only if the process is gone already.
+        // `kill` and `wait` fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -27,7 +27,7 @@ impl Drop for KillOnDrop {
 /// Runs `command` and returns the keys that it prints. Errors show neither the command nor its
 /// output, which may contain secrets.
 pub(super) async fn keys_from_command(command: &str) -> Result<Keys, ApiError> {
-    let error = |reason: String| ApiError::other(format!("credential_process: {reason}"));
+    let error = |reason: String| ApiError::from_message(format!("credential_process: {reason}"));
     let output = tokio::time::timeout(TIMEOUT, run_command(command)).await;
     let output = output.map_err(|_| error(format!("no result within {TIMEOUT:?}")))?;
     let output: Value =

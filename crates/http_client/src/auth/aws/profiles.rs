@@ -1,4 +1,4 @@
-//! The shared files `~/.aws/config` and `~/.aws/credentials`.
+//! Reads the AWS shared files `~/.aws/config` and `~/.aws/credentials`.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -6,7 +6,8 @@ use std::path::Path;
 
 use crate::auth::environment::Environment;
 
-/// The properties of a section. A nested one is named `parent.key`.
+/// The properties of one section of an AWS config or credentials file. A nested property is named
+/// `parent.key`.
 #[derive(Default)]
 pub(super) struct Profile(BTreeMap<String, String>);
 
@@ -21,7 +22,8 @@ impl Profile {
     }
 }
 
-/// Reads the profiles by name, and the sections `services NAME`. The credentials file takes precedence.
+/// Reads the AWS profiles and the `services NAME` sections, keyed by name. The credentials file
+/// takes precedence over the config file.
 pub(super) async fn load_profiles(environment: &Environment) -> BTreeMap<String, Profile> {
     let mut profiles: BTreeMap<String, Profile> = BTreeMap::new();
     for (header, properties) in parse_ini(&read_shared_file(environment, "AWS_CONFIG_FILE", "config").await) {
@@ -44,7 +46,8 @@ pub(super) async fn load_profiles(environment: &Environment) -> BTreeMap<String,
     profiles
 }
 
-/// Reads a shared file. Like the SDK, treats a missing or unreadable file as empty.
+/// Reads the AWS config or credentials file. Like the SDK, treats a missing or unreadable file as
+/// empty.
 async fn read_shared_file(environment: &Environment, variable: &str, name: &str) -> String {
     let path = match (environment.get(variable), environment.get("HOME")) {
         ("", "") => return String::new(),
@@ -65,8 +68,8 @@ async fn read_shared_file(environment: &Environment, variable: &str, name: &str)
 /// Parses a file in the INI dialect of AWS into its sections. Lines that are neither headers nor
 /// properties are skipped.
 pub fn parse_ini(text: &str) -> BTreeMap<String, BTreeMap<String, String>> {
-    /// The maximum length of a parent key. No service has a longer name, and every nested key
-    /// repeats it.
+    /// The maximum length of an INI key that has nested keys. No AWS service has a longer name, and
+    /// every nested key stores a copy of it.
     const MAX_PARENT_LEN: usize = 64;
     let mut sections: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
     let mut section = None;
@@ -107,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_parsed_as_by_the_sdk() {
+    fn ini_files_are_parsed_like_in_the_aws_sdk() {
         let text = "global = 1\r\n [ profile \t a ] ; note\r\nRegion: eu-1 # note\r\n  indented = 'x'\n# a = b\nnoise\n\
                     secret=a#b;c=\nsts =\n  endpoint_url = http://h:1\n[profile a]\nquoted = \"y\"\n";
         let sections = parse_ini(text);

@@ -18,12 +18,13 @@ use crate::{ConnectionContext, Firewall, USER_AGENT, Url, user_agent};
 
 const SERVICE: &str = "s3";
 
-/// The service that requests are signed for.
+/// The variant of S3 that requests are signed for.
 #[derive(Clone, Copy, Debug)]
 pub enum S3Service {
     /// General purpose buckets, and S3-compatible servers other than AWS.
     Standard,
-    /// Directory buckets. Requests are signed with the account's keys, without a session.
+    /// S3 Express directory buckets. Requests are signed with the account's keys, without an S3
+    /// Express session.
     Express,
 }
 
@@ -49,7 +50,7 @@ impl S3Signer {
         clock: Arc<dyn Clock>,
     ) -> Self {
         let mut http = HttpConfig { proxy, follow_redirects: false, ..HttpConfig::default() };
-        http.tls.ca = account.ca_bundle().map(Pem::File);
+        http.tls.ca = account.ca_bundle_path().map(Pem::File);
 
         let context =
             ConnectionContext { user_agent: user_agent(USER_AGENT), clock, firewall: Firewall::default() };
@@ -69,11 +70,11 @@ impl S3Signer {
     /// Returns the S3 URL that the environment or the profile sets, or else the AWS endpoint for
     /// `region`.
     pub async fn default_endpoint(&self, region: &str) -> Result<String, ApiError> {
-        Ok(Settings::load(&self.account).await?.endpoint(SERVICE, region, None))
+        Ok(Settings::load(&self.account).await?.service_endpoint(SERVICE, region, None))
     }
 
     /// Adds the signature to `headers`, and returns the URL to request.
-    pub async fn sign(
+    pub async fn sign_request(
         &self,
         method: &Method,
         url: &str,
@@ -93,7 +94,7 @@ impl S3Signer {
         let credentials =
             Credentials { region: region.to_owned(), ..self.api.cached_credentials(fetch).await? };
 
-        let url = Url::parse(url).map_err(ApiError::other)?;
+        let url = Url::parse(url).map_err(ApiError::from_message)?;
         let url = canonical_url(&url, url.uri().path())?;
         let added = signature_headers(
             &SigningInput { method, url: &url, headers, body },
@@ -106,7 +107,7 @@ impl S3Signer {
     }
 
     /// Makes the next request fetch new credentials.
-    pub async fn forget_credentials(&self) {
+    pub async fn clear_credentials(&self) {
         self.api.clear_credentials().await;
     }
 }

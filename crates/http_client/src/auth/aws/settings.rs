@@ -24,66 +24,70 @@ pub(super) struct Settings<'a> {
 }
 
 impl<'a> Settings<'a> {
-    /// Reads the shared files. Fails if they lack the configured profile.
+    /// Reads the AWS config and credentials files. Fails if they lack the configured profile.
     pub(super) async fn load(account: &'a Account) -> Result<Self, ApiError> {
         let settings = Self { account, profiles: profiles::load_profiles(&account.environment).await };
         if !account.profile.is_empty() {
-            settings.profile(&account.profile)?;
+            settings.find_profile(&account.profile)?;
         }
         Ok(settings)
     }
 
-    pub(super) fn variable(&self, name: &str) -> &str {
+    pub(super) fn environment_variable(&self, name: &str) -> &str {
         self.account.environment.get(name)
     }
 
-    pub(super) fn profile(&self, name: &str) -> Result<&Profile, ApiError> {
-        let missing =
-            || ApiError::other(format!("profile {name:?} is not in the AWS config or credentials file"));
+    pub(super) fn find_profile(&self, name: &str) -> Result<&Profile, ApiError> {
+        let missing = || {
+            ApiError::from_message(format!("profile {name:?} is not in the AWS config or credentials file"))
+        };
         self.profiles.get(name).ok_or_else(missing)
     }
 
     /// Returns the name of the selected profile, or an empty string if none is selected and there
     /// is no default one.
-    pub(super) fn profile_name(&self) -> &str {
+    pub(super) fn selected_profile_name(&self) -> &str {
         let default = if self.profiles.contains_key("default") { "default" } else { "" };
         first_non_empty([
             &self.account.profile,
-            self.variable("AWS_PROFILE"),
-            self.variable("AWS_DEFAULT_PROFILE"),
+            self.environment_variable("AWS_PROFILE"),
+            self.environment_variable("AWS_DEFAULT_PROFILE"),
             default,
         ])
     }
 
-    fn property(&self, section: &str, key: &str) -> &str {
+    fn section_property(&self, section: &str, key: &str) -> &str {
         self.profiles.get(section).map_or("", |profile| profile.get(key))
     }
 
     /// Returns the variable `AWS_<KEY>`, or else the property `key` of the selected profile.
-    pub(super) fn get(&self, key: &str) -> &str {
-        let variable = self.variable(&format!("AWS_{}", key.to_ascii_uppercase()));
-        first_non_empty([variable, self.property(self.profile_name(), key)])
+    pub(super) fn variable_or_property(&self, key: &str) -> &str {
+        let variable = self.environment_variable(&format!("AWS_{}", key.to_ascii_uppercase()));
+        first_non_empty([variable, self.section_property(self.selected_profile_name(), key)])
     }
 
     pub(super) fn is_enabled(&self, key: &str) -> bool {
-        self.get(key).eq_ignore_ascii_case("true")
+        self.variable_or_property(key).eq_ignore_ascii_case("true")
     }
 
     /// Returns the region, or an empty string if none is set.
     pub(super) fn region(&self) -> &str {
-        let variables = first_non_empty([self.variable("AWS_REGION"), self.variable("AWS_DEFAULT_REGION")]);
-        first_non_empty([&self.account.region, variables, self.get("region")])
+        let variables = first_non_empty([
+            self.environment_variable("AWS_REGION"),
+            self.environment_variable("AWS_DEFAULT_REGION"),
+        ]);
+        first_non_empty([&self.account.region, variables, self.variable_or_property("region")])
     }
 
     /// Returns the URL of `service`, without a trailing slash. `fips` overrides the setting
     /// `use_fips_endpoint`.
-    pub(super) fn endpoint(&self, service: &str, region: &str, fips: Option<bool>) -> String {
-        let services = format!("services {}", self.get("services"));
+    pub(super) fn service_endpoint(&self, service: &str, region: &str, fips: Option<bool>) -> String {
+        let services = format!("services {}", self.variable_or_property("services"));
         let configured = first_non_empty([
-            self.variable(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase())),
-            self.variable("AWS_ENDPOINT_URL"),
-            self.property(&services, &format!("{service}.endpoint_url")),
-            self.get("endpoint_url"),
+            self.environment_variable(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase())),
+            self.environment_variable("AWS_ENDPOINT_URL"),
+            self.section_property(&services, &format!("{service}.endpoint_url")),
+            self.variable_or_property("endpoint_url"),
         ]);
         if !configured.is_empty() && !self.is_enabled("ignore_configured_endpoint_urls") {
             return configured.trim_end_matches('/').to_owned();
@@ -93,7 +97,8 @@ impl<'a> Settings<'a> {
         let (_, domain, dual_domain) = partition.unwrap_or(("", "amazonaws.com", "api.aws"));
         let is_dual = self.is_enabled("use_dualstack_endpoint");
         let wants_fips = fips.unwrap_or_else(|| self.is_enabled("use_fips_endpoint"));
-        // S3 has no endpoints in the dual-stack domains.
+        // S3's dual-stack endpoints are in the standard domain of the partition, not in its
+        // dual-stack domain.
         if service == "s3" {
             let suffix = if wants_fips { "-fips" } else { "" };
             let stack = if is_dual { ".dualstack" } else { "" };

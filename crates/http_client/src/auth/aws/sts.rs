@@ -53,8 +53,8 @@ impl CredentialChain<'_> {
             extra,
         ];
         let body = encode_query(fields.into_iter().filter(|(_, value)| !value.is_empty()));
-        let url = format!("{}/", self.settings.endpoint("sts", self.region, self.fips_sts));
-        Request::post(url, "application/x-www-form-urlencoded; charset=utf-8", body).accept("text/xml")
+        let url = format!("{}/", self.settings.service_endpoint("sts", self.region, self.fips_sts));
+        Request::post(url, "application/x-www-form-urlencoded; charset=utf-8", body).with_accept("text/xml")
     }
 
     async fn send_sts_request(
@@ -64,13 +64,18 @@ impl CredentialChain<'_> {
         secret: &str,
     ) -> Result<Keys, ApiError> {
         let keys = self.api.send(request).await.and_then(|page| {
-            let response = xml::parse(&String::from_utf8_lossy(&page.body)).map_err(ApiError::other)?;
+            let response =
+                xml::parse(&String::from_utf8_lossy(&page.body)).map_err(ApiError::from_message)?;
             let mut results = response.as_object().into_iter().flatten();
             let credentials = results.find_map(|(_, result)| result.get("Credentials"));
             Keys::from_response(credentials.unwrap_or(&Value::Null), "SessionToken")
         });
         keys.map_err(|e| {
-            ApiError::other(format!("failed to assume role {}: {}", role.arn, redact_error(&e, &[secret])))
+            ApiError::from_message(format!(
+                "failed to assume role {}: {}",
+                role.arn,
+                redact_error(&e, &[secret])
+            ))
         })
     }
 }

@@ -77,19 +77,19 @@ async fn mock_with_profiles() -> Mock {
 }
 
 fn test_account(mock: &Mock, variables: &str) -> Account {
-    Account { region: "r-1".into(), ..Account::new(&mock.environment(variables)) }
+    Account { region: "r-1".into(), ..Account::new(&mock.environment_lookup(variables)) }
 }
 
 /// Returns the ID of the access key that the chain finds, or the error message.
 async fn resolved_key_id(mock: &Mock, account: Account) -> String {
     account
-        .credentials(&mock.api(), "ec2")
+        .discovery_credentials(&mock.api_client(), "ec2")
         .await
         .map_or_else(|error| error.to_string(), |found| found.keys.id)
 }
 
 #[tokio::test]
-async fn sources_are_tried_in_the_order_of_the_sdk() {
+async fn credential_sources_are_tried_in_aws_sdk_order() {
     let mock = mock_with_profiles().await;
     let sources = [
         ("", "INSTANCE"),
@@ -184,7 +184,7 @@ async fn an_unreadable_config_file_is_skipped() {
 }
 
 #[tokio::test]
-async fn the_metadata_service_falls_back_to_v1() {
+async fn imdsv1_is_used_if_no_session_token_is_available() {
     for code in [403, 404, 405, 0] {
         let respond = move || if code == 0 { stalled_response() } else { status_response(code, "") };
         let mock =
@@ -200,7 +200,7 @@ async fn the_metadata_service_falls_back_to_v1() {
 }
 
 #[tokio::test]
-async fn the_metadata_service_may_require_v2() {
+async fn instance_keys_are_fetched_when_imdsv2_is_required() {
     let mock = Mock::start_with_overrides(|request| {
         let is_denied =
             request.uri.contains("meta-data") && request.header("x-aws-ec2-metadata-token") != "v2";
@@ -244,15 +244,25 @@ async fn the_region_comes_from_the_environment_the_profile_or_the_instance() {
         ("AWS_PROFILE=static", "profile-1"),
         ("", "imds-1"),
     ] {
-        let account = Account::new(&mock.environment(variables));
-        assert_eq!(account.credentials(&mock.api(), "ec2").await.unwrap().region, expected);
+        let account = Account::new(&mock.environment_lookup(variables));
+        assert_eq!(account.discovery_credentials(&mock.api_client(), "ec2").await.unwrap().region, expected);
     }
-    let sigv4 =
-        Sigv4 { account: Account::new(&mock.environment(KEYS)), service: "aps".into(), fips_sts: None };
-    assert!(sigv4.credentials(&mock.api()).await.unwrap_err().to_string().contains("region not configured"));
+    let sigv4 = Sigv4 {
+        account: Account::new(&mock.environment_lookup(KEYS)),
+        service: "aps".into(),
+        fips_sts: None,
+    };
+    assert!(
+        sigv4
+            .signing_credentials(&mock.api_client())
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("region not configured")
+    );
 }
 
-/// This test only builds URLs and sends no requests to them.
+/// Checks the endpoint URLs of AWS services. The URLs are only built; no requests are sent to them.
 #[tokio::test]
 async fn endpoints_follow_partitions_and_overrides() {
     let mock = Mock::start().await;
@@ -292,6 +302,6 @@ async fn endpoints_follow_partitions_and_overrides() {
         ),
     ] {
         let account = test_account(&mock, variables);
-        assert_eq!(Settings::load(&account).await.unwrap().endpoint(service, region, fips), expected);
+        assert_eq!(Settings::load(&account).await.unwrap().service_endpoint(service, region, fips), expected);
     }
 }

@@ -1,5 +1,5 @@
-//! Tokens of a managed identity. Each kind of host has its own protocol, which is detected from
-//! environment variables.
+//! Requests access tokens for an Azure managed identity. Each kind of Azure host has its own
+//! protocol, which is detected from environment variables.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,7 +21,11 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Requests a token for the user-assigned identity `client`, or for the system-assigned one if
 /// `client` is empty.
-pub(super) async fn request_token(azure: &AzureAd, api: &Api, client: &str) -> Result<Token, ApiError> {
+pub(super) async fn request_managed_identity_token(
+    azure: &AzureAd,
+    api: &Api,
+    client: &str,
+) -> Result<Token, ApiError> {
     let api = &api.metadata_client(TIMEOUT);
     let variable = |name: &str| azure.environment.get(name);
     let resource = azure.scope.strip_suffix("/.default").unwrap_or(&azure.scope);
@@ -32,7 +36,9 @@ pub(super) async fn request_token(azure: &AzureAd, api: &Api, client: &str) -> R
     };
     let require_system_identity = |host: &str| match client {
         "" => Ok(()),
-        _ => Err(ApiError::other(format!("{host} cannot select a user-assigned identity by client ID"))),
+        _ => {
+            Err(ApiError::from_message(format!("{host} cannot select a user-assigned identity by client ID")))
+        }
     };
 
     let [endpoint, header, msi_endpoint, msi_secret, pod_host] = [
@@ -47,30 +53,31 @@ pub(super) async fn request_token(azure: &AzureAd, api: &Api, client: &str) -> R
     let identity = ("client_id", client);
     let request = if !endpoint.is_empty() && !header.is_empty() {
         if variable("IDENTITY_SERVER_THUMBPRINT").is_empty() {
-            // App Service and Container Apps.
-            get(endpoint, "2019-08-01", identity).header("x-identity-header", header)?
+            // Use the managed identity protocol of Azure App Service and Container Apps.
+            get(endpoint, "2019-08-01", identity).with_header("x-identity-header", header)?
         } else {
             require_system_identity("Service Fabric")?;
-            get(endpoint, "2019-07-01-preview", identity).header("secret", header)?
+            get(endpoint, "2019-07-01-preview", identity).with_header("secret", header)?
         }
     } else if !msi_endpoint.is_empty() && !msi_secret.is_empty() {
-        // Azure Machine Learning.
+        // Use the managed identity protocol of Azure Machine Learning.
         let identity = ("clientid", first_non_empty([client, variable("DEFAULT_IDENTITY_CLIENT_ID")]));
-        get(msi_endpoint, "2017-09-01", identity).header("secret", msi_secret)?
+        get(msi_endpoint, "2017-09-01", identity).with_header("secret", msi_secret)?
     } else if !msi_endpoint.is_empty() {
         require_system_identity("Cloud Shell")?;
         Request::post(msi_endpoint, FORM_CONTENT_TYPE, encode_query([("resource", resource)]))
-            .header("metadata", "true")?
+            .with_header("metadata", "true")?
     } else if (!endpoint.is_empty() && !variable("IMDS_ENDPOINT").is_empty())
         || (pod_host.is_empty() && tokio::fs::try_exists(ARC_AGENT).await.unwrap_or(false))
     {
         require_system_identity("Azure Arc")?;
         let request =
             get(first_non_empty([endpoint, &format!("{ARC_SERVER}{TOKEN_PATH}")]), "2020-06-01", identity);
-        return token_from_arc_challenge(api, request.header("metadata", "true")?, Path::new(ARC_KEYS)).await;
+        return token_from_arc_challenge(api, request.with_header("metadata", "true")?, Path::new(ARC_KEYS))
+            .await;
     } else {
         let server = first_non_empty([pod_host, IMDS]).trim_end_matches('/');
-        get(&format!("{server}{TOKEN_PATH}"), "2018-02-01", identity).header("metadata", "true")?
+        get(&format!("{server}{TOKEN_PATH}"), "2018-02-01", identity).with_header("metadata", "true")?
     };
 
     fetch_token(api, request, &[header, msi_secret]).await
@@ -83,7 +90,7 @@ pub(super) async fn token_from_arc_challenge(
     request: Request,
     directory: &Path,
 ) -> Result<Token, ApiError> {
-    let (response, _) = api.send_unchecked(request.clone()).await?;
+    let (response, _) = api.send_without_status_check(request.clone()).await?;
     let challenge = response.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
     let file = challenge.and_then(|challenge| challenge.strip_prefix("Basic realm=")).map(Path::new);
     let is_key =
@@ -91,11 +98,12 @@ pub(super) async fn token_from_arc_challenge(
     let Some(file) = file.filter(is_key) else {
         let status = response.status();
         let directory = directory.display();
-        return Err(ApiError::other(format!(
+        return Err(ApiError::from_message(format!(
             "the Azure Arc agent returned {status} without a key file in {directory}"
         )));
     };
 
     let key = read_credentials_file(file).await?;
-    fetch_token(api, request.header("authorization", &format!("Basic {}", key.trim()))?, &[key.trim()]).await
+    fetch_token(api, request.with_header("authorization", &format!("Basic {}", key.trim()))?, &[key.trim()])
+        .await
 }

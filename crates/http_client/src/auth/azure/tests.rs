@@ -4,7 +4,9 @@ use std::sync::OnceLock;
 
 use super::*;
 use crate::api::Request;
-use crate::auth::mock::{Mock, encode_pem, parse_form, private_key, public_key, status_response, verify_jwt};
+use crate::auth::mock::{
+    Mock, encode_pem, parse_form, status_response, test_private_key_pem, test_public_key, verify_jwt,
+};
 use crate::test_server::RecordedRequest;
 
 const IDS: &str = "AZURE_TENANT_ID=tenant AZURE_CLIENT_ID=client";
@@ -21,9 +23,9 @@ async fn recorded_token_request(
         tenant_id: String::new(),
         client_id: String::new(),
         credential,
-        environment: read_environment(&mock.environment(variables)),
+        environment: read_environment(&mock.environment_lookup(variables)),
     };
-    let token = azure.access_token(&mock.api()).await.map_err(|error| error.to_string())?;
+    let token = azure.access_token(&mock.api_client()).await.map_err(|error| error.to_string())?;
     let request = mock.server.take_requests().pop().unwrap();
     assert!(request.uri.starts_with(token.expose()));
     Ok(request)
@@ -66,7 +68,7 @@ async fn the_default_chain_follows_the_environment() {
 }
 
 #[tokio::test]
-async fn each_host_has_its_managed_identity_protocol() {
+async fn managed_identity_protocol_depends_on_the_host_environment() {
     let mock = Mock::start().await;
     let hosted = "IDENTITY_ENDPOINT=$URL/token IDENTITY_HEADER=h";
     let fabric = format!("{hosted} IDENTITY_SERVER_THUMBPRINT=x");
@@ -90,7 +92,7 @@ async fn each_host_has_its_managed_identity_protocol() {
 }
 
 #[tokio::test]
-async fn the_arc_challenge_is_answered_only_from_the_agents_directory() {
+async fn arc_key_files_outside_the_agent_directory_are_rejected() {
     static FILE: OnceLock<String> = OnceLock::new();
     let mock = Mock::start_with_overrides(|request| {
         let mut challenge = status_response(401, "");
@@ -101,11 +103,16 @@ async fn the_arc_challenge_is_answered_only_from_the_agents_directory() {
     })
     .await;
 
-    FILE.set(mock.expand("$DIR/a.key")).unwrap();
+    FILE.set(mock.expand_placeholders("$DIR/a.key")).unwrap();
     mock.write_file("a.key", "key");
     let token = async |directory: &str| {
         let request = Request::get(mock.server.url("/token"));
-        managed::token_from_arc_challenge(&mock.api(), request, Path::new(&mock.expand(directory))).await
+        managed::token_from_arc_challenge(
+            &mock.api_client(),
+            request,
+            Path::new(&mock.expand_placeholders(directory)),
+        )
+        .await
     };
 
     assert_eq!(token("$DIR").await.unwrap().0.expose(), "/token");
@@ -113,22 +120,23 @@ async fn the_arc_challenge_is_answered_only_from_the_agents_directory() {
 }
 
 #[tokio::test]
-async fn a_certificate_signs_an_assertion() {
+async fn certificate_credential_sends_a_signed_assertion() {
     let mock = Mock::start().await;
-    // Certificates are not parsed, only searched for the public key.
+    // Fake certificates suffice, because the client does not parse them and only searches them for
+    // the public key.
     mock.write_file(
         "cert",
-        &(encode_pem("CERTIFICATE", b"issuer") + &encode_pem("CERTIFICATE", public_key())),
+        &(encode_pem("CERTIFICATE", b"issuer") + &encode_pem("CERTIFICATE", test_public_key())),
     );
-    mock.write_file("key", &private_key());
-    let files = ["$DIR/cert", "$DIR/key"].map(|file| mock.expand(file).into()).to_vec();
+    mock.write_file("key", &test_private_key_pem());
+    let files = ["$DIR/cert", "$DIR/key"].map(|file| mock.expand_placeholders(file).into()).to_vec();
     let certificate = Certificate { files, has_password: false, send_chain: true };
 
     let sent =
         recorded_token_request(&mock, Credential::Certificate(certificate.clone()), IDS).await.unwrap();
     let (header, claims) = verify_jwt(&parse_form(&sent)["client_assertion"]);
-    assert_eq!(header["x5t#S256"], URL_SAFE_NO_PAD.encode(digest(&SHA256, public_key())));
-    assert_eq!(header["x5c"], json!([STANDARD.encode(public_key()), STANDARD.encode("issuer")]));
+    assert_eq!(header["x5t#S256"], URL_SAFE_NO_PAD.encode(digest(&SHA256, test_public_key())));
+    assert_eq!(header["x5c"], json!([STANDARD.encode(test_public_key()), STANDARD.encode("issuer")]));
     assert_eq!((&claims["aud"], &claims["sub"]), (&json!(mock.server.url(&sent.uri)), &json!("client")));
 
     let protected = Credential::Certificate(Certificate { has_password: true, ..certificate });

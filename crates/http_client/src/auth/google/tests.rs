@@ -1,7 +1,7 @@
 //! Tests of each kind of Google credentials against a loopback mock.
 
 use super::*;
-use crate::auth::mock::{Mock, parse_form, private_key, verify_jwt};
+use crate::auth::mock::{Mock, parse_form, test_private_key_pem, verify_jwt};
 
 async fn fetch_token_and_project(
     mock: &Mock,
@@ -10,14 +10,14 @@ async fn fetch_token_and_project(
 ) -> Result<String, String> {
     let credentials_file = file.map(|file| {
         mock.write_file("key.json", &file.to_string());
-        mock.expand("$DIR/key.json").into()
+        mock.expand_placeholders("$DIR/key.json").into()
     });
     let google = GoogleIam {
         credentials_file,
         scope: "write",
-        environment: read_environment(&mock.environment(variables)),
+        environment: read_environment(&mock.environment_lookup(variables)),
     };
-    let token = google.access_token(&mock.api()).await;
+    let token = google.access_token(&mock.api_client()).await;
     token.map(|(token, project)| format!("{}{project}", token.expose())).map_err(|error| error.to_string())
 }
 
@@ -53,10 +53,10 @@ async fn default_credentials_are_found_in_order() {
 }
 
 #[tokio::test]
-async fn a_service_account_signs_an_assertion() {
+async fn service_account_credentials_send_a_signed_assertion() {
     let mock = Mock::start().await;
     let mut file = json!({
-        "type": "service_account", "client_email": "a@b", "private_key": private_key(), "private_key_id": "k",
+        "type": "service_account", "client_email": "a@b", "private_key": test_private_key_pem(), "private_key_id": "k",
         "token_uri": "$URL/token",
     });
 

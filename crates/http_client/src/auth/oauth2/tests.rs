@@ -1,12 +1,12 @@
-//! Tests of the grants. Caching and errors are tested with the client.
+//! Tests of the OAuth 2 grant types. Token caching and errors are tested in `client/tests.rs`.
 
 use super::*;
-use crate::auth::mock::{Mock, parse_form, private_key, status_response, verify_jwt};
+use crate::auth::mock::{Mock, parse_form, status_response, test_private_key_pem, verify_jwt};
 use crate::config::TlsConfig;
 use crate::secret::Source;
 use crate::test_server::test_connection_context;
 
-fn test_settings(mock: &Mock) -> OAuth2 {
+fn test_oauth2_settings(mock: &Mock) -> OAuth2 {
     OAuth2 {
         client_id: "me".into(),
         client_secret: Source::Inline(Secret::default()),
@@ -27,7 +27,7 @@ async fn fetch_authorization(settings: &OAuth2) -> String {
 async fn the_jwt_bearer_grant_sends_a_signed_assertion() {
     let mock = Mock::start().await;
     let jwt = JwtGrant {
-        key: Source::Inline(Secret::new(private_key())),
+        key: Source::Inline(Secret::new(test_private_key_pem())),
         key_id: "k".into(),
         algorithm: "RS512".into(),
         issuer: String::new(),
@@ -36,7 +36,7 @@ async fn the_jwt_bearer_grant_sends_a_signed_assertion() {
     };
 
     assert_eq!(
-        fetch_authorization(&OAuth2 { jwt: Some(jwt), ..test_settings(&mock) }).await,
+        fetch_authorization(&OAuth2 { jwt: Some(jwt), ..test_oauth2_settings(&mock) }).await,
         "Bearer /token"
     );
     let request = &mock.server.take_requests()[0];
@@ -53,19 +53,22 @@ async fn the_jwt_bearer_grant_sends_a_signed_assertion() {
 }
 
 #[tokio::test]
-async fn the_grant_type_can_be_replaced_and_the_response_can_be_a_form() {
+async fn custom_grant_type_and_form_encoded_response_are_supported() {
     let mock = Mock::start_with_overrides(|_| {
         Some(status_response(200, "access_token=a%2Fb&token_type=bearer&expires_in=60"))
     })
     .await;
     let endpoint_params = [("grant_type".to_owned(), Secret::new("password"))].into();
-    assert_eq!(fetch_authorization(&OAuth2 { endpoint_params, ..test_settings(&mock) }).await, "Bearer a/b");
+    assert_eq!(
+        fetch_authorization(&OAuth2 { endpoint_params, ..test_oauth2_settings(&mock) }).await,
+        "Bearer a/b"
+    );
     assert_eq!(mock.server.take_requests()[0].body, b"scope=a+b&grant_type=password");
 }
 
 #[tokio::test]
 async fn debug_output_is_unchanged_without_the_jwt_grant() {
-    let shown = format!("{:?}", test_settings(&Mock::start().await));
+    let shown = format!("{:?}", test_oauth2_settings(&Mock::start().await));
     let start = r#"OAuth2 { client_id: "me", client_secret: Inline(), scopes: ["a", "b"], token_url: <secret>, endpoint_params: {}, tls: "#;
     assert!(shown.starts_with(start) && shown.ends_with(" }, proxy: None }"), "{shown}");
 }

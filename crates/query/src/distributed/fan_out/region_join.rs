@@ -1,5 +1,5 @@
-//! Joins the responses of regions, merges series that several of them have recorded, and tracks
-//! where the data came from.
+//! Merges the responses of regions, including series that global rules have recorded in several
+//! regions, and tracks which regions the data came from.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ use crate::federation::provenance::Provenance;
 
 const PARTIAL_RECORDING: &str = "some samples of global rules were recorded while a region was unavailable";
 
-/// The state with which the root of a query joins the responses of regions. For responses of nodes,
-/// it only merges partials.
+/// The state with which the node that received a query merges the responses of regions. Responses
+/// from the nodes of one cluster are merged without region handling.
 #[derive(Clone)]
-pub(super) struct RegionJoin {
-    names: BTreeMap<ShardId, String>,
+pub(super) struct RegionMerger {
+    region_names: BTreeMap<ShardId, String>,
     provenance: Provenance,
     warnings: Option<Warnings>,
     /// Whether the query uses more than the newest sample of a series.
@@ -31,11 +31,13 @@ fn has_range_selector_or_subquery(expr: &Expr) -> bool {
         || expr.children().into_iter().any(has_range_selector_or_subquery)
 }
 
-impl RegionJoin {
+impl RegionMerger {
     pub(super) fn new(fan_out: &FanOut<'_>, groups: &[NodeShards], expr: &Expr, grid: StepGrid) -> Self {
         let shards = groups.iter().filter_map(|(_, shards)| shards.first().copied());
         Self {
-            names: shards.filter_map(|shard| Some((shard, fan_out.reader.region_of_shard(shard)?))).collect(),
+            region_names: shards
+                .filter_map(|shard| Some((shard, fan_out.reader.region_of_shard(shard)?)))
+                .collect(),
             provenance: fan_out
                 .missing_regions
                 .map(|missing_regions| missing_regions.provenance.clone())
@@ -45,27 +47,28 @@ impl RegionJoin {
         }
     }
 
-    /// Merges the `responses` for `parts` into one partial.
+    /// Merges the `responses` for the subexpressions `parts` into one partial result, and records
+    /// which regions had data.
     pub(super) fn merge_responses(
         &self,
         parts: &[Part],
         responses: Vec<FanOutResponse>,
         context: &EvalContext,
     ) -> Result<Partial, QueryError> {
-        if self.names.is_empty() {
+        if self.region_names.is_empty() {
             return merge_partials(parts, responses, context, &context.budget);
         }
 
         let mut merged = Partial::without_series(parts, &context.budget);
         for response in responses {
             let region = match &response {
-                FanOutResponse::Encoded(_, shard) => self.names.get_key_value(shard),
+                FanOutResponse::Encoded(_, shard) => self.region_names.get_key_value(shard),
                 _ => None,
             };
             let mut partial = merge_partials(parts, vec![response], context, &context.budget)?;
             if let Some((shard, name)) = region {
                 partial.set_rank(if self.provenance.is_own_region(name) { 0 } else { shard.0 + 1 });
-                if partial.has_data() {
+                if partial.has_matched_samples() {
                     self.provenance.record_region_with_data(name);
                 }
             }
@@ -74,13 +77,18 @@ impl RegionJoin {
         Ok(merged)
     }
 
-    /// Merges the series of global rules in the partial of all regions.
-    pub(super) fn merge_recorded(&self, partial: &mut Partial) {
-        let Some(gaps) = (!self.names.is_empty()).then(|| partial.merge_recorded()).flatten() else { return };
+    /// Merges the series that global recording rules wrote in several regions, and warns if samples
+    /// were recorded while a region was unavailable. `partial` holds the results of all regions.
+    pub(super) fn merge_global_rule_series(&self, partial: &mut Partial) {
+        let Some(gaps) =
+            (!self.region_names.is_empty()).then(|| partial.merge_global_rule_series()).flatten()
+        else {
+            return;
+        };
         let in_many = if self.reads_ranges { gaps.in_many } else { gaps.in_some_newest };
         self.provenance.set_recorded_gaps(RecordedGaps { in_many, ..gaps });
         if let Some(warnings) = self.warnings.as_ref().filter(|_| !in_many.is_empty()) {
-            warnings.add(PARTIAL_RECORDING);
+            warnings.add_warning(PARTIAL_RECORDING);
         }
     }
 }

@@ -8,35 +8,35 @@ use model::seam::ShardReader;
 use model::{Code, Failure, ShardId};
 use tokio::time::{Instant, timeout};
 
-use super::{FanOut, Outcome};
+use super::{FanOut, RequestOutcome};
 use crate::error::QueryError;
 use crate::federation::missing_regions::Warnings;
 
-/// A query that has waited this long for regions counts as stalled, and is the first to yield its
-/// memory.
+/// A query that has waited this long for regions counts as stalled. Stalled queries are the first
+/// to give up their memory when it is short.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// A fifth of a query's remaining time is reserved for evaluating without a slow region, up to this
-/// limit.
-const MAX_RESERVE: Duration = Duration::from_secs(10);
+/// The maximum time that is reserved for finishing a query without a slow region. Up to this limit,
+/// a fifth of the query's remaining time is reserved.
+const MAX_RESERVED_TIME: Duration = Duration::from_secs(10);
 
 /// How long to wait for a region that can only fill gaps in series recorded by other regions.
 const DISPENSABLE_WAIT: Duration = Duration::from_secs(1);
 
-/// Whether the shards of `reader` represent regions.
-pub(crate) fn has_regions(reader: &dyn ShardReader) -> bool {
+/// Whether `reader` queries whole regions, each of which it presents as a shard.
+pub(crate) fn reads_from_regions(reader: &dyn ShardReader) -> bool {
     reader.region_of_shard(ShardId(0)).is_some()
 }
 
 impl FanOut<'_> {
-    fn may_omit(&self, shards: &[ShardId]) -> bool {
+    fn may_omit_from_result(&self, shards: &[ShardId]) -> bool {
         self.missing_regions.is_some_and(|missing_regions| {
             self.reader.may_omit_shards(shards, missing_regions.is_partial_requested())
         })
     }
 
     /// Strips the trailer with the timeout and the warnings from a region's `response`, forwards
-    /// the warnings, and deducts `elapsed` from the region's remaining time. Returns the bytes that
-    /// were read from another store.
+    /// the warnings, and deducts `elapsed` from the region's remaining time. Returns the number of
+    /// bytes that were fetched from a third-party store.
     pub(super) fn consume_response_trailer(
         &self,
         shards: &[ShardId],
@@ -53,12 +53,12 @@ impl FanOut<'_> {
         *remaining = remaining.saturating_sub(elapsed);
         drop(time_left);
 
-        let Some((lines, store_bytes)) = Warnings::split_off(response) else { return 0 };
+        let Some((lines, store_bytes)) = Warnings::split_off_trailer(response) else { return 0 };
         if let Some(warnings) = self.warnings {
-            lines.lines().for_each(|line| warnings.add(&format!("region {region}: {line}")));
+            lines.lines().for_each(|line| warnings.add_warning(&format!("region {region}: {line}")));
         }
         if let Some(missing_regions) = self.missing_regions {
-            missing_regions.record_warnings(&region, &lines);
+            missing_regions.record_region_warnings(&region, &lines);
         }
         store_bytes
     }
@@ -68,8 +68,8 @@ impl FanOut<'_> {
     pub(super) fn response_deadline(&self, shards: &[ShardId]) -> Instant {
         let now = Instant::now();
         let mut remaining = self.deadline.saturating_duration_since(now);
-        if self.may_omit(shards) {
-            remaining -= (remaining / 5).min(MAX_RESERVE);
+        if self.may_omit_from_result(shards) {
+            remaining -= (remaining / 5).min(MAX_RESERVED_TIME);
         }
         let Some(region) = super::region_name(self.reader, shards) else { return now + remaining };
         if self.missing_regions.is_some_and(|missing_regions| missing_regions.is_dispensable(&region)) {
@@ -83,20 +83,23 @@ impl FanOut<'_> {
     }
 
     /// Returns the outcome of a request that has reached its [`FanOut::response_deadline`].
-    pub(super) fn handle_timeout(&self, shards: Vec<ShardId>) -> Result<Outcome, QueryError> {
+    pub(super) fn handle_request_timeout(&self, shards: Vec<ShardId>) -> Result<RequestOutcome, QueryError> {
         let was_limited = super::region_name(self.reader, &shards)
             .is_some_and(|region| self.time_left.lock().contains_key(&region));
         if was_limited && Instant::now() < self.deadline {
-            return Ok(Outcome::Retry {
+            return Ok(RequestOutcome::Retry {
                 shards,
                 reason: "the query's round trips took longer than the timeout".into(),
             });
         }
-        if self.may_omit(&shards) {
-            return Ok(Outcome::Retry { shards, reason: "no response within the query's timeout".into() });
+        if self.may_omit_from_result(&shards) {
+            return Ok(RequestOutcome::Retry {
+                shards,
+                reason: "no response within the query's timeout".into(),
+            });
         }
 
-        self.budget.time_out();
+        self.budget.mark_timed_out();
         let location = super::region_name(self.reader, &shards).map(|name| format!(" in region {name}"));
         Err(QueryError::Timeout(format!(
             "query timed out in expression evaluation{}",
@@ -105,16 +108,21 @@ impl FanOut<'_> {
     }
 
     /// Returns the outcome of a request that has failed with a non-retryable error.
-    pub(super) fn handle_failure(&self, shards: &[ShardId], failure: Failure) -> Result<Outcome, QueryError> {
+    pub(super) fn handle_request_failure(
+        &self,
+        shards: &[ShardId],
+        failure: Failure,
+    ) -> Result<RequestOutcome, QueryError> {
         let Some(region) = super::region_name(self.reader, shards) else { return Err(failure.into()) };
         let message = format!("region {region} returned an error: {}", failure.message);
-        if let Some(missing_regions) = self.missing_regions.filter(|_| self.may_omit(shards)) {
-            missing_regions.record_missing(region, message);
-            return Ok(Outcome::Omitted);
+        if let Some(missing_regions) = self.missing_regions.filter(|_| self.may_omit_from_result(shards)) {
+            missing_regions.record_missing_region(region, message);
+            return Ok(RequestOutcome::Omitted);
         }
 
         let code = match failure.code {
-            // The query was parsed here, so it is not the user's mistake.
+            // This node has already parsed the query, so a region's `Invalid` error is not the
+            // user's mistake.
             Code::Invalid => Code::Execution,
             code => code,
         };
@@ -125,7 +133,7 @@ impl FanOut<'_> {
     /// regions hold memory in the meantime, which must not block other queries.
     pub(super) async fn await_with_stall_tracking<T>(&self, responses: impl Future<Output = T>) -> T {
         let mut responses = pin!(responses);
-        if has_regions(self.reader) {
+        if reads_from_regions(self.reader) {
             match timeout(STALL_THRESHOLD, &mut responses).await {
                 Ok(result) => return result,
                 Err(_) => self.account.set_stalled(true),

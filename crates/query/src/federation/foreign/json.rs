@@ -7,7 +7,7 @@ use model::{Code, Failure, Matcher};
 use serde::de::{IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// The envelope of every response.
+/// The JSON envelope of every response of the Prometheus HTTP API.
 #[derive(Deserialize)]
 pub(super) struct Envelope<T> {
     pub(super) data: T,
@@ -29,7 +29,8 @@ pub(super) struct ResultSeries {
     values: Vec<(f64, QuotedFloat)>,
     #[serde(default)]
     histograms: Vec<IgnoredAny>,
-    /// An instant query returns `value` or `histogram` instead of the lists above.
+    /// An instant query returns `value` or `histogram` instead of the lists `values` and
+    /// `histograms`.
     value: Option<(f64, QuotedFloat)>,
     histogram: Option<IgnoredAny>,
 }
@@ -40,13 +41,13 @@ impl ResultSeries {
     }
 
     /// Returns the float samples as (timestamp in ms, value).
-    pub(super) fn floats(&self) -> impl Iterator<Item = (i64, f64)> {
+    pub(super) fn float_samples(&self) -> impl Iterator<Item = (i64, f64)> {
         self.values.iter().chain(&self.value).map(|(time, value)| (seconds_to_ms(*time), value.0))
     }
 }
 
-/// A sample's value. It is parsed immediately, since a string for each sample would take several
-/// times the memory.
+/// A sample value, which the API encodes as a JSON string. It is parsed immediately, because a
+/// string for each sample would take several times the memory.
 pub(super) struct QuotedFloat(pub(super) f64);
 
 impl<'de> Deserialize<'de> for QuotedFloat {
@@ -69,11 +70,11 @@ impl Visitor<'_> for QuotedFloatVisitor {
     }
 }
 
-pub(super) fn invalid_response(error: impl fmt::Display) -> Failure {
+pub(super) fn invalid_response_error(error: impl fmt::Display) -> Failure {
     Failure::new(Code::Unavailable, format!("failed to parse the response: {error}"))
 }
 
-pub(super) fn is_legacy_name(name: &str) -> bool {
+pub(super) fn is_legacy_label_name(name: &str) -> bool {
     model::relabel::NameScheme::Legacy.is_valid_label_name(name)
 }
 
@@ -81,7 +82,7 @@ pub(super) fn is_legacy_name(name: &str) -> bool {
 pub(super) fn format_selector(matchers: &[Matcher]) -> String {
     let format_matcher = |matcher: &Matcher| {
         let name = matcher.name();
-        let name = if is_legacy_name(name) { name.to_owned() } else { golang::quote(name) };
+        let name = if is_legacy_label_name(name) { name.to_owned() } else { golang::quote(name) };
         format!("{name}{}{}", matcher.op().as_str(), golang::quote(matcher.value()))
     };
     format!("{{{}}}", matchers.iter().map(format_matcher).collect::<Vec<_>>().join(","))

@@ -1,4 +1,5 @@
-//! Reads the series, labels, exemplars and metadata of one server, with its external labels.
+//! Reads the series, labels, exemplars and metadata of one server of a third-party store, and
+//! applies its external labels.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +9,11 @@ use model::{Exemplar, Failure, Labels, MatchOp, Matcher, MetricKind, MetricMetad
 use serde::Deserialize;
 
 use super::json::{
-    QuotedFloat, format_seconds, format_selector, invalid_response, is_legacy_name, seconds_to_ms,
+    QuotedFloat, format_seconds, format_selector, invalid_response_error, is_legacy_label_name, seconds_to_ms,
 };
-use super::session::{Fields, Session};
+use super::session::{Params, Session};
 use crate::StoreKind;
-use crate::federation::external_labels::matches_all;
+use crate::federation::external_labels::labels_match_all;
 
 #[derive(Deserialize)]
 struct ExemplarsJson {
@@ -38,8 +39,8 @@ struct MetadataJson {
 }
 
 /// Escapes a label name for use in a URL path, as Prometheus expects it.
-fn escape_name(name: &str) -> String {
-    if is_legacy_name(name) {
+fn escape_label_name_for_path(name: &str) -> String {
+    if is_legacy_label_name(name) {
         return name.to_owned();
     }
     let escape = |character: char| match character {
@@ -52,12 +53,13 @@ fn escape_name(name: &str) -> String {
 
 impl Session<'_> {
     /// Returns the request parameters that select the series of `selectors` in `range`.
-    fn selection_fields(&self, selectors: &[Vec<Matcher>], range: TimeRange) -> Fields {
-        let mut fields: Fields =
+    fn series_selection_params(&self, selectors: &[Vec<Matcher>], range: TimeRange) -> Params {
+        let mut fields: Params =
             selectors.iter().map(|matchers| ("match[]", format_selector(matchers))).collect();
         let start = range.after.saturating_add(1);
-        if self.store.kind() == StoreKind::VictoriaMetrics {
-            // Without a start after 1970, VictoriaMetrics searches only the last five minutes.
+        if self.store.store_kind() == StoreKind::VictoriaMetrics {
+            // Without a `start` parameter later than the Unix epoch, VictoriaMetrics searches only
+            // the last five minutes.
             fields.push(("start", format_seconds(start.max(1_000))));
         } else if range.after > TimeRange::ALL.after {
             fields.push(("start", format_seconds(start)));
@@ -68,9 +70,9 @@ impl Session<'_> {
         fields
     }
 
-    fn to_visible_labels(&self, stored: &BTreeMap<String, String>) -> Result<Labels, Failure> {
-        let labels = Labels::from_pairs(stored).map_err(invalid_response)?;
-        Ok(self.profile.without_replica(&self.profile.external.add_to_labels(labels)))
+    fn stored_to_visible_labels(&self, stored: &BTreeMap<String, String>) -> Result<Labels, Failure> {
+        let labels = Labels::from_pairs(stored).map_err(invalid_response_error)?;
+        Ok(self.profile.without_replica_labels(&self.profile.external.add_to_labels(labels)))
     }
 
     /// Fetches the stored label names of the series of `selectors`.
@@ -79,21 +81,24 @@ impl Session<'_> {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Vec<String>, Failure> {
-        Ok(self.call_api(Method::POST, "/api/v1/labels", self.selection_fields(selectors, range)).await?.data)
+        Ok(self
+            .call_api(Method::POST, "/api/v1/labels", self.series_selection_params(selectors, range))
+            .await?
+            .data)
     }
 
-    pub(super) async fn series(
+    pub(super) async fn fetch_series(
         &self,
         matchers: &[Matcher],
         range: TimeRange,
     ) -> Result<Vec<Labels>, Failure> {
-        let fields = self.selection_fields(&self.profile.external.exact_selectors(matchers), range);
+        let fields = self.series_selection_params(&self.profile.external.exact_selectors(matchers), range);
         let parsed =
             self.call_api::<Vec<BTreeMap<String, String>>>(Method::POST, "/api/v1/series", fields).await?;
-        parsed.data.iter().map(|stored| self.to_visible_labels(stored)).collect()
+        parsed.data.iter().map(|stored| self.stored_to_visible_labels(stored)).collect()
     }
 
-    pub(super) async fn label_names(&self, request: &SelectRequest) -> Result<Vec<String>, Failure> {
+    pub(super) async fn fetch_label_names(&self, request: &SelectRequest) -> Result<Vec<String>, Failure> {
         let external = &self.profile.external;
         let mut names = self
             .fetch_stored_label_names(&external.exact_selectors(&request.matchers), request.range)
@@ -101,27 +106,28 @@ impl Session<'_> {
         if !names.is_empty() {
             names.extend(external.iter().map(|(name, _)| name.to_owned()));
         }
-        names.retain(|name| !self.profile.replica_names.contains(name));
+        names.retain(|name| !self.profile.replica_label_names.contains(name));
         Ok(names)
     }
 
-    pub(super) async fn label_values(
+    pub(super) async fn fetch_label_values(
         &self,
         request: &SelectRequest,
         name: &str,
     ) -> Result<Vec<String>, Failure> {
-        if !is_legacy_name(name) && self.store.kind() != StoreKind::Prometheus {
-            // Other stores have no common way to write such a name in a path.
+        if !is_legacy_label_name(name) && self.store.store_kind() != StoreKind::Prometheus {
+            // Stores other than Prometheus have no common way to escape a UTF-8 label name in a URL
+            // path, so the values are taken from the series.
             let mut matchers = request.matchers.clone();
             matchers.extend(Matcher::new(name, MatchOp::NotEqual, ""));
-            let series = self.series(&matchers, request.range).await?;
+            let series = self.fetch_series(&matchers, request.range).await?;
             return Ok(series.iter().filter_map(|labels| labels.get(name).map(str::to_owned)).collect());
         }
 
         let external = &self.profile.external;
         let mut selectors = external.exact_selectors(&request.matchers);
-        let path = format!("/api/v1/label/{}/values", escape_name(name));
-        let fields = self.selection_fields(&selectors, request.range);
+        let path = format!("/api/v1/label/{}/values", escape_label_name_for_path(name));
+        let fields = self.series_selection_params(&selectors, request.range);
         let mut values: Vec<String> = self.call_api(Method::GET, &path, fields).await?.data;
 
         if let Some((_, value)) = external.iter().find(|(external, _)| *external == name) {
@@ -133,8 +139,11 @@ impl Session<'_> {
         Ok(values)
     }
 
-    pub(super) async fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let mut fields = self.selection_fields(&[], request.range);
+    pub(super) async fn fetch_exemplars(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<Vec<SeriesExemplars>, Failure> {
+        let mut fields = self.series_selection_params(&[], request.range);
         fields.push(("query", format_selector(&self.profile.external.superset_selector(&request.matchers))));
         // VictoriaMetrics has no exemplars, and returns null.
         let parsed = self
@@ -142,13 +151,13 @@ impl Session<'_> {
             .await?;
 
         let convert = |exemplar: ExemplarJson| -> Result<Exemplar, Failure> {
-            let labels = Labels::from_pairs(&exemplar.labels).map_err(invalid_response)?;
+            let labels = Labels::from_pairs(&exemplar.labels).map_err(invalid_response_error)?;
             Ok(Exemplar { labels, value: exemplar.value.0, timestamp: seconds_to_ms(exemplar.timestamp) })
         };
         let mut matching = Vec::new();
         for ExemplarsJson { series, exemplars } in parsed.data.into_iter().flatten() {
-            let labels = self.to_visible_labels(&series)?;
-            if matches_all(&request.matchers, &labels) {
+            let labels = self.stored_to_visible_labels(&series)?;
+            if labels_match_all(&request.matchers, &labels) {
                 let exemplars = exemplars.into_iter().map(convert).collect::<Result<_, _>>()?;
                 matching.push(SeriesExemplars { labels, exemplars });
             }
@@ -156,7 +165,7 @@ impl Session<'_> {
         Ok(matching)
     }
 
-    pub(super) async fn metadata(&self, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+    pub(super) async fn fetch_metadata(&self, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
         let fields = Vec::from_iter(family.map(|family| ("metric", family.to_owned())));
         let families: BTreeMap<String, Vec<MetadataJson>> =
             self.call_api(Method::GET, "/api/v1/metadata", fields).await?.data;
@@ -176,8 +185,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_escaped_as_prometheus_expects() {
-        assert_eq!(escape_name("job_name"), "job_name");
-        assert_eq!(escape_name("k8s.pod_name/é"), "U__k8s_2e_pod__name_2f__e9_");
+    fn label_names_are_escaped_as_prometheus_expects() {
+        assert_eq!(escape_label_name_for_path("job_name"), "job_name");
+        assert_eq!(escape_label_name_for_path("k8s.pod_name/é"), "U__k8s_2e_pod__name_2f__e9_");
     }
 }

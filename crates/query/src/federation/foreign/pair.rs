@@ -42,7 +42,8 @@ pub(super) async fn read_all_replicas<T>(
     futures::future::join_all(servers.iter().map(read_one)).await
 }
 
-/// Returns when `server` is no longer worth waiting for, now that another replica has responded.
+/// Completes when the slower `server` is no longer worth waiting for. Called after another replica
+/// has responded.
 async fn wait_for_slower_replica(server: &Server, tenant: &TenantId, started: Instant) {
     let config = &server.link.config;
     let wait = async {
@@ -53,7 +54,8 @@ async fn wait_for_slower_replica(server: &Server, tenant: &TenantId, started: In
             sleep(config.hedge_after).await;
         }
     };
-    // Both outcomes end the wait.
+    // The result is ignored: the wait ends whether the timeout expired or the replica was given up
+    // on.
     timeout_at(started + config.timeout / 2, wait).await.unwrap_or_default();
 }
 

@@ -13,7 +13,7 @@ use promql::ast::{Aggregate, AggregateOp, Expr, ExprKind, Extended, Selector};
 use tokio::time::Instant;
 
 use super::Store;
-use super::json::invalid_response;
+use super::json::invalid_response_error;
 use super::session::Session;
 use crate::{StoreKind, StorePushdown};
 
@@ -34,17 +34,19 @@ const PUSHDOWN_FUNCTIONS: [&str; 14] = [
     "present_over_time",
     "sum_over_time",
 ];
-/// A query that returns 2 with the left-open ranges of Prometheus 3, and 3 on older engines. Thanos
-/// and Mimir do not report the version of their engine.
+/// A query that detects a store's PromQL version: it returns 2 with the left-open ranges of
+/// Prometheus 3, and 3 on older engines. Thanos and Mimir do not report the version of their
+/// engine.
 const ENGINE_PROBE_QUERY: &str = "count_over_time(vector(1)[2s:1s])";
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
-/// Marks the counts that `avg` needs beside the sums. One query returns both, so that they cover the same samples.
+/// The label that marks the counts in the result of a pushed-down `avg`. One query returns both the
+/// sums and the counts, so that they cover the same samples.
 const COUNT_LABEL: &str = "isobar_pushdown_count";
-/// The memory of one group at one step, in bytes.
-const STEP_BYTES: u64 = 20;
+/// The memory in bytes that one aggregation group takes for each step.
+const GROUP_STEP_BYTES: u64 = 20;
 
-/// Returns the only selector of an expression that a store may evaluate, and its range in ms. A
-/// selector without a range depends on the lookback delta.
+/// Returns the only selector of `expr` and its range in ms, or `None` if `expr` cannot be pushed
+/// down to a store. A selector without a range depends on the lookback delta.
 fn find_single_selector(expr: &mut Expr) -> Option<(&mut Selector, Option<i64>)> {
     match &mut expr.kind {
         ExprKind::Selector(selector) => Some((selector, None)),
@@ -68,11 +70,11 @@ fn find_single_selector(expr: &mut Expr) -> Option<(&mut Selector, Option<i64>)>
     }
 }
 
-/// An aggregation that a store may evaluate.
+/// An aggregation over a single selector, which may be pushed down to a third-party store.
 struct SimpleAggregation {
     aggregate: Aggregate,
     selector: Selector,
-    /// The range of the selector, if it is a range selector.
+    /// The range of the selector in ms, if it is a range selector.
     range_ms: Option<i64>,
 }
 
@@ -83,7 +85,8 @@ fn parse_simple_aggregation(text: &str) -> Option<SimpleAggregation> {
     let mut inner = aggregate.expr.clone();
     let (selector, range_ms) = find_single_selector(&mut inner)?;
 
-    // With one metric and no grouping by its name, it does not matter when an engine drops that name.
+    // The selector must name one metric, and the grouping must not use the name. It then does not
+    // matter at which point the store's engine drops the name.
     let is_simple = [Sum, Avg, Min, Max, Count, Group].contains(&aggregate.op)
         && aggregate.grouping.iter().all(|name| name == REGION_LABEL || !name.starts_with("__"))
         && selector
@@ -102,7 +105,7 @@ fn parse_simple_aggregation(text: &str) -> Option<SimpleAggregation> {
 
 impl SimpleAggregation {
     /// Builds the PromQL query for this aggregation over the series of `matchers`.
-    fn to_query(&self, matchers: &[Matcher]) -> String {
+    fn to_promql(&self, matchers: &[Matcher]) -> String {
         let mut aggregate = self.aggregate.clone();
         if let Some((selector, _)) = find_single_selector(&mut aggregate.expr) {
             selector.name.clear();
@@ -130,11 +133,12 @@ impl SimpleAggregation {
     }
 }
 
-fn inexact_error(reason: &str) -> Failure {
+fn inexact_pushdown_error(reason: &str) -> Failure {
     Failure::new(Code::Execution, reason)
 }
 
-/// Converts one result series of [`SimpleAggregation::to_query`] into the values of a group.
+/// Converts one result series of the query from [`SimpleAggregation::to_promql`] into the per-step
+/// values of an aggregation group.
 fn to_group_values(
     labels: &Labels,
     floats: impl Iterator<Item = (i64, f64)>,
@@ -148,9 +152,10 @@ fn to_group_values(
     for (time, value) in floats {
         let step = usize::try_from(time.saturating_sub(grid.start) / grid.step).ok();
         let step = step.filter(|step| *step < grid.count && grid.time_at(*step) == time);
-        let step = step.ok_or_else(|| inexact_error("the store has aligned the query to other steps"))?;
+        let step =
+            step.ok_or_else(|| inexact_pushdown_error("the store has aligned the query to other steps"))?;
         if op == AggregateOp::Avg && value.is_infinite() {
-            return Err(inexact_error("the sum for an average may have overflowed"));
+            return Err(inexact_pushdown_error("the sum for an average may have overflowed"));
         }
         (values[step], members[step]) =
             if is_count { (None, value as u32) } else { (Some(value), u32::from(op != AggregateOp::Avg)) };
@@ -159,8 +164,8 @@ fn to_group_values(
 }
 
 impl Store {
-    /// Evaluates `part` in the store, and adds the region `label` to the groups. Returns `None` if
-    /// the part needs raw series.
+    /// Evaluates the aggregation `part` in the third-party store, and adds the region `label` to
+    /// the resulting groups. Returns `None` if raw series must be fetched instead.
     pub(in crate::federation) fn push_down_aggregation(
         &self,
         part: &Part,
@@ -171,10 +176,11 @@ impl Store {
             return Ok(None);
         };
 
-        let is_enabled = match (self.link.config.pushdown, self.kind()) {
+        let is_enabled = match (self.link.config.pushdown, self.store_kind()) {
             (StorePushdown::Always, _)
             | (StorePushdown::Exact, StoreKind::Prometheus | StoreKind::Thanos) => true,
-            // Most versions ignore the parameter lookback_delta.
+            // Most Mimir versions ignore the `lookback_delta` parameter, so only range selectors
+            // are pushed down.
             (StorePushdown::Exact, StoreKind::Mimir) => simple.range_ms.is_some(),
             _ => false,
         };
@@ -183,7 +189,7 @@ impl Store {
             simple.selector.matchers.iter().all(|matcher| matcher.name() != name || matcher.matches(region));
         if !is_enabled
             || !is_selected
-            || self.link.config.is_pair()
+            || self.link.config.is_prometheus_ha_pair()
             || context.features.type_and_unit_labels
             || context.features.use_start_timestamps
         {
@@ -195,8 +201,8 @@ impl Store {
             session.evaluate_aggregation(&simple, part.grid(), context.lookback_ms).await
         });
         let mut groups = match outcome {
-            Err(failure) if is_rejection(&failure) => {
-                self.record_fallback(&failure.message);
+            Err(failure) if is_query_rejection(&failure) => {
+                self.record_raw_series_fallback(&failure.message);
                 return Ok(None);
             }
             outcome => outcome?.pop().flatten(),
@@ -221,33 +227,36 @@ impl Session<'_> {
         let profile = &self.profile;
         if self.server.link.config.pushdown == StorePushdown::Exact {
             // Thanos's own deduplication skips samples when it switches replicas, and prolongs series that have ended.
-            if !profile.replica_names.is_empty() {
+            if !profile.replica_label_names.is_empty() {
                 return Ok(None);
             }
             if !self.check_engine_compatibility().await? {
-                return Err(inexact_error(
+                return Err(inexact_pushdown_error(
                     "its PromQL differs from that of Prometheus 3; `pushdown: always` accepts that",
                 ));
             }
         }
 
         if profile.external.0.is_none() {
-            return Err(inexact_error("its external labels cannot be read from /api/v1/status/config"));
+            return Err(inexact_pushdown_error(
+                "its external labels cannot be read from /api/v1/status/config",
+            ));
         }
 
         let mut groups = Vec::new();
         for matchers in profile.external.exact_selectors(&simple.selector.matchers) {
-            for group in
-                self.query_groups(simple.to_query(&matchers), simple.aggregate.op, grid, lookback_ms).await?
+            for group in self
+                .query_aggregation_groups(simple.to_promql(&matchers), simple.aggregate.op, grid, lookback_ms)
+                .await?
             {
-                let labels = profile.without_replica(&profile.external.add_to_labels(group.labels));
+                let labels = profile.without_replica_labels(&profile.external.add_to_labels(group.labels));
                 groups.push(GroupValues { labels, ..group });
             }
         }
         Ok(Some(groups))
     }
 
-    async fn query_groups(
+    async fn query_aggregation_groups(
         &self,
         query: String,
         op: AggregateOp,
@@ -257,18 +266,21 @@ impl Session<'_> {
         let parsed =
             self.evaluate_query(query, grid, vec![("lookback_delta", format!("{lookback_ms}ms"))]).await?;
         if let Some(warning) = &parsed.promql_warning {
-            // It may have dropped a group, for mixing floats and histograms, that other regions have too.
-            return Err(inexact_error(warning));
+            // After a PromQL warning the result is not used: the store may have dropped a group
+            // that mixes floats and histograms, and other regions may have that group too.
+            return Err(inexact_pushdown_error(warning));
         }
 
         let mut groups = Vec::new();
         for series in &parsed.data.result {
             if series.has_histograms() {
-                return Err(inexact_error("the query API does not return native histograms exactly"));
+                return Err(inexact_pushdown_error(
+                    "the query API does not return native histograms exactly",
+                ));
             }
-            self.budget.charge_memory(STEP_BYTES * grid.count as u64)?;
-            let labels = Labels::from_pairs(&series.metric).map_err(invalid_response)?;
-            groups.push(to_group_values(&labels, series.floats(), op, grid)?);
+            self.budget.charge_memory(GROUP_STEP_BYTES * grid.count as u64)?;
+            let labels = Labels::from_pairs(&series.metric).map_err(invalid_response_error)?;
+            groups.push(to_group_values(&labels, series.float_samples(), op, grid)?);
         }
         Ok(groups)
     }
@@ -282,17 +294,18 @@ impl Session<'_> {
         }
 
         let second = StepGrid::instant(self.server.link.context.clock.now_ms() / 1_000 * 1_000);
-        let groups =
-            self.query_groups(ENGINE_PROBE_QUERY.to_owned(), AggregateOp::Sum, second, 1_000).await?;
+        let groups = self
+            .query_aggregation_groups(ENGINE_PROBE_QUERY.to_owned(), AggregateOp::Sum, second, 1_000)
+            .await?;
         let is_compatible = groups.first().is_some_and(|group| group.values == [Some(2.0)]);
         *self.server.is_compatible.lock() = Some((Instant::now(), is_compatible));
         Ok(is_compatible)
     }
 }
 
-/// Whether the store rejected only the query, so that raw series may still be available. A proxy
-/// may allow only remote read.
-fn is_rejection(failure: &Failure) -> bool {
+/// Whether the store rejected only the pushed-down query, so that raw series may still be
+/// available. For example, a proxy may allow only remote read.
+fn is_query_rejection(failure: &Failure) -> bool {
     matches!(failure.code, Code::Invalid | Code::Execution) || failure.is_http_rejection()
 }
 
@@ -301,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_simple_aggregations_are_sent() {
+    fn only_simple_aggregations_are_pushed_down() {
         for text in ["sum by (job, __region__) (rate(a[5m] offset 1h) * 8)", "count without (b) (up == 0)"] {
             assert!(parse_simple_aggregation(text).is_some(), "{text}");
         }
@@ -325,7 +338,7 @@ mod tests {
 
         assert_eq!(read(AggregateOp::Sum, (3_500, 7.0)).unwrap().values, [None, Some(7.0)]);
         for point in [(2_000, 7.0), (5_500, 7.0), (3_500, f64::INFINITY)] {
-            assert!(is_rejection(&read(AggregateOp::Avg, point).unwrap_err()), "{point:?}");
+            assert!(is_query_rejection(&read(AggregateOp::Avg, point).unwrap_err()), "{point:?}");
         }
     }
 }

@@ -12,20 +12,20 @@ use http_client::OutboundResponse;
 use model::seam::{SelectRequest, SeriesData, SeriesIter};
 use model::{Code, Failure, Labels, LabelsBuilder, Matcher, StepGrid, TimeRange};
 
-use super::json::{format_selector, invalid_response};
+use super::json::{format_selector, invalid_response_error};
 use super::replica_label::split_by_replica_label;
-use super::session::{Fields, Session};
+use super::session::{Params, Session};
 use crate::StoreKind;
-use crate::federation::download::{Charge, TRUNCATED};
-use crate::federation::external_labels::matches_all;
+use crate::federation::download::{MemoryCharge, TRUNCATED};
+use crate::federation::external_labels::labels_match_all;
 use crate::federation::link::RegionRequest;
 use crate::federation::replicas;
 
 const STREAMED_MEDIA_TYPE: &[u8] = b"application/x-streamed-protobuf";
-/// A label that no series has.
+/// A label name that no series has, used to build a query that selects nothing.
 const ABSENT_LABEL: &str = "isobar_warning_probe";
 
-/// One series of one replica.
+/// One series as one replica returned it: compressed chunks or decoded samples.
 pub(super) enum RawSeries {
     Chunks(ChunkedSeries),
     Samples(SeriesData),
@@ -48,7 +48,9 @@ impl RawSeries {
 
     fn decode(self, range: TimeRange) -> Result<SeriesData, Failure> {
         match self {
-            Self::Chunks(series) => series.decode(MAX_DECODED_CHUNK, range).map_err(invalid_response),
+            Self::Chunks(series) => {
+                series.decode_samples(MAX_DECODED_CHUNK, range).map_err(invalid_response_error)
+            }
             Self::Samples(series) => Ok(series),
         }
     }
@@ -57,7 +59,7 @@ impl RawSeries {
 /// The series that one server returned for a selector, and the memory charged for them.
 pub(super) struct Selection {
     pub(super) series: Vec<RawSeries>,
-    pub(super) charge: Charge,
+    pub(super) charge: MemoryCharge,
 }
 
 /// Iterates over the series of all replicas, merging those with equal labels.
@@ -65,11 +67,11 @@ pub(super) struct MergedSeries {
     /// The series not yet returned, sorted by labels and then by replica preference.
     remaining: Peekable<std::vec::IntoIter<RawSeries>>,
     range: TimeRange,
-    _charges: Vec<Charge>,
+    _charges: Vec<MemoryCharge>,
 }
 
 impl MergedSeries {
-    /// `replicas` are in order of preference.
+    /// Creates an iterator over the series of `replicas`, which are in order of preference.
     pub(super) fn new(replicas: Vec<Selection>, range: TimeRange) -> Self {
         let mut all_series = Vec::new();
         let mut charges = Vec::new();
@@ -90,7 +92,7 @@ impl SeriesIter for MergedSeries {
         };
         *out = preferred.decode(self.range)?;
         while let Some(other) = self.remaining.next_if(|other| *other.labels() == out.labels) {
-            replicas::merge(out, other.decode(self.range)?);
+            replicas::merge_replica_samples(out, other.decode(self.range)?);
         }
         Ok(true)
     }
@@ -105,11 +107,13 @@ impl Session<'_> {
 
         let matchers = self.profile.external.superset_selector(&request.matchers);
         let mut selected = Vec::new();
-        let mut charge = Charge::new(self.budget);
+        let mut charge = MemoryCharge::new(self.budget);
         for read in split_by_replica_label(&matchers, &self.profile.replica) {
-            for mut series in self.read_series(&read.matchers, request.range, &mut charge).await? {
-                series.set_labels(self.profile.without_replica(&read.strip_added_labels(series.labels())));
-                if matches_all(&request.matchers, series.labels()) {
+            for mut series in self.remote_read_series(&read.matchers, request.range, &mut charge).await? {
+                series.set_labels(
+                    self.profile.without_replica_labels(&read.strip_added_labels(series.labels())),
+                );
+                if labels_match_all(&request.matchers, series.labels()) {
                     selected.push(series);
                 }
             }
@@ -119,14 +123,16 @@ impl Session<'_> {
 
     /// Selects series by remote read from a Prometheus that has `remote_read` configured itself.
     async fn select_with_remote_store(&self, request: &SelectRequest) -> Result<Selection, Failure> {
-        // Prometheus would pass a matcher on the replica label to its remote store, and get the series of all replicas.
+        // Matchers on the replica label are removed: Prometheus would pass them to its remote
+        // store, and get the series of all replicas.
         let mut matchers = request.matchers.clone();
         matchers.retain(|matcher| self.profile.replica.get(matcher.name()).is_none());
         let matchers = self.profile.external.superset_selector(&matchers);
 
-        let mut charge = Charge::new(self.budget);
-        let returned = self.read_series(&matchers, request.range, &mut charge).await?;
-        // Listed after the read, so that the list includes every series that was returned.
+        let mut charge = MemoryCharge::new(self.budget);
+        let returned = self.remote_read_series(&matchers, request.range, &mut charge).await?;
+        // Fetch the stored labels after the remote read, so that they include every series that was
+        // returned.
         let stored = self.fetch_stored_labels(&matchers, request.range).await?;
 
         let mut selected = Vec::new();
@@ -136,21 +142,24 @@ impl Session<'_> {
                 selected.push(series);
             }
         }
-        self.collect_warnings(matchers, request.range).await?;
+        self.collect_server_warnings(matchers, request.range).await?;
         Ok(Selection { series: selected, charge })
     }
 
-    async fn read_series(
+    async fn remote_read_series(
         &self,
         matchers: &[Matcher],
         range: TimeRange,
-        charge: &mut Charge,
+        charge: &mut MemoryCharge,
     ) -> Result<Vec<RawSeries>, Failure> {
-        let streamed = remote_read::encode_streamed_request(range, matchers).map_err(invalid_response)?;
+        let streamed =
+            remote_read::encode_streamed_request(range, matchers).map_err(invalid_response_error)?;
         let (response, _body_charge) = match self.send_remote_read(streamed).await {
-            // Prometheus can abort a stream whose range ends within deleted samples.
-            Err(failure) if is_aborted(&failure) => {
-                let unstreamed = remote_read::encode_request(range, matchers).map_err(invalid_response)?;
+            // Prometheus can abort a streamed response whose range ends within deleted samples, so
+            // retry without streaming.
+            Err(failure) if is_aborted_stream(&failure) => {
+                let unstreamed =
+                    remote_read::encode_request(range, matchers).map_err(invalid_response_error)?;
                 self.send_remote_read(unstreamed).await?
             }
             outcome => outcome?,
@@ -158,13 +167,13 @@ impl Session<'_> {
 
         let media_type = response.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
         if media_type.starts_with(STREAMED_MEDIA_TYPE) {
-            parse_frames(&response.body, charge)
+            parse_streamed_response(&response.body, charge)
         } else {
-            self.parse_samples(&response.body, range, charge)
+            self.parse_unstreamed_response(&response.body, range, charge)
         }
     }
 
-    async fn send_remote_read(&self, body: Vec<u8>) -> Result<(OutboundResponse, Charge), Failure> {
+    async fn send_remote_read(&self, body: Vec<u8>) -> Result<(OutboundResponse, MemoryCharge), Failure> {
         let headers = vec![
             (CONTENT_TYPE, HeaderValue::from_static(remote_read::SAMPLES_CONTENT_TYPE)),
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
@@ -182,25 +191,25 @@ impl Session<'_> {
     }
 
     /// Parses the remote read response of a server that does not stream.
-    fn parse_samples(
+    fn parse_unstreamed_response(
         &self,
         body: &[u8],
         range: TimeRange,
-        charge: &mut Charge,
+        charge: &mut MemoryCharge,
     ) -> Result<Vec<RawSeries>, Failure> {
         // The decompressed response and its samples are in memory together for a moment.
-        let mut transient = Charge::new(self.budget);
+        let mut transient = MemoryCharge::new(self.budget);
         let declared_bytes = model::varint::read(body).map_or(0, |(length, _)| length as u32 as usize);
         let limit = self.server.link.context.max_response_bytes;
-        transient.add(2 * declared_bytes.min(limit))?;
+        transient.charge_bytes(2 * declared_bytes.min(limit))?;
 
-        let batch = remote_read::decode_response(body, limit).map_err(invalid_response)?.batch;
+        let batch = remote_read::decode_response(body, limit).map_err(invalid_response_error)?.batch;
         let mut builder = LabelsBuilder::new();
         let mut parsed = Vec::with_capacity(batch.series.len());
         for series in &batch.series {
-            let labels = batch.series_labels(series, &mut builder).map_err(invalid_response)?;
+            let labels = batch.series_labels(series, &mut builder).map_err(invalid_response_error)?;
             let data = SeriesData { labels, ..formats::import::samples_from_batch(&batch, series, range) };
-            charge.add(formats::import::estimate_memory(&data))?;
+            charge.charge_bytes(formats::import::estimate_memory_bytes(&data))?;
             parsed.push(RawSeries::Samples(data));
         }
         Ok(parsed)
@@ -209,22 +218,33 @@ impl Session<'_> {
     /// Collects the server's warnings with a query over the same range that selects nothing. Remote
     /// read has no warnings, so a Prometheus whose own remote store is down silently returns less
     /// data.
-    async fn collect_warnings(&self, mut matchers: Vec<Matcher>, range: TimeRange) -> Result<(), Failure> {
+    async fn collect_server_warnings(
+        &self,
+        mut matchers: Vec<Matcher>,
+        range: TimeRange,
+    ) -> Result<(), Failure> {
         matchers.push(Matcher::equal(ABSENT_LABEL, "1"));
-        self.evaluate_query(range_selector(&matchers, range), StepGrid::instant(range.until), Vec::new())
-            .await?;
+        self.evaluate_query(
+            format_range_selector(&matchers, range),
+            StepGrid::instant(range.until),
+            Vec::new(),
+        )
+        .await?;
         Ok(())
     }
 
     /// Selects series by querying the samples of a range selector.
-    pub(super) async fn select_by_query(&self, request: &SelectRequest) -> Result<Selection, Failure> {
+    pub(super) async fn select_by_range_selector(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<Selection, Failure> {
         let (series, charge) = self.query_samples(request).await?;
-        Ok(self.to_selection(series, charge))
+        Ok(self.selection_without_replica_labels(series, charge))
     }
 
     /// Returns the parameters that make Thanos return each replica separately.
-    pub(super) fn replica_fields(&self) -> Fields {
-        let has_replicas = !self.profile.replica_names.is_empty();
+    pub(super) fn no_dedup_params(&self) -> Params {
+        let has_replicas = !self.profile.replica_label_names.is_empty();
         Vec::from_iter(has_replicas.then(|| ("dedup", "false".to_owned())))
     }
 
@@ -232,10 +252,11 @@ impl Session<'_> {
     pub(super) async fn query_samples(
         &self,
         request: &SelectRequest,
-    ) -> Result<(Vec<SeriesData>, Charge), Failure> {
-        let query = range_selector(&request.matchers, request.range);
-        let parsed =
-            self.evaluate_query(query, StepGrid::instant(request.range.until), self.replica_fields()).await?;
+    ) -> Result<(Vec<SeriesData>, MemoryCharge), Failure> {
+        let query = format_range_selector(&request.matchers, request.range);
+        let parsed = self
+            .evaluate_query(query, StepGrid::instant(request.range.until), self.no_dedup_params())
+            .await?;
 
         let mut results = Vec::with_capacity(parsed.data.result.len());
         for series in parsed.data.result {
@@ -243,15 +264,17 @@ impl Session<'_> {
                 let reason = "the store has native histograms, which its API cannot return exactly";
                 return Err(Failure::new(Code::Unimplemented, reason));
             }
-            let labels = Labels::from_pairs(&series.metric).map_err(invalid_response)?;
+            let labels = Labels::from_pairs(&series.metric).map_err(invalid_response_error)?;
             let mut data = SeriesData { labels, ..SeriesData::default() };
 
-            // Older versions include the sample at the start of the range.
+            // Filter by the time range, because older engines include the sample at the start of
+            // the range.
             for (timestamp, value) in
-                series.floats().filter(|(timestamp, _)| request.range.contains(*timestamp))
+                series.float_samples().filter(|(timestamp, _)| request.range.contains(*timestamp))
             {
-                // VictoriaMetrics stores no other NaN.
-                let is_marker = self.store.kind() == StoreKind::VictoriaMetrics && value.is_nan();
+                // A NaN from VictoriaMetrics is always a staleness marker, because it stores no
+                // other NaN.
+                let is_marker = self.store.store_kind() == StoreKind::VictoriaMetrics && value.is_nan();
                 data.timestamps.push(timestamp);
                 data.values.push(if is_marker { model::stale_nan() } else { value });
             }
@@ -260,30 +283,37 @@ impl Session<'_> {
         Ok((results, parsed.charge))
     }
 
-    /// Removes the replica labels of `replica_series`, so that replicas are merged. The first
-    /// replica by name is preferred.
-    pub(super) fn to_selection(&self, mut replica_series: Vec<SeriesData>, charge: Charge) -> Selection {
+    /// Removes the replica labels from `replica_series`, so that the series of different replicas
+    /// are merged. The replica whose name sorts first is preferred.
+    pub(super) fn selection_without_replica_labels(
+        &self,
+        mut replica_series: Vec<SeriesData>,
+        charge: MemoryCharge,
+    ) -> Selection {
         replica_series.sort_by(|a, b| a.labels.cmp(&b.labels));
         let series = replica_series.into_iter().map(|data| {
-            RawSeries::Samples(SeriesData { labels: self.profile.without_replica(&data.labels), ..data })
+            RawSeries::Samples(SeriesData {
+                labels: self.profile.without_replica_labels(&data.labels),
+                ..data
+            })
         });
         Selection { series: series.collect(), charge }
     }
 }
 
-fn is_aborted(failure: &Failure) -> bool {
+fn is_aborted_stream(failure: &Failure) -> bool {
     failure.message.contains(TRUNCATED)
         || failure.message.contains("connection closed before message completed")
 }
 
-fn range_selector(matchers: &[Matcher], range: TimeRange) -> String {
+fn format_range_selector(matchers: &[Matcher], range: TimeRange) -> String {
     format!("{}[{}ms]", format_selector(matchers), range.until.saturating_sub(range.after))
 }
 
-fn parse_frames(mut body: &[u8], charge: &mut Charge) -> Result<Vec<RawSeries>, Failure> {
+fn parse_streamed_response(mut body: &[u8], charge: &mut MemoryCharge) -> Result<Vec<RawSeries>, Failure> {
     let mut parsed = Vec::new();
-    while let Some((frame, length)) = remote_read::read_frame(body).map_err(invalid_response)? {
-        charge.add(length + frame.len() * size_of::<RawSeries>())?;
+    while let Some((frame, length)) = remote_read::read_frame(body).map_err(invalid_response_error)? {
+        charge.charge_bytes(length + frame.len() * size_of::<RawSeries>())?;
         body = &body[length..];
         for mut series in frame {
             match parsed.last_mut() {
@@ -298,7 +328,7 @@ fn parse_frames(mut body: &[u8], charge: &mut Charge) -> Result<Vec<RawSeries>, 
     if !body.is_empty() {
         // Prometheus appends the text of an error that occurs after the first frame.
         let rest = String::from_utf8_lossy(&body[..body.len().min(200)]);
-        return Err(invalid_response(format!("it ends within a frame: {rest:?}")));
+        return Err(invalid_response_error(format!("it ends within a frame: {rest:?}")));
     }
     Ok(parsed)
 }
@@ -318,13 +348,19 @@ mod tests {
             ..SeriesData::default()
         };
         let mut body = Vec::new();
-        remote_read::put_frames(&mut body, &[("__name__", "up")], &remote_read::encode_chunks(&data), 0, 1);
+        remote_read::write_chunked_frames(
+            &mut body,
+            &[("__name__", "up")],
+            &remote_read::encode_chunks(&data),
+            0,
+            1,
+        );
 
         let budget = QueryBudget::unlimited();
-        let mut charge = Charge::new(&budget);
-        assert!(parse_frames(&body[..body.len() - 1], &mut charge).is_err());
+        let mut charge = MemoryCharge::new(&budget);
+        assert!(parse_streamed_response(&body[..body.len() - 1], &mut charge).is_err());
 
-        let series = parse_frames(&body, &mut charge).unwrap();
+        let series = parse_streamed_response(&body, &mut charge).unwrap();
         assert_eq!(series.len(), 1);
         let mut merged = MergedSeries::new(vec![Selection { series, charge }], TimeRange::ALL);
         let mut out = SeriesData::default();

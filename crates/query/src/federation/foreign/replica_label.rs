@@ -1,8 +1,9 @@
 //! Distinguishes the replica label that Prometheus adds in remote read from a series' own label of
 //! that name.
 //!
-//! A response does not show which of the two a label is. So series with and without their own are read separately. That
-//! does not work on a server with a remote store, whose list of series is consulted instead ([`StoredLabels`]).
+//! A response does not show which of the two a label is, so series with and without their own label
+//! are read separately. That does not work on a server that reads from a remote store; its list of
+//! series is consulted instead ([`StoredLabels`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,9 +13,10 @@ use model::{Code, Failure, Labels, MatchOp, Matcher, TimeRange};
 use super::Store;
 use super::session::Session;
 use crate::Warnings;
-use crate::federation::external_labels::{ExternalLabels, matches_all};
+use crate::federation::external_labels::{ExternalLabels, labels_match_all};
 
-/// The matchers of one remote read, and the replica labels that it adds.
+/// The matchers of one remote read request, and the replica labels that Prometheus adds to its
+/// results.
 pub(super) struct ReplicaRead {
     pub(super) matchers: Vec<Matcher>,
     /// The replica labels that Prometheus adds to the returned series.
@@ -27,13 +29,14 @@ impl ReplicaRead {
     }
 }
 
-/// Removes the labels that `added` has with the same value.
+/// Returns `labels` without those that `added` has with the same value.
 fn remove_equal_labels(labels: &Labels, added: &Labels) -> Labels {
     labels.filter_by_name(|name| added.get(name).is_none_or(|value| labels.get(name) != Some(value)))
 }
 
-/// Splits `matchers` into reads that together return each selected series once, and possibly
-/// others, on a server with the external labels `replica`.
+/// Splits `matchers` into remote read requests that together return each selected series exactly
+/// once, and possibly other series. `replica` holds the server's external labels that name the
+/// replica.
 pub(super) fn split_by_replica_label(matchers: &[Matcher], replica: &Labels) -> Vec<ReplicaRead> {
     let mut reads = vec![ReplicaRead { matchers: matchers.to_vec(), added: Labels::empty() }];
     for (name, value) in replica.iter() {
@@ -46,7 +49,8 @@ pub(super) fn split_by_replica_label(matchers: &[Matcher], replica: &Labels) -> 
                 reads.push(ReplicaRead { matchers, added: read.added.with_label(name, value) });
             }
 
-            // Prometheus takes an equality with its external label to mean the series without that label.
+            // Prometheus interprets an equality matcher on its own external label as selecting the
+            // series without that label, so such a matcher is removed.
             read.matchers.retain(|matcher| {
                 (matcher.name(), matcher.op(), matcher.value()) != (name, MatchOp::Equal, value)
             });
@@ -60,8 +64,8 @@ pub(super) fn split_by_replica_label(matchers: &[Matcher], replica: &Labels) -> 
 /// The labels that series have on a server, without the replica labels that remote read adds.
 pub(super) struct StoredLabels {
     replica: Labels,
-    /// The stored label sets for each label set in a response. Empty if no series has a replica
-    /// label with the server's value.
+    /// Maps each label set that a remote read may return to the stored label sets that produce it.
+    /// Empty if no series has a replica label with the server's value.
     by_returned: BTreeMap<Labels, BTreeSet<Labels>>,
 }
 
@@ -75,14 +79,14 @@ impl StoredLabels {
         Self { replica: replica.clone(), by_returned }
     }
 
-    /// Returns the stored labels of a `returned` series, if `matchers` select it. Fails if it could
-    /// be either of two series.
+    /// Returns the stored labels of a series that remote read `returned`, if `matchers` select it.
+    /// Fails if two stored series produce the returned labels.
     pub(super) fn resolve_returned_labels(
         &self,
         returned: &Labels,
         matchers: &[Matcher],
     ) -> Result<Option<Labels>, Failure> {
-        let is_selected = |labels: &Labels| matches_all(matchers, labels);
+        let is_selected = |labels: &Labels| labels_match_all(matchers, labels);
         let Some(stored) = self.by_returned.get(returned) else {
             return Ok(Some(remove_equal_labels(returned, &self.replica)).filter(is_selected));
         };
@@ -109,19 +113,24 @@ impl Session<'_> {
         range: TimeRange,
     ) -> Result<StoredLabels, Failure> {
         let replica = &self.profile.replica;
-        let with_own =
+        let own_label_selectors =
             replica.iter().map(|(name, value)| [matchers, &[Matcher::equal(name, value)]].concat());
-        let with_own: Vec<_> = with_own.collect();
+        let own_label_selectors: Vec<_> = own_label_selectors.collect();
 
-        // Prometheus looks up label names in its own storage only, which is cheap, and always warns of that.
+        // Prometheus looks up label names in its local storage only, which is cheap. It always
+        // warns about that, so these warnings are discarded.
         let store = Store { warnings: Some(Warnings::default()), ..self.store.clone() };
         let local = Session { store: &store, profile: Arc::clone(&self.profile), ..*self };
-        // That lookup misses the labels in a remote store, which each server of a pair would remove from other series.
-        let needs_list = self.profile.has_unfiltered_remote_read && self.store.servers.len() > 1;
-        let may_have_own = !with_own.is_empty()
-            && (needs_list || !local.fetch_stored_label_names(&with_own, range).await?.is_empty());
+        // The label name lookup misses replica labels in a remote store, which each server of a
+        // pair would then remove from different series. In that case the full list of series is
+        // needed.
+        let needs_series_list = self.profile.has_unfiltered_remote_read && self.store.servers.len() > 1;
+        let may_have_own_replica_label = !own_label_selectors.is_empty()
+            && (needs_series_list
+                || !local.fetch_stored_label_names(&own_label_selectors, range).await?.is_empty());
 
-        let series = if may_have_own { self.series(matchers, range).await? } else { Vec::new() };
+        let series =
+            if may_have_own_replica_label { self.fetch_series(matchers, range).await? } else { Vec::new() };
         Ok(StoredLabels::new(replica, series))
     }
 }

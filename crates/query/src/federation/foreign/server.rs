@@ -1,4 +1,4 @@
-//! One server of a store, and its configuration as reported by its status API.
+//! One server of a third-party store, and its configuration as reported by its status API.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,27 +14,29 @@ use tokio::time::Instant;
 
 use super::json::Envelope;
 use crate::federation::external_labels::ExternalLabels;
-use crate::federation::identity::Identity;
+use crate::federation::identity::RegionIdentity;
 use crate::federation::link::{Link, RegionRequest};
 use crate::{StoreKind, StorePushdown};
 
-/// How long a [`Profile`] is cached.
+/// How long a server's configuration ([`Profile`]) is cached.
 const PROFILE_MAX_AGE: Duration = Duration::from_secs(10);
-/// How long the status of a region waits for the configuration of a server.
+/// How long a status request for a region waits for the configuration of one of its servers.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The replica label in Thanos's documentation. Targets use the name too, so it counts only as an external label of a pair.
+/// The replica label that Thanos's documentation uses. Targets use the same name, so it counts as a
+/// replica label only when it is an external label of a Prometheus HA pair.
 const THANOS_REPLICA_LABEL: &str = "replica";
 
-/// One replica of a pair, or all endpoints of any other store.
+/// One replica of a Prometheus HA pair, or all endpoints of any other third-party store.
 pub(super) struct Server {
     pub(super) link: Arc<Link>,
     /// The index of the server in its store.
     position: usize,
     /// The identity of the server's region.
-    identity: Arc<Identity>,
-    /// The cached profile, and when it was read.
+    identity: Arc<RegionIdentity>,
+    /// The server's cached configuration, and the time at which it was read.
     profile: Mutex<Option<(Instant, Arc<Profile>)>>,
-    /// Whether the server evaluates as Prometheus 3 does, and when that was checked.
+    /// Whether the server evaluates PromQL as Prometheus 3 does, and the time at which that was
+    /// checked.
     pub(super) is_compatible: Mutex<Option<(Instant, bool)>>,
     /// Whether the last read skipped this server, because it took much longer than another replica.
     pub(super) is_lagging: AtomicBool,
@@ -44,13 +46,16 @@ pub(super) struct Server {
 pub(super) struct Profile {
     /// The external labels that are added to the server's series.
     pub(super) external: ExternalLabels,
-    /// The external labels that name the replica. Only remote read adds them, and they are removed again.
+    /// The external labels that identify the replica. Prometheus adds them only to remote read
+    /// responses, from which they are removed again.
     pub(super) replica: Labels,
-    /// Labels that name a replica, and are removed whatever their value.
-    pub(super) replica_names: Vec<String>,
+    /// The names of labels that identify a replica, and are removed from series whatever their
+    /// value.
+    pub(super) replica_label_names: Vec<String>,
     /// Whether the server itself reads from remote stores.
     pub(super) has_remote_read: bool,
-    /// Whether series from one of its remote stores keep their replica label.
+    /// Whether the server has a `remote_read` entry with `filter_external_labels` disabled, whose
+    /// series therefore keep their replica label.
     pub(super) has_unfiltered_remote_read: bool,
 }
 
@@ -59,15 +64,15 @@ impl Profile {
         Self {
             external: ExternalLabels::empty(),
             replica: Labels::empty(),
-            replica_names: Vec::new(),
+            replica_label_names: Vec::new(),
             has_remote_read: false,
             has_unfiltered_remote_read: false,
         }
     }
 
-    /// Returns `labels` without the [`Self::replica_names`].
-    pub(super) fn without_replica(&self, labels: &Labels) -> Labels {
-        labels.filter_by_name(|name| self.replica_names.iter().all(|replica| replica != name))
+    /// Returns `labels` without the replica labels that [`Self::replica_label_names`] lists.
+    pub(super) fn without_replica_labels(&self, labels: &Labels) -> Labels {
+        labels.filter_by_name(|name| self.replica_label_names.iter().all(|replica| replica != name))
     }
 }
 
@@ -87,7 +92,7 @@ struct RuntimeInfo {
 }
 
 impl Server {
-    pub(super) fn new(link: Arc<Link>, position: usize, identity: &Arc<Identity>) -> Self {
+    pub(super) fn new(link: Arc<Link>, position: usize, identity: &Arc<RegionIdentity>) -> Self {
         Self {
             link,
             position,
@@ -98,12 +103,12 @@ impl Server {
         }
     }
 
-    pub(super) fn url(&self) -> String {
+    pub(super) fn redacted_url(&self) -> String {
         self.identity.redacted_url(self.position)
     }
 
-    /// Returns the server's profile, reading it again if the cached one has expired. Fails if the
-    /// server does not respond.
+    /// Returns the server's configuration profile, fetching it again if the cached one has expired.
+    /// Fails if the server does not respond.
     pub(super) async fn load_profile(&self, tenant: &TenantId) -> Result<Arc<Profile>, Failure> {
         let cached = self.profile.lock().clone();
         let previous = match cached {
@@ -117,7 +122,8 @@ impl Server {
             _ => Some(Profile::without_special_labels()),
         };
 
-        // A server that is starting returns errors. Its series must keep their labels meanwhile.
+        // A server that is starting returns errors. The previous profile is kept meanwhile, so that
+        // its series keep their labels.
         let Some(profile) = profile.map(Arc::new).or(previous) else {
             return Ok(Arc::new(self.fallback_profile()));
         };
@@ -125,26 +131,29 @@ impl Server {
         Ok(profile)
     }
 
-    /// Returns the profile for a server that does not expose its configuration.
+    /// Returns the default configuration profile for a server that does not expose its
+    /// configuration.
     fn fallback_profile(&self) -> Profile {
         if self.link.config.kind != StoreKind::Prometheus {
             return Profile::without_special_labels();
         }
         let config = self.identity.config();
-        let replica_names = config.ha.replica_labels().filter(|_| config.is_pair()).map(str::to_owned);
+        let replica_names =
+            config.ha.replica_labels().filter(|_| config.is_prometheus_ha_pair()).map(str::to_owned);
         Profile {
             external: ExternalLabels(None),
-            replica_names: replica_names.collect(),
+            replica_label_names: replica_names.collect(),
             ..Profile::without_special_labels()
         }
     }
 
-    /// Reads the profile of a Prometheus. Returns `None` on a transient error.
+    /// Fetches the configuration profile of a Prometheus from its status API. Returns `None` on a
+    /// transient error.
     async fn fetch_prometheus_profile(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
         let yaml = match self.fetch_status::<Configuration>(tenant, "/api/v1/status/config").await? {
-            Status::Available(configuration) => configuration.yaml,
-            Status::Hidden => return Ok(Some(self.fallback_profile())),
-            Status::Failing => return Ok(None),
+            StatusResponse::Available(configuration) => configuration.yaml,
+            StatusResponse::Hidden => return Ok(Some(self.fallback_profile())),
+            StatusResponse::Failing => return Ok(None),
         };
         let ExternalLabels(Some(external)) = ExternalLabels::from_config(&yaml) else {
             return Ok(Some(self.fallback_profile()));
@@ -152,15 +161,15 @@ impl Server {
 
         let visible = external.filter_by_name(|name| !self.is_replica_label(name));
         let process = match self.fetch_status::<RuntimeInfo>(tenant, "/api/v1/status/runtimeinfo").await? {
-            Status::Available(info) => Some(format!("{} {}", info.start_time, info.directory)),
-            Status::Hidden | Status::Failing => None,
+            StatusResponse::Available(info) => Some(format!("{} {}", info.start_time, info.directory)),
+            StatusResponse::Hidden | StatusResponse::Failing => None,
         };
-        self.identity.record_prometheus(self.position, visible.clone(), process);
+        self.identity.record_prometheus_identity(self.position, visible.clone(), process);
 
         Ok(Some(Profile {
             external: ExternalLabels(Some(visible)),
             replica: external.filter_by_name(|name| self.is_replica_label(name)),
-            replica_names: Vec::new(),
+            replica_label_names: Vec::new(),
             has_remote_read: remote_read_lines(&yaml).next().is_some(),
             has_unfiltered_remote_read: has_unfiltered_remote_read(&yaml),
         }))
@@ -171,32 +180,39 @@ impl Server {
     fn is_replica_label(&self, name: &str) -> bool {
         let config = self.identity.config();
         let is_listed = config.ha.replica_labels().any(|replica| replica == name);
-        if config.is_pair() {
+        if config.is_prometheus_ha_pair() {
             is_listed || name == THANOS_REPLICA_LABEL && config.ha.replica_label.is_none()
         } else {
             is_listed && config.ha.enabled
         }
     }
 
-    /// Reads the profile of a Thanos querier. Returns `None` on a transient error.
+    /// Fetches the configuration profile of a Thanos querier from its status API. Returns `None` on
+    /// a transient error.
     async fn fetch_thanos_profile(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
-        let list = match self.fetch_flag(tenant, "query.replica-label").await? {
-            Status::Available(list) => list,
-            Status::Hidden => String::new(),
-            Status::Failing => return Ok(None),
+        let list = match self.fetch_command_line_flag(tenant, "query.replica-label").await? {
+            StatusResponse::Available(list) => list,
+            StatusResponse::Hidden => String::new(),
+            StatusResponse::Failing => return Ok(None),
         };
         let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
         Ok(Some(Profile {
-            replica_names: names.map(str::to_owned).collect(),
+            replica_label_names: names.map(str::to_owned).collect(),
             ..Profile::without_special_labels()
         }))
     }
 
-    async fn fetch_flag(&self, tenant: &TenantId, name: &str) -> Result<Status<String>, Failure> {
+    async fn fetch_command_line_flag(
+        &self,
+        tenant: &TenantId,
+        name: &str,
+    ) -> Result<StatusResponse<String>, Failure> {
         Ok(match self.fetch_status::<BTreeMap<String, String>>(tenant, "/api/v1/status/flags").await? {
-            Status::Available(mut flags) => flags.remove(name).map_or(Status::Hidden, Status::Available),
-            Status::Hidden => Status::Hidden,
-            Status::Failing => Status::Failing,
+            StatusResponse::Available(mut flags) => {
+                flags.remove(name).map_or(StatusResponse::Hidden, StatusResponse::Available)
+            }
+            StatusResponse::Hidden => StatusResponse::Hidden,
+            StatusResponse::Failing => StatusResponse::Failing,
         })
     }
 
@@ -205,15 +221,15 @@ impl Server {
         &self,
         tenant: &TenantId,
         path: &str,
-    ) -> Result<Status<T>, Failure> {
+    ) -> Result<StatusResponse<T>, Failure> {
         let request = RegionRequest { path, is_path_optional: true, ..RegionRequest::default() };
         match self.link.fetch_body(tenant, &request).await {
             Ok(body) => Ok(serde_json::from_slice::<Envelope<T>>(&body)
-                .map_or(Status::Hidden, |envelope| Status::Available(envelope.data))),
+                .map_or(StatusResponse::Hidden, |envelope| StatusResponse::Available(envelope.data))),
             Err(failure) if failure.code != Code::Unavailable || failure.is_http_rejection() => {
-                Ok(Status::Hidden)
+                Ok(StatusResponse::Hidden)
             }
-            Err(failure) if failure.http_status.is_some() => Ok(Status::Failing),
+            Err(failure) if failure.http_status.is_some() => Ok(StatusResponse::Failing),
             Err(failure) => Err(failure),
         }
     }
@@ -227,19 +243,20 @@ impl Server {
             if profile.external.0.is_none() {
                 findings.push(format!(
                     "{} does not show /api/v1/status/config, so it evaluates no aggregations and fills no gaps",
-                    self.url()
+                    self.redacted_url()
                 ));
             }
 
             let config = self.identity.config();
-            if config.is_pair() && config.pushdown == StorePushdown::Always {
+            if config.is_prometheus_ha_pair() && config.pushdown == StorePushdown::Always {
                 findings
                     .push("`pushdown: always` has no effect on a pair, which returns raw series".to_owned());
             }
 
             let has_flags = matches!(self.link.config.kind, StoreKind::Prometheus | StoreKind::Thanos);
             if has_flags
-                && let Ok(Status::Available(text)) = self.fetch_flag(tenant, "query.lookback-delta").await
+                && let Ok(StatusResponse::Available(text)) =
+                    self.fetch_command_line_flag(tenant, "query.lookback-delta").await
                 && let Ok(store_lookback_ms) = parse_duration(&text)
                 && store_lookback_ms > lookback_ms
             {
@@ -253,7 +270,8 @@ impl Server {
             Some(findings)
         };
 
-        // An unresponsive server is reported by the status probes instead.
+        // A timeout yields no findings, because the status probes already report an unresponsive
+        // server.
         tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await.ok().flatten().unwrap_or_default()
     }
 }
@@ -271,11 +289,11 @@ fn has_unfiltered_remote_read(yaml: &str) -> bool {
     count("filter_external_labels: true") < count("- url:")
 }
 
-/// The response of a path of the status API.
-enum Status<T> {
+/// The outcome of a request to a server's status API.
+enum StatusResponse<T> {
     Available(T),
-    /// The server or a proxy lacks the path, or denies access.
+    /// The server or a proxy does not have this status path, or denies access to it.
     Hidden,
-    /// A transient error.
+    /// The status request failed with a transient error.
     Failing,
 }

@@ -1,4 +1,5 @@
-//! The requests of one read to one server: compressed, charged to the query's memory, and with their warnings passed on.
+//! Sends the HTTP requests of one read to one server of a third-party store. Responses are
+//! compressed and charged to the query's memory, and their warnings are passed on.
 
 use std::io::{BufReader, Read};
 use std::sync::Arc;
@@ -12,22 +13,23 @@ use model::{Code, Failure, StepGrid, TenantId};
 use serde::de::DeserializeOwned;
 
 use super::Store;
-use super::json::{Envelope, Matrix, format_seconds, invalid_response};
+use super::json::{Envelope, Matrix, format_seconds, invalid_response_error};
 use super::server::{Profile, Server};
-use crate::federation::download::{Charge, ChargingReader, is_gzipped};
+use crate::federation::download::{ChargingReader, MemoryCharge, is_gzipped};
 use crate::federation::link::RegionRequest;
 use crate::federation::missing_regions::{PROMQL_INFO, PROMQL_WARNING};
 
-/// The content type of requests, which all stores accept.
+/// The content type of API requests. All supported stores accept form encoding.
 const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
-/// JSON is decompressed and charged in pieces of this size.
-const PIECE_BYTES: usize = 64 << 10;
+/// The size in bytes of the chunks in which a JSON response is decompressed and charged to the
+/// query's memory.
+const JSON_CHUNK_BYTES: usize = 64 << 10;
 /// Substrings of the errors that Thanos Query returns when one of its stores is down, and when all
 /// are.
 const THANOS_OUTAGES: [&str; 2] = ["rpc error: code = Unavailable", "No StoreAPIs available"];
 
-/// The parameters of a request.
-pub(super) type Fields = Vec<(&'static str, String)>;
+/// The form or query string parameters of an API request, as (name, value) pairs.
+pub(super) type Params = Vec<(&'static str, String)>;
 
 pub(super) struct Session<'s> {
     pub(super) store: &'s Store,
@@ -37,13 +39,13 @@ pub(super) struct Session<'s> {
     pub(super) budget: &'s Arc<QueryBudget>,
 }
 
-/// The `data` of a response.
-pub(super) struct Parsed<T> {
+/// The parsed `data` field of an API response, with its PromQL warning and memory charge.
+pub(super) struct ParsedResponse<T> {
     pub(super) data: T,
     /// The first warning of the store's PromQL engine.
     pub(super) promql_warning: Option<String>,
     /// The memory charged for `data`, estimated as the length of the JSON.
-    pub(super) charge: Charge,
+    pub(super) charge: MemoryCharge,
 }
 
 impl Session<'_> {
@@ -51,11 +53,12 @@ impl Session<'_> {
     pub(super) async fn send_request(
         &self,
         request: RegionRequest<'_>,
-    ) -> Result<(OutboundResponse, Charge), Failure> {
+    ) -> Result<(OutboundResponse, MemoryCharge), Failure> {
         let request = RegionRequest { budget: Some(self.budget), ..request };
-        let response = self.server.link.request(self.tenant, &request).await.map_err(classify_outage)?;
-        let mut charge = Charge::new(self.budget);
-        charge.add(response.body.len())?;
+        let response =
+            self.server.link.send_to_region(self.tenant, &request).await.map_err(reclassify_thanos_outage)?;
+        let mut charge = MemoryCharge::new(self.budget);
+        charge.charge_bytes(response.body.len())?;
         Ok((response, charge))
     }
 
@@ -65,9 +68,9 @@ impl Session<'_> {
         &self,
         method: Method,
         path: &str,
-        mut fields: Fields,
-    ) -> Result<Parsed<T>, Failure> {
-        // Makes a store return an error rather than incomplete results.
+        mut fields: Params,
+    ) -> Result<ParsedResponse<T>, Failure> {
+        // `partial_response=false` makes a store return an error rather than incomplete results.
         fields.push(("partial_response", "false".to_owned()));
         let form = fields.iter().map(|(name, value)| format!("{name}={}", golang::query_escape(value)));
         let form = form.collect::<Vec<_>>().join("&");
@@ -85,7 +88,7 @@ impl Session<'_> {
             RegionRequest { method, path: &path, headers, body: body.into(), ..RegionRequest::default() };
         let (response, _body_charge) = self.send_request(request).await?;
 
-        let mut charge = Charge::new(self.budget);
+        let mut charge = MemoryCharge::new(self.budget);
         let envelope: Envelope<T> = parse_json_body(&response, &mut charge)?;
         if envelope.is_partial {
             return Err(Failure::new(Code::Unavailable, "some parts of the store are unavailable"));
@@ -96,11 +99,11 @@ impl Session<'_> {
             if warning.starts_with(PROMQL_WARNING) {
                 promql_warning.get_or_insert(warning);
             } else if !warning.starts_with(PROMQL_INFO) {
-                // Thanos lists infos among its warnings.
+                // Thanos lists PromQL info annotations among its warnings; those are not passed on.
                 self.store.report_warning(&warning);
             }
         }
-        Ok(Parsed { data: envelope.data, promql_warning, charge })
+        Ok(ParsedResponse { data: envelope.data, promql_warning, charge })
     }
 
     /// Evaluates `query` in the store, with the additional parameters `fields`.
@@ -108,9 +111,9 @@ impl Session<'_> {
         &self,
         query: String,
         grid: StepGrid,
-        mut fields: Fields,
-    ) -> Result<Parsed<Matrix>, Failure> {
-        // Without the resolution, Thanos may read downsampled blocks.
+        mut fields: Params,
+    ) -> Result<ParsedResponse<Matrix>, Failure> {
+        // Without `max_source_resolution`, Thanos may read downsampled blocks.
         fields.extend([("query", query), ("max_source_resolution", "0s".to_owned())]);
         if grid.count == 1 {
             fields.push(("time", format_seconds(grid.start)));
@@ -125,8 +128,9 @@ impl Session<'_> {
     }
 }
 
-/// Thanos reports a store that it cannot reach as an error of the query, although a retry can succeed.
-fn classify_outage(failure: Failure) -> Failure {
+/// Reclassifies a failure as `Unavailable` if Thanos could not reach a store. Thanos reports that
+/// as a query error, although a retry can succeed.
+fn reclassify_thanos_outage(failure: Failure) -> Failure {
     let is_outage = THANOS_OUTAGES.iter().any(|text| failure.message.contains(text));
     if is_outage { Failure { code: Code::Unavailable, ..failure } } else { failure }
 }
@@ -134,15 +138,15 @@ fn classify_outage(failure: Failure) -> Failure {
 /// Parses the JSON while it is decompressed, so that its text is never in memory as a whole.
 fn parse_json_body<T: DeserializeOwned>(
     response: &OutboundResponse,
-    charge: &mut Charge,
+    charge: &mut MemoryCharge,
 ) -> Result<T, Failure> {
     let body = response.body.as_slice();
     let reader: Box<dyn Read> =
         if is_gzipped(response) { Box::new(MultiGzDecoder::new(body)) } else { Box::new(body) };
     let mut reader = ChargingReader { reader, charge, failure: None };
 
-    let parsed = serde_json::from_reader(BufReader::with_capacity(PIECE_BYTES, &mut reader));
-    parsed.map_err(|error| reader.failure.unwrap_or_else(|| invalid_response(error)))
+    let parsed = serde_json::from_reader(BufReader::with_capacity(JSON_CHUNK_BYTES, &mut reader));
+    parsed.map_err(|error| reader.failure.unwrap_or_else(|| invalid_response_error(error)))
 }
 
 #[cfg(test)]
@@ -155,7 +159,7 @@ mod tests {
 
     #[test]
     fn outage_behind_thanos_is_classified_as_unavailable() {
-        let code = |error| classify_outage(Failure::new(Code::Execution, error)).code;
+        let code = |error| reclassify_thanos_outage(Failure::new(Code::Execution, error)).code;
         assert_eq!(code("expanding series: proxy Series(): No StoreAPIs available"), Code::Unavailable);
         assert_eq!(
             code("fetch series: rpc error: code = Unavailable desc = connection error"),
@@ -172,12 +176,15 @@ mod tests {
         let response = OutboundResponse { status: 200, headers, body: encoder.finish().unwrap() };
 
         let enough = QueryBudget::new(2_000_000);
-        assert_eq!(parse_json_body::<Vec<u8>>(&response, &mut Charge::new(&enough)).unwrap().len(), 500_001);
+        assert_eq!(
+            parse_json_body::<Vec<u8>>(&response, &mut MemoryCharge::new(&enough)).unwrap().len(),
+            500_001
+        );
 
         let small = QueryBudget::new(100_000);
-        let failure = parse_json_body::<Vec<u8>>(&response, &mut Charge::new(&small)).unwrap_err();
+        let failure = parse_json_body::<Vec<u8>>(&response, &mut MemoryCharge::new(&small)).unwrap_err();
         assert_eq!(failure.code, Code::TooMany);
-        assert!(small.peak_bytes() <= 100_000 + PIECE_BYTES as u64);
+        assert!(small.peak_bytes() <= 100_000 + JSON_CHUNK_BYTES as u64);
         assert_eq!(small.used_bytes(), 0);
     }
 }

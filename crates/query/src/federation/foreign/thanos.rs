@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use model::seam::{SelectRequest, SeriesData};
 use model::{Failure, Labels, StepGrid};
 
-use super::json::{format_selector, invalid_response};
+use super::json::{format_selector, invalid_response_error};
 use super::raw::Selection;
 use super::session::Session;
 
@@ -22,13 +22,15 @@ const MAX_STEPS: i64 = 10_000;
 struct Gap {
     /// The timestamp of the sample before the gap.
     after: i64,
-    /// The last millisecond of the gap.
+    /// The timestamp of the last millisecond of the gap in the series.
     until: i64,
-    /// When the next sample was due, if the interval is known.
+    /// The time at which the next sample was expected, if the sample interval of the series is
+    /// known.
     expected_at: Option<i64>,
 }
 
-/// Returns the gaps of `data`, including one at the end of a range that lasts until `end`.
+/// Returns the periods in which the series `data` lacks an expected sample, including one between
+/// its last sample and `end`.
 fn find_gaps(data: &SeriesData, end: i64) -> impl Iterator<Item = Gap> {
     data.timestamps.iter().enumerate().filter_map(move |(index, &after)| {
         let interval = index.checked_sub(1).map(|before| after - data.timestamps[before]);
@@ -46,19 +48,22 @@ fn find_gaps(data: &SeriesData, end: i64) -> impl Iterator<Item = Gap> {
     })
 }
 
-/// Returns evaluation times that cover the beginning of every gap, or `None` if there are no gaps.
+/// Returns evaluation times that cover the beginning of every gap in `series`, or `None` if there
+/// are no gaps.
 fn grid_over_gaps(series: &[SeriesData], end: i64) -> Option<StepGrid> {
     let spans = series.iter().flat_map(|data| find_gaps(data, end));
     let spans = spans.map(|gap| (gap.after + 1, gap.until.min(gap.after + WINDOW_MS - 1)));
     let (first, last) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
 
-    // The grid ends exactly at `last`, which is the evaluation time of an instant query.
+    // The grid is aligned to end exactly at `last`, which for an instant query is its evaluation
+    // time.
     let step = MIN_STEP_MS.max((last - first) / MAX_STEPS + 1);
     Some(StepGrid::range(last - (last - first) / step * step, last, step))
 }
 
-/// Adds a marker to each gap of `data` that contains one of the ascending `stale_times`.
-fn add_markers(data: &mut SeriesData, stale_times: &[i64], end: i64) {
+/// Adds a staleness marker to each gap in the series `data` that contains one of the ascending
+/// `stale_times`.
+fn add_staleness_markers(data: &mut SeriesData, stale_times: &[i64], end: i64) {
     let mut markers = SeriesData::default();
     for gap in find_gaps(data, end) {
         let first_inside = stale_times.get(stale_times.partition_point(|time| *time <= gap.after));
@@ -77,15 +82,15 @@ impl Session<'_> {
             let stale_times = self.query_stale_times(request, grid).await?;
             for data in &mut series {
                 if let Some(times) = stale_times.get(&data.labels) {
-                    add_markers(data, times, request.range.until);
+                    add_staleness_markers(data, times, request.range.until);
                 }
             }
         }
-        Ok(self.to_selection(series, charge))
+        Ok(self.selection_without_replica_labels(series, charge))
     }
 
-    /// Queries, for each series of each replica, the times of `grid` at which it has a recent
-    /// sample but no value.
+    /// Queries, for each series of each replica, the times of `grid` at which the series is stale:
+    /// it has a recent sample but no current value.
     async fn query_stale_times(
         &self,
         request: &SelectRequest,
@@ -93,14 +98,14 @@ impl Session<'_> {
     ) -> Result<HashMap<Labels, Vec<i64>>, Failure> {
         let selector = format_selector(&request.matchers);
         let query = format!("last_over_time({selector}[{WINDOW_MS}ms]) unless {selector}");
-        let mut fields = self.replica_fields();
+        let mut fields = self.no_dedup_params();
         fields.push(("lookback_delta", format!("{WINDOW_MS}ms")));
         let parsed = self.evaluate_query(query, grid, fields).await?;
 
         let mut times_by_series = HashMap::new();
         for series in parsed.data.result {
-            let labels = Labels::from_pairs(&series.metric).map_err(invalid_response)?;
-            times_by_series.insert(labels, series.floats().map(|(time, _)| time).collect());
+            let labels = Labels::from_pairs(&series.metric).map_err(invalid_response_error)?;
+            times_by_series.insert(labels, series.float_samples().map(|(time, _)| time).collect());
         }
         Ok(times_by_series)
     }
@@ -113,12 +118,12 @@ mod tests {
     use super::*;
 
     fn series_at_seconds(seconds: &[i64]) -> SeriesData {
-        let stamps = seconds.iter().map(|second| second * 1_000).collect();
-        SeriesData { timestamps: stamps, values: vec![1.0; seconds.len()], ..SeriesData::default() }
+        let timestamps = seconds.iter().map(|second| second * 1_000).collect();
+        SeriesData { timestamps, values: vec![1.0; seconds.len()], ..SeriesData::default() }
     }
 
     #[test]
-    fn regular_series_need_no_second_query() {
+    fn series_without_gaps_need_no_staleness_query() {
         assert!(grid_over_gaps(&[series_at_seconds(&[0, 15, 30, 45])], 59_000).is_none());
         assert_eq!(grid_over_gaps(&[series_at_seconds(&[0, 15, 30, 45])], 100_500).unwrap().end(), 100_500);
     }
@@ -126,7 +131,7 @@ mod tests {
     #[test]
     fn only_gaps_in_which_the_series_is_stale_get_a_marker() {
         let mut data = series_at_seconds(&[0, 15, 30, 200, 215, 230, 400, 415]);
-        add_markers(&mut data, &[20_000, 260_000, 275_000, 440_000], 500_000);
+        add_staleness_markers(&mut data, &[20_000, 260_000, 275_000, 440_000], 500_000);
 
         let markers = (0..data.timestamps.len()).filter(|index| is_stale_at(&data, *index));
         assert_eq!(markers.map(|index| data.timestamps[index]).collect::<Vec<_>>(), [245_000, 430_000]);

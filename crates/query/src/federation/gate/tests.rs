@@ -1,4 +1,4 @@
-//! Queries over a healthy region and one that is slow or fails, in virtual time.
+//! Tests queries over a healthy region and one that is slow or fails, in virtual time.
 
 use futures::future::join_all;
 use model::seam::fake::MemorySource;
@@ -15,10 +15,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
 
-struct OneShard(Arc<MemorySource>);
+struct SingleShardReader(Arc<MemorySource>);
 
-impl ShardReader for OneShard {
-    fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
+impl ShardReader for SingleShardReader {
+    fn shards_for_selector(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         vec![ShardId(0)]
     }
 
@@ -27,17 +27,17 @@ impl ShardReader for OneShard {
     }
 }
 
-fn frontend_over(reader: Arc<dyn ShardReader>) -> Frontend {
+fn frontend_with_reader(reader: Arc<dyn ShardReader>) -> Frontend {
     let config = Config { max_concurrency: 2, ..Config::default() };
     Frontend::new(reader, config, Arc::new(SystemClock::new()), &mut Registry::default())
 }
 
-/// A region that responds after a delay, with an error if it has one.
+/// A mock region that responds after `delay`, or fails with `error` if that is set.
 #[derive(Default)]
 struct MockRegion {
     delay: Mutex<Duration>,
     error: Mutex<Option<Code>>,
-    /// Overrides [`TIMEOUT`].
+    /// The request timeout for this region, if it differs from [`TIMEOUT`].
     timeout: Option<Duration>,
 }
 
@@ -56,12 +56,13 @@ impl RegionTransport for MockRegion {
                 return Err(Failure::new(code, "over its limit"));
             }
 
-            // Evaluated on this thread, because virtual time would not wait for another thread.
+            // The fragment is evaluated on this thread, because virtual time would not wait for
+            // another thread.
             let mut source = MemorySource::new();
             source.push(&Labels::from_pairs([("__name__", "up")]).unwrap(), 0, 1.0);
             let fragment = engine::distribute::Fragment::decode(&request)?;
             let context = fragment.eval_context(model::seam::QueryBudget::unlimited());
-            Ok(engine::distribute::run(&fragment.parts, &source, &context, 0)?.encode())
+            Ok(engine::distribute::run_parts(&fragment.parts, &source, &context, 0)?.encode())
         })
     }
 }
@@ -90,22 +91,22 @@ impl RegionLink for MockRegion {
     }
 }
 
-fn gate_to(name: &str, mock: &Arc<MockRegion>) -> Arc<Gate> {
+fn gate_for_mock_region(name: &str, mock: &Arc<MockRegion>) -> Arc<RegionGate> {
     let limits = GateLimits {
         timeout: mock.timeout.unwrap_or(TIMEOUT),
         short_timeout: SECOND,
         max_concurrency: 2,
         max_queued: 100,
     };
-    Gate::new(name.to_owned(), Arc::clone(mock) as _, limits, Counter::default())
+    RegionGate::new(name.to_owned(), Arc::clone(mock) as _, limits, Counter::default())
 }
 
 /// Returns a frontend over the regions `eu` (healthy) and `lab`, and the mock of `lab`.
 fn two_region_frontend(is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
-    frontend_with_lab(Arc::default(), is_lab_required)
+    two_region_frontend_with_mock(Arc::default(), is_lab_required)
 }
 
-fn frontend_with_lab(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
+fn two_region_frontend_with_mock(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
     let region = |name: &str, mock: Arc<MockRegion>, required| Region {
         name: name.to_owned(),
         label: Some(name.to_owned()),
@@ -116,18 +117,18 @@ fn frontend_with_lab(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, 
         required,
         has_credentials: false,
         trust_silences: false,
-        gate: gate_to(name, &mock),
+        gate: gate_for_mock_region(name, &mock),
         link: mock,
         raw: Arc::new(MemorySource::new()),
         store: None,
     };
 
-    let federation = Arc::new(Federation::new(Arc::new(OneShard(Arc::new(MemorySource::new())))));
+    let federation = Arc::new(Federation::new(Arc::new(SingleShardReader(Arc::new(MemorySource::new())))));
     federation.set_regions(vec![
         region("eu", Arc::default(), true),
         region("lab", Arc::clone(&lab), is_lab_required),
     ]);
-    (frontend_over(federation), lab)
+    (frontend_with_reader(federation), lab)
 }
 
 /// Runs an instant query and returns its warnings.
@@ -163,7 +164,7 @@ async fn a_short_query_timeout_omits_an_optional_region() {
     let (frontend, lab) = two_region_frontend(false);
     *lab.delay.lock() = HOUR;
 
-    // Virtual time passes only while nothing computes.
+    // Tokio's paused clock advances only while no task is running.
     tokio::time::pause();
     let mut query = std::pin::pin!(run_query(&frontend, "sum(up)", Some(25 * SECOND)));
     assert!(timeout(19 * SECOND, &mut query).await.is_err());
@@ -174,16 +175,17 @@ async fn a_short_query_timeout_omits_an_optional_region() {
 }
 
 #[tokio::test]
-async fn a_dispensable_region_is_omitted_before_its_timeout() {
+async fn region_that_the_result_does_not_need_is_omitted_before_its_timeout() {
     let (frontend, lab) = two_region_frontend(true);
     *lab.delay.lock() = HOUR;
-    let missing = MissingRegions::new(true).with_dispensable(["lab".to_owned()].into());
+    let missing = MissingRegions::new(true).with_dispensable_regions(["lab".to_owned()].into());
     let options =
         Options { missing_regions: Some(missing.clone()), ..Options::for_tenant(TenantId::anonymous()) };
 
     frontend.instant_query("sum(up)", 0, &options).await.unwrap();
 
-    // The region's own timeout has another message.
+    // The message shows that the short wait expired; the region's own timeout has a different
+    // message.
     assert_eq!(
         missing.warning_messages(),
         ["region lab is not available: no response within the query's timeout"]
@@ -194,13 +196,13 @@ async fn a_dispensable_region_is_omitted_before_its_timeout() {
 async fn the_timeout_of_a_region_covers_both_round_trips_of_a_join() {
     let lab =
         MockRegion { delay: Mutex::new(SECOND * 3 / 5), timeout: Some(SECOND), ..MockRegion::default() };
-    let (frontend, _) = frontend_with_lab(Arc::new(lab), false);
+    let (frontend, _) = two_region_frontend_with_mock(Arc::new(lab), false);
     let warnings = run_query(&frontend, "sum(up * on () group_left count(up))", None).await.unwrap();
     assert!(warnings.concat().starts_with("region lab is not available"), "{warnings:?}");
 }
 
 #[tokio::test]
-async fn any_error_of_a_region_names_it_and_fails_only_queries_that_require_it() {
+async fn region_errors_name_the_region_and_fail_the_query_only_if_it_is_required() {
     for code in
         [Code::Invalid, Code::Execution, Code::TooMany, Code::Timeout, Code::Internal, Code::Unavailable]
     {
@@ -218,9 +220,11 @@ async fn any_error_of_a_region_names_it_and_fails_only_queries_that_require_it()
 }
 
 /// Sends a request and returns how long it took, in seconds.
-async fn measure_request_seconds(gate: &Arc<Gate>, tenant: &str, class: RequestClass) -> u64 {
+async fn measure_request_seconds(gate: &Arc<RegionGate>, tenant: &str, class: RequestClass) -> u64 {
     let started = Instant::now();
-    gate.request(TenantId::new(tenant).unwrap(), class, empty_fragment(), Warnings::default()).await.ok();
+    gate.send_request(TenantId::new(tenant).unwrap(), class, empty_fragment(), Warnings::default())
+        .await
+        .ok();
     started.elapsed().as_secs()
 }
 
@@ -243,9 +247,9 @@ fn empty_fragment() -> Vec<u8> {
 }
 
 /// Returns a gate whose breaker is open for the queries of tenant `a`.
-async fn gate_with_open_breaker() -> (Arc<Gate>, Arc<MockRegion>) {
+async fn gate_with_open_breaker() -> (Arc<RegionGate>, Arc<MockRegion>) {
     let lab = Arc::new(MockRegion { delay: HOUR.into(), ..MockRegion::default() });
-    let gate = gate_to("lab", &lab);
+    let gate = gate_for_mock_region("lab", &lab);
 
     let waits = join_all((0..9).map(|_| measure_request_seconds(&gate, "a", RequestClass::Query))).await;
     assert_eq!(waits, [30; 9], "the wait for a permit counts against the timeout");
@@ -253,7 +257,7 @@ async fn gate_with_open_breaker() -> (Arc<Gate>, Arc<MockRegion>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_timeouts_shorten_the_wait_of_one_tenant_and_class() {
+async fn repeated_timeouts_open_the_breaker_for_one_tenant_and_request_class() {
     let (gate, _) = gate_with_open_breaker().await;
     for _ in 0..200 {
         assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 1);
@@ -266,7 +270,7 @@ async fn repeated_timeouts_shorten_the_wait_of_one_tenant_and_class() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_success_closes_the_breaker_even_after_its_caller_has_left() {
+async fn success_closes_the_breaker_even_after_the_caller_gave_up() {
     let (gate, lab) = gate_with_open_breaker().await;
     *lab.delay.lock() = 5 * SECOND;
 

@@ -8,92 +8,106 @@ use model::seam::SeriesData;
 
 /// The maximum clock skew between replicas, in ms.
 const MAX_SKEW_MS: u64 = 60_000;
-/// Fewer samples than this can agree by chance, or disagree because of one restart.
-const MIN_EVIDENCE: usize = 3;
+/// The minimum number of samples that must agree or disagree to decide whether two replicas scraped
+/// the same counter. Fewer can agree by chance, or disagree because of one restart.
+const MIN_COMPARED_SAMPLES: usize = 3;
 
 /// Whether two replicas have scraped the same counter.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Relation {
+pub(super) enum CounterMatch {
     Same,
     /// The replicas scrape different counters under the same labels, as for a target on
     /// `localhost`.
     Different,
-    /// The replicas' scrapes did not overlap for long enough to decide.
+    /// The replicas' scrapes did not overlap for long enough to decide whether they scraped the
+    /// same counter.
     Unknown,
 }
 
-/// The samples of one replica without staleness markers; none if the series is not a counter.
+/// The counter samples of one replica, without staleness markers; empty if the series is not a
+/// counter.
 ///
-/// A *slot* is a position between samples: slot `n` is just before sample `n`.
-pub(super) struct Counter(Vec<CounterSample>);
+/// An *insertion index* is a position between samples: index `n` is just before sample `n`.
+pub(super) struct ReplicaCounter(Vec<CounterSample>);
 
-impl Counter {
+impl ReplicaCounter {
     pub(super) fn from_series(data: &SeriesData) -> Self {
         Self(counter_samples(data))
     }
 
-    /// Whether the sample of `other` at `timestamp` was scraped before the previous sample of this replica, or after the next.
+    /// Whether, judging by counter values, the sample of `other` at `timestamp` was scraped before
+    /// the preceding sample of this replica or after the following one.
     pub(super) fn is_out_of_order(&self, other: &Self, timestamp: i64) -> bool {
-        let (Err(slot), Ok(position)) = (self.search_timestamp(timestamp), other.search_timestamp(timestamp))
+        let (Err(insertion_index), Ok(position)) =
+            (self.search_timestamp(timestamp), other.search_timestamp(timestamp))
         else {
             return false;
         };
-        let [previous, next] = self.neighbouring_samples(slot).map(|sample| other.slot_by_value(sample?));
-        previous.is_some_and(|slot| position < slot)
-            || next.is_some_and(|slot| position >= slot)
-            // Near an end of the range, only one of the replicas may show a restart.
-            || self.slot_by_value(other.0[position]).is_some_and(|by_value| by_value != slot)
+        let [previous, next] =
+            self.neighbouring_samples(insertion_index).map(|sample| other.insertion_index_by_value(sample?));
+        previous.is_some_and(|insertion_index| position < insertion_index)
+            || next.is_some_and(|insertion_index| position >= insertion_index)
+            // Also check in the opposite direction: near an end of the range, only one of the
+            // replicas may show a counter reset.
+            || self.insertion_index_by_value(other.0[position]).is_some_and(|by_value| by_value != insertion_index)
     }
 
-    pub(super) fn relation_to(&self, other: &Self) -> Relation {
+    pub(super) fn compare_with_replica(&self, other: &Self) -> CounterMatch {
         let mut agreeing = 0;
         let mut disagreeing = 0;
-        for agrees in self.sample_agreements(other).chain(other.sample_agreements(self)) {
+        for agrees in
+            self.check_samples_against_replica(other).chain(other.check_samples_against_replica(self))
+        {
             agreeing += usize::from(agrees);
             disagreeing += usize::from(!agrees);
         }
 
-        if agreeing.max(disagreeing) < MIN_EVIDENCE {
-            Relation::Unknown
+        if agreeing.max(disagreeing) < MIN_COMPARED_SAMPLES {
+            CounterMatch::Unknown
         } else if disagreeing > agreeing {
-            Relation::Different
+            CounterMatch::Different
         } else {
-            Relation::Same
+            CounterMatch::Same
         }
     }
 
-    /// Yields whether each sample is consistent with `other`, where both replicas were scraping.
-    /// Inside a gap, a restart explains any value.
-    fn sample_agreements(&self, other: &Self) -> impl Iterator<Item = bool> {
+    /// Yields, for each sample taken while both replicas were scraping, whether its value is
+    /// consistent with the counter `other`. Samples inside a gap of `other` are skipped, because a
+    /// restart could explain any value.
+    fn check_samples_against_replica(&self, other: &Self) -> impl Iterator<Item = bool> {
         self.0.iter().enumerate().filter_map(move |(index, &(timestamp, value))| {
-            let [Some(before), Some(after)] = other.neighbouring_samples(other.slot_by_time(timestamp))
+            let [Some(before), Some(after)] =
+                other.neighbouring_samples(other.insertion_index_by_time(timestamp))
             else {
                 return None;
             };
-            let is_alone = self.neighbouring_samples(index)[0].is_none_or(|previous| previous.0 <= before.0)
+            let is_only_sample_between = self.neighbouring_samples(index)[0]
+                .is_none_or(|previous| previous.0 <= before.0)
                 && self.0.get(index + 1).is_none_or(|next| next.0 > after.0);
-            if !is_alone {
+            if !is_only_sample_between {
                 return None;
             }
 
-            // Some gauges have the name of a counter.
+            // A value between its two neighbours agrees even if they decrease, because some gauges
+            // are named like counters.
             if (before.1.min(after.1)..=before.1.max(after.1)).contains(&value) {
                 return Some(true);
             }
-            match other.slot_by_value((timestamp, value)) {
-                // Any value fits at one of the ends.
-                Some(slot) => (1..other.0.len()).contains(&slot).then_some(true),
+            match other.insertion_index_by_value((timestamp, value)) {
+                // Any value fits before the first or after the last sample, so a match there is no
+                // evidence.
+                Some(insertion_index) => (1..other.0.len()).contains(&insertion_index).then_some(true),
                 None => Some(false),
             }
         })
     }
 
-    /// Returns the slot in which a sample of another replica adds no reset, or `None` if there is
-    /// none within the maximum clock skew.
-    fn slot_by_value(&self, (timestamp, value): CounterSample) -> Option<usize> {
-        let by_time = self.slot_by_time(timestamp);
-        let first = self.slot_by_time(timestamp.saturating_sub_unsigned(MAX_SKEW_MS));
-        let last = self.slot_by_time(timestamp.saturating_add_unsigned(MAX_SKEW_MS));
+    /// Returns the insertion index at which a sample of another replica adds no counter reset, or
+    /// `None` if there is none within the maximum clock skew.
+    fn insertion_index_by_value(&self, (timestamp, value): CounterSample) -> Option<usize> {
+        let by_time = self.insertion_index_by_time(timestamp);
+        let first = self.insertion_index_by_time(timestamp.saturating_sub_unsigned(MAX_SKEW_MS));
+        let last = self.insertion_index_by_time(timestamp.saturating_add_unsigned(MAX_SKEW_MS));
 
         let candidates = (first..=last)
             .filter_map(|slot| Some((self.insertion_cost(slot, value)?, slot.abs_diff(by_time), slot)));
@@ -101,17 +115,19 @@ impl Counter {
         Some(slot)
     }
 
-    /// Returns by how much `value` extends the run of rising values that it would join in `slot`,
-    /// or `None` if it would add a reset.
-    fn insertion_cost(&self, slot: usize, value: f64) -> Option<f64> {
-        let [before, after] = self.neighbouring_samples(slot).map(|sample| sample.map(|(_, value)| value));
+    /// Returns by how much `value` would extend the run of rising values that it joins at
+    /// `insertion_index`, or `None` if it would add a counter reset.
+    fn insertion_cost(&self, insertion_index: usize, value: f64) -> Option<f64> {
+        let [before, after] =
+            self.neighbouring_samples(insertion_index).map(|sample| sample.map(|(_, value)| value));
         if let (Some(before), Some(after)) = (before, after)
             && before <= after
         {
             return (before..=after).contains(&value).then_some(0.0);
         }
 
-        // At a reset or at an end, only one side has to fit.
+        // At a counter reset or at either end of the samples, the value has to fit only one of its
+        // neighbours.
         let rises = [before.map(|before| value - before), after.map(|after| after - value)];
         rises.into_iter().flatten().filter(|rise| *rise >= 0.0).reduce(f64::min)
     }
@@ -120,12 +136,12 @@ impl Counter {
         self.0.binary_search_by_key(&timestamp, |sample| sample.0)
     }
 
-    fn slot_by_time(&self, timestamp: i64) -> usize {
+    fn insertion_index_by_time(&self, timestamp: i64) -> usize {
         self.0.partition_point(|sample| sample.0 < timestamp)
     }
 
-    /// Returns the samples before and after `slot`.
-    fn neighbouring_samples(&self, slot: usize) -> [Option<CounterSample>; 2] {
-        [self.0[..slot].last().copied(), self.0.get(slot).copied()]
+    /// Returns the samples just before and just after `insertion_index`.
+    fn neighbouring_samples(&self, insertion_index: usize) -> [Option<CounterSample>; 2] {
+        [self.0[..insertion_index].last().copied(), self.0.get(insertion_index).copied()]
     }
 }

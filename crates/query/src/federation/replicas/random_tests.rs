@@ -1,10 +1,11 @@
-//! Merges replicas that scrape one counter with random gaps, restarts and clock offsets, and compares with that counter.
+//! Merges replicas that scrape one counter with random gaps, restarts and clock offsets, and
+//! compares the result with the true counter.
 
 use formats::import::counter_resets;
 use model::Labels;
 use model::seam::SeriesData;
 
-use super::merge;
+use super::merge_replica_samples;
 
 const SEEDS: u64 = 15_000;
 const INTERVAL: i64 = 15_000;
@@ -22,12 +23,12 @@ impl Random {
 /// A target whose counter is the time since its last start, in ms.
 struct Target {
     starts: Vec<i64>,
-    /// The length of the range that is read.
+    /// The length in ms of the time range over which the target is scraped.
     duration: i64,
 }
 
 impl Target {
-    fn random(random: &mut Random) -> Self {
+    fn with_random_restarts(random: &mut Random) -> Self {
         let duration = INTERVAL * [8, 20, 80, 200][random.next_below(4) as usize];
         let mut starts = vec![-1_000_000_000];
         let mut start = random.next_below(duration);
@@ -38,7 +39,7 @@ impl Target {
         Self { starts, duration }
     }
 
-    fn value_at(&self, time: i64) -> f64 {
+    fn counter_value_at(&self, time: i64) -> f64 {
         (time - self.starts.iter().rfind(|start| **start <= time).unwrap()) as f64
     }
 
@@ -59,28 +60,28 @@ impl Target {
         SeriesData {
             labels: Labels::from_pairs([("__name__", "orders_total")]).unwrap(),
             timestamps: times.iter().map(|time| time + skew).collect(),
-            values: times.iter().map(|time| self.value_at(*time)).collect(),
+            values: times.iter().map(|time| self.counter_value_at(*time)).collect(),
             ..SeriesData::default()
         }
     }
 }
 
-/// Computes the increase as PromQL's `increase` does, without extrapolation.
-fn increase(data: &SeriesData) -> f64 {
+/// Computes the increase as PromQL's `counter_increase` does, without extrapolation.
+fn counter_increase(data: &SeriesData) -> f64 {
     data.values.windows(2).map(|pair| if pair[1] < pair[0] { pair[1] } else { pair[1] - pair[0] }).sum()
 }
 
 #[test]
-fn the_merged_counter_has_no_false_reset_and_the_increase_of_all_scrapes() {
+fn merged_counter_has_no_false_resets_and_preserves_the_increase() {
     for seed in 0..SEEDS {
         let mut random = Random(seed);
-        let target = Target::random(&mut random);
+        let target = Target::with_random_restarts(&mut random);
         let first = target.scrape_times(&mut random);
         let second = target.scrape_times(&mut random);
         let skew = if seed % 2 == 0 { 0 } else { random.next_below(2 * MAX_SKEW) - MAX_SKEW };
 
         let mut merged = target.scraped_series(&first, 0);
-        merge(&mut merged, target.scraped_series(&second, skew));
+        merge_replica_samples(&mut merged, target.scraped_series(&second, skew));
 
         let mut times = [first.as_slice(), &second].concat();
         times.sort_unstable();
@@ -88,9 +89,10 @@ fn the_merged_counter_has_no_false_reset_and_the_increase_of_all_scrapes() {
         let resets = counter_resets(&all_scrapes).len();
         assert!(counter_resets(&merged).len() <= resets, "seed {seed}");
 
-        // A few scrapes may be left out at each end of a run of rising values. Single samples show no interval.
+        // A few scrapes may be left out at each end of a run of rising values. If each replica has
+        // at most one sample, the scrape interval is unknown and the tolerance does not apply.
         let tolerance = (resets as i64 + 1) * 2 * (2 * INTERVAL + skew.abs());
-        let loss = increase(&all_scrapes) - increase(&merged);
+        let loss = counter_increase(&all_scrapes) - counter_increase(&merged);
         let has_interval = first.len().max(second.len()) > 1;
         assert!(loss >= 0.0 && (loss <= tolerance as f64 || !has_interval), "seed {seed}: {loss}");
     }

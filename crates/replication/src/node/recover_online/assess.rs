@@ -7,12 +7,12 @@ use crate::messages::recovery::ReplicaLog;
 /// The state of a group, judged by its surviving replicas.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Assessment<'a> {
-    /// The survivors can elect a leader.
+    /// The surviving replicas can elect a leader, so the group needs no recovery.
     HasQuorum,
-    /// The survivors cannot elect a leader. This log contains every committed entry that any of
-    /// them has.
+    /// The surviving replicas cannot elect a leader. Contains the log to recover from, which has
+    /// every committed entry that any of them has.
     RecoverFrom(&'a ReplicaLog),
-    /// No survivor has any data.
+    /// No surviving replica of the group has any data.
     NoSurvivor,
 }
 
@@ -22,13 +22,14 @@ pub(super) fn log_position(log: &ReplicaLog) -> (u64, u64) {
     (log.last.term, log.last.index)
 }
 
-pub(super) fn assess_group(logs: &[ReplicaLog], group: Subject) -> Assessment<'_> {
+pub(super) fn assess_group_for_recovery(logs: &[ReplicaLog], group: Subject) -> Assessment<'_> {
     let survivors: Vec<&ReplicaLog> = logs.iter().filter(|log| log.group == group).collect();
     if survivors.iter().any(|candidate| is_electable(candidate, &survivors)) {
         return Assessment::HasQuorum;
     }
 
-    // The id breaks ties, so that concurrent recoveries choose the same replica.
+    // The replica id breaks ties between equally long logs, so that concurrent recoveries choose
+    // the same replica.
     let with_data = survivors.into_iter().filter(|log| log.last.index > 0);
     with_data
         .max_by_key(|log| (log_position(log), log.replica))
@@ -55,7 +56,7 @@ mod tests {
     use super::*;
     use crate::raft::types::{Membership, Peer};
 
-    fn replica_log(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
+    fn test_replica_log(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
         let nodes: BTreeMap<_, _> = (1..=5).map(|id| (id, Peer { node: id })).collect();
         let voters = voters.iter().map(|set| set.iter().copied().collect()).collect();
         let membership = Membership::new(voters, nodes).unwrap();
@@ -75,16 +76,26 @@ mod tests {
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
 
         assert_eq!(
-            assess_group(&[replica_log(1, 1, 9, three), replica_log(2, 1, 5, three)], Subject::Meta),
+            assess_group_for_recovery(
+                &[test_replica_log(1, 1, 9, three), test_replica_log(2, 1, 5, three)],
+                Subject::Meta
+            ),
             Assessment::HasQuorum
         );
-        assert_eq!(assess_group(&[replica_log(4, 0, 0, three)], Subject::Meta), Assessment::NoSurvivor);
+        assert_eq!(
+            assess_group_for_recovery(&[test_replica_log(4, 0, 0, three)], Subject::Meta),
+            Assessment::NoSurvivor
+        );
         for (case, logs) in [
-            ("a learner is ahead", [replica_log(4, 1, 9, three), replica_log(1, 1, 5, three)]),
-            ("the term counts first", [replica_log(1, 2, 6, five), replica_log(2, 1, 9, five)]),
-            ("one of two quorums", [replica_log(1, 1, 9, joint), replica_log(4, 1, 8, joint)]),
+            ("a learner is ahead", [test_replica_log(4, 1, 9, three), test_replica_log(1, 1, 5, three)]),
+            ("the term counts first", [test_replica_log(1, 2, 6, five), test_replica_log(2, 1, 9, five)]),
+            ("one of two quorums", [test_replica_log(1, 1, 9, joint), test_replica_log(4, 1, 8, joint)]),
         ] {
-            assert_eq!(assess_group(&logs, Subject::Meta), Assessment::RecoverFrom(&logs[0]), "{case}");
+            assert_eq!(
+                assess_group_for_recovery(&logs, Subject::Meta),
+                Assessment::RecoverFrom(&logs[0]),
+                "{case}"
+            );
         }
     }
 }

@@ -16,12 +16,12 @@ use crate::membership::Membership;
 use crate::messages::Response;
 use crate::messages::recovery::{RecoveryRequest, ReplicaLog};
 use crate::node::restart;
-use crate::raft::log_store::{flush_callback, to_raft_log_id, to_wal_entry};
+use crate::raft::log_store::{new_flush_callback, to_raft_log_id, to_wal_entry};
 use crate::raft::types::{self, Peer, RaftEntry};
 use crate::shard::{LocalShards, ShardState};
 
-/// The number of terms that a recovery skips. The lost replicas may have had terms that no survivor
-/// saw, and routers cache refs by term, so no term may be reused.
+/// The number of Raft terms that a recovery skips. The lost replicas may have had terms that no
+/// survivor saw, and routers cache series references by term, so no term may be reused.
 const TERM_GAP: u64 = 1000;
 
 const NO_ENTRY: LogId = LogId { term: 0, index: 0 };
@@ -31,7 +31,9 @@ pub(crate) async fn handle_recovery_request(
     request: RecoveryRequest,
 ) -> Result<Response, Failure> {
     match request {
-        RecoveryRequest::Logs { removed } => report_logs(&membership.local, &removed).map(Response::Logs),
+        RecoveryRequest::Logs { removed } => {
+            report_replica_logs(&membership.local, &removed).map(Response::Logs)
+        }
         RecoveryRequest::Promote(log) => {
             // Promote in a separate task, so that a cancelled request cannot leave the replica
             // stopped.
@@ -46,7 +48,7 @@ pub(crate) async fn handle_recovery_request(
     }
 }
 
-fn report_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
+fn report_replica_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
     let context = &local.context;
     let cluster = context.cluster_state()?;
     if removed.iter().any(|node| cluster.members.contains_key(node)) {
@@ -61,7 +63,9 @@ fn report_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog
     let mut logs = Vec::new();
     for (group, replica) in shards.chain([(Subject::Meta, context.meta_group()?.id.0)]) {
         let running = context.group_by_replica(replica);
-        if running.is_err() && local.corrupt.list_replicas().iter().any(|(corrupt, _)| *corrupt == replica) {
+        if running.is_err()
+            && local.corrupt.list_corrupt_replicas().iter().any(|(corrupt, _)| *corrupt == replica)
+        {
             // A corrupt replica will never start, so it is not a survivor.
             continue;
         }
@@ -95,16 +99,16 @@ fn not_running_error(local: &LocalShards, group: Subject, replica: u64) -> Failu
 async fn promote_to_sole_voter(membership: Arc<Membership>, expected: ReplicaLog) -> Result<(), Failure> {
     let Membership { context, local, .. } = &*membership;
     let group = context.group_by_replica(expected.replica)?;
-    if let Some(reason) = local.quarantine.reason(expected.replica) {
+    if let Some(reason) = local.quarantine.quarantine_reason(expected.replica) {
         return Err(Failure::unavailable(reason, RETRY_AFTER));
     }
 
-    let mut appended = Err(ReplicationError::group(&group.name, "it was restarted meanwhile"));
+    let mut appended = Err(ReplicationError::group_error(&group.name, "it was restarted meanwhile"));
     let append = async {
         if let Subject::Shard(shard) = expected.group {
             local.set_state(shard, ShardState::Starting);
         }
-        appended = append_sole_voter(context, &expected).await;
+        appended = append_sole_voter_entry(context, &expected).await;
     };
 
     if let Err(error) = restart::restart_replica(&membership, &group, false, append).await {
@@ -122,17 +126,17 @@ async fn promote_to_sole_voter(membership: Arc<Membership>, expected: ReplicaLog
 
 /// Appends a membership entry that no leader has proposed. Raft uses the newest membership in the log, so the replica then elects
 /// itself and commits all that it has. A crash leaves either the old membership or the new one.
-async fn append_sole_voter(context: &Context, expected: &ReplicaLog) -> Result<(), ReplicationError> {
+async fn append_sole_voter_entry(context: &Context, expected: &ReplicaLog) -> Result<(), ReplicationError> {
     let replica = expected.replica;
     let failed =
-        |reason: &dyn std::fmt::Display| ReplicationError::group(format!("replica {replica}"), reason);
+        |reason: &dyn std::fmt::Display| ReplicationError::group_error(format!("replica {replica}"), reason);
     let state = context.log.group_state(GroupId(replica))?;
     if state.last != Some(expected.last) {
         return Err(failed(&"its log has changed"));
     }
 
     let term = state.vote.map_or(0, |vote| vote.term).max(expected.last.term) + TERM_GAP;
-    let (callback, durable) = flush_callback();
+    let (callback, durable) = new_flush_callback();
     context.log.save_vote(GroupId(replica), Vote { term, voted_for: replica, committed: false }, callback)?;
     durable.await.map_err(|error| failed(&error))?;
 
@@ -141,7 +145,7 @@ async fn append_sole_voter(context: &Context, expected: &ReplicaLog) -> Result<(
     let id = to_raft_log_id(LogId { term, index: expected.last.index + 1 });
     let entry = to_wal_entry(RaftEntry::new(id, EntryPayload::Membership(membership)));
 
-    let (callback, durable) = flush_callback();
+    let (callback, durable) = new_flush_callback();
     context.log.append(GroupId(replica), vec![entry], callback)?;
     durable.await.map_err(|error| failed(&error))
 }

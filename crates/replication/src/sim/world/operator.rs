@@ -1,4 +1,5 @@
-//! An operator's actions and observations in scripted runs.
+//! Helpers with which scripted simulation runs act as an operator: they run commands, change
+//! settings and read the cluster status.
 
 use std::sync::Arc;
 
@@ -12,20 +13,20 @@ impl World {
     /// Returns the cluster state as seen by a running node.
     pub(super) fn cluster_state_on(&self, node: usize) -> Arc<Cluster> {
         self.nodes[node]
-            .parts()
+            .running_parts()
             .expect("the node runs")
             .context
             .cluster_state()
             .expect("the node is a member")
     }
 
-    /// Whether the status of a node has a note with this text.
+    /// Whether any operator note in the status of `node` contains `text`.
     pub(super) fn has_status_note(&self, node: usize, text: &str) -> bool {
-        let parts = self.nodes[node].parts().expect("the node runs");
+        let parts = self.nodes[node].running_parts().expect("the node runs");
         crate::membership::operator_notes(&parts.membership).iter().any(|note| note.contains(text))
     }
 
-    /// Lets time pass without new writes.
+    /// Advances the simulation by `ms` milliseconds without sending new writes.
     pub(super) fn run_idle(&mut self, ms: u64) -> CheckResult {
         let until = self.now + ms;
         self.wait_until("time passes", |world| world.now >= until)
@@ -40,16 +41,16 @@ impl World {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let running = command(Arc::clone(self.nodes[node].parts().expect("the node runs")));
+        let running = command(Arc::clone(self.nodes[node].running_parts().expect("the node runs")));
         let result = Arc::new(Mutex::new(None));
         let sender = Arc::clone(&result);
-        self.nodes[node].spawn(async move {
+        self.nodes[node].spawn_on_runtime(async move {
             let output = running.await;
             *sender.lock() = Some(output);
         });
 
         self.wait_until("the command returns", |_| result.lock().is_some())?;
-        Ok(result.lock().take().expect("a result"))
+        Ok(result.lock().take().expect("the command has returned"))
     }
 
     pub(super) fn change_setting(&mut self, key: &str, value: &str) -> CheckResult {
@@ -60,7 +61,7 @@ impl World {
 
         assert!(
             self.run_command(0, |parts| async move { parts.context.commit_command(&command).await })?
-                .expect("a quorum")
+                .expect("the meta group has a quorum")
         );
         Ok(())
     }

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{NodeId, ShardId};
 
-use super::{CheckResult, Options, World};
+use super::{CheckResult, RunOptions, World};
 use crate::meta::Cluster;
+use crate::sim::create_scratch_dir;
 use crate::sim::node::{LARGE_DISK, ShutdownKind, SimNode};
-use crate::sim::scratch_dir;
 
-/// Checks that each shard spans at least as many zones as have a node that was never lost or drained.
+/// Checks that each shard's replicas span at least as many zones as are available. A zone is
+/// available if it has a node that was never lost or drained.
 #[derive(Default)]
 pub(super) struct ZoneChecker {
     /// The names of all nodes that were ever lost or drained. They are tracked by name because
@@ -27,7 +28,7 @@ impl ZoneChecker {
 
         for shard in cluster.replicas.keys() {
             let zones: BTreeSet<_> = cluster
-                .staying_replicas(*shard)
+                .non_leaving_replicas(*shard)
                 .map(|(_, placed)| &cluster.members[&placed.node].zone)
                 .collect();
             if zones.len() < available.len() {
@@ -46,7 +47,7 @@ impl World {
     fn fullest_node_bytes(&self) -> u64 {
         let mut sizes: BTreeMap<ShardId, u64> = BTreeMap::new();
         for (shard, handle) in
-            self.nodes.iter().filter_map(SimNode::parts).flat_map(|parts| parts.local.ready_shards())
+            self.nodes.iter().filter_map(SimNode::running_parts).flat_map(|parts| parts.local.ready_shards())
         {
             let size = sizes.entry(shard).or_default();
             *size = handle.shard.resource_usage().0.max(*size);
@@ -57,7 +58,7 @@ impl World {
         cluster.members.keys().map(used).max().unwrap_or(0)
     }
 
-    fn limit_space(&mut self, by_disk: bool, bytes: u64) -> CheckResult {
+    fn set_disk_size_or_retention_size(&mut self, by_disk: bool, bytes: u64) -> CheckResult {
         if by_disk {
             self.nodes.iter().for_each(|node| node.set_disk_size(bytes));
             return Ok(());
@@ -67,30 +68,31 @@ impl World {
 }
 
 #[test]
-fn the_repair_of_a_zone_waits_for_space() -> CheckResult {
+fn rebuilding_replicas_of_a_lost_zone_waits_for_disk_space() -> CheckResult {
     for by_disk in [false, true] {
-        let dir = scratch_dir();
-        let mut world = World::new(Options::in_three_zones(9, 6), dir.path());
+        let dir = create_scratch_dir();
+        let mut world = World::new(RunOptions::in_three_zones(9, 6), dir.path());
         world.bootstrap_with_data()?;
         let limit = world.fullest_node_bytes() * 5 / 4;
-        world.limit_space(by_disk, limit)?;
+        world.set_disk_size_or_retention_size(by_disk, limit)?;
 
         let zone = [2, 5, 8];
-        zone.into_iter().for_each(|node| world.nodes[node].crash(&world.net, ShutdownKind::PowerCut));
-        world.wait_until("the zone is lost, and its shards wait", |world| {
+        zone.into_iter()
+            .for_each(|node| world.nodes[node].kill_or_cut_power(&world.net, ShutdownKind::PowerCut));
+        world.wait_until("the zone is lost, and its shards wait for space", |world| {
             world.cluster_state_on(0).lost.len() == 3 && world.has_status_note(0, "waiting for space")
         })?;
         for _ in 0..50 {
             world.run_idle(100)?;
             assert!(
                 world.fullest_node_bytes() <= limit,
-                "a node gets {} of {limit} bytes",
+                "a node stores {} of {limit} bytes",
                 world.fullest_node_bytes()
             );
         }
         assert!(world.has_status_note(0, "waiting for space"));
 
-        world.limit_space(by_disk, LARGE_DISK)?;
+        world.set_disk_size_or_retention_size(by_disk, LARGE_DISK)?;
         world.wait_until("repair ends", |world| {
             world.has_status_note(0, "shards 1, 2, 3, 4, 5, 6 have their quorum in one zone")
                 && !world.has_status_note(0, "waiting for space")
@@ -107,11 +109,14 @@ fn the_repair_of_a_zone_waits_for_space() -> CheckResult {
 
 #[test]
 fn a_drain_keeps_every_shard_in_three_zones() -> CheckResult {
-    let dir = scratch_dir();
-    let mut world = World::new(Options::in_three_zones(6, 8), dir.path());
+    let dir = create_scratch_dir();
+    let mut world = World::new(RunOptions::in_three_zones(6, 8), dir.path());
     world.bootstrap_with_data()?;
     let node = world.nodes[1].node_id().expect("the node runs");
-    assert!(world.cluster_state_on(0).replicas_on(node).len() > 2, "more replicas than move at a time");
+    assert!(
+        world.cluster_state_on(0).replicas_on(node).len() > 2,
+        "the node has more replicas than can move concurrently"
+    );
 
     world.toggle_drain(0, 1);
     world.wait_until("the node is empty", |world| world.cluster_state_on(0).replicas_on(node).is_empty())?;
@@ -119,20 +124,22 @@ fn a_drain_keeps_every_shard_in_three_zones() -> CheckResult {
 }
 
 #[test]
-fn a_cluster_at_its_limit_replaces_a_node_but_not_with_a_smaller_disk() -> CheckResult {
-    let dir = scratch_dir();
-    let mut world = World::new(Options::in_three_zones(3, 2), dir.path());
+fn cluster_at_size_limit_rejects_replacement_node_with_smaller_disk() -> CheckResult {
+    let dir = create_scratch_dir();
+    let mut world = World::new(RunOptions::in_three_zones(3, 2), dir.path());
     world.bootstrap_with_data()?;
     let used = world.fullest_node_bytes();
-    world.limit_space(true, used * 10)?;
+    world.set_disk_size_or_retention_size(true, used * 10)?;
     world.change_setting("retention-size", "10%")?;
 
-    world.nodes[2].crash(&world.net, ShutdownKind::PowerCut);
+    world.nodes[2].kill_or_cut_power(&world.net, ShutdownKind::PowerCut);
     world.nodes[2].wipe_disk();
     world.nodes[2].set_disk_size(used * 5);
     world.start_node(2)?;
     world.wait_until("the replacement is rejected", |world| {
-        world.nodes[2].progress().is_some_and(|progress| progress.waits_for.contains("waiting for space"))
+        world.nodes[2]
+            .startup_progress()
+            .is_some_and(|progress| progress.waiting_reason.contains("waiting for space"))
     })?;
     assert!((0..2).any(|node| world.has_status_note(node, "waiting for space")));
 
@@ -141,12 +148,13 @@ fn a_cluster_at_its_limit_replaces_a_node_but_not_with_a_smaller_disk() -> Check
 }
 
 #[test]
-fn a_replacement_waits_if_its_shards_have_outgrown_the_limit() -> CheckResult {
-    let dir = scratch_dir();
-    let mut world = World::new(Options::in_three_zones(6, 2), dir.path());
+fn replacement_node_waits_while_its_shards_exceed_the_size_limit() -> CheckResult {
+    let dir = create_scratch_dir();
+    let mut world = World::new(RunOptions::in_three_zones(6, 2), dir.path());
     world.bootstrap_with_data()?;
 
-    // Node 2 then has both shards, and the nodes of the other zones have one each.
+    // Drain node 5, so that node 2 has both shards while the nodes of the other zones have one
+    // each.
     let drained = world.nodes[5].node_id().expect("the node runs");
     world.toggle_drain(0, 5);
     world
@@ -154,12 +162,14 @@ fn a_replacement_waits_if_its_shards_have_outgrown_the_limit() -> CheckResult {
     world.settle_and_verify()?;
     let needed = world.fullest_node_bytes();
 
-    world.nodes[2].crash(&world.net, ShutdownKind::PowerCut);
+    world.nodes[2].kill_or_cut_power(&world.net, ShutdownKind::PowerCut);
     world.nodes[2].wipe_disk();
     world.change_setting("retention-size", &format!("{}B", needed * 9 / 10))?;
     world.start_node(2)?;
     world.wait_until("the replacement is rejected", |world| {
-        world.nodes[2].progress().is_some_and(|progress| progress.waits_for.contains("waiting for space"))
+        world.nodes[2]
+            .startup_progress()
+            .is_some_and(|progress| progress.waiting_reason.contains("waiting for space"))
     })?;
 
     world.change_setting("retention-size", &format!("{LARGE_DISK}B"))?;

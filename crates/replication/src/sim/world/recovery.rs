@@ -1,18 +1,20 @@
-//! Runs that lose nodes permanently, recover, and then start the lost nodes again.
+//! Simulation runs that lose nodes permanently, recover the cluster, and then start the lost nodes
+//! again.
 
-use super::{CheckResult, Options, World};
+use super::{CheckResult, RunOptions, World};
 use crate::RecoveryOptions;
 use crate::node::recover_online::recover_lost_nodes;
+use crate::sim::create_scratch_dir;
 use crate::sim::node::ShutdownKind;
-use crate::sim::scratch_dir;
 
 impl World {
     /// Cuts the power of the `lost` nodes, runs a recovery, and checks that no sample is missing
     /// afterwards. Returns the recovery report.
-    fn lose_and_recover(&mut self, lost: &[usize]) -> Result<String, String> {
-        // A recovery breaks Raft's invariants on purpose. The checks of the clients' reads stay.
+    fn lose_nodes_and_recover(&mut self, lost: &[usize]) -> Result<String, String> {
+        // A recovery breaks Raft's invariants on purpose, so skip the per-tick checks. The clients'
+        // reads are still checked.
         self.skip_tick_checks = true;
-        lost.iter().for_each(|node| self.nodes[*node].crash(&self.net, ShutdownKind::PowerCut));
+        lost.iter().for_each(|node| self.nodes[*node].kill_or_cut_power(&self.net, ShutdownKind::PowerCut));
         self.run_with_clients(7000)?;
 
         let survivor = (0..self.nodes.len()).find(|node| !lost.contains(node)).expect("a survivor");
@@ -34,12 +36,12 @@ impl World {
         // Keep the node addresses unchanged, so that wiped nodes can find the cluster.
         self.is_bootstrapped = false;
         self.heal_all_faults()?;
-        self.wait_until("the lost nodes know of their removal", |world| {
+        self.wait_until("the lost nodes report their removal", |world| {
             lost.iter().all(|node| world.has_status_note(*node, "permanently removed"))
         })?;
 
-        // The recovery must be durable too.
-        self.nodes.iter_mut().for_each(|node| node.crash(&self.net, ShutdownKind::PowerCut));
+        // Cut the power of all nodes, to check that the result of the recovery is durable.
+        self.nodes.iter_mut().for_each(|node| node.kill_or_cut_power(&self.net, ShutdownKind::PowerCut));
         lost.iter().for_each(|node| self.nodes[*node].wipe_disk());
         self.heal_all_faults()?;
         self.settle_and_verify()?;
@@ -52,14 +54,14 @@ impl World {
 }
 
 #[test]
-fn any_two_of_six_nodes_can_be_lost() -> CheckResult {
+fn recovery_succeeds_after_losing_any_two_of_six_nodes() -> CheckResult {
     let mut recovered_shards = 0;
     for lost in (0..6).flat_map(|first| (0..first).map(move |second| [first, second])) {
-        let dir = scratch_dir();
-        let mut world = World::new(Options::in_three_zones(6, 2), dir.path());
+        let dir = create_scratch_dir();
+        let mut world = World::new(RunOptions::in_three_zones(6, 2), dir.path());
         world.bootstrap_with_data()?;
 
-        let report = world.lose_and_recover(&lost).map_err(|error| format!("{lost:?}: {error}"))?;
+        let report = world.lose_nodes_and_recover(&lost).map_err(|error| format!("{lost:?}: {error}"))?;
         recovered_shards += report.matches("continues from").count();
     }
     assert!(recovered_shards > 0, "no shard lost its quorum");
@@ -67,16 +69,16 @@ fn any_two_of_six_nodes_can_be_lost() -> CheckResult {
 }
 
 #[test]
-fn the_meta_group_is_recovered_too() -> CheckResult {
+fn recovery_restores_a_meta_group_that_lost_its_quorum() -> CheckResult {
     // With two of six nodes drained, only three vote in the meta group.
     for (nodes, drained) in [(3, &[][..]), (6, &[3, 4])] {
-        let dir = scratch_dir();
-        let mut world = World::new(Options::in_three_zones(nodes, 2), dir.path());
+        let dir = create_scratch_dir();
+        let mut world = World::new(RunOptions::in_three_zones(nodes, 2), dir.path());
         world.bootstrap_with_data()?;
         drained.iter().for_each(|node| world.toggle_drain(0, *node));
         world.run_idle(10_000)?;
 
-        let report = world.lose_and_recover(&[0, 1])?;
+        let report = world.lose_nodes_and_recover(&[0, 1])?;
         assert!(report.contains("the meta group continues"), "{report}");
     }
     Ok(())
@@ -84,23 +86,23 @@ fn the_meta_group_is_recovered_too() -> CheckResult {
 
 #[test]
 fn a_recovery_during_a_move_keeps_the_replica_that_was_leaving() -> CheckResult {
-    let dir = scratch_dir();
-    let mut world = World::new(Options::with_joining_node(), dir.path());
+    let dir = create_scratch_dir();
+    let mut world = World::new(RunOptions::with_joining_node(), dir.path());
     world.bootstrap_with_data()?;
     world.toggle_drain(2, 2);
     world.wait_until("the move begins", |world| {
         world.cluster_state_on(2).replicas.values().flatten().any(|(_, placed)| placed.leaving)
     })?;
 
-    let report = world.lose_and_recover(&[0, 1])?;
+    let report = world.lose_nodes_and_recover(&[0, 1])?;
     assert!(report.contains("shard 1 continues from node n2"), "{report}");
     Ok(())
 }
 
 #[test]
-fn lost_nodes_with_a_quorum_of_their_own_stop_once_they_reach_a_survivor() -> CheckResult {
-    let dir = scratch_dir();
-    let mut world = World::new(Options::three_nodes(), dir.path());
+fn partitioned_quorum_declared_lost_reports_its_removal_after_reconnecting() -> CheckResult {
+    let dir = create_scratch_dir();
+    let mut world = World::new(RunOptions::with_three_nodes(), dir.path());
     world.bootstrap_with_data()?;
     world.skip_tick_checks = true;
     for (from, to) in [(0, 2), (2, 0), (1, 2), (2, 1)] {
@@ -113,23 +115,25 @@ fn lost_nodes_with_a_quorum_of_their_own_stop_once_they_reach_a_survivor() -> Ch
         accept_data_loss: true,
         ..RecoveryOptions::default()
     };
-    world.run_command(2, |parts| recover_lost_nodes(parts.membership.clone(), options))?.expect("a recovery");
+    world
+        .run_command(2, |parts| recover_lost_nodes(parts.membership.clone(), options))?
+        .expect("the recovery succeeds");
     world.net.heal_faults();
-    world.wait_until("they know of their removal", |world| {
+    world.wait_until("the lost nodes report their removal", |world| {
         (0..2).all(|node| world.has_status_note(node, "permanently removed"))
     })
 }
 
 #[test]
-fn a_node_whose_cluster_state_is_corrupt_at_startup_restarts_without_its_database() -> CheckResult {
-    let dir = scratch_dir();
-    let mut world = World::new(Options::three_nodes(), dir.path());
+fn corrupt_meta_state_at_startup_makes_the_node_request_a_restart() -> CheckResult {
+    let dir = create_scratch_dir();
+    let mut world = World::new(RunOptions::with_three_nodes(), dir.path());
     world.bootstrap_with_data()?;
-    world.nodes[1].crash(&world.net, ShutdownKind::Kill);
+    world.nodes[1].kill_or_cut_power(&world.net, ShutdownKind::Kill);
     world.nodes[1].corrupt_records(storage::kv::Family::Meta);
 
     world.start_node(1)?;
     world.wait_until("the node requests a restart", |world| {
-        world.nodes[1].parts().is_some_and(|parts| parts.context.restart_reason.borrow().is_some())
+        world.nodes[1].running_parts().is_some_and(|parts| parts.context.restart_reason.borrow().is_some())
     })
 }

@@ -1,4 +1,5 @@
-//! Runs with one scripted situation instead of random faults: leader balancing, a diverged replica, and a stale disk.
+//! Simulation runs with one scripted scenario instead of random faults: leader balancing, a
+//! diverged replica, and a stale disk.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ impl World {
         self.settle_and_verify()?;
 
         let leaders = |world: &Self| {
-            let nodes = world.nodes.iter().filter_map(SimNode::parts).map(|parts| {
+            let nodes = world.nodes.iter().filter_map(SimNode::running_parts).map(|parts| {
                 let led = parts
                     .context
                     .running_shards()
@@ -27,7 +28,7 @@ impl World {
         };
 
         let shards = self.options.shards as usize;
-        self.wait_until("every shard is led", |world| {
+        self.wait_until("every shard has a leader", |world| {
             leaders(world).iter().map(BTreeMap::len).sum::<usize>() == shards
         })?;
 
@@ -41,7 +42,7 @@ impl World {
         let after = leaders(self);
 
         if before != after {
-            return Err(format!("leaderships move: {before:?}, then {after:?}"));
+            return Err(format!("leaderships still move: {before:?}, then {after:?}"));
         }
         let is_balanced = after.iter().all(|led| (1..=3).contains(&led.len()));
         if is_balanced { Ok(()) } else { Err(format!("leaderships are not spread: {after:?}")) }
@@ -57,75 +58,75 @@ impl World {
         self.skip_tick_checks = true;
         let victim = self.nodes.iter().find_map(|node| {
             let (_, handle) = node
-                .parts()?
+                .running_parts()?
                 .local
                 .ready_shards()
                 .into_iter()
                 .find(|(_, h)| h.group.leader_term().is_some() == victim_is_leader)?;
             Some((node.index, handle))
         });
-        let (victim_index, handle) = victim.ok_or("no replica is as wanted")?;
+        let (victim_index, handle) = victim.ok_or("no replica has the requested role")?;
 
-        // At that index the other replicas apply a different retention floor, so later entries are
-        // valid for both states. The leader plans its entry first.
+        // At the diverging index the other replicas apply a different retention floor, so later
+        // entries are valid for both states. The leader plans its entry first.
         let leader = self.nodes.iter().find_map(|node| {
-            let led = node.parts()?.local.ready_shards().into_iter();
+            let led = node.running_parts()?.local.ready_shards().into_iter();
             led.filter_map(|(_, led)| Some((node.index, led.group.leader_term()?, led))).next()
         });
-        let (leader_index, term, leader_handle) = leader.ok_or("nobody leads")?;
-        let correct_entry = leader_handle.shard.plan_retention(1, 1);
+        let (leader_index, term, leader_handle) = leader.ok_or("the shard has no leader")?;
+        let correct_entry = leader_handle.shard.plan_retention_floor(1, 1);
 
         let (index, mark) = handle.shard.applied_mark();
-        let diverging_entry = handle.shard.plan_retention(2, 1);
-        let applied = handle.shard.apply(LogIndex(index.0 + 1), &diverging_entry, &mark);
+        let diverging_entry = handle.shard.plan_retention_floor(2, 1);
+        let applied = handle.shard.apply_entry(LogIndex(index.0 + 1), &diverging_entry, &mark);
         applied.map_err(|error| error.to_string())?;
         drop(handle);
-        self.nodes[leader_index].spawn(async move {
-            leader_handle.propose(term, correct_entry).await.expect("the proposal succeeds without faults");
+        self.nodes[leader_index].spawn_on_runtime(async move {
+            leader_handle
+                .propose_maintenance_entry(term, correct_entry)
+                .await
+                .expect("the proposal succeeds without faults");
         });
 
         let is_quarantined = |world: &Self| {
             let status = world.nodes[victim_index]
-                .parts()
+                .running_parts()
                 .map(|parts| crate::shard::status::local_status(&parts.local));
             status.is_some_and(|status| status.replicas.values().any(|view| view.quarantined && view.failed))
         };
-        self.wait_until("it is in quarantine", |world| is_quarantined(world))?;
+        self.wait_until("the diverged replica is quarantined", |world| is_quarantined(world))?;
 
-        let parts = self.nodes[victim_index].parts().ok_or("it has ended")?;
+        let parts = self.nodes[victim_index].running_parts().ok_or("the node has stopped")?;
         if crate::shard::readiness::unready_reason(&parts.local)
             .is_none_or(|reason| !reason.contains("quarantine"))
         {
-            return Err("its node is ready".to_owned());
+            return Err("the node does not report the quarantine as its reason for being unready".to_owned());
         }
-        if parts
-            .local
-            .ready_shards()
-            .iter()
-            .any(|(_, h)| h.shard.reader().label_names(&crate::node_test::select_all_request(), 0).is_ok())
-        {
-            return Err("it is read".to_owned());
+        if parts.local.ready_shards().iter().any(|(_, h)| {
+            h.shard.series_reader().label_names(&crate::node_test::select_all_request(), 0).is_ok()
+        }) {
+            return Err("the quarantined replica still serves reads".to_owned());
         }
 
         let differing = parts.context.metrics.differing_replicas.get();
         if differing != 1 {
-            return Err(format!("{differing} replicas differ by the metric"));
+            return Err(format!("{differing} diverged replicas in the metric instead of 1"));
         }
 
-        self.nodes[victim_index].crash(&self.net, ShutdownKind::PowerCut);
+        self.nodes[victim_index].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
         self.start_node(victim_index)?;
         self.settle_and_verify()?;
         if is_quarantined(self) {
-            return Err("it is in quarantine still".to_owned());
+            return Err("the replica is still quarantined".to_owned());
         }
 
-        let parts = self.nodes[victim_index].parts().ok_or("it has ended")?;
+        let parts = self.nodes[victim_index].running_parts().ok_or("the node has stopped")?;
         let saved =
             std::fs::read_dir(parts.context.data_dir.dir().join("quarantine")).map_err(|e| e.to_string())?;
         let saved: Vec<_> = saved.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
         match saved.as_slice() {
             [name] if name.starts_with("state-") => Ok(()),
-            _ => Err(format!("kept of it: {saved:?}")),
+            _ => Err(format!("expected one saved state in the quarantine directory, found: {saved:?}")),
         }
     }
 
@@ -138,34 +139,34 @@ impl World {
 
         let [stale, witness, lagging] = [0, 1, 2];
         self.nodes[stale].trusts_disk = trusts_disk;
-        self.nodes[stale].crash(&self.net, ShutdownKind::PowerCut);
+        self.nodes[stale].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
         let backup = self.nodes[stale].back_up_disk();
         self.start_node(stale)?;
         self.settle_and_verify()?;
 
-        self.nodes[lagging].crash(&self.net, ShutdownKind::PowerCut);
+        self.nodes[lagging].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
         let acked = self.history.acked;
         self.run_with_clients(10_000)?;
         if self.history.acked < acked + 10 {
             return Err(format!(
-                "only {} writes were acknowledged by two of three",
+                "only {} writes were acknowledged by two of the three nodes",
                 self.history.acked - acked
             ));
         }
 
-        self.nodes[stale].crash(&self.net, ShutdownKind::PowerCut);
+        self.nodes[stale].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
         self.nodes[stale].restore_disk(backup);
         self.backup = Some((stale, None));
-        self.nodes[witness].crash(&self.net, ShutdownKind::PowerCut);
+        self.nodes[witness].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
         self.start_node(stale)?;
         self.start_node(lagging)?;
-        // Long enough for the two running nodes to elect a leader and serve reads.
+        // Run long enough for the two running nodes to elect a leader and serve reads.
         self.run_with_clients(10_000)?;
 
         self.start_node(witness)?;
         self.settle_and_verify()?;
         match self.nodes[stale].stale_disk_detections() {
-            0 => Err("the old disk was taken for the latest".to_owned()),
+            0 => Err("the stale disk was not detected".to_owned()),
             _ => Ok(()),
         }
     }

@@ -5,7 +5,7 @@ use AggregationOutput::{Increase, Max, Total};
 
 const DAY_MINUTES: i64 = DAY / MINUTE;
 
-fn edited_spec(spec: &Aggregation, change: impl FnOnce(&mut Aggregation)) -> Arc<Aggregation> {
+fn edited_aggregation(spec: &Aggregation, change: impl FnOnce(&mut Aggregation)) -> Arc<Aggregation> {
     let mut spec = spec.clone();
     change(&mut spec);
     Arc::new(spec)
@@ -14,8 +14,8 @@ fn edited_spec(spec: &Aggregation, change: impl FnOnce(&mut Aggregation)) -> Arc
 #[tokio::test]
 async fn all_outputs_are_computed_for_floats_and_histograms() {
     for value in [Float, histogram_with_count] {
-        let mut world = World::default();
-        // The first pod is older than the aggregation, and the second is new.
+        let mut world = Harness::default();
+        // Pod `a` has samples from before the aggregation existed, and pod `b` is new.
         let samples = [
             ("a", -7200, 5000.0),
             ("a", 0, 5000.0),
@@ -30,7 +30,7 @@ async fn all_outputs_are_computed_for_floats_and_histograms() {
         world.insert_sample(&pod_labels("c"), START + 1000, value(f64::NAN));
 
         let outputs = AggregationOutput::ALL.map(|(output, _)| output);
-        world.evaluate_minutes(&test_aggregation(&["m"], &outputs), 1..2).await;
+        world.evaluate_minutes(&aggregation_without_pod(&["m"], &outputs), 1..2).await;
 
         let actual: Vec<f64> = AggregationOutput::ALL
             .iter()
@@ -48,7 +48,7 @@ async fn all_outputs_are_computed_for_floats_and_histograms() {
 }
 
 #[tokio::test]
-async fn a_first_value_counts_only_if_the_counter_is_new() {
+async fn first_sample_counts_as_increase_only_if_the_counter_is_new() {
     let new = pod_labels("a").with_label("instance", "i").with_label("zone", "eu");
     let replica = new.with_label("replica", "0");
     let renamed = new.with_label("zone", "old");
@@ -59,13 +59,14 @@ async fn a_first_value_counts_only_if_the_counter_is_new() {
         (vec![], 0, 5e4, 1e5, 1e5, 0),
         (vec![&replica], 3, 900.0, 901.0, 21.0, 0),
         (vec![&renamed], 3, 900.0, 901.0, 21.0, 0),
-        // Neither a sender that pushes irregularly nor a label that distinguishes series counts as
-        // a rename.
+        // An old series does not count as renamed if its sender pushed irregularly, or if the
+        // differing label has three values.
         (vec![&replica], 1, 900.0, 901.0, 901.0, 0),
         (vec![&renamed, &other_id], 3, 900.0, 901.0, 901.0, 0),
     ] {
-        let spec = edited_spec(&test_aggregation(&["m"], &[Total]), |spec| spec.by = Some(Vec::new()));
-        let mut world = World::default();
+        let spec =
+            edited_aggregation(&aggregation_without_pod(&["m"], &[Total]), |spec| spec.by = Some(Vec::new()));
+        let mut world = Harness::default();
         for (labels, age) in ended.iter().flat_map(|labels| (0..old_samples).map(move |age| (labels, age))) {
             world.insert_sample(labels, START + 55_000 - age * 15_000, Float(880.0));
         }
@@ -85,8 +86,8 @@ async fn a_first_value_counts_only_if_the_counter_is_new() {
 
 #[tokio::test]
 async fn a_counter_that_continues_after_its_deletion_is_not_new() {
-    let spec = test_aggregation(&["m"], &[Total]);
-    let mut world = World::default();
+    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), -99..1);
     world.evaluate_minutes(&spec, 0..1).await;
     world.store.0.get_mut().series.remove(&pod_labels("a"));
@@ -100,28 +101,28 @@ async fn a_counter_that_continues_after_its_deletion_is_not_new() {
 }
 
 #[tokio::test]
-async fn new_inputs_for_the_same_output_do_not_lower_the_total_and_are_retained() {
+async fn switching_inputs_never_lowers_the_total_and_retains_the_new_inputs() {
     for is_edit in [true, false] {
-        let blue = test_aggregation(&["m{pod='blue'}"], &[Total]);
-        let mut world = World::default();
+        let blue = aggregation_without_pod(&["m{pod='blue'}"], &[Total]);
+        let mut world = Harness::default();
         world.write_counter(&pod_labels("blue"), -3 * DAY_MINUTES + 1..1);
         world.write_counter(&pod_labels("green"), -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9);
         world.insert_sample(&pod_labels("green"), START - 5000, Float(9.0));
         world.insert_sample(&pod_labels("green"), START - 2 * DAY + 30_000, Float(50.0));
         world.evaluate_minutes(&blue, 0..5).await;
 
-        let green = edited_spec(&test_aggregation(&["m{pod='green'}"], &[Total]), |spec| {
-            spec.siblings.extend((!is_edit).then(|| blue.id()))
+        let green = edited_aggregation(&aggregation_without_pod(&["m{pod='green'}"], &[Total]), |spec| {
+            spec.siblings.extend((!is_edit).then(|| blue.output_settings_hash()))
         });
         world.evaluate_minutes(&green, 5..10).await;
-        assert!(world.last_total() >= 4320.0 && world.kept_days(&green) >= 2, "{is_edit}");
+        assert!(world.last_total() >= 4320.0 && world.retained_input_days(&green) >= 2, "{is_edit}");
     }
 }
 
 #[tokio::test]
-async fn a_large_first_value_counts_in_the_interval_of_the_sample_that_proves_it() {
-    let spec = test_aggregation(&["m"], &[Increase]);
-    let mut world = World::default();
+async fn large_first_counter_value_counts_in_the_interval_of_the_second_sample() {
+    let spec = aggregation_without_pod(&["m"], &[Increase]);
+    let mut world = Harness::default();
     world.insert_sample(&pod_labels("a"), START - 1000, Float(5e4));
     world.evaluate_minutes(&spec, 0..1).await;
     world.insert_sample(&pod_labels("a"), START + 14_000, Float(1e5));
@@ -131,42 +132,42 @@ async fn a_large_first_value_counts_in_the_interval_of_the_sample_that_proves_it
 
 #[tokio::test]
 async fn inputs_expire_only_after_their_outputs_are_stored() {
-    let spec = test_aggregation(&["m"], &[Total]);
-    let mut world = World::default();
+    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), -5 * DAY_MINUTES..1);
     world.store.0.get_mut().rejects_writes = true;
     world.evaluate_at(&spec, 0).await;
     assert_eq!(world.error.as_deref(), Some("over the limit"));
-    assert!(world.kept_days(&spec) > 5);
+    assert!(world.retained_input_days(&spec) > 5);
 
     world.store.0.get_mut().rejects_writes = false;
     for minute in 1..15 {
         world.evaluate_at(&spec, minute).await;
     }
-    assert_eq!((&world.error, world.last_total(), world.kept_days(&spec)), (&None, 7201.0, 0));
+    assert_eq!((&world.error, world.last_total(), world.retained_input_days(&spec)), (&None, 7201.0, 0));
     assert_eq!(world.output_values("total").len(), 7200 + 15);
 }
 
 #[tokio::test]
 async fn samples_that_are_too_late_are_counted_and_kept_until_settle_is_raised() {
-    let spec = test_aggregation(&["m"], &[Total]);
-    let mut world = World::default();
+    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), -DAY_MINUTES..1);
     world.evaluate_minutes(&spec, 0..1).await;
     world.write_counter(&pod_labels("late"), -300..-290);
     world.write_counter(&pod_labels("imported"), -3 * DAY_MINUTES..-3 * DAY_MINUTES + 5);
     world.evaluate_minutes(&spec, 1..10).await;
-    assert_eq!((world.last_total(), world.late_samples, world.kept_days(&spec)), (1441.0, 15, 3));
+    assert_eq!((world.last_total(), world.late_samples, world.retained_input_days(&spec)), (1441.0, 15, 3));
 
-    let spec = edited_spec(&spec, |spec| spec.settle = 4 * DAY);
+    let spec = edited_aggregation(&spec, |spec| spec.settle = 4 * DAY);
     world.evaluate_minutes(&spec, 10..12).await;
-    assert_eq!((world.last_total(), world.late_samples, world.kept_days(&spec)), (1456.0, 15, 0));
+    assert_eq!((world.last_total(), world.late_samples, world.retained_input_days(&spec)), (1456.0, 15, 0));
 }
 
 #[tokio::test]
 async fn backlog_is_aggregated_after_an_outage_longer_than_settle() {
-    let spec = test_aggregation(&["m"], &[Total]);
-    let mut world = World::default();
+    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), 0..1);
     world.evaluate_minutes(&spec, 0..1).await;
     world.evaluate_minutes(&spec, 300..320).await;
@@ -177,8 +178,8 @@ async fn backlog_is_aggregated_after_an_outage_longer_than_settle() {
 
 #[tokio::test]
 async fn deleting_inputs_does_not_change_their_outputs() {
-    let spec = test_aggregation(&["m"], &[Total]);
-    let mut world = World::default();
+    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), -99..1);
     world.write_counter(&pod_labels("b"), -99..1);
     world.evaluate_minutes(&spec, 0..1).await;
@@ -192,9 +193,9 @@ async fn deleting_inputs_does_not_change_their_outputs() {
 
 #[tokio::test]
 async fn narrowed_aggregation_continues_its_total_and_counts_late_samples() {
-    let wide = test_aggregation(&["m"], &[Total]);
-    let narrow = test_aggregation(&["m{pod='a'}"], &[Total]);
-    let mut world = World::default();
+    let wide = aggregation_without_pod(&["m"], &[Total]);
+    let narrow = aggregation_without_pod(&["m{pod='a'}"], &[Total]);
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), -999..-9);
     world.write_counter(&pod_labels("b"), -999..1);
     world.evaluate_minutes(&wide, 0..1).await;
@@ -203,7 +204,7 @@ async fn narrowed_aggregation_continues_its_total_and_counts_late_samples() {
     world.write_counter(&pod_labels("a"), -9..6);
     world.write_counter(&pod_labels("b"), 1..6);
     world.evaluate_minutes(&narrow, 1..6).await;
-    assert_eq!((world.last_total(), world.late_samples, world.kept_days(&narrow)), (2005.0, 0, 0));
+    assert_eq!((world.last_total(), world.late_samples, world.retained_input_days(&narrow)), (2005.0, 0, 0));
 }
 
 fn relabel_rule(action: relabel::Action, source: &str, regex: &str) -> RelabelRule {
@@ -217,17 +218,18 @@ fn relabel_rule(action: relabel::Action, source: &str, regex: &str) -> RelabelRu
 
 #[tokio::test]
 async fn late_samples_use_the_relabeling_that_applied_at_their_timestamp() {
-    let plain = test_aggregation(&["m"], &[Total, Increase]);
-    let dropping = edited_spec(&plain, |spec| {
+    let plain = aggregation_without_pod(&["m"], &[Total, Increase]);
+    let dropping = edited_aggregation(&plain, |spec| {
         spec.input_relabeling = vec![relabel_rule(relabel::Action::Drop, "pod", "b")]
     });
 
-    let mut world = World::default();
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), -999..-99);
     world.write_counter(&pod_labels("b"), -999..-9);
     world.evaluate_minutes(&plain, 0..1).await;
     world.evaluate_minutes(&dropping, 1..6).await;
-    // The edit is reverted, and then both senders catch up.
+    // The relabeling edit is reverted, and then the senders of both pods deliver their late
+    // samples.
     world.evaluate_minutes(&plain, 6..9).await;
     assert_eq!(world.last_total(), 1890.0);
 
@@ -241,13 +243,13 @@ async fn late_samples_use_the_relabeling_that_applied_at_their_timestamp() {
 }
 
 #[tokio::test]
-async fn output_renamed_by_relabeling_still_receives_earlier_late_samples() {
-    let plain = test_aggregation(&["m"], &[Total]);
-    let renaming = edited_spec(&plain, |spec| {
+async fn late_samples_update_the_output_series_from_before_a_relabeling_edit() {
+    let plain = aggregation_without_pod(&["m"], &[Total]);
+    let renaming = edited_aggregation(&plain, |spec| {
         spec.output_relabeling = vec![relabel_rule(relabel::Action::Replace, "team", "")]
     });
 
-    let mut world = World::default();
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), -999..-59);
     world.evaluate_minutes(&plain, 0..1).await;
     world.evaluate_minutes(&renaming, 1..4).await;
@@ -262,50 +264,50 @@ async fn output_renamed_by_relabeling_still_receives_earlier_late_samples() {
         (world.last_total(), renamed.len(), renamed[1004].1, world.late_samples),
         (1000.0, 1005, 1005.0, 0)
     );
-    assert_eq!(world.kept_days(&renaming), 0);
+    assert_eq!(world.retained_input_days(&renaming), 0);
 }
 
 #[tokio::test]
 async fn inputs_that_an_earlier_relabeling_dropped_do_not_expire() {
-    let plain = test_aggregation(&["m"], &[Total]);
-    let dropping = edited_spec(&plain, |spec| {
+    let plain = aggregation_without_pod(&["m"], &[Total]);
+    let dropping = edited_aggregation(&plain, |spec| {
         spec.input_relabeling = vec![relabel_rule(relabel::Action::Drop, "pod", "b")]
     });
-    let mut world = World::default();
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), -2 * DAY_MINUTES + 1..1);
     world.write_counter(&pod_labels("b"), -2 * DAY_MINUTES + 1..1);
     world.evaluate_minutes(&dropping, 0..1).await;
     world.evaluate_minutes(&plain, 1..4).await;
-    assert_eq!((world.last_total(), world.kept_days(&plain)), (2880.0, 2));
+    assert_eq!((world.last_total(), world.retained_input_days(&plain)), (2880.0, 2));
 }
 
 #[tokio::test]
-async fn widened_aggregation_retains_inputs_that_its_outputs_lack() {
-    let narrow = test_aggregation(&["m{pod='a'}"], &[Total]);
-    let mut world = World::default();
+async fn inputs_added_by_an_edit_are_retained_if_past_outputs_omit_them() {
+    let narrow = aggregation_without_pod(&["m{pod='a'}"], &[Total]);
+    let mut world = Harness::default();
     let other = pod_labels("a").with_label(METRIC_NAME, "n");
     for labels in [pod_labels("a"), pod_labels("b"), other] {
         world.write_counter(&labels, -2 * DAY_MINUTES + 1..1);
     }
     world.evaluate_minutes(&narrow, 0..1).await;
 
-    let more_metrics = test_aggregation(&["m{pod='a'}", "n"], &[Total]);
+    let more_metrics = aggregation_without_pod(&["m{pod='a'}", "n"], &[Total]);
     world.evaluate_minutes(&more_metrics, 1..4).await;
     let added = world.series_values(&Labels::empty().with_label(METRIC_NAME, "n:1m_without_pod_total"));
     assert_eq!(
-        (world.last_total(), added.last().unwrap().1, world.kept_days(&more_metrics)),
+        (world.last_total(), added.last().unwrap().1, world.retained_input_days(&more_metrics)),
         (2880.0, 2880.0, 0)
     );
 
-    let more_pods = test_aggregation(&["m", "n"], &[Total]);
+    let more_pods = aggregation_without_pod(&["m", "n"], &[Total]);
     world.evaluate_minutes(&more_pods, 4..7).await;
-    assert_eq!((world.last_total(), world.kept_days(&more_pods)), (2880.0 + 177.0, 2));
+    assert_eq!((world.last_total(), world.retained_input_days(&more_pods)), (2880.0 + 177.0, 2));
 }
 
 #[tokio::test]
-async fn legacy_total_continues_from_its_settled_part() {
-    let spec = test_aggregation(&["m"], &[Total]);
-    let mut world = World::default();
+async fn total_of_an_earlier_version_continues_from_its_settled_series() {
+    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let mut world = Harness::default();
     let output =
         |suffix: &str| Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_total{suffix}"));
     world.write_counter(&pod_labels("a"), -29..1);
@@ -325,11 +327,12 @@ async fn legacy_total_continues_from_its_settled_part() {
 }
 
 #[tokio::test]
-async fn an_aggregation_of_outputs_follows_their_revisions() {
-    let first = test_aggregation(&["m"], &[Total]);
-    let second =
-        edited_spec(&test_aggregation(&["m:1m_without_pod_total"], &[Max]), |spec| spec.without.clear());
-    let mut world = World::default();
+async fn chained_aggregation_is_recomputed_when_upstream_outputs_change() {
+    let first = aggregation_without_pod(&["m"], &[Total]);
+    let second = edited_aggregation(&aggregation_without_pod(&["m:1m_without_pod_total"], &[Max]), |spec| {
+        spec.without.clear()
+    });
+    let mut world = Harness::default();
     let mut other_cache = AggregationCache::default();
     world.write_counter(&pod_labels("a"), -9..1);
 
@@ -348,8 +351,8 @@ async fn an_aggregation_of_outputs_follows_their_revisions() {
 
 #[tokio::test]
 async fn output_with_another_writer_is_an_error_and_its_inputs_are_retained() {
-    let spec = test_aggregation(&["m"], &[Total]);
-    let mut world = World::default();
+    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let mut world = Harness::default();
     world.write_counter(&pod_labels("a"), 0..2);
     world.evaluate_minutes(&spec, 0..1).await;
 
@@ -384,7 +387,7 @@ fn by_keeps_the_buckets_of_classic_histograms() {
 
 #[test]
 fn a_rule_that_reads_expired_inputs_gets_a_warning() {
-    let aggregation = edited_spec(&test_aggregation(&["m"], &[Total]), |spec| {
+    let aggregation = edited_aggregation(&aggregation_without_pod(&["m"], &[Total]), |spec| {
         (spec.name, spec.keep_input_for) = ("entry".into(), DAY)
     });
 
@@ -397,7 +400,8 @@ fn a_rule_that_reads_expired_inputs_gets_a_warning() {
     ] {
         let text = format!("groups: [{{name: g, rules: [{{alert: A, expr: '{expr}'}}]}}]");
         let defaults = Defaults { interval: MINUTE, query_offset: 0 };
-        let mut groups = crate::load_text("f", &text, defaults, &ParseOptions::default()).unwrap();
+        let mut groups =
+            crate::load_rule_groups_from_text("f", &text, defaults, &ParseOptions::default()).unwrap();
         groups.push(aggregation.to_rule_group(&TenantId::anonymous()).unwrap());
         assert_eq!(retention_warnings(&groups).len(), warnings, "{expr}");
     }

@@ -14,7 +14,7 @@ use model::watermark::Watermark;
 use parking_lot::Mutex;
 
 use super::evaluate::{EvaluationTarget, Report, evaluate_aggregation};
-use super::store::{Store, WriteMode};
+use super::store::{AggregationStore, WriteMode};
 use super::sum::Point;
 use super::*;
 use crate::SampleValue::{self, Float, Histogram};
@@ -52,7 +52,7 @@ fn ready_future<T: Send + 'static>(value: T) -> BoxFuture<'static, T> {
     Box::pin(std::future::ready(value))
 }
 
-impl Store for MemoryStore {
+impl AggregationStore for MemoryStore {
     fn scan_series(
         &self,
         selectors: Vec<Vec<Matcher>>,
@@ -94,7 +94,7 @@ impl Store for MemoryStore {
         ))
     }
 
-    fn write(
+    fn write_samples(
         &self,
         series: Vec<(Labels, Vec<Point>)>,
         mode: WriteMode,
@@ -145,15 +145,15 @@ impl Store for MemoryStore {
         )
     }
 
-    /// Simulates 50 ms for each read.
-    fn elapsed(&self) -> Duration {
+    /// Returns a simulated duration of the evaluation: 50 ms for each read so far.
+    fn evaluation_elapsed(&self) -> Duration {
         Duration::from_millis(50 * self.0.lock().reads)
     }
 }
 
-/// A store, and the state of the node that evaluates an aggregation.
+/// A test harness: an in-memory store, and the state of the node that evaluates an aggregation.
 #[derive(Default)]
-struct World {
+struct Harness {
     store: MemoryStore,
     cache: AggregationCache,
     late_samples: u64,
@@ -166,7 +166,7 @@ fn pod_labels(name: &str) -> Labels {
     Labels::empty().with_label(METRIC_NAME, "m").with_label("pod", name)
 }
 
-impl World {
+impl Harness {
     fn insert_sample(&mut self, labels: &Labels, time: i64, value: SampleValue) {
         self.store.0.get_mut().series.entry(labels.clone()).or_default().entry(time).or_insert(value);
     }
@@ -223,22 +223,22 @@ impl World {
         self.series_values(&labels).into_iter().map(|(_, value)| value).collect()
     }
 
-    /// Returns the last value of the total, and asserts that it never decreased.
+    /// Returns the last value of the `total` output, and asserts that it never decreased.
     fn last_total(&self) -> f64 {
         let values = self.output_values("total");
         assert!(values.is_sorted(), "{values:?}");
         values.last().copied().unwrap_or(-1.0)
     }
 
-    /// Returns for how many days before yesterday the inputs must be kept. Those of yesterday are
-    /// within the staleness interval.
-    fn kept_days(&self, spec: &Aggregation) -> i64 {
+    /// Returns how many days of inputs before yesterday the published watermark protects from
+    /// expiry. Yesterday's inputs are always kept, because they are within the staleness interval.
+    fn retained_input_days(&self, spec: &Aggregation) -> i64 {
         let bytes = self.store.get(&spec.watermark_key(&TenantId::anonymous())).unwrap().unwrap();
         (START - Watermark::decode(&bytes).unwrap().until) / DAY - 1
     }
 }
 
-fn test_aggregation(selectors: &[&str], outputs: &[AggregationOutput]) -> Arc<Aggregation> {
+fn aggregation_without_pod(selectors: &[&str], outputs: &[AggregationOutput]) -> Arc<Aggregation> {
     let selector =
         |text: &&str| ((*text).to_owned(), promql::parse_selector(text, &ParseOptions::default()).unwrap());
     Arc::new(Aggregation {

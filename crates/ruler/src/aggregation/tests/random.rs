@@ -4,13 +4,14 @@ use super::*;
 use AggregationOutput as Output;
 
 const GROUPS: [&str; 3] = ["a", "b", "c"];
-/// The minutes in which samples are taken. The negative ones are history.
+/// The range of minutes, relative to the first evaluation, in which input samples are taken.
+/// Negative minutes are backfilled.
 const MINUTES: std::ops::Range<i64> = -300..120;
 
 struct Random(u64);
 
 impl Random {
-    fn next_below(&mut self, bound: i64) -> i64 {
+    fn random_below(&mut self, bound: i64) -> i64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as i64 % bound
     }
@@ -23,24 +24,29 @@ struct Input {
 }
 
 fn random_input(random: &mut Random, number: usize) -> Input {
-    let labels = pod_labels(&number.to_string()).with_label("job", GROUPS[random.next_below(3) as usize]);
-    let mut time = START + MINUTES.start * MINUTE + random.next_below((MINUTES.end - MINUTES.start) * MINUTE);
-    let step = [15_000, 40_000, 130_000][random.next_below(3) as usize];
-    let lag = random.next_below(4);
+    let labels = pod_labels(&number.to_string()).with_label("job", GROUPS[random.random_below(3) as usize]);
+    let mut time =
+        START + MINUTES.start * MINUTE + random.random_below((MINUTES.end - MINUTES.start) * MINUTE);
+    let step = [15_000, 40_000, 130_000][random.random_below(3) as usize];
+    let lag = random.random_below(4);
     let mut value = 0;
     let mut samples = Vec::new();
 
-    for _ in 0..=random.next_below(100) {
-        value = if random.next_below(15) == 0 { random.next_below(5) } else { value + random.next_below(10) };
+    for _ in 0..=random.random_below(100) {
+        value = if random.random_below(15) == 0 {
+            random.random_below(5)
+        } else {
+            value + random.random_below(10)
+        };
         let arrival = match lag {
             0 => time,
-            1 => time + random.next_below(2 * HOUR),
+            1 => time + random.random_below(2 * HOUR),
             2 => time + number as i64 * 4 * MINUTE,
-            // A sender that delivers every two hours.
+            // Simulates a sender that delivers its buffered samples every two hours.
             _ => time + 2 * HOUR - time % (2 * HOUR),
         };
-        samples.push((time, if random.next_below(25) == 0 { f64::NAN } else { value as f64 }, arrival));
-        time += if random.next_below(30) == 0 { 35 * MINUTE } else { step };
+        samples.push((time, if random.random_below(25) == 0 { f64::NAN } else { value as f64 }, arrival));
+        time += if random.random_below(30) == 0 { 35 * MINUTE } else { step };
     }
 
     samples.retain(|(time, ..)| *time <= START + MINUTES.end * MINUTE);
@@ -78,7 +84,7 @@ fn naive_output_value(output: Output, series: &[&Input], end: i64) -> Option<f64
             };
             increase += if output.is_total() || is_inside(time) { step } else { 0.0 };
             if let Some((before, _)) =
-                previous.filter(|(before, _)| is_inside(time) && time - before <= LINGER)
+                previous.filter(|(before, _)| is_inside(time) && time - before <= TOTAL_IDLE_TIMEOUT)
             {
                 own_increase += step;
                 elapsed += time - before;
@@ -110,8 +116,8 @@ fn naive_output_value(output: Output, series: &[&Input], end: i64) -> Option<f64
     }
 }
 
-fn check_output(
-    world: &World,
+fn compare_output_with_naive_value(
+    world: &Harness,
     inputs: &[Input],
     output: Output,
     job: &str,
@@ -125,8 +131,9 @@ fn check_output(
     let stored: BTreeMap<i64, f64> = world.series_values(&labels).into_iter().collect();
 
     for end in (MINUTES.start..=last_minute).map(|minute| START + minute * MINUTE) {
-        let is_recent =
-            |(time, value, _): &(i64, f64, i64)| !value.is_nan() && (0..LINGER).contains(&(end - time));
+        let is_recent = |(time, value, _): &(i64, f64, i64)| {
+            !value.is_nan() && (0..TOTAL_IDLE_TIMEOUT).contains(&(end - time))
+        };
         let is_required =
             !output.is_total() || series.iter().any(|input| input.samples.iter().any(is_recent));
         let actual = stored.get(&end).copied();
@@ -156,20 +163,20 @@ async fn outputs_equal_a_naive_computation() {
         let inputs: Vec<Input> = (0..30).map(|number| random_input(&mut random, number)).collect();
         let has_histograms = seed % 5 == 0;
         let mut outputs = Vec::from(Output::ALL.map(|(output, _)| output));
-        outputs.retain(|output| !(has_histograms && output.needs_floats()));
-        // The second aggregation overlaps the first, and its regex would match the outputs. A
-        // simulated edit switches between them.
+        outputs.retain(|output| !(has_histograms && output.requires_float_samples()));
+        // A simulated edit switches between these two aggregations. The second overlaps the first,
+        // and its regex would also match the output series.
         let specs = [
-            test_aggregation(&["m"], &outputs),
-            test_aggregation(&["m{pod='1'}", "{__name__=~'m.*'}"], &outputs),
+            aggregation_without_pod(&["m"], &outputs),
+            aggregation_without_pod(&["m{pod='1'}", "{__name__=~'m.*'}"], &outputs),
         ];
 
         let mut pending: Vec<_> =
             inputs.iter().flat_map(|input| input.samples.iter().map(move |s| (&input.labels, *s))).collect();
-        let mut world = World::default();
+        let mut world = Harness::default();
         let mut version = 0;
-        let outage_start = random.next_below(100);
-        let limit_start = random.next_below(150);
+        let outage_start = random.random_below(100);
+        let limit_start = random.random_below(150);
         let last_minute = MINUTES.end + 140;
         for minute in 0..=last_minute {
             if seed % 2 == 0 && (outage_start..outage_start + 110).contains(&minute) {
@@ -189,12 +196,12 @@ async fn outputs_equal_a_naive_computation() {
             }
 
             let has_faults = minute < last_minute - 30;
-            if has_faults && random.next_below(60) == 0 {
+            if has_faults && random.random_below(60) == 0 {
                 (version, world.cache) = (1 - version, AggregationCache::default());
             }
             let contents = world.store.0.get_mut();
             contents.steps_before_crash =
-                (has_faults && random.next_below(6) == 0).then(|| random.next_below(30) as u64);
+                (has_faults && random.random_below(6) == 0).then(|| random.random_below(30) as u64);
             contents.rejects_writes = seed % 3 == 0 && (limit_start..limit_start + 40).contains(&minute);
 
             world.evaluate_at(&specs[version], minute).await;
@@ -210,7 +217,7 @@ async fn outputs_equal_a_naive_computation() {
 
         assert_eq!((&world.error, world.late_samples, pending.len()), (&None, 0, 0), "seed {seed}");
         for (output, job) in outputs.iter().flat_map(|output| GROUPS.map(|job| (*output, job))) {
-            compared += check_output(&world, &inputs, output, job, last_minute)
+            compared += compare_output_with_naive_value(&world, &inputs, output, job, last_minute)
                 .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         }
     }

@@ -7,13 +7,13 @@ use alert::NotifyReason;
 use super::world::{END, EVALUATORS, Fault, Incident, MINUTE, ReceivedNotification, SECOND, World};
 
 const ALERT_NAMES: [&str; 3] = ["Summed", "ByRegion", "Recorded"];
-/// The maximum time from the start of an incident to its page: a scrape, `for`, slow evaluations,
-/// the group's timers and the standby's wait.
+/// The maximum time from the start of an incident to its first notification: a scrape, `for`, slow
+/// evaluations, the group's timers and the standby region's delay.
 const TIME_TO_PAGE: i64 = 4 * MINUTE;
 
 /// Counts how often each situation that the invariants cover has occurred.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct ScenarioCounts {
     pages_due: u32,
     pages_by_standby: u32,
     resolutions: u32,
@@ -22,15 +22,15 @@ pub(super) struct Tally {
     hidden_incidents: [u32; 4],
 }
 
-impl Tally {
-    pub(super) fn has_all_situations(&self) -> bool {
+impl ScenarioCounts {
+    pub(super) fn covers_all_scenarios(&self) -> bool {
         self.pages_due > 20
             && self.pages_by_standby > 5
             && self.resolutions > 50
             && self.hidden_incidents.iter().all(|count| *count > 2)
     }
 
-    fn count_hidden_incidents(&mut self, world: &World) {
+    fn count_incidents_hidden_by_faults(&mut self, world: &World) {
         for (time, fault) in &world.faults {
             let (kind, region, at) = match *fault {
                 Fault::Link { to, timeout, .. } => (usize::from(timeout > 0), to, time.start),
@@ -46,19 +46,19 @@ impl Tally {
     }
 }
 
-pub(super) fn check_invariants(world: &World, tally: &mut Tally) -> Result<(), String> {
+pub(super) fn check_invariants(world: &World, tally: &mut ScenarioCounts) -> Result<(), String> {
     let received = world.received.lock();
-    tally.count_hidden_incidents(world);
+    tally.count_incidents_hidden_by_faults(world);
     for (position, notification) in received.iter().enumerate() {
-        check_resolutions(world, notification, &received[..position])?;
-        check_pages(world, notification, &received[..position])?;
+        check_no_false_resolution(world, notification, &received[..position])?;
+        check_no_stale_notification(world, notification, &received[..position])?;
         tally.pages_by_standby +=
             u32::from(notification.sender == 1 && notification.reason == NotifyReason::First);
         tally.resolutions += u32::from(notification.reason == NotifyReason::AllResolved);
     }
 
     for (service, incident) in world.incidents.iter().enumerate() {
-        let Some(deadline) = page_deadline(world, incident) else { continue };
+        let Some(deadline) = notification_deadline(world, incident) else { continue };
         tally.pages_due += 1;
         for name in ALERT_NAMES {
             if !received.iter().any(|sent| sent.at <= deadline && sent.has_firing_alert(name, service)) {
@@ -66,7 +66,7 @@ pub(super) fn check_invariants(world: &World, tally: &mut Tally) -> Result<(), S
             }
         }
     }
-    check_final_state(&received)
+    check_groups_firing_at_end(&received)
 }
 
 impl ReceivedNotification {
@@ -75,14 +75,14 @@ impl ReceivedNotification {
     }
 }
 
-/// Returns the time by which an incident must be paged, or `None` if no region could observe it for
-/// long enough.
-fn page_deadline(world: &World, incident: &Incident) -> Option<i64> {
+/// Returns the time by which an incident must have been notified, or `None` if no region could
+/// observe it for long enough.
+fn notification_deadline(world: &World, incident: &Incident) -> Option<i64> {
     let is_visible = |evaluator: usize, at: i64| {
-        let is_readable = |region| world.failure_delay(evaluator, region, at).is_none();
+        let is_readable = |region| world.request_failure_delay(evaluator, region, at).is_none();
         incident.time.contains(&at)
-            && world.is_up(evaluator, at)
-            && world.delivered_until(incident.region, at) == at
+            && world.is_region_up(evaluator, at)
+            && world.samples_delivered_until(incident.region, at) == at
             && if world.is_partial { is_readable(incident.region) } else { (0..3).all(is_readable) }
     };
 
@@ -98,7 +98,7 @@ fn page_deadline(world: &World, incident: &Incident) -> Option<i64> {
 
 /// Checks that no active alert is resolved, and that no group is resolved while it has an active
 /// alert that the sender could have observed.
-fn check_resolutions(
+fn check_no_false_resolution(
     world: &World,
     notification: &ReceivedNotification,
     earlier: &[ReceivedNotification],
@@ -124,29 +124,33 @@ fn check_resolutions(
     }
 }
 
-/// Checks that stale state never pages: a notification with firing alerts must include a recent
-/// incident, or one that was never paged.
-fn check_pages(
+/// Checks that stale state never triggers a notification: one with firing alerts must include a
+/// recent incident, or an incident that was never notified.
+fn check_no_stale_notification(
     world: &World,
     notification: &ReceivedNotification,
     earlier: &[ReceivedNotification],
 ) -> Result<(), String> {
     let is_justified = |(name, service, is_firing): &(String, usize, bool)| {
-        // A recorded sample is current for as long as queries look back.
+        // The alert on the recorded series may fire longer, because queries find a recorded sample
+        // for the length of their lookback.
         let lookback = if name == "Recorded" { 5 * MINUTE } else { 0 };
         let is_recent = notification.at < world.incidents[*service].time.end + TIME_TO_PAGE + lookback;
         *is_firing && (is_recent || !earlier.iter().any(|previous| previous.has_firing_alert(name, *service)))
     };
     let is_page = !matches!(notification.reason, NotifyReason::SomeResolved | NotifyReason::AllResolved);
     if is_page && !notification.alerts.iter().any(is_justified) {
-        return Err(format!("page from old state at {}: {:?}", notification.at, notification.alerts));
+        return Err(format!(
+            "notification from stale state at {}: {:?}",
+            notification.at, notification.alerts
+        ));
     }
     Ok(())
 }
 
 /// Checks that, long after the last fault, only the groups of the never-ending incident are still
 /// firing.
-fn check_final_state(received: &[ReceivedNotification]) -> Result<(), String> {
+fn check_groups_firing_at_end(received: &[ReceivedNotification]) -> Result<(), String> {
     let last: BTreeMap<&str, &ReceivedNotification> =
         received.iter().map(|notification| (notification.group.as_str(), notification)).collect();
     let open: Vec<&ReceivedNotification> =
@@ -158,6 +162,6 @@ fn check_final_state(received: &[ReceivedNotification]) -> Result<(), String> {
     if open.len() == ALERT_NAMES.len() && open.iter().all(is_expected) {
         Ok(())
     } else {
-        Err(format!("open in the end: {open:?}"))
+        Err(format!("groups still firing at the end: {open:?}"))
     }
 }

@@ -21,7 +21,10 @@ use crate::{
     AlertSink, CoordinationStore, Coverage, Defaults, Group, LastSample, Manager, OutgoingAlert, Peer,
     Queries,
 };
-use crate::{RegionalResult, RuleScope, Sample, SeriesVisitor, Settings, TemplateEnvironment, load_text};
+use crate::{
+    RegionalResult, RuleScope, Sample, SeriesVisitor, Settings, TemplateEnvironment,
+    load_rule_groups_from_text,
+};
 
 const RULES: &str = "
 groups:
@@ -103,7 +106,7 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
         let region = Arc::new(Region {
             world: Arc::clone(world),
             index,
-            peer: Peer { node: 1, life: now.unsigned_abs(), since: now },
+            peer: Peer { node: 1, incarnation: now.unsigned_abs(), live_since: now },
             changes: watch::channel(0).0,
             config,
             state: Mutex::new(state),
@@ -125,8 +128,10 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
 
         let scope = if world.is_partial { RuleScope::Partial } else { RuleScope::Global };
         let defaults = Defaults { interval: 30 * SECOND, query_offset: 0 };
-        let group =
-            load_text("rules", RULES, defaults, &Default::default()).unwrap().remove(0).with_scope(scope);
+        let group = load_rule_groups_from_text("rules", RULES, defaults, &Default::default())
+            .unwrap()
+            .remove(0)
+            .with_scope(scope);
 
         manager.apply_groups(vec![group.clone()], TemplateEnvironment::default()).await;
         let mut tasks = JoinSet::new();
@@ -150,7 +155,8 @@ impl Region {
 
     async fn run_dispatcher(self: Arc<Self>) {
         let mut quorum = QuorumSpan::default();
-        // The regions do not act in the same millisecond.
+        // Offsets each region's dispatcher loop, so that two regions never act in the same
+        // millisecond.
         sleep_ms(100 + 300 * self.index as i64).await;
         loop {
             self.flush_notifications(&mut quorum);
@@ -163,7 +169,7 @@ impl Region {
         let now = self.world.now_ms();
         quorum.record_quorum_at(now);
         state.expire_alerts(&self.config, *quorum, now);
-        state.set_standby(&self.standby.lock());
+        state.set_standby_state(&self.standby.lock());
 
         for notification in state.flush_due_groups(&self.config, now) {
             let describe = |alert: &alert::Alert| {
@@ -201,29 +207,30 @@ impl Region {
         loop {
             sleep_ms(2 * SECOND).await;
 
-            let failure = world.failure_delay(self.index, other, world.elapsed_ms());
+            let failure = world.request_failure_delay(self.index, other, world.elapsed_ms());
             let peer = world.disks[other].running.lock().upgrade().filter(|_| failure.is_none());
             if let Some(peer) = &peer {
-                let shared = peer.state.lock().shared_state(&names, |_| true, world.now_ms());
+                let shared = peer.state.lock().state_to_share_with_peers(&names, |_| true, world.now_ms());
                 self.state.lock().merge_peer_state(REGIONS[other], &shared, world.now_ms());
                 *self.polled_at.lock() = world.elapsed_ms();
             }
             let peer = peer.map(|peer| (REGIONS[other], peer.standby.lock().is_catching_up));
             sleep_ms(failure.unwrap_or(0).min(5 * SECOND)).await;
 
-            let is_catching_up = !manager.has_evaluated_since(&group, self.peer.since).unwrap();
+            let is_catching_up = !manager.has_evaluated_since(&group, self.peer.live_since).unwrap();
             let mut standby = self.standby.lock();
-            *standby = standby.after_poll(Some(REGIONS[self.index]), is_catching_up, peer.into_iter());
+            *standby =
+                standby.ranked_after_peer_poll(Some(REGIONS[self.index]), is_catching_up, peer.into_iter());
             standby.unreachable =
                 Arc::new(peer.is_none().then(|| REGIONS[other].to_owned()).into_iter().collect());
         }
     }
 
-    async fn query_regions(&self, expr: &str, time: i64) -> RegionalResult {
+    async fn simulate_cross_region_query(&self, expr: &str, time: i64) -> RegionalResult {
         let world = &self.world;
         let mut coverage = Coverage { regions: REGIONS.map(str::to_owned).into(), ..Coverage::default() };
         coverage.own_region = Some(REGIONS[self.index].to_owned());
-        coverage.past_outages = world.probed_outages(self.index, self.peer.since - EPOCH);
+        coverage.past_outages = world.outages_seen_by_probes(self.index, self.peer.live_since - EPOCH);
 
         let is_named = |region: &usize| expr.contains(&format!("\"{}\"", REGIONS[*region]));
         let names_region = (0..3).any(|region| is_named(&region));
@@ -232,7 +239,7 @@ impl Region {
         for region in
             (0..3).map(|offset| (self.index + offset) % 3).filter(|region| !names_region || is_named(region))
         {
-            match world.failure_delay(self.index, region, world.elapsed_ms()) {
+            match world.request_failure_delay(self.index, region, world.elapsed_ms()) {
                 Some(timeout) => {
                     coverage.unavailable.insert(REGIONS[region].to_owned());
                     latency_ms = latency_ms.max(timeout);
@@ -243,9 +250,9 @@ impl Region {
         coverage.missing = coverage.unavailable.clone();
 
         let source = match (expr.contains("global:errors"), names_region) {
-            (true, _) => world.read_recorded(&readable, time, &mut coverage),
-            (false, true) => world.read_errors(&readable, EPOCH, time, &mut coverage),
-            (false, false) => world.read_errors(&readable, time - MINUTE, time, &mut coverage),
+            (true, _) => world.read_recorded_errors_metric(&readable, time, &mut coverage),
+            (false, true) => world.read_errors_metric(&readable, EPOCH, time, &mut coverage),
+            (false, false) => world.read_errors_metric(&readable, time - MINUTE, time, &mut coverage),
         };
         sleep_ms(latency_ms).await;
         (Ok(Promql.evaluate_instant(&source, expr, time, MINUTE).unwrap()), coverage)
@@ -260,7 +267,7 @@ impl Queries for Region {
         time: i64,
         _: &'a crate::RegionFilter<'a>,
     ) -> BoxFuture<'a, RegionalResult> {
-        Box::pin(self.query_regions(expr, time))
+        Box::pin(self.simulate_cross_region_query(expr, time))
     }
 
     fn instant_query<'a>(
@@ -377,7 +384,7 @@ impl CoordinationStore for Region {
     }
 
     fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool> {
-        Box::pin(async move { at >= self.peer.since })
+        Box::pin(async move { at >= self.peer.live_since })
     }
 
     fn fetch_group_views(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {

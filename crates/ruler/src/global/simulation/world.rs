@@ -1,5 +1,5 @@
-//! The incidents and faults of one seed, and the data that a region can read under them. Times are
-//! in ms since the start.
+//! The incidents and faults that one simulation seed generates, and the data that a region can read
+//! during them. Times are in ms since the start of the simulation.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -39,7 +39,7 @@ impl Random {
         range.start + (self.0 >> 33) as i64 % (range.end - range.start)
     }
 
-    fn next_period(&mut self, minutes: Range<i64>) -> Range<i64> {
+    fn random_time_range(&mut self, minutes: Range<i64>) -> Range<i64> {
         let start = self.next_in_range(60..LAST_FAULT / SECOND) * SECOND;
         start..start + self.next_in_range(minutes.start * 60 + 10..minutes.end * 60) * SECOND
     }
@@ -101,7 +101,7 @@ impl World {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = Random((seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let incident = |service| {
-            let time = random.next_period(1..10);
+            let time = random.random_time_range(1..10);
             let end = if service == 0 { END } else { time.end };
             Incident { region: random.next_in_range(0..3) as usize, time: time.start..end }
         };
@@ -109,7 +109,7 @@ impl World {
 
         let mut faults = Vec::new();
         for _ in 0..random.next_in_range(2..7) {
-            let time = random.next_period(0..8);
+            let time = random.random_time_range(0..8);
             let from = random.next_in_range(0..2) as usize;
             let to = (from + random.next_in_range(1..3) as usize) % 3;
             match random.next_in_range(0..5) {
@@ -144,13 +144,13 @@ impl World {
         self.faults.iter().filter(move |(time, _)| time.contains(&at)).map(|(_, fault)| fault)
     }
 
-    pub(super) fn is_up(&self, region: usize, at: i64) -> bool {
+    pub(super) fn is_region_up(&self, region: usize, at: i64) -> bool {
         !self.faults_at(at).any(|fault| matches!(fault, Fault::Down { region: down, .. } if *down == region))
     }
 
     /// Returns after how many ms a request from `source` to `target` fails at time `at`, or `None`
     /// if it succeeds.
-    pub(super) fn failure_delay(&self, source: usize, target: usize, at: i64) -> Option<i64> {
+    pub(super) fn request_failure_delay(&self, source: usize, target: usize, at: i64) -> Option<i64> {
         let timeouts = self.faults_at(at).filter_map(|fault| match *fault {
             Fault::Link { from, to, timeout } => ((from, to) == (source, target)).then_some(timeout),
             Fault::Down { region, .. } => (region == target).then_some(0),
@@ -160,7 +160,7 @@ impl World {
 
     /// Returns the last outage of each region that the probes of `source` have observed after
     /// `since`. The result is in wall-clock time.
-    pub(super) fn probed_outages(&self, source: usize, since: i64) -> BTreeMap<String, Range<i64>> {
+    pub(super) fn outages_seen_by_probes(&self, source: usize, since: i64) -> BTreeMap<String, Range<i64>> {
         let outages = self.faults.iter().filter_map(|(time, fault)| {
             let target = match *fault {
                 Fault::Link { from, to, timeout: 0 } if from == source => to,
@@ -177,18 +177,18 @@ impl World {
 
     /// Returns the time up to which the sender of region `target` has delivered its samples at time
     /// `at`.
-    pub(super) fn delivered_until(&self, target: usize, at: i64) -> i64 {
+    pub(super) fn samples_delivered_until(&self, target: usize, at: i64) -> i64 {
         let interruptions = self.faults.iter().filter_map(|(time, fault)| match *fault {
             Fault::Down { region, backlog } if region == target => {
                 (time.start..time.end + backlog).contains(&at).then_some(time.start)
             }
             _ => None,
         });
-        interruptions.min().map_or(at, |start| self.delivered_until(target, start - 1))
+        interruptions.min().map_or(at, |start| self.samples_delivered_until(target, start - 1))
     }
 
     /// Returns the series `errors` of `regions` from `after` until `time`, both in wall-clock time.
-    pub(super) fn read_errors(
+    pub(super) fn read_errors_metric(
         &self,
         regions: &[usize],
         after: i64,
@@ -205,7 +205,7 @@ impl World {
                     .with_label(REGION_LABEL, REGIONS[region])
                     .with_label("service", &service.to_string());
 
-                let until = self.delivered_until(region, self.elapsed_ms()).min(time - EPOCH);
+                let until = self.samples_delivered_until(region, self.elapsed_ms()).min(time - EPOCH);
                 for at in ((after - EPOCH) / SCRAPE_INTERVAL..=until / SCRAPE_INTERVAL)
                     .map(|scrape| scrape * SCRAPE_INTERVAL)
                 {
@@ -227,7 +227,7 @@ impl World {
     }
 
     /// Returns the series `global:errors` merged from `regions`. The first region wins a tie.
-    pub(super) fn read_recorded(
+    pub(super) fn read_recorded_errors_metric(
         &self,
         regions: &[usize],
         time: i64,

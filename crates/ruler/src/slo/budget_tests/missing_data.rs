@@ -11,8 +11,13 @@ fn raw_ratio_slo(ratio: &str) -> Group {
 
 /// Evaluates the group, and returns the names of the firing pages and no-data alerts with their
 /// jobs.
-fn firing_pages(store: &MemoryStore, group: &Group, states: &mut Vec<RuleState>, minute: i64) -> Vec<String> {
-    let firing = store.evaluate_rules(group, states, START + minute * MINUTE, is_fast_rule);
+fn firing_page_and_no_data_alerts(
+    store: &MemoryStore,
+    group: &Group,
+    states: &mut Vec<RuleState>,
+    minute: i64,
+) -> Vec<String> {
+    let firing = store.evaluate_rules(group, states, START + minute * MINUTE, is_rule_fast_to_evaluate);
     firing
         .into_keys()
         .filter(|alert| alert.contains(" page") || alert.starts_with("SLOMetricAbsent"))
@@ -35,7 +40,7 @@ fn store_with_three_jobs() -> MemoryStore {
 }
 
 #[test]
-fn a_group_that_dies_alerts_and_keeps_its_burn_rate_alert_until_the_timeout() {
+fn vanished_group_fires_no_data_and_burn_rate_alerts_until_the_timeout() {
     let joined = |query: &str| {
         format!("sum by (job) (sum by (pod) (rate({query}[W])) * on (pod) group_left (job) (owner + 1))")
     };
@@ -55,19 +60,23 @@ fn a_group_that_dies_alerts_and_keeps_its_burn_rate_alert_until_the_timeout() {
             "no_data_alert": {"group_timeout": "10m"},
         });
         let store = store_with_three_jobs();
-        let group = group_with_alerting(&sli, &alerting);
+        let group = slo_group_with_alerting(&sli, &alerting);
         let mut states = Vec::new();
 
         for minute in 9..24 {
-            let wanted =
+            let expected =
                 &["Burn page dead", "SLOMetricAbsent ticket dead"][..if minute < 17 { 1 } else { 2 }];
-            assert_eq!(firing_pages(&store, &group, &mut states, minute), wanted, "minute {minute}: {sli}");
+            assert_eq!(
+                firing_page_and_no_data_alerts(&store, &group, &mut states, minute),
+                expected,
+                "minute {minute}: {sli}"
+            );
         }
 
-        let firing = store.evaluate_rules(&group, &mut states, START + 24 * MINUTE, is_fast_rule);
+        let firing = store.evaluate_rules(&group, &mut states, START + 24 * MINUTE, is_rule_fast_to_evaluate);
         let summary = firing["SLOMetricAbsent ticket dead"].get("summary").unwrap();
         assert!(summary.starts_with("The SLO slo of shop job=dead has no data"), "{summary}");
-        assert_eq!(firing_pages(&store, &group, &mut states, 44), [""; 0], "{sli}");
+        assert_eq!(firing_page_and_no_data_alerts(&store, &group, &mut states, 44), [""; 0], "{sli}");
     }
 }
 
@@ -77,21 +86,21 @@ fn group_is_not_reported_missing_if_it_returns_is_excluded_or_may_disappear() {
     let pages_after_loss = |later: &Group, returns: bool| {
         let store = store_with_three_jobs();
         let mut states = Vec::new();
-        firing_pages(&store, &slo_group(&sli), &mut states, 9);
+        firing_page_and_no_data_alerts(&store, &slo_group(&sli), &mut states, 9);
         if returns {
             store.scrape_counter("requests{job='dead', pod='new', code='200'}", 41..45, 0.0);
         }
         states.clear();
-        firing_pages(&store, later, &mut states, 40);
-        firing_pages(&store, later, &mut states, 44)
+        firing_page_and_no_data_alerts(&store, later, &mut states, 40);
+        firing_page_and_no_data_alerts(&store, later, &mut states, 44)
     };
 
     assert_eq!(pages_after_loss(&slo_group(&sli), false), ["SLOMetricAbsent ticket dead"]);
     assert_eq!(pages_after_loss(&slo_group(&sli), true), [""; 0]);
-    let excluded = events_slo(FAILED_BY_JOB, "sum by (job) (rate(requests{job!='dead'}[W]))");
+    let excluded = events_slo_group(FAILED_BY_JOB, "sum by (job) (rate(requests{job!='dead'}[W]))");
     assert_eq!(pages_after_loss(&excluded, false), [""; 0]);
     let alerting = json!({"name": "Burn", "no_data_alert": {"group_timeout": "0s"}});
-    assert_eq!(pages_after_loss(&group_with_alerting(&sli, &alerting), false), [""; 0]);
+    assert_eq!(pages_after_loss(&slo_group_with_alerting(&sli, &alerting), false), [""; 0]);
 }
 
 #[test]
@@ -107,7 +116,7 @@ fn a_series_without_the_bucket_is_flagged_and_neither_good_nor_bad() {
             store.scrape_counter("latency_count{job='a'}", 0..30, 1_000.0);
             store.scrape_counter("latency_bucket{job='a', le='0.3'}", 0..30, 999.0);
             store.scrape_counter("latency_count{job='b'}", 0..30, 1_000.0);
-            let group = events_slo(&errors, &format!("{sum} ({count})"));
+            let group = events_slo_group(&errors, &format!("{sum} ({count})"));
             let mut states = Vec::new();
 
             store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, |_| true);
@@ -127,69 +136,74 @@ fn a_series_without_the_bucket_is_flagged_and_neither_good_nor_bad() {
 }
 
 #[test]
-fn a_failing_group_that_loses_its_bucket_stays_paged() {
+fn page_keeps_firing_when_a_failing_group_loses_its_bucket() {
     let store = MemoryStore::default();
     for (job, until, good) in [("a", 30, 100.0), ("b", 10, 50.0)] {
         store.scrape_counter(&format!("latency_count{{job='{job}'}}"), 0..30, 100.0);
         store.scrape_counter(&format!("latency_bucket{{job='{job}', le='0.3'}}"), 0..until, good);
     }
     let total = "sum by (job) (rate(latency_count[W]))";
-    let group = events_slo(&format!("{total} - sum by (job) (rate(latency_bucket{{le='0.3'}}[W]))"), total);
+    let group =
+        events_slo_group(&format!("{total} - sum by (job) (rate(latency_bucket{{le='0.3'}}[W]))"), total);
     let mut states = Vec::new();
 
     for minute in 9..20 {
         assert!(
-            firing_pages(&store, &group, &mut states, minute).contains(&"Burn page b".to_owned()),
+            firing_page_and_no_data_alerts(&store, &group, &mut states, minute)
+                .contains(&"Burn page b".to_owned()),
             "{minute}"
         );
     }
-    assert_eq!(firing_pages(&store, &group, &mut states, 20), ["Burn page b", "SLOMetricAbsent ticket b"]);
+    assert_eq!(
+        firing_page_and_no_data_alerts(&store, &group, &mut states, 20),
+        ["Burn page b", "SLOMetricAbsent ticket b"]
+    );
 }
 
 #[test]
 fn failed_requests_count_as_errors_without_buckets() {
-    let memory = MemoryStore::default();
+    let store = MemoryStore::default();
     for series in
         ["latency_count{code='200'}", "latency_bucket{code='200', le='0.3'}", "latency_count{code='500'}"]
     {
-        memory.scrape_counter(series, 0..10, 50.0);
+        store.scrape_counter(series, 0..10, 50.0);
     }
     let total = "sum(rate(latency_count[W]))";
     let errors = format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))");
 
-    assert_eq!(memory.error_ratio(&events_slo(&errors, total), "5m", 9), Some(0.5));
+    assert_eq!(store.error_ratio(&events_slo_group(&errors, total), "5m", 9), Some(0.5));
 }
 
 #[test]
 fn buckets_may_have_fewer_labels_than_their_count() {
-    let memory = MemoryStore::default();
-    memory.scrape_counter("latency_count{pod='a', version='1'}", 0..30, 1_000.0);
-    memory.scrape_counter("latency_bucket{pod='a', le='0.3'}", 0..30, 999.0);
+    let store = MemoryStore::default();
+    store.scrape_counter("latency_count{pod='a', version='1'}", 0..30, 1_000.0);
+    store.scrape_counter("latency_bucket{pod='a', le='0.3'}", 0..30, 999.0);
     let total = "sum(rate(latency_count[W]))";
-    let group = events_slo(&format!("{total} - sum(rate(latency_bucket{{le='0.3'}}[W]))"), total);
+    let group = events_slo_group(&format!("{total} - sum(rate(latency_bucket{{le='0.3'}}[W]))"), total);
     let mut states = Vec::new();
 
     for minute in [10, 26] {
-        assert!(memory.evaluate_rules(&group, &mut states, START + minute * MINUTE, |_| true).is_empty());
+        assert!(store.evaluate_rules(&group, &mut states, START + minute * MINUTE, |_| true).is_empty());
     }
     for window in ["5m", "1h"] {
-        assert_eq!(memory.error_ratio(&group, window, 26), Some(0.001), "{window}");
+        assert_eq!(store.error_ratio(&group, window, 26), Some(0.001), "{window}");
     }
 }
 
 #[test]
-fn a_filter_removes_every_window_of_a_latency_slo() {
-    let memory = MemoryStore::default();
-    memory.scrape_counter("latency_count", 0..30, 100.0);
-    memory.scrape_counter("latency_bucket{le='0.3'}", 0..30, 10.0);
-    memory.scrape_counter("maintenance", 20..30, 0.0);
+fn maintenance_filter_suppresses_all_burn_rate_windows_of_a_latency_slo() {
+    let store = MemoryStore::default();
+    store.scrape_counter("latency_count", 0..30, 100.0);
+    store.scrape_counter("latency_bucket{le='0.3'}", 0..30, 10.0);
+    store.scrape_counter("maintenance", 20..30, 0.0);
     let count = "sum(rate(latency_count[W]))";
     let filter = "unless on () maintenance";
     let errors = format!("({count} - sum(rate(latency_bucket{{le='0.3'}}[W]))) {filter}");
-    let group = events_slo(&errors, &format!("{count} {filter}"));
-    memory.backfill_counts(&group, START + 28 * MINUTE);
+    let group = events_slo_group(&errors, &format!("{count} {filter}"));
+    store.backfill_counts(&group, START + 28 * MINUTE);
 
-    assert!(memory.evaluate_rules(&group, &mut Vec::new(), START + 29 * MINUTE, |_| true).is_empty());
+    assert!(store.evaluate_rules(&group, &mut Vec::new(), START + 29 * MINUTE, |_| true).is_empty());
 }
 
 #[test]
@@ -197,8 +211,8 @@ fn a_new_bucket_does_not_inflate_the_error_ratio_of_any_window() {
     let bucket = "sum(rate(latency_bucket{le='0.3'}[W]))";
     let count = "sum(rate(latency_count[W]))";
     for group in [
-        events_slo(&format!("{count} - {bucket}"), count),
-        events_slo(&format!("{TOTAL} - {bucket}"), TOTAL),
+        events_slo_group(&format!("{count} - {bucket}"), count),
+        events_slo_group(&format!("{TOTAL} - {bucket}"), TOTAL),
         raw_ratio_slo(&format!("1 - {bucket} / {count}")),
     ] {
         let store = MemoryStore::default();
@@ -230,11 +244,11 @@ fn either_of_two_alternative_buckets_is_enough() {
     let total = "sum(rate(latency_count[W]))";
     let good = "sum(rate(latency_bucket{le='0.5'}[W]) or rate(latency_bucket{le='0.512'}[W]))";
 
-    assert_eq!(store.error_ratio(&events_slo(&format!("{total} - {good}"), total), "5m", 9), Some(0.1));
+    assert_eq!(store.error_ratio(&events_slo_group(&format!("{total} - {good}"), total), "5m", 9), Some(0.1));
 }
 
 #[test]
-fn a_filtered_operand_without_series_hides_no_outage() {
+fn outage_is_detected_when_a_filtered_operand_has_no_series() {
     let store = MemoryStore::default();
     for series in ["route='api', code='500'", "route='api', code='503'", "route='health', code='500'"] {
         store.scrape_counter(&format!("requests{{{series}}}"), 0..10, 300.0);
@@ -252,49 +266,50 @@ fn a_filtered_operand_without_series_hides_no_outage() {
         (format!("{TOTAL} - sum({good} {join})"), 1.0),
         (format!("{TOTAL} - sum(topk(5, {good}))"), 1.0),
         (format!("{TOTAL} - sum({good} * on (route) (enabled + 1))"), 1.0),
-        // Zero is filled in only for the route that the operand selects.
+        // The absent operand counts as zero only for the route that it selects.
         (format!("sum({all_by_route} - {good_by_route} {join})"), 0.666_667),
         (format!("sum({all_by_route} - ({good_by_route} unless on (route) enabled))"), 0.333_333),
         (format!("sum({all_by_route} - rate(good{{route='api'}}[W]))"), 0.666_667),
         (format!("sum(rate(timeouts[W]) {join}) + sum(rate(requests[W]) {join})"), 0.666_667),
-        // These filters would not pass any good events either.
+        // These filters would drop good events even if there were any, so the absent operand is not
+        // an outage.
         (format!("{TOTAL} - (sum({good}) and on () vector(0) > 1)"), 0.0),
         (format!("{TOTAL} - (sum({good}) > 100)"), 0.0),
     ] {
-        assert_eq!(store.error_ratio(&events_slo(&errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
+        assert_eq!(store.error_ratio(&events_slo_group(&errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
     }
 
     let slices = "count_over_time(vector(1)[W:1m])";
     for group in [
         raw_ratio_slo(&format!("1 - sum({good} {join}) / {TOTAL}")),
         raw_ratio_slo(&format!("max(1 - {good_by_route} / on (route) {all_by_route})")),
-        events_slo(&format!("{slices} - count_over_time((max(up) == 1)[W:1m])"), slices),
+        events_slo_group(&format!("{slices} - count_over_time((max(up) == 1)[W:1m])"), slices),
     ] {
         assert_eq!(store.error_ratio(&group, "5m", 9), Some(1.0), "{}", group.rules[0].expr);
     }
 }
 
 #[test]
-fn good_events_without_series_that_cannot_be_counted_as_zero_are_flagged() {
+fn indicator_is_invalid_if_absent_good_events_cannot_be_treated_as_zero() {
     let errors = format!("{TOTAL} - sum(rate(good[W]) * on (cache) group_left () enabled)");
     for (has_good_events, expected) in [(false, &["SLOIndicatorInvalid ticket"][..]), (true, &[])] {
         let store = MemoryStore::default();
         store.scrape_counter("requests", 0..30, 10.0);
         store.scrape_counter("good", 0..if has_good_events { 30 } else { 0 }, 10.0);
-        let group = events_slo(&errors, TOTAL);
+        let group = events_slo_group(&errors, TOTAL);
         let mut states = Vec::new();
 
-        store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, is_fast_rule);
-        let firing = store.evaluate_rules(&group, &mut states, START + 25 * MINUTE, is_fast_rule);
+        store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, is_rule_fast_to_evaluate);
+        let firing = store.evaluate_rules(&group, &mut states, START + 25 * MINUTE, is_rule_fast_to_evaluate);
         assert_eq!(Vec::from_iter(firing.into_keys()), expected);
     }
 }
 
 #[test]
 fn after_an_edit_the_period_with_expired_errors_is_excluded_from_the_budget() {
-    let first = events_slo("sum(rate(failures[W]))", TOTAL);
-    let mistyped = events_slo("sum(rate(failure[W]))", TOTAL);
-    let edited = events_slo("sum(rate(failures{kind!='c'}[W]))", TOTAL);
+    let first = events_slo_group("sum(rate(failures[W]))", TOTAL);
+    let mistyped = events_slo_group("sum(rate(failure[W]))", TOTAL);
+    let edited = events_slo_group("sum(rate(failures{kind!='c'}[W]))", TOTAL);
     let end = START + 119 * MINUTE;
     for expired in ["failures", "failures{kind='a'}"] {
         for edits in [&[&edited][..], &[&mistyped, &edited]] {
@@ -305,7 +320,7 @@ fn after_an_edit_the_period_with_expired_errors_is_excluded_from_the_budget() {
             store.backfill_counts(&first, end);
 
             store.expire_samples(expired, START + HOUR);
-            // The repeated backfill stands for the periodic check.
+            // The repeated backfill simulates the periodic check of recent counts.
             for group in edits.iter().chain([&&edited]) {
                 store.backfill_counts(group, end);
             }
@@ -315,30 +330,30 @@ fn after_an_edit_the_period_with_expired_errors_is_excluded_from_the_budget() {
 }
 
 #[test]
-fn a_corrected_query_may_find_no_errors() {
+fn edited_query_that_finds_no_errors_replaces_the_recorded_errors() {
     let store = MemoryStore::default();
     store.scrape_counter("requests{code='200'}", 0..120, 90.0);
     store.scrape_counter("requests{code='404'}", 0..120, 10.0);
     let end = START + 119 * MINUTE;
-    store.backfill_counts(&events_slo("sum(rate(requests{code!='200'}[W]))", TOTAL), end);
+    store.backfill_counts(&events_slo_group("sum(rate(requests{code!='200'}[W]))", TOTAL), end);
 
-    let corrected = events_slo(FAILED, TOTAL);
+    let corrected = events_slo_group(FAILED, TOTAL);
     store.backfill_counts(&corrected, end);
     store.assert_error_ratio(&corrected, end, 0.0, "corrected");
-    assert!(!block_on(corrected.slo.as_ref().unwrap().has_other_revision(&store, end)).unwrap());
+    assert!(!block_on(corrected.slo.as_ref().unwrap().has_counts_of_other_revision(&store, end)).unwrap());
 }
 
 #[test]
-fn errors_have_expired_if_they_begin_at_midnight_and_retention_is_selective() {
+fn error_series_starting_at_midnight_counts_as_expired_under_selective_retention() {
     for (has_selective_retention, first_minute, first_counted) in
         [(true, 1_440, START + DAY + 10 * MINUTE), (true, 1_460, START), (false, 1_440, START)]
     {
-        let memory = MemoryStore { has_selective_retention, ..MemoryStore::default() };
-        memory.scrape_counter("requests", 1_380..1_500, 100.0);
-        memory.scrape_counter("failures", first_minute..1_500, 2.0);
-        let history = events_slo("sum(rate(failures[W]))", TOTAL).slo.unwrap();
+        let store = MemoryStore { has_selective_retention, ..MemoryStore::default() };
+        store.scrape_counter("requests", 1_380..1_500, 100.0);
+        store.scrape_counter("failures", first_minute..1_500, 2.0);
+        let history = events_slo_group("sum(rate(failures[W]))", TOTAL).slo.unwrap();
 
         let range = TimeRange { after: START, until: START + DAY + HOUR };
-        assert_eq!(block_on(history.first_complete_time(&memory, range)).unwrap(), first_counted);
+        assert_eq!(block_on(history.first_time_with_complete_inputs(&store, range)).unwrap(), first_counted);
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of three nodes and a service that records which of them queries it.
+//! Tests of shared discovery with three nodes and an HTTP discovery service that records which node
+//! queries it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,7 +19,7 @@ const DROPPED_TARGETS: usize = 4;
 
 /// Starts an HTTP discovery service. The returned counter sets how many targets it serves.
 async fn start_discovery_service(targets: &Server) -> (Server, Arc<AtomicUsize>) {
-    let host = targets.host();
+    let host = targets.host_and_port();
     let count = Arc::new(AtomicUsize::new(TARGETS + DROPPED_TARGETS));
     let served_count = Arc::clone(&count);
     let server = Server::start_on_other_host(move |_| {
@@ -49,7 +50,7 @@ fn configure_http_discovery(job: &mut JobConfig, service: &Server) {
 }
 
 /// Returns the nodes that have queried `service` since the last call.
-fn take_requesters(service: &Server) -> BTreeSet<String> {
+fn take_requesting_nodes(service: &Server) -> BTreeSet<String> {
     service.take_requests().iter().map(|request| request.header("user-agent").to_owned()).collect()
 }
 
@@ -57,11 +58,11 @@ fn name_set(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-fn discovered_count(node: &Manager) -> usize {
+fn discovered_target_count(node: &Manager) -> usize {
     node.all_pools()["j"].state.lock().discovered.len()
 }
 
-async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     for _ in 0..1500 {
         if condition().await {
             return;
@@ -77,13 +78,13 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     let (service, count) = start_discovery_service(&targets).await;
     let mut cluster = TestCluster::with_job(|job, _| configure_http_discovery(job, &service)).await;
     cluster.wait_until_sharded(&NODES).await;
-    assert_eq!(take_requesters(&service), name_set(&["node0"]));
+    assert_eq!(take_requesting_nodes(&service), name_set(&["node0"]));
 
     let nodes = cluster.nodes.clone();
-    eventually("the second node receives all targets, the third only its own", async || {
+    wait_until("the second node receives all targets, the third only its own", async || {
         let active_count = nodes[2].active_targets().len();
-        discovered_count(&nodes[1]) == TARGETS
-            && discovered_count(&nodes[2]) == active_count
+        discovered_target_count(&nodes[1]) == TARGETS
+            && discovered_target_count(&nodes[2]) == active_count
             && active_count < TARGETS
     })
     .await;
@@ -98,34 +99,35 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
 
     // Removed targets disappear on all nodes, and reappear when they are added again.
     count.store(TARGETS / 2, Ordering::SeqCst);
-    eventually("half of them are gone", async || {
+    wait_until("half of the targets are removed", async || {
         nodes.iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS / 2
     })
     .await;
     count.store(TARGETS + DROPPED_TARGETS, Ordering::SeqCst);
-    eventually("all are back", async || {
+    wait_until("all targets are scraped again", async || {
         nodes.iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS
     })
     .await;
-    assert_eq!(take_requesters(&service), name_set(&["node0"]));
+    assert_eq!(take_requesting_nodes(&service), name_set(&["node0"]));
 
     // The discovery node and the service fail together, but no target is lost.
     count.store(0, Ordering::SeqCst);
     cluster.state.managers.lock().remove(&NODES[0]);
     nodes[0].shutdown().await;
-    take_requesters(&service);
+    take_requesting_nodes(&service);
     cluster.state.set_peers(&NODES[1..]);
     cluster.wait_until_sharded(&NODES[1..]).await;
-    eventually("the next node queries the service", async || !take_requesters(&service).is_empty()).await;
+    wait_until("the next node queries the service", async || !take_requesting_nodes(&service).is_empty())
+        .await;
 
     count.store(TARGETS / 2, Ordering::SeqCst);
-    eventually("its discovery results are applied", async || {
+    wait_until("its discovery results are applied", async || {
         nodes[1..].iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS / 2
     })
     .await;
-    take_requesters(&service);
-    eventually("a node queries the service", async || !service.take_requests().is_empty()).await;
-    assert_eq!(take_requesters(&service).difference(&name_set(&["node1"])).count(), 0);
+    take_requesting_nodes(&service);
+    wait_until("a node queries the service", async || !service.take_requests().is_empty()).await;
+    assert_eq!(take_requesting_nodes(&service).difference(&name_set(&["node1"])).count(), 0);
 
     for node in &nodes {
         node.shutdown().await;
@@ -151,21 +153,21 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
     .await;
 
     let nodes = cluster.nodes.clone();
-    eventually("the second node discovers the targets for the third, which is next in order", async || {
-        discovered_count(&nodes[1]) == TARGETS
-            && discovered_count(&nodes[2]) == TARGETS
-            && discovered_count(&nodes[0]) == 0
+    wait_until("the second node discovers the targets for the third, which is next in order", async || {
+        discovered_target_count(&nodes[1]) == TARGETS
+            && discovered_target_count(&nodes[2]) == TARGETS
+            && discovered_target_count(&nodes[0]) == 0
     })
     .await;
-    assert_eq!(take_requesters(&service), name_set(&["node1"]));
+    assert_eq!(take_requesting_nodes(&service), name_set(&["node1"]));
 
     // With the same configuration as the others, the first node scrapes its share.
     let job = nodes[1].all_pools()["j"].job_config();
     nodes[0].apply_config(crate::Config { jobs: vec![(*job).clone()] }).await.unwrap();
     cluster.wait_until_sharded(&NODES).await;
-    eventually("only the first node runs discovery", async || {
-        take_requesters(&service);
-        eventually("a node queries the service", async || !service.take_requests().is_empty()).await;
+    wait_until("only the first node runs discovery", async || {
+        take_requesting_nodes(&service);
+        wait_until("a node queries the service", async || !service.take_requests().is_empty()).await;
         nodes[1..].iter().all(|node| node.all_pools()["j"].state.lock().discovery_fingerprint.is_none())
     })
     .await;

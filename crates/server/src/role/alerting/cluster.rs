@@ -34,7 +34,7 @@ struct ForwardedRequestResponder(ForwardedRequestHandler);
 
 impl Responder for ForwardedRequestResponder {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(async move { self.0.handle_request(&request).await })
+        Box::pin(async move { self.0.handle_forwarded_request(&request).await })
     }
 }
 
@@ -53,9 +53,10 @@ struct PostedAlert<'a> {
     updated_at: String,
     #[serde(rename = "generatorURL")]
     generator_url: &'a str,
-    /// The tenant that owns the alert. Earlier versions ignore this field.
+    /// The tenant that owns the alert. Earlier Isobar versions ignore this field.
     owner: Option<&'a str>,
-    /// Earlier versions ignore this field.
+    /// The rule evaluation that last established the state of a global alert. Earlier Isobar
+    /// versions ignore this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     evidence: Option<&'a alert::Evidence>,
 }
@@ -82,15 +83,15 @@ async fn forward_alerts(lease_holder: &RemoteLeaseHolder, alerts: &[Alert]) -> R
         .send_request(api::encode_forwarded_request(&Method::POST, "/api/v2/alerts", &body))
         .await?;
     let (status, body) = api::decode_forwarded_response(&response)?;
-    check_response(status, body)
+    check_forwarded_alerts_response(status, body)
 }
 
-fn check_response(status: u16, body: &[u8]) -> Result<(), Failure> {
+fn check_forwarded_alerts_response(status: u16, body: &[u8]) -> Result<(), Failure> {
     let error = || format!("status {status}: {}", first_chars(&String::from_utf8_lossy(body), 300));
     match status {
         200 => Ok(()),
-        // A JSON string describes alerts that the holder dropped and counted; it accepted the
-        // others.
+        // A 400 response whose body is a JSON string describes the alerts that the lease holder
+        // dropped and counted. It accepted the other alerts.
         400 if body.starts_with(b"\"") => Ok(()),
         400 | 413 | 422 => Err(Failure::invalid(error())),
         _ => Err(Failure::internal(error())),
@@ -101,12 +102,13 @@ fn check_response(status: u16, body: &[u8]) -> Result<(), Failure> {
 mod tests {
     use model::Code;
 
-    use super::check_response;
+    use super::check_forwarded_alerts_response;
 
     #[test]
-    fn only_a_rejection_is_final() {
-        let code =
-            |status, body: &str| check_response(status, body.as_bytes()).map_err(|failure| failure.code);
+    fn only_rejected_alert_requests_are_not_retryable() {
+        let code = |status, body: &str| {
+            check_forwarded_alerts_response(status, body.as_bytes()).map_err(|failure| failure.code)
+        };
         assert_eq!(code(400, r#""1 new alerts were left out""#), Ok(()));
         assert_eq!(code(422, r#"{"code":601}"#), Err(Code::Invalid));
         assert_eq!(code(503, r#"{"status":"error"}"#), Err(Code::Internal));

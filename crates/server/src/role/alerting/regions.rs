@@ -14,7 +14,7 @@ use query::{Federation, Region};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The global rule groups of this cluster, whichever nodes evaluate them.
+/// The global rule groups of this cluster, including those that other nodes evaluate.
 pub(in crate::role) struct GlobalGroups {
     manager: Weak<ruler::Manager>,
     groups: Mutex<Vec<ruler::Group>>,
@@ -25,14 +25,14 @@ impl GlobalGroups {
         Self { manager: Arc::downgrade(manager), groups: Mutex::default() }
     }
 
-    pub(in crate::role) fn set(&self, mut groups: Vec<ruler::Group>) {
+    pub(in crate::role) fn set_groups(&self, mut groups: Vec<ruler::Group>) {
         groups.retain(|group| group.rules.iter().any(ruler::Rule::is_alerting));
         *self.groups.lock() = groups;
     }
 
     /// Returns the names of the alerts whose rules are all up to date and have read all their
     /// regions.
-    fn complete_alerts(&self) -> BTreeSet<String> {
+    fn fully_evaluated_alert_names(&self) -> BTreeSet<String> {
         let mut complete = BTreeSet::new();
         let mut incomplete = BTreeSet::new();
         for group in &*self.groups.lock() {
@@ -47,7 +47,8 @@ impl GlobalGroups {
         &complete - &incomplete
     }
 
-    /// Returns whether every group has been evaluated for a time at or after `since`, in ms.
+    /// Returns whether every global rule group has been evaluated for a timestamp at or after
+    /// `since`, in ms.
     fn are_evaluated_since(&self, since: i64) -> bool {
         let Some(manager) = self.manager.upgrade() else { return false };
         self.groups.lock().iter().all(|group| {
@@ -74,7 +75,7 @@ impl PeerRegion {
         let request = region.link.send_alertmanager_request(None, Method::GET, &path, Vec::new());
         let response = tokio::time::timeout(POLL_TIMEOUT, request).await.context("no response")??;
 
-        // A 404 comes from an earlier version, which has no global rules.
+        // A 404 means that the region runs an earlier Isobar version, which has no global rules.
         let mut latest = PeerResponse::default();
         if response.status() != StatusCode::NOT_FOUND {
             ensure!(response.status().is_success(), "HTTP status {}", response.status());
@@ -88,15 +89,15 @@ impl PeerRegion {
         }
         self.has_no_global_rules = self.last_response.state.is_none();
 
-        // Merge even an unchanged state, because entries are skipped while this region's evaluation
-        // is behind.
+        // Merge the other region's state even if it is unchanged, because an earlier merge skips
+        // entries while this region's rule evaluation is behind.
         if let Some(state) = &self.last_response.state {
             alerting.merge_peer_state(region.name.clone(), Arc::clone(state)).await?;
         }
         Ok(())
     }
 
-    async fn poll_and_log(mut self, alerting: &Alerting, region: Region) -> (String, Self) {
+    async fn poll_region_and_log_changes(mut self, alerting: &Alerting, region: Region) -> (String, Self) {
         let outcome = self.fetch_and_merge_state(alerting, &region).await;
         match (std::mem::replace(&mut self.is_failing, outcome.is_err()), outcome) {
             (false, Err(error)) => {
@@ -136,36 +137,43 @@ pub(super) async fn poll_regions(
         let mut polls = Vec::new();
         for region in federation.regions() {
             if region.is_isobar && !region.is_federation && Some(&region.name) != local_region.as_ref() {
-                polls.push(peers.remove(&region.name).unwrap_or_default().poll_and_log(&alerting, region));
+                polls.push(
+                    peers
+                        .remove(&region.name)
+                        .unwrap_or_default()
+                        .poll_region_and_log_changes(&alerting, region),
+                );
             }
         }
         peers = futures::future::join_all(polls).await.into_iter().collect();
 
         let evaluating =
             peers.iter().filter(|(_, peer)| peer.is_failing || peer.last_response.state.is_some());
-        if let Err(error) =
-            alerting.retain_findings(evaluating.clone().map(|(name, _)| name.clone()).collect()).await
+        if let Err(error) = alerting
+            .retain_alert_states_of_regions(evaluating.clone().map(|(name, _)| name.clone()).collect())
+            .await
         {
             tracing::warn!(%error, "failed to forget the global alerts of retired regions; will retry");
         }
 
-        let is_catching_up = !groups.are_evaluated_since(alerting.running_since());
+        let is_catching_up = !groups.are_evaluated_since(alerting.lease_and_quorum_since());
         let active = evaluating.filter(|(_, peer)| !peer.is_failing);
         let complete_elsewhere = active
             .clone()
             .map(|(name, peer)| (name.clone(), peer.last_response.complete_alerts.clone()))
             .collect();
         let active = active.map(|(name, peer)| (name.as_str(), peer.last_response.is_catching_up));
-        let complete_here = groups.complete_alerts();
+        let complete_here = groups.fully_evaluated_alert_names();
         let unreachable = peers.iter().filter(|(_, peer)| peer.is_failing && !peer.has_no_global_rules);
         let unreachable = unreachable.map(|(name, _)| name.clone()).collect();
 
         let ahead = alerting.with_global_alerts(|global| {
-            global.standby = global.standby.after_poll(local_region.as_deref(), is_catching_up, active);
+            global.standby =
+                global.standby.ranked_after_peer_poll(local_region.as_deref(), is_catching_up, active);
             global.standby.complete_here = complete_here;
             global.standby.complete_elsewhere = Arc::new(complete_elsewhere);
             global.standby.unreachable = Arc::new(unreachable);
-            global.standby.ahead.clone()
+            global.standby.regions_ahead.clone()
         });
 
         standby_gauge.set(i64::from(!ahead.is_empty()));

@@ -1,4 +1,4 @@
-//! Sends notifications: one HTTP client for each `http_config`.
+//! Delivers notifications over HTTP, with one client for each `http_config`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use model::seam::{BoxFuture, Clock};
 
 pub(super) type ClientsByConfig = BTreeMap<alert::HttpConfigYaml, Arc<RequestClient>>;
 
-/// HTTP clients, one for each `http_config`.
+/// The transport for notifications. It holds one HTTP client for each distinct `http_config`.
 pub(super) struct Senders {
     clients: ArcSwap<ClientsByConfig>,
     clock: Arc<dyn Clock>,
@@ -22,18 +22,18 @@ pub(super) struct Senders {
 }
 
 impl Senders {
-    /// Creates a transport that has no clients yet.
+    /// Creates a notification transport that has no HTTP clients yet.
     pub(super) fn new(clock: Arc<dyn Clock>, firewall: Firewall) -> Self {
         Self { clients: ArcSwap::default(), clock, firewall }
     }
 
-    /// Replaces the clients in use.
+    /// Replaces the HTTP clients that notifications are sent with.
     pub(super) fn set_clients(&self, clients: ClientsByConfig) {
         self.clients.store(Arc::new(clients));
     }
 
-    /// Returns the clients that a configuration needs. Existing clients are reused, so they keep
-    /// their connections.
+    /// Returns the HTTP clients that an Alertmanager configuration needs. Existing clients are
+    /// reused, so they keep their connections.
     pub(super) fn prepare_clients(&self, config: &alert::Config) -> Result<ClientsByConfig, String> {
         let existing = self.clients.load();
         let mut by_config = ClientsByConfig::new();
@@ -62,7 +62,7 @@ impl Senders {
 }
 
 impl alert::Transport for Senders {
-    fn send<'a>(
+    fn send_request<'a>(
         &'a self,
         http: &'a alert::HttpConfigYaml,
         request: &'a Request,
@@ -73,13 +73,14 @@ impl alert::Transport for Senders {
             let existing = self.clients.load().get(http).cloned();
             let client = match existing {
                 Some(client) => client,
-                // The request belongs to a configuration that has since been replaced.
+                // The notification belongs to a configuration that has since been replaced, so
+                // build a temporary client for it.
                 None => Arc::new(self.build_client(http).map_err(not_sent)?),
             };
 
             // The SNS endpoint depends on the AWS region, which is resolved together with the
             // credentials.
-            let url = match http.sigv4() {
+            let url = match http.sigv4_yaml() {
                 Some(_) if request.url.is_empty() => {
                     client.aws_endpoint().await.map_err(|e| not_sent(e.to_string()))?
                 }
@@ -102,7 +103,7 @@ impl alert::Transport for Senders {
                 reason: error.to_string(),
                 may_have_arrived: error.sent,
             };
-            let (response, credentials) = client.deliver(outbound).await.map_err(failed)?;
+            let (response, credentials) = client.deliver_request(outbound).await.map_err(failed)?;
             let text = |name| header_text(&response.headers, name);
             Ok(ServiceResponse {
                 status: response.status,

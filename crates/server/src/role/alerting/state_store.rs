@@ -20,7 +20,8 @@ pub(super) struct ReplicatedStateStore {
     coordinator: Coordinator,
     /// Whether this node may hold the alerting lease.
     may_alert: watch::Receiver<bool>,
-    /// The lease that permits writes, and a channel that reports when this node gains or loses it.
+    /// The held alerting lease, which permits writes, and a channel that reports when this node
+    /// gains or loses it.
     held_lease: Mutex<Option<(Lease, watch::Receiver<Option<Lease>>)>>,
 }
 
@@ -29,8 +30,9 @@ impl ReplicatedStateStore {
         Self { coordinator, may_alert, held_lease: Mutex::default() }
     }
 
-    /// Waits until `may_alert` equals `wanted`. Never returns if the node stops first.
-    async fn wait_for_may_alert(&self, wanted: bool) {
+    /// Waits until this node's permission to hold the alerting lease equals `wanted`. Never returns
+    /// if the node stops first.
+    async fn wait_for_lease_eligibility(&self, wanted: bool) {
         if self.may_alert.clone().wait_for(|may_alert| *may_alert == wanted).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -41,17 +43,17 @@ impl alert::AlertStateStore for ReplicatedStateStore {
     fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(async move {
             loop {
-                self.wait_for_may_alert(true).await;
+                self.wait_for_lease_eligibility(true).await;
                 let mut lease_updates = self.coordinator.offer_lease(LEASE_NAME);
                 let lease = tokio::select! {
                     lease = async { lease_updates.wait_for(Option::is_some).await.ok().and_then(|lease| lease.clone()) } => lease,
-                    () = self.wait_for_may_alert(false) => {
+                    () = self.wait_for_lease_eligibility(false) => {
                         self.release_lease().await;
                         continue;
                     }
                 };
                 if lease.is_none() {
-                    // The node is stopping.
+                    // The lease channel closed because the node is stopping, so never return.
                     std::future::pending::<()>().await;
                 }
 
@@ -72,7 +74,7 @@ impl alert::AlertStateStore for ReplicatedStateStore {
         })
     }
 
-    fn write(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
             let held = self.held_lease.lock().as_ref().map(|(lease, _)| lease.clone());
             let lease = held.ok_or(WriteError::LeaseLost)?;
@@ -88,12 +90,13 @@ impl alert::AlertStateStore for ReplicatedStateStore {
         Box::pin(async move {
             let held = self.held_lease.lock().clone();
             let Some((lease, mut lease_updates)) = held else { return };
-            // An error means that the node is stopping, which also ends the lease.
+            // An error from the lease channel means that the node is stopping, which also ends the
+            // lease.
             let lost =
                 async { drop(lease_updates.wait_for(|current| current.as_ref() != Some(&lease)).await) };
             tokio::select! {
                 () = lost => {}
-                () = self.wait_for_may_alert(false) => self.release_lease().await,
+                () = self.wait_for_lease_eligibility(false) => self.release_lease().await,
             }
         })
     }

@@ -1,4 +1,5 @@
-//! The Alertmanager configurations of tenants. They are in the coordination store, so all nodes have the same.
+//! The Alertmanager configurations of tenants. They are kept in the coordination store, so that
+//! they are identical on all nodes.
 //!
 //! | key | value |
 //! |---|---|
@@ -21,7 +22,7 @@ use super::senders::Senders;
 
 const PREFIX: &str = "alertmanager/config/";
 const VERSION_KEY: &[u8] = b"alertmanager/version";
-/// How long a change waits to become visible on the node that made it.
+/// How long a node waits for its own configuration change to appear in its local replica.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct TenantConfigs {
@@ -35,7 +36,8 @@ pub(super) struct TenantConfigs {
 struct AppliedConfigs {
     tenants: Tenants,
     version: Option<Vec<u8>>,
-    /// The document and firewall from which each tenant's configuration was built.
+    /// The document and the outbound firewall rules from which each tenant's Alertmanager
+    /// configuration was built.
     sources: BTreeMap<TenantId, (Vec<u8>, Firewall)>,
 }
 
@@ -76,7 +78,8 @@ impl TenantConfigs {
         Ok(TenantConfig::new(tenant, parsed, Arc::new(senders), firewall.clone()))
     }
 
-    /// Applies the stored configurations that have changed, and `limits` if it is `Some`. Blocks.
+    /// Applies the stored tenant configurations that have changed, and the tenant `limits` if they
+    /// are given. This call blocks.
     pub(super) fn refresh_configs(&self, limits: Option<&Arc<LimitTable>>) {
         if let Err(error) = self.try_refresh_configs(limits) {
             tracing::warn!(%error, "failed to read the Alertmanager configurations of tenants");
@@ -98,7 +101,7 @@ impl TenantConfigs {
             let Ok(tenant) = TenantId::new(&String::from_utf8_lossy(&key[PREFIX.len()..])) else { continue };
             let source = (
                 document,
-                Firewall::allow_public_and(
+                Firewall::allow_public_and_networks(
                     &tenants.limits.for_tenant(tenant.as_str()).allowed_receiver_networks,
                 ),
             );
@@ -157,7 +160,7 @@ impl api::AlertmanagerConfigStore for TenantConfigs {
             let key = config_key(&tenant);
             if let Some(document) = document.clone() {
                 let built = self.run_blocking(move |this| {
-                    this.build_config(&tenant, &document, &Firewall::allow_public_and(&[]))
+                    this.build_config(&tenant, &document, &Firewall::allow_public_and_networks(&[]))
                 });
                 built.await?.map_err(|error| {
                     Failure::invalid(format!("invalid Alertmanager configuration: {error}"))

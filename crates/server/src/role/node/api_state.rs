@@ -1,4 +1,4 @@
-//! The components behind a node's HTTP API.
+//! Assembles the state of a node's HTTP API from the node's components.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(super) struct ApiComponents {
     pub(super) registry: Arc<Registry>,
     pub(super) metrics: ApiMetrics,
     pub(super) settings: Settings,
-    pub(super) not_active: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    pub(super) inactive_settings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// The start time of the process, in ms.
     pub(super) start_ms: i64,
     pub(super) readiness: Arc<Readiness>,
@@ -28,7 +28,8 @@ pub(super) struct ApiComponents {
 }
 
 impl ApiComponents {
-    /// Creates the components, and completes `registry` with the API and process metrics.
+    /// Creates the components of the HTTP API, and registers the API and process metrics in
+    /// `registry`.
     pub(super) fn new(
         node: &Arc<RunningNode>,
         mut registry: Registry,
@@ -48,30 +49,39 @@ impl ApiComponents {
         registry.register_collector(Box::new(ProcessMetrics {
             start_ms,
             reload: Arc::clone(&node.reload_state),
-            not_active: Box::new(move || list_not_active().len()),
+            count_inactive_settings: Box::new(move || list_not_active().len()),
         }));
 
         let registry = Arc::new(registry);
         let readiness = Arc::clone(&node.readiness);
         let stop = CancellationToken::new();
-        Self { sink, registry, metrics, settings, not_active, start_ms, readiness, stop }
+        Self { sink, registry, metrics, settings, inactive_settings: not_active, start_ms, readiness, stop }
     }
 }
 
 /// Builds the state that the HTTP handlers share.
 pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> ApiState {
-    let ApiComponents { sink, registry, metrics, settings, not_active, start_ms, readiness, stop } = parts;
+    let ApiComponents {
+        sink,
+        registry,
+        metrics,
+        settings,
+        inactive_settings: not_active,
+        start_ms,
+        readiness,
+        stop,
+    } = parts;
     let flags = &node.flags;
     let replication = Arc::clone(&node.replication);
     let type_and_unit_labels = settings.type_and_unit_labels;
     let delta_mode = settings.delta_mode;
     let data_dir = node.roles.store.then(|| flags.data_dir.clone());
-    let usage = super::usage::Usage::start(data_dir, Arc::downgrade(&node.ingest));
+    let usage = super::usage::Usage::start_sampling(data_dir, Arc::downgrade(&node.ingest));
 
     ApiState {
-        frontend: node.frontend.with_reader(node.regions.reader()),
+        frontend: node.frontend.with_reader(node.regions.shard_reader()),
         local_frontend: node.frontend.clone(),
-        federation: node.regions.reader(),
+        federation: node.regions.shard_reader(),
         sink: node.limiter.with_rate_limit(node.restore_guard.wrap_sink(sink)),
         targets: Arc::clone(&node.scraper) as _,
         storage: Arc::clone(&replication) as _,
@@ -104,13 +114,13 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         external_labels: config_reader(node, external_labels),
         web: Arc::clone(&node.web),
         notifications: Arc::clone(&node.notifications),
-        read_permits: crate::role::start::read_permits(flags),
+        read_permits: crate::role::start::remote_read_permits(flags),
         write_permits: WritePermits::default(),
-        rejections: super::peer_lists::share_rejections(&replication),
+        rejections: super::peer_lists::share_rejections_with_peers(&replication),
         ha: Some(super::peer_lists::share_ha_pairs(&replication, &node.ingest)),
         recent_queries: super::peer_lists::share_recent_queries(&replication, Arc::clone(&node.clock)),
-        usage: Some(super::peer_lists::share_usage(&replication, usage)),
-        ui: Some(crate::role::ui::new_source(config_reader(node, |loaded| loaded.isobar.ui.clone()))),
+        usage: Some(super::peer_lists::share_usage_with_peers(&replication, usage)),
+        ui: Some(crate::role::ui::new_ui_source(config_reader(node, |loaded| loaded.isobar.ui.clone()))),
         otlp_settings: {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
             config_reader(node, move |loaded| {
@@ -118,11 +128,11 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
                 Arc::new(api::OtlpSettings { lookback, type_and_unit_labels, delta_mode, ..otlp })
             })
         },
-        runtime_info: runtime_info(node, start_ms),
+        runtime_info: runtime_info_callback(node, start_ms),
         readiness: Arc::clone(&readiness),
         not_ready_reason: {
             let replication = Arc::clone(&replication);
-            Arc::new(move || match readiness.get() {
+            Arc::new(move || match readiness.state() {
                 ReadyState::NotReady => Some(replication.startup_progress().to_string()),
                 ReadyState::Ready | ReadyState::Stopping => replication.unready_reason(),
             })
@@ -131,7 +141,7 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
             let node = Arc::clone(node);
             Arc::new(move || {
                 let node = Arc::clone(&node);
-                Box::pin(async move { node.reload().await })
+                Box::pin(async move { node.reload_config().await })
             })
         },
         quit: Arc::new(move || stop.cancel()),
@@ -147,15 +157,18 @@ fn config_reader<T>(
     Arc::new(move || read(&node.current.load()))
 }
 
-fn runtime_info(node: &Arc<RunningNode>, start_ms: i64) -> Arc<dyn Fn() -> RuntimeInfo + Send + Sync> {
+fn runtime_info_callback(
+    node: &Arc<RunningNode>,
+    start_ms: i64,
+) -> Arc<dyn Fn() -> RuntimeInfo + Send + Sync> {
     let node = Arc::clone(node);
     let process = process_info(start_ms);
     Arc::new(move || {
-        let (reload_success, last_config_ms) = node.reload_state.status();
+        let (reload_success, last_config_ms) = node.reload_state.last_reload_status();
         let retention = node.replication.describe_retention();
         let retention_floor =
             Some(node.replication.retention_horizon().floor).filter(|floor| *floor > i64::MIN);
-        let reload_error = node.reload_state.error();
+        let reload_error = node.reload_state.last_reload_error();
         let floors = node.replication.requested_retention_floors().0.into_iter();
         let loaded = node.current.load();
         let tenant_rules = loaded.isobar.retention.iter().filter(|rule| rule.matchers.is_empty());

@@ -12,22 +12,23 @@ use model::{Code, Failure};
 use replication::Replication;
 use replication::coordination::Responder;
 
-/// The handler names under which nodes request each other's lists.
+/// The names of the RPC handlers through which nodes request each other's rejected writes, HA
+/// pairs, recent queries and usage.
 const REJECTIONS: &str = "rejections";
 const HA_PAIRS: &str = "ha-pairs";
 const QUERIES: &str = "recent-queries";
 const USAGE: &str = "usage";
-/// How long a web UI request waits for a node.
+/// How long a request from the web UI waits for the response of another node.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Creates the list of rejected writes, which is served to the other nodes and also collects
-/// theirs.
-pub(super) fn share_rejections(replication: &Arc<Replication>) -> Arc<Rejections> {
+/// Creates the record of rejected writes. It is served to the other nodes, and can collect their
+/// rejected writes too.
+pub(super) fn share_rejections_with_peers(replication: &Arc<Replication>) -> Arc<Rejections> {
     let rejections =
         Arc::new(Rejections::with_peers(Arc::new(ListCollector(Arc::clone(replication), REJECTIONS))));
     let local = Arc::downgrade(&rejections);
     let storage = Arc::downgrade(replication);
-    let export = move || Some(local.upgrade()?.export_entries(&*storage.upgrade()?));
+    let export = move || Some(local.upgrade()?.export_rejections(&*storage.upgrade()?));
     replication.coordinator().register_handler(REJECTIONS, Arc::new(ExportResponder(export)));
     rejections
 }
@@ -38,7 +39,7 @@ pub(super) fn share_ha_pairs(replication: &Arc<Replication>, ingest: &Arc<Ingest
     let storage = Arc::downgrade(replication);
     let export = move || {
         let mut pairs = storage.upgrade()?.ha_pairs();
-        pairs.extend(router.upgrade()?.unmerged_replicas());
+        pairs.extend(router.upgrade()?.undeduplicated_ha_replicas());
         Some(api::export_ha_pairs(pairs))
     };
     replication.coordinator().register_handler(HA_PAIRS, Arc::new(ExportResponder(export)));
@@ -54,12 +55,14 @@ pub(super) fn share_recent_queries(
     let local = Arc::downgrade(&queries);
     replication.coordinator().register_handler(
         QUERIES,
-        Arc::new(ExportResponder(move || Some(local.upgrade()?.export_entries(clock.monotonic_time())))),
+        Arc::new(ExportResponder(move || {
+            Some(local.upgrade()?.export_recent_queries(clock.monotonic_time()))
+        })),
     );
     queries
 }
 
-pub(super) fn share_usage(
+pub(super) fn share_usage_with_peers(
     replication: &Arc<Replication>,
     local_usage: Arc<dyn Responder>,
 ) -> Arc<dyn PeerLists> {
@@ -67,11 +70,12 @@ pub(super) fn share_usage(
     Arc::new(ListCollector(Arc::clone(replication), USAGE))
 }
 
-/// Requests the list with the given handler name from every member of the cluster.
+/// Sends a request to the named RPC handler on every member of the cluster, and collects the lists
+/// that they return.
 struct ListCollector(Arc<Replication>, &'static str);
 
 impl PeerLists for ListCollector {
-    fn collect_lists(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
+    fn collect_from_all_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
         Box::pin(join_all(self.0.member_names().into_iter().map(|(node, name)| async move {
             let response =
                 tokio::time::timeout(TIMEOUT, self.0.coordinator().request_node(node, self.1, Vec::new()))
@@ -89,11 +93,12 @@ impl HaPeers for HaPairCollector {
     }
 
     fn collect_pairs(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
-        self.0.collect_lists()
+        self.0.collect_from_all_nodes()
     }
 }
 
-/// Responds with the result of a function, which returns `None` once the node is stopping.
+/// An RPC handler that responds with the result of the wrapped function. The function returns
+/// `None` once the node is stopping.
 struct ExportResponder<F>(F);
 
 impl<F: Fn() -> Option<Result<Vec<u8>, Failure>> + Send + Sync + 'static> Responder for ExportResponder<F> {

@@ -12,13 +12,13 @@ use crate::role::web;
 
 impl RunningNode {
     /// Reloads the configuration file, all or nothing. The error names the file, line and column.
-    pub(super) async fn reload(&self) -> Result<(), String> {
-        let outcome = self.load_and_apply(ConfigSources::default).await;
-        // The note omits the error, which can quote the file, because the status is visible to all
-        // tenants.
+    pub(super) async fn reload_config(&self) -> Result<(), String> {
+        let outcome = self.load_and_apply_config(ConfigSources::default).await;
+        // The cluster status note omits the error, which can quote the file, because the status is
+        // visible to all tenants.
         let note = "the configuration files of this node are invalid and not in effect: see its log, or run isobar check config";
         self.replication.set_status_note("configuration", outcome.is_err().then_some(note));
-        self.reload_state.record_outcome(&outcome, self.clock.now_ms());
+        self.reload_state.record_reload_outcome(&outcome, self.clock.now_ms());
         self.notifications.set_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
 
         match &outcome {
@@ -32,10 +32,10 @@ impl RunningNode {
 
     /// Applies the configuration files, falling back to the last good configuration. This does not
     /// fail on a storage node that has run before.
-    pub(super) async fn apply_at_startup(&self) -> anyhow::Result<()> {
-        let Err(error) = self.reload().await else { return Ok(()) };
+    pub(super) async fn apply_config_at_startup(&self) -> anyhow::Result<()> {
+        let Err(error) = self.reload_config().await else { return Ok(()) };
         let last_good = start::load_last_good_config(&self.flags, &self.web, error)?.sources;
-        if let Err(error) = self.load_and_apply(|| last_good).await {
+        if let Err(error) = self.load_and_apply_config(|| last_good).await {
             tracing::error!(%error, "failed to apply the last good configuration; this node runs no scrape jobs or rules until a reload succeeds");
         }
         Ok(())
@@ -44,17 +44,17 @@ impl RunningNode {
     /// Applies changed Prometheus Operator objects, on top of the active files if those on disk are
     /// invalid.
     async fn reload_operator_objects(&self) -> Result<(), String> {
-        if self.reload().await.is_ok() {
+        if self.reload_config().await.is_ok() {
             return Ok(());
         }
-        let outcome = self.load_and_apply(|| self.current.load().sources.clone()).await;
+        let outcome = self.load_and_apply_config(|| self.current.load().sources.clone()).await;
         outcome
             .inspect_err(|error| tracing::error!(%error, "failed to apply the Prometheus Operator objects"))
     }
 
     /// Loads and applies a configuration. Calls `sources` only once no other configuration is being
     /// applied.
-    async fn load_and_apply(&self, sources: impl FnOnce() -> ConfigSources) -> Result<(), String> {
+    async fn load_and_apply_config(&self, sources: impl FnOnce() -> ConfigSources) -> Result<(), String> {
         let _applying = self.apply_lock.lock().await;
         let mut loaded = load_config(&self.flags, &self.web, sources()).map_err(|e| e.to_string())?;
         start::merge_operator_objects(&self.operator, &mut loaded, &self.frontend.config().parser);
@@ -65,20 +65,20 @@ impl RunningNode {
             }
         }
 
-        let rules = self.rules.prepare(&loaded)?;
-        let endpoints = self.remote_write.prepare(&loaded.remote_write)?;
-        web::reload(self.flags.web_config.as_deref(), &self.web)?;
+        let rules = self.rules.prepare_config(&loaded)?;
+        let endpoints = self.remote_write.prepare_endpoints(&loaded.remote_write)?;
+        web::reload_web_config(self.flags.web_config.as_deref(), &self.web)?;
         let log = loaded.global.query_log.clone();
         self.frontend.set_query_log(log.as_deref()).map_err(|error| {
             let file = log.unwrap_or_default();
             format!("global.query_log_file {}: {error}", file.display())
         })?;
 
-        self.remote_write.apply(endpoints).await?;
+        self.remote_write.apply_endpoints(endpoints).await?;
         self.regions.apply_config(&loaded.isobar.regions);
         let mut files = loaded.isobar.global_rule_files.iter().chain(&loaded.isobar.slo_files);
         if files.any(|(_, scope)| *scope != ruler::RuleScope::Local)
-            && self.regions.reader().find_local_region().is_none()
+            && self.regions.shard_reader().find_local_region().is_none()
         {
             tracing::warn!(
                 "--region names none of isobar.federation.regions; global rules can read what they record only if this cluster is listed there"
@@ -88,9 +88,9 @@ impl RunningNode {
         self.apply_scrape_jobs(&loaded).await?;
         self.scraping.join_scrapers(&self.scraper);
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);
-        self.rules.apply(rules, &self.scraper).await;
+        self.rules.apply_config(rules, &self.scraper).await;
 
-        let retention_rules = retention::rules_with_slo_minimum(&loaded, &self.rules.tenant);
+        let retention_rules = retention::retention_rules_with_slo_minimum(&loaded, &self.rules.tenant);
         if self.roles.store {
             retention::warn_of_unknown_tenants(
                 &retention_rules,
@@ -102,33 +102,33 @@ impl RunningNode {
         // The retention takes effect, on this node too, only once the cluster settings have
         // changed.
         self.replication
-            .request_settings(retention::requested_settings(&self.flags, &loaded), retention_rules);
+            .request_settings(retention::requested_retention_settings(&self.flags, &loaded), retention_rules);
 
         self.replication.set_max_exemplars(loaded.storage.max_exemplars);
         self.replication.set_out_of_order_window(loaded.storage.out_of_order_window_ms);
-        self.ingest.set_ha(&loaded.isobar.ha);
+        self.ingest.set_ha_config(&loaded.isobar.ha);
         self.ingest.set_tenant_limits(&loaded.isobar.limits);
         self.limiter.set_limits(&loaded.isobar.limits);
-        self.frontend.set_limits(&loaded.isobar.limits);
+        self.frontend.set_tenant_limits(&loaded.isobar.limits);
         self.operator.set_config(loaded.isobar.operator.as_ref());
         self.update_compared_settings(&loaded);
 
         self.current.store(Arc::new(loaded));
         if self.roles.store && self.flags.config_path().is_some() {
-            self.save_last_good().await;
+            self.save_last_good_config().await;
         }
         Ok(())
     }
 
     /// Updates the settings that this node compares with those of the other nodes.
     fn update_compared_settings(&self, loaded: &LoadedConfig) {
-        self.config_comparison.update(loaded, self.rules.summary(), &self.rules.tenant);
+        self.config_comparison.update(loaded, self.rules.config_summary(), &self.rules.tenant);
     }
 
-    async fn save_last_good(&self) {
+    async fn save_last_good_config(&self) {
         let sources = self.current.load().sources.clone();
         let dir = self.flags.data_dir.clone();
-        let saved = tokio::task::spawn_blocking(move || sources.save_last_good(&dir)).await;
+        let saved = tokio::task::spawn_blocking(move || sources.save_last_good_config(&dir)).await;
         if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(%error, "failed to save the last good configuration");
         }
@@ -138,7 +138,7 @@ impl RunningNode {
     /// suspended.
     async fn apply_scrape_jobs(&self, loaded: &LoadedConfig) -> Result<(), String> {
         let mut scrape = loaded.scrape.clone();
-        if !self.roles.scrape || *self.config_comparison.suspended().borrow() {
+        if !self.roles.scrape || *self.config_comparison.watch_suspended().borrow() {
             scrape.jobs.clear();
         }
         self.scraper.apply_config(scrape).await.map_err(|e| e.to_string())
@@ -147,7 +147,7 @@ impl RunningNode {
     /// Suspends scrape jobs and rule files while this node's default tenant differs from the
     /// cluster's, and resumes them afterwards. Never returns.
     async fn watch_suspension(&self) -> Infallible {
-        let mut suspended = self.config_comparison.suspended();
+        let mut suspended = self.config_comparison.watch_suspended();
         loop {
             suspended.mark_unchanged();
             {
@@ -172,18 +172,19 @@ impl RunningNode {
                 && let Some(file) = self.flags.config_path()
             {
                 let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
-                config::reload_on_change(file, self.initial_fingerprint, interval, || self.reload()).await;
+                config::reload_on_change(file, self.initial_fingerprint, interval, || self.reload_config())
+                    .await;
             }
             std::future::pending().await
         };
 
         tokio::select! {
             never = auto_reload => never,
-            never = retention::show_warnings(&self.replication, &self.notifications, &*self.clock) => never,
-            never = self.restore_guard.run(&self.replication, &self.notifications, self.roles.rule) => never,
-            never = self.operator.watch_and_report(|| self.reload_operator_objects()) => never,
+            never = retention::show_retention_warnings(&self.replication, &self.notifications, &*self.clock) => never,
+            never = self.restore_guard.monitor_restored_cluster(&self.replication, &self.notifications, self.roles.rule) => never,
+            never = self.operator.watch_objects_and_report_rejections(|| self.reload_operator_objects()) => never,
             never = self.watch_suspension() => never,
-            never = self.statistics.save_periodically() => never,
+            never = self.statistics.save_read_counts_periodically() => never,
             never = self.config_comparison.publish_and_compare_periodically(|| self.update_compared_settings(&self.current.load())) => never,
         }
     }

@@ -16,9 +16,11 @@ use replication::{Replication, SelectorTable, SeriesSelector};
 
 use crate::role::rules::coordination::PREFIX;
 
-/// How often the oldest accepted sample time is passed to ingest, and the banners are updated.
+/// How often the oldest accepted sample timestamp is passed to ingest, and the retention banners of
+/// the web UI are updated.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The poll interval until the cluster's time is known.
+/// How often the retention horizon is polled at startup, until the time that the cluster agrees on
+/// is known.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a starting node waits for the cluster's time before it serves anyway.
 pub(super) const HORIZON_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,7 +30,10 @@ const MAX_LAG_MS: i64 = 60_000;
 /// Returns the cluster settings for retention that the configuration file and the flags request.
 /// The file overrides the flags as a whole; if neither sets retention, the result is empty. As in
 /// Prometheus, a size limit alone disables time-based retention.
-pub(super) fn requested_settings(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<String, String> {
+pub(super) fn requested_retention_settings(
+    flags: &ServeFlags,
+    loaded: &LoadedConfig,
+) -> BTreeMap<String, String> {
     let (time_ms, limit) = match loaded.storage.retention {
         Some(file) if file.percentage > 0.0 => (Some(file.time_ms), Some(format!("{}%", file.percentage))),
         Some(file) => (Some(file.time_ms), Some(format_size_setting(file.size_bytes))),
@@ -43,7 +48,7 @@ pub(super) fn requested_settings(flags: &ServeFlags, loaded: &LoadedConfig) -> B
 }
 
 /// Returns the retention rules of the configuration file.
-fn configured_rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
+fn configured_retention_rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
     let row = |mut rule: config::RetentionRule| {
         let watermarks =
             rule.waits_for.iter().filter_map(|key| Watermark::matcher_for_key(&format!("{PREFIX}{key}")));
@@ -55,8 +60,11 @@ fn configured_rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> Selecto
 
 /// Returns the configured retention rules, plus the minimum retention that the configured SLOs
 /// need.
-pub(super) fn rules_with_slo_minimum(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
-    let SelectorTable(mut rows) = configured_rules(loaded, default_tenant);
+pub(super) fn retention_rules_with_slo_minimum(
+    loaded: &LoadedConfig,
+    default_tenant: &TenantId,
+) -> SelectorTable {
+    let SelectorTable(mut rows) = configured_retention_rules(loaded, default_tenant);
     if loaded.has_slos()
         && let Ok(slo_matcher) = Matcher::new(ruler::SLO_ID_LABEL, MatchOp::NotEqual, "")
     {
@@ -66,8 +74,9 @@ pub(super) fn rules_with_slo_minimum(loaded: &LoadedConfig, default_tenant: &Ten
     SelectorTable(rows)
 }
 
-/// Logs the retention at startup: the `requested` one, which the cluster may not have applied yet, or else the cluster's.
-pub(super) fn log_policy(requested: &BTreeMap<String, String>, replication: &Replication) {
+/// Logs the retention policy at startup. It uses the `requested` retention, which the cluster may
+/// not have applied yet, and otherwise the cluster's current retention.
+pub(super) fn log_retention_policy(requested: &BTreeMap<String, String>, replication: &Replication) {
     let retention = requested.get("retention").cloned().unwrap_or_else(|| replication.describe_retention());
     tracing::info!(retention, size = requested.get("retention-size"), "retention policy");
 }
@@ -118,14 +127,14 @@ pub(super) async fn update_ingest_limits(
     }
 }
 
-/// Shows pending, expected and recent deletions as banners.
-pub(super) async fn show_warnings(
+/// Periodically shows pending, expected and recent deletions by retention as banners in the web UI.
+pub(super) async fn show_retention_warnings(
     replication: &Replication,
     banners: &api::Notifications,
     clock: &dyn Clock,
 ) -> Infallible {
     loop {
-        banners.replace_topic("retention", replication.retention_warnings(), clock.now_ms());
+        banners.replace_banners_of_topic("retention", replication.retention_warnings(), clock.now_ms());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -137,7 +146,8 @@ pub(super) fn import_space_check(replication: Arc<Replication>) -> api::ImportSp
     })
 }
 
-/// Logs the rules whose tenant may be mistyped: the series that they were meant to keep would expire with the default.
+/// Warns of retention rules whose tenant may be mistyped, because the series that they were meant
+/// to keep would expire with the default retention.
 pub(super) fn warn_of_unknown_tenants(
     rules: &SelectorTable,
     replication: &Replication,
@@ -159,11 +169,11 @@ mod tests {
 
     use super::*;
 
-    fn assert_requested(flags: &[&str], file: &str, want: &[(&str, &str)]) {
+    fn assert_requested_retention(flags: &[&str], file: &str, want: &[(&str, &str)]) {
         let flags = ServeFlags::try_parse_from(["isobar"].iter().chain(flags)).unwrap();
         let loaded = config::load_str(file, "p.yml", Path::new("/"), &|_| None).unwrap();
         let want = want.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        assert_eq!(requested_settings(&flags, &loaded), want, "{flags:?} {file}");
+        assert_eq!(requested_retention_settings(&flags, &loaded), want, "{flags:?} {file}");
     }
 
     #[test]
@@ -171,16 +181,28 @@ mod tests {
         let file = |retention: &str| format!("storage: {{tsdb: {{retention: {retention}}}}}");
         let time = "--storage.tsdb.retention.time=30d";
         let size = "--storage.tsdb.retention.size=10GB";
-        assert_requested(&[], "", &[]);
-        assert_requested(&[], "storage: {tsdb: {out_of_order_time_window: 30m}}", &[]);
-        assert_requested(&[time], "", &[("retention", "30d")]);
-        assert_requested(&[size], "", &[("retention", "0s"), ("retention-size", "10GiB")]);
-        assert_requested(&[time, size], "", &[("retention", "30d"), ("retention-size", "10GiB")]);
-        assert_requested(&[time, size], &file("{time: 1y}"), &[("retention", "1y"), ("retention-size", "0")]);
-        assert_requested(&[time], &file("{size: 1GB}"), &[("retention", "0s"), ("retention-size", "1GiB")]);
-        assert_requested(&[time], &file("{time: 0}"), &[("retention", "0s"), ("retention-size", "0")]);
-        assert_requested(&[], &file("{}"), &[("retention", "0s"), ("retention-size", "0")]);
-        assert_requested(
+        assert_requested_retention(&[], "", &[]);
+        assert_requested_retention(&[], "storage: {tsdb: {out_of_order_time_window: 30m}}", &[]);
+        assert_requested_retention(&[time], "", &[("retention", "30d")]);
+        assert_requested_retention(&[size], "", &[("retention", "0s"), ("retention-size", "10GiB")]);
+        assert_requested_retention(&[time, size], "", &[("retention", "30d"), ("retention-size", "10GiB")]);
+        assert_requested_retention(
+            &[time, size],
+            &file("{time: 1y}"),
+            &[("retention", "1y"), ("retention-size", "0")],
+        );
+        assert_requested_retention(
+            &[time],
+            &file("{size: 1GB}"),
+            &[("retention", "0s"), ("retention-size", "1GiB")],
+        );
+        assert_requested_retention(
+            &[time],
+            &file("{time: 0}"),
+            &[("retention", "0s"), ("retention-size", "0")],
+        );
+        assert_requested_retention(&[], &file("{}"), &[("retention", "0s"), ("retention-size", "0")]);
+        assert_requested_retention(
             &[],
             &file("{percentage: 80, size: 1GB}"),
             &[("retention", "0s"), ("retention-size", "80%")],

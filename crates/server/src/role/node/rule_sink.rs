@@ -1,4 +1,5 @@
-//! The sink of rules, which can also replace the samples that an aggregation has written.
+//! The sample sink that rules write to. It can also replace the samples that an aggregation has
+//! written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ impl RuleSink {
     ) -> Result<BTreeMap<ShardId, (Vec<Labels>, WriteBatch)>, Failure> {
         let mut parts = BTreeMap::new();
         for series in batch.series.iter() {
-            let labels = Labels::from_canonical(batch.label_region(series))
+            let labels = Labels::from_canonical(batch.raw_label_bytes(series))
                 .map_err(|error| Failure::internal(error.to_string()))?;
             let shard = self.replication.shard_for_series(&batch.tenant, &labels, time);
             let (series_labels, part) = parts.entry(shard).or_insert_with(|| {
@@ -50,8 +51,8 @@ impl SampleSink for RuleSink {
         range: TimeRange,
     ) -> BoxFuture<'_, Result<Vec<WriteReport>, Failure>> {
         Box::pin(async move {
-            // Replace each shard separately, so that reads of one shard do not wait for another
-            // that is unavailable.
+            // Replace the samples of each shard separately, so that reads of one shard do not wait
+            // for another shard that is unavailable.
             let parts =
                 self.split_by_shard(&batch, range.until)?.into_iter().map(|(shard, (series, part))| {
                     // The async block defers the call, because a sink may start writing before its

@@ -23,7 +23,7 @@ const STORAGE_DEADLINE: Duration = Duration::from_secs(28);
 const EXIT_DEADLINE: Duration = Duration::from_secs(29);
 
 /// Runs one shutdown step. Logs a warning and returns `None` if it does not finish by `deadline`.
-async fn run_step<T>(name: &str, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
+async fn run_shutdown_step<T>(name: &str, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
     let output = timeout_at(deadline, work).await.ok();
     if output.is_none() {
         tracing::warn!(step = name, "a shutdown step timed out and was abandoned");
@@ -55,7 +55,7 @@ impl RunningNode {
         tracing::info!("stopping: no new scrapes and requests, then everything is flushed");
         let started = Instant::now();
         if !will_restart {
-            systemd::send_state("STOPPING=1");
+            systemd::notify_service_manager("STOPPING=1");
             start_watchdog();
         }
         self.notifications.set_active(STOPPING, true, self.clock.now_ms());
@@ -65,18 +65,19 @@ impl RunningNode {
             self.scraper.hand_over_targets().await;
             self.scraper.shutdown().await;
         };
-        // Stop these concurrently, so that this node does not meanwhile take over the rule groups
-        // of other stopping nodes.
+        // Stop scrapes, statistics and rules concurrently, so that this node does not take over the
+        // rule groups of other stopping nodes in the meantime.
         tokio::join!(
-            run_step("scrapes", started + WORK_DEADLINE, scrapes),
+            run_shutdown_step("scrapes", started + WORK_DEADLINE, scrapes),
             self.statistics.shutdown(),
-            run_step("rules and notifications", started + WORK_DEADLINE, self.rules.shutdown())
+            run_shutdown_step("rules and notifications", started + WORK_DEADLINE, self.rules.shutdown())
         );
 
-        self.notifications.close();
+        self.notifications.close_streams();
         drained.cancel();
-        let server_result = run_step("requests", started + REQUESTS_DEADLINE, server).await;
-        run_step("remote write", started + REMOTE_WRITE_DEADLINE, self.remote_write.shutdown()).await;
+        let server_result = run_shutdown_step("requests", started + REQUESTS_DEADLINE, server).await;
+        run_shutdown_step("remote write", started + REMOTE_WRITE_DEADLINE, self.remote_write.shutdown())
+            .await;
 
         let remaining = STORAGE_DEADLINE.saturating_sub(started.elapsed());
         self.replication

@@ -17,7 +17,8 @@ use replication::Replication;
 use replication::coordination::{Coordinator, Responder};
 
 const TOPIC: &str = "reads";
-/// How often read counts are saved. A crash loses at most one interval of them.
+/// How often the counts of metric reads by queries are saved. A crash loses at most one interval of
+/// counts.
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 /// How long a request waits for another node, and how long a shutdown waits for the quorum.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +33,7 @@ pub(super) struct CardinalityStatistics {
     started_ms: i64,
 }
 
-fn reads_key(tenant: &TenantId) -> Vec<u8> {
+fn read_counts_key(tenant: &TenantId) -> Vec<u8> {
     format!("{TOPIC}/{tenant}").into_bytes()
 }
 
@@ -48,7 +49,7 @@ impl CardinalityStatistics {
     ) -> Arc<Self> {
         let clock = replication.agreed_clock();
         let statistics = Arc::new(Self {
-            explorer: Explorer::start(replication),
+            explorer: Explorer::start_explorer(replication),
             limiter: Arc::clone(limiter),
             frontend: frontend.clone(),
             replication: Arc::downgrade(replication),
@@ -60,24 +61,29 @@ impl CardinalityStatistics {
         statistics
     }
 
-    /// Returns the stored read counts of a tenant, and the raw record that they were decoded from.
-    fn load_stored_reads(&self, tenant: &TenantId) -> Result<(MetricReads, Option<Vec<u8>>), Failure> {
+    /// Returns the stored counts of a tenant's metric reads, and the raw record that they were
+    /// decoded from.
+    fn load_stored_read_counts(&self, tenant: &TenantId) -> Result<(MetricReads, Option<Vec<u8>>), Failure> {
         let mut reads = MetricReads::new(self.started_ms);
-        let record = self.store.get(&reads_key(tenant))?;
+        let record = self.store.get(&read_counts_key(tenant))?;
         if let Some(record) = &record {
-            reads.merge(&map_json_error(serde_json::from_slice(record))?, self.clock.now_ms());
+            reads
+                .merge_unexpired_reads(&map_json_error(serde_json::from_slice(record))?, self.clock.now_ms());
         }
         Ok((reads, record))
     }
 
-    async fn add_to_store(&self, tenant: &TenantId, new: &MetricReads) -> Result<(), Failure> {
+    async fn add_to_stored_read_counts(&self, tenant: &TenantId, new: &MetricReads) -> Result<(), Failure> {
         for _ in 0..10 {
-            let (mut reads, before) = self.load_stored_reads(tenant)?;
-            reads.merge(new, self.clock.now_ms());
+            let (mut reads, before) = self.load_stored_read_counts(tenant)?;
+            reads.merge_unexpired_reads(new, self.clock.now_ms());
             let after = Some(map_json_error(serde_json::to_vec(&reads))?);
             if self
                 .store
-                .compare_and_set(vec![(reads_key(tenant), before)], vec![(reads_key(tenant), after)])
+                .compare_and_set(
+                    vec![(read_counts_key(tenant), before)],
+                    vec![(read_counts_key(tenant), after)],
+                )
                 .await?
             {
                 return Ok(());
@@ -87,28 +93,35 @@ impl CardinalityStatistics {
         Err(Failure::unavailable("other nodes are saving theirs", TIMEOUT))
     }
 
-    async fn save_reads(&self) {
-        for tenant in self.frontend.with_reads(|by_tenant| by_tenant.keys().cloned().collect::<Vec<_>>()) {
-            let Some(new) = self.frontend.with_reads(|by_tenant| by_tenant.remove(&tenant)) else { continue };
-            if let Err(error) = self.add_to_store(&tenant, &new).await {
+    async fn save_read_counts(&self) {
+        for tenant in
+            self.frontend.with_metric_reads(|by_tenant| by_tenant.keys().cloned().collect::<Vec<_>>())
+        {
+            let Some(new) = self.frontend.with_metric_reads(|by_tenant| by_tenant.remove(&tenant)) else {
+                continue;
+            };
+            if let Err(error) = self.add_to_stored_read_counts(&tenant, &new).await {
                 tracing::info!(%tenant, %error, "failed to save the counts of metric reads");
                 let now = self.clock.now_ms();
-                return self.frontend.with_reads(|by_tenant| {
-                    by_tenant.entry(tenant).or_insert_with(|| MetricReads::new(now)).merge(&new, now)
+                return self.frontend.with_metric_reads(|by_tenant| {
+                    by_tenant
+                        .entry(tenant)
+                        .or_insert_with(|| MetricReads::new(now))
+                        .merge_unexpired_reads(&new, now)
                 });
             }
         }
     }
 
-    pub(super) async fn save_periodically(&self) -> Infallible {
+    pub(super) async fn save_read_counts_periodically(&self) -> Infallible {
         loop {
             tokio::time::sleep(SAVE_INTERVAL).await;
-            self.save_reads().await;
+            self.save_read_counts().await;
         }
     }
 
     pub(super) async fn shutdown(&self) {
-        if tokio::time::timeout(TIMEOUT, self.save_reads()).await.is_err() {
+        if tokio::time::timeout(TIMEOUT, self.save_read_counts()).await.is_err() {
             tracing::info!("the latest counts of metric reads were not saved in time");
         }
     }
@@ -127,7 +140,7 @@ impl api::CardinalitySource for CardinalityStatistics {
         Box::pin(self.limiter.fetch_tenant_usage(tenant))
     }
 
-    fn metric_reads<'a>(
+    fn metric_read_counts<'a>(
         &'a self,
         tenant: &'a TenantId,
     ) -> BoxFuture<'a, Result<(MetricReads, Vec<String>), Failure>> {
@@ -145,13 +158,13 @@ impl api::CardinalitySource for CardinalityStatistics {
             }))
             .await;
 
-            let mut reads = self.load_stored_reads(tenant)?.0;
+            let mut reads = self.load_stored_read_counts(tenant)?.0;
             let mut warnings = Vec::new();
             for ((_, name), response) in members.iter().zip(responses) {
                 match response {
-                    Ok(unsaved) => {
-                        unsaved.iter().for_each(|unsaved| reads.merge(unsaved, self.clock.now_ms()))
-                    }
+                    Ok(unsaved) => unsaved
+                        .iter()
+                        .for_each(|unsaved| reads.merge_unexpired_reads(unsaved, self.clock.now_ms())),
                     Err(error) => {
                         warnings.push(format!("the latest reads on node {name} are missing: {error}"))
                     }
@@ -164,8 +177,9 @@ impl api::CardinalitySource for CardinalityStatistics {
 
 impl Responder for CardinalityStatistics {
     fn respond(&self, tenant: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        let unsaved =
-            self.frontend.with_reads(|by_tenant| by_tenant.get(&*String::from_utf8_lossy(&tenant)).cloned());
+        let unsaved = self
+            .frontend
+            .with_metric_reads(|by_tenant| by_tenant.get(&*String::from_utf8_lossy(&tenant)).cloned());
         Box::pin(std::future::ready(map_json_error(serde_json::to_vec(&unsaved))))
     }
 }

@@ -15,8 +15,8 @@ use replication::coordination::Responder;
 use serde_json::json;
 use tokio::time::Instant;
 
-/// The number of readings kept and the interval between them. They span a minute, which is a
-/// multiple of the usual scrape intervals.
+/// How many readings of the ingested-samples counter are kept, and the interval between them. They
+/// span a minute, which is a multiple of the usual scrape intervals.
 const READINGS: (usize, Duration) = (13, Duration::from_secs(5));
 
 pub(super) struct Usage {
@@ -26,11 +26,11 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    pub(super) fn start(data_dir: Option<PathBuf>, ingest: Weak<Ingest>) -> Arc<Self> {
+    pub(super) fn start_sampling(data_dir: Option<PathBuf>, ingest: Weak<Ingest>) -> Arc<Self> {
         let usage = Arc::new(Self { data_dir, readings: Mutex::default() });
         let sampler = Arc::clone(&usage);
         tokio::spawn(async move {
-            while let Some(count) = ingest.upgrade().map(|ingest| ingest.stored_samples()) {
+            while let Some(count) = ingest.upgrade().map(|ingest| ingest.stored_sample_count()) {
                 sampler.readings.lock().push_front((Instant::now(), count));
                 sampler.readings.lock().truncate(READINGS.0);
                 tokio::time::sleep(READINGS.1).await;
@@ -48,13 +48,13 @@ impl Usage {
 
 /// Returns the disk space used under `path` in bytes. Each inode counts once, because snapshots are
 /// hard links.
-fn used_bytes(path: &Path, seen: &mut HashSet<u64>) -> io::Result<u64> {
+fn directory_size_bytes(path: &Path, seen: &mut HashSet<u64>) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
         let size = entry.metadata().and_then(|metadata| match metadata.is_dir() {
             true if entry.file_name() == "lost+found" => Ok(0),
-            true => used_bytes(&entry.path(), seen),
+            true => directory_size_bytes(&entry.path(), seen),
             false => Ok(u64::from(seen.insert(metadata.ino())) * metadata.blocks() * 512),
         });
         // Compaction may delete files during the scan.
@@ -67,7 +67,9 @@ fn used_bytes(path: &Path, seen: &mut HashSet<u64>) -> io::Result<u64> {
 fn disk_usage(dir: &Path) -> io::Result<serde_json::Value> {
     let stats = rustix::fs::statvfs(dir)?;
     let [free, total] = [stats.f_bavail, stats.f_blocks].map(|blocks| blocks * stats.f_frsize);
-    Ok(json!({"usedBytes": used_bytes(dir, &mut HashSet::new())?, "freeBytes": free, "totalBytes": total}))
+    Ok(
+        json!({"usedBytes": directory_size_bytes(dir, &mut HashSet::new())?, "freeBytes": free, "totalBytes": total}),
+    )
 }
 
 impl Responder for Usage {

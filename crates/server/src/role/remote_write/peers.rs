@@ -1,4 +1,5 @@
-//! How the remote write queues of a cluster reach each other, and how `drain` and `remove` reach them.
+//! The RPCs by which the remote-write queues of a cluster's nodes exchange their status, and by
+//! which the `drain` and `remove` commands flush a node's queue.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,9 +11,11 @@ use remote::RemoteWriter;
 use replication::coordination::{Coordinator, Responder};
 use replication::{Operator, Replication};
 
-/// The name of the handler through which queues exchange their status.
-const ORDER_HANDLER: &str = "remote-write";
-/// How long a queue may flush before it reports the remaining samples.
+/// The name of the RPC handler through which the remote-write queues of the nodes exchange their
+/// status.
+const STATUS_HANDLER: &str = "remote-write";
+/// How long a remote-write queue may spend flushing before it reports the samples that are still
+/// unsent.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The other nodes of this node's cluster.
@@ -49,7 +52,7 @@ impl remote::Peers for ClusterPeers {
         request: Vec<u8>,
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>> {
         Box::pin(async move {
-            match self.coordinator.request_node(node, ORDER_HANDLER, request).await {
+            match self.coordinator.request_node(node, STATUS_HANDLER, request).await {
                 Err(failure) if failure.message.contains(NO_RESPONDER) => Ok(None),
                 response => response.map(Some),
             }
@@ -57,15 +60,15 @@ impl remote::Peers for ClusterPeers {
     }
 }
 
-/// Registers the handlers through which `remote` responds to other nodes.
+/// Registers the RPC handlers through which the remote-write queue responds to other nodes.
 pub(super) fn register_handlers(coordinator: &Coordinator, remote: &Arc<RemoteWriter>) {
-    coordinator.register_handler(ORDER_HANDLER, Arc::new(OrderResponder(Arc::clone(remote))));
+    coordinator.register_handler(STATUS_HANDLER, Arc::new(StatusResponder(Arc::clone(remote))));
     coordinator.register_handler(Operator::UNSENT_DATA_REQUEST, Arc::new(FlushResponder(Arc::clone(remote))));
 }
 
-struct OrderResponder(Arc<RemoteWriter>);
+struct StatusResponder(Arc<RemoteWriter>);
 
-impl Responder for OrderResponder {
+impl Responder for StatusResponder {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move { self.0.handle_status_request(&request) })
     }

@@ -7,16 +7,16 @@ use ruler::quorum_alert::NAME as QUORUM_ALERT;
 use ruler::{Group, RecordedWindows, RuleKind};
 
 /// The number of scrape intervals after a tenant's first sample until all its series have the two
-/// samples that a rate needs.
+/// samples that `rate()` needs.
 const WARM_UP_SCRAPES: i64 = 3;
-/// The name prefix of the bundled alerts. They monitor this cluster, need no tenant's samples, and
-/// report the hold itself and pending deletions.
+/// The name prefix of Isobar's bundled self-monitoring alerts. They need no tenant's samples, and
+/// they report held notifications and pending deletions.
 const SELF_MONITORING_PREFIX: &str = "Isobar";
 
-/// The properties of an alert that decide whether its notification is held.
+/// The properties of an alert that decide whether a restored cluster holds back its notification.
 pub(super) struct AlertFacts<'a> {
     pub(super) labels: &'a Labels,
-    /// The owning tenant; `None` for an alert from an earlier version.
+    /// The tenant that owns the alert; `None` for an alert from an earlier Isobar version.
     pub(super) owner: Option<&'a str>,
     pub(super) starts_at: i64,
     pub(super) updated_at: i64,
@@ -25,12 +25,13 @@ pub(super) struct AlertFacts<'a> {
     pub(super) is_from_rule: bool,
 }
 
-/// The longest times that the rules of an alert take to react to samples.
+/// The longest times in ms that the rules of an alert need to resolve or to fire once samples
+/// arrive again.
 #[derive(Clone, Copy, Default)]
 struct RuleDelays {
     to_resolve: i64,
     to_fire: i64,
-    /// Whether the rule can fire because its windows have not filled yet.
+    /// Whether the rule can fire falsely because its range windows are not yet filled with samples.
     fires_on_undercount: bool,
 }
 
@@ -39,9 +40,10 @@ pub(super) struct NotificationHold {
     has_tenancy: bool,
     started_at: i64,
     scrape_interval: i64,
-    /// The delays of the alerting rules, by tenant and alert name.
+    /// How long the alerting rules need to fire or resolve once samples arrive again, by tenant and
+    /// alert name.
     rules: BTreeMap<TenantId, BTreeMap<String, RuleDelays>>,
-    /// The time at which each tenant's samples arrived again.
+    /// The time at which each tenant's samples started to arrive again after the restore.
     pub(super) resumed_at: BTreeMap<TenantId, i64>,
 }
 
@@ -72,7 +74,7 @@ impl NotificationHold {
                 let longest = tenant_rules.entry(rule.name.clone()).or_default();
 
                 let evaluations = group.query_offset + 2 * group.interval;
-                let warm_up = windows.warm_up(&group.tenant, rule);
+                let warm_up = windows.warm_up_times(&group.tenant, rule);
                 let to_resolve = warm_up.false_firing.saturating_add(keep_firing + evaluations);
                 let to_fire = warm_up.false_resolution.saturating_add(hold + evaluations);
                 longest.to_resolve = longest.to_resolve.max(to_resolve);
@@ -82,7 +84,7 @@ impl NotificationHold {
         }
     }
 
-    pub(super) fn should_hold(&self, alert: &AlertFacts<'_>, now: i64) -> bool {
+    pub(super) fn should_hold_notification(&self, alert: &AlertFacts<'_>, now: i64) -> bool {
         let name = alert.labels.get("alertname").unwrap_or_default();
         let default = self.default_tenant.as_str();
         let alert_tenant =
@@ -114,10 +116,10 @@ impl NotificationHold {
 
         // The alert may have started or ended only for lack of samples. Give its rule time to
         // correct that.
-        now - resumed_at < self.settling_time(delays, alert.is_resolved)
+        now - resumed_at < self.time_until_alert_is_reliable(delays, alert.is_resolved)
     }
 
-    fn settling_time(&self, delays: RuleDelays, is_resolved: bool) -> i64 {
+    fn time_until_alert_is_reliable(&self, delays: RuleDelays, is_resolved: bool) -> i64 {
         if is_resolved {
             delays.to_fire.saturating_add(WARM_UP_SCRAPES * self.scrape_interval)
         } else {
@@ -125,15 +127,19 @@ impl NotificationHold {
         }
     }
 
-    /// Returns the tenants with alerting rules whose samples have not arrived again.
-    pub(super) fn waiting_tenants(&self) -> impl Iterator<Item = &TenantId> {
+    /// Returns the tenants that have alerting rules but have sent no samples since the restore.
+    pub(super) fn tenants_awaiting_samples(&self) -> impl Iterator<Item = &TenantId> {
         self.rules.keys().filter(|tenant| !self.resumed_at.contains_key(*tenant))
     }
 
-    /// Returns whether the cluster is in use and no rule's notification is held any more.
-    pub(super) fn is_over(&self, now: i64) -> bool {
+    /// Returns whether the restored cluster is in use and the notifications of no rule need to be
+    /// held back any longer.
+    pub(super) fn can_release_all_notifications(&self, now: i64) -> bool {
         let has_settled = |resumed_at: &i64, delays: &RuleDelays| {
-            now - resumed_at >= self.settling_time(*delays, true).max(self.settling_time(*delays, false))
+            now - resumed_at
+                >= self
+                    .time_until_alert_is_reliable(*delays, true)
+                    .max(self.time_until_alert_is_reliable(*delays, false))
         };
         self.resumed_at.values().any(|resumed_at| has_settled(resumed_at, &RuleDelays::default()))
             && self.rules.iter().all(|(tenant, rules)| {
@@ -170,21 +176,29 @@ mod tests {
         let resolved = AlertFacts { is_resolved: true, is_from_rule: false, ..firing };
 
         hold.resumed_at.insert(bank, 1000);
-        assert!(hold.should_hold(&firing, 9000) && hold.should_hold(&resolved, 9000) && !hold.is_over(9000));
-        assert!(!hold.should_hold(&AlertFacts { is_from_rule: false, ..firing }, 1500));
+        assert!(
+            hold.should_hold_notification(&firing, 9000)
+                && hold.should_hold_notification(&resolved, 9000)
+                && !hold.can_release_all_notifications(9000)
+        );
+        assert!(!hold.should_hold_notification(&AlertFacts { is_from_rule: false, ..firing }, 1500));
 
         hold.resumed_at.insert(shop, 2000);
         assert!(
-            !hold.should_hold(&AlertFacts { starts_at: 2001, ..firing }, 2001),
+            !hold.should_hold_notification(&AlertFacts { starts_at: 2001, ..firing }, 2001),
             "a new incident pages at once"
         );
-        assert!(hold.should_hold(&firing, 2014) && !hold.should_hold(&firing, 2015));
-        assert!(hold.should_hold(&resolved, 2129) && !hold.should_hold(&resolved, 2130));
-        assert!(!hold.is_over(2129) && hold.is_over(2130));
+        assert!(
+            hold.should_hold_notification(&firing, 2014) && !hold.should_hold_notification(&firing, 2015)
+        );
+        assert!(
+            hold.should_hold_notification(&resolved, 2129) && !hold.should_hold_notification(&resolved, 2130)
+        );
+        assert!(!hold.can_release_all_notifications(2129) && hold.can_release_all_notifications(2130));
     }
 
     #[test]
-    fn a_new_alert_on_a_low_rate_waits_until_its_window_has_filled() {
+    fn low_rate_alert_is_held_until_its_range_window_has_filled() {
         let tenant = TenantId::anonymous();
         let mut hold = NotificationHold::new(tenant.clone(), false, 1000);
         let delays = RuleDelays { to_resolve: 600, to_fire: 600, fires_on_undercount: true };
@@ -200,7 +214,9 @@ mod tests {
             is_resolved: false,
             is_from_rule: true,
         };
-        assert!(hold.should_hold(&firing, 2599) && !hold.should_hold(&firing, 2600));
+        assert!(
+            hold.should_hold_notification(&firing, 2599) && !hold.should_hold_notification(&firing, 2600)
+        );
     }
 
     #[test]
@@ -216,10 +232,10 @@ mod tests {
             is_from_rule: true,
         };
 
-        assert!(!hold.should_hold(&firing, 1500));
+        assert!(!hold.should_hold_notification(&firing, 1500));
         let resolved = AlertFacts { is_resolved: true, ..firing };
         assert!(
-            hold.should_hold(&resolved, 1500),
+            hold.should_hold_notification(&resolved, 1500),
             "it began in the original cluster, where it may still fire"
         );
     }

@@ -1,6 +1,7 @@
 //! Rule coordination between nodes, through the coordination store.
 //!
-//! Many groups are due at about the same time, so their changes are batched briefly into one log entry.
+//! Many rule groups are evaluated at about the same time, so their changes are briefly batched into
+//! one Raft log entry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,10 +20,10 @@ use crate::role::availability::Availability;
 const LEASE_NAME: &str = "rules";
 /// The key prefix of the ruler's records in the coordination store.
 pub(in crate::role) const PREFIX: &str = "rules/";
-/// How long changes are collected into one batch.
+/// How long writes to the coordination store are collected into one batch.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// The maximum number of changes in one log entry, and the size in bytes after which no more are
-/// added.
+/// The limits of a batch of writes, which becomes one Raft log entry: the maximum number of writes,
+/// and the size in bytes after which no more are added.
 const BATCH_LIMITS: (usize, usize) = (2000, 1 << 20);
 
 /// A queued compare-and-swap of one key.
@@ -42,17 +43,17 @@ pub(super) struct RuleCoordination {
     changes: mpsc::UnboundedSender<PendingChange>,
 }
 
-fn to_peer(participant: &Participant) -> Peer {
-    Peer { node: participant.node.0, life: participant.incarnation, since: participant.since }
+fn participant_to_peer(participant: &Participant) -> Peer {
+    Peer { node: participant.node.0, incarnation: participant.incarnation, live_since: participant.since }
 }
 
 impl RuleCoordination {
-    /// Creates the view. This node evaluates no rules until it joins. Must be called inside a
-    /// runtime.
+    /// Creates the ruler's client of the coordination store. This node evaluates no rules until
+    /// `join_evaluators` is called. Must be called inside a Tokio runtime.
     pub(super) fn new(coordinator: Coordinator, availability: Arc<Availability>) -> Result<Self, Failure> {
         let (changes, pending) = mpsc::unbounded_channel();
         tokio::spawn(batch_changes(coordinator.clone(), pending));
-        let me = to_peer(&coordinator.local_participant()?);
+        let me = participant_to_peer(&coordinator.local_participant()?);
         Ok(Self { peers: coordinator.watch_participants(LEASE_NAME), me, coordinator, availability, changes })
     }
 
@@ -60,8 +61,8 @@ impl RuleCoordination {
     /// nodes.
     pub(super) fn join_evaluators(&self, rules: &Arc<ruler::Manager>) {
         self.coordinator.register_handler(LEASE_NAME, Arc::new(RulesResponder(Arc::downgrade(rules))));
-        // The offer only registers this node as a participant; all participants evaluate rules, so
-        // the lease is unused.
+        // Applying for the lease only registers this node as a participant. All participants
+        // evaluate rules, so the lease itself is unused.
         drop(self.coordinator.offer_lease(LEASE_NAME));
     }
 
@@ -79,7 +80,7 @@ impl ruler::CoordinationStore for RuleCoordination {
     }
 
     fn live_peers(&self) -> Vec<Peer> {
-        self.peers.borrow().iter().map(to_peer).collect()
+        self.peers.borrow().iter().map(participant_to_peer).collect()
     }
 
     fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
@@ -151,7 +152,8 @@ async fn commit_batch(coordinator: Coordinator, changes: Vec<PendingChange>) {
         let outcome = coordinator.compare_and_set(expect, writes).await;
         if outcome != Ok(false) {
             for change in changes {
-                // A caller that has stopped waiting reads the outcome from the store.
+                // Sending the result fails only if the caller has stopped waiting; it then reads
+                // the outcome from the coordination store.
                 let _ = change.done.send(outcome.clone());
             }
             return;

@@ -20,9 +20,9 @@ fn read_aliases(coordinator: &Coordinator) -> Result<RuleFileAliases, Failure> {
     Ok(RuleFileAliases::from_records(records.collect()))
 }
 
-/// Records `files` in the cluster. Returns the spellings including `files`, and whether the
-/// cluster has recorded all of them. That is `false` if another node came first or there is no
-/// quorum; call again in that case.
+/// Registers the rule `files` in the coordination store. Returns the cluster-wide names, including
+/// those of `files`, and whether all of them are committed. They are not if another node registered
+/// first or there is no quorum; call again in that case.
 pub(super) async fn record_files(
     coordinator: &Coordinator,
     files: &[RuleFile],

@@ -17,7 +17,8 @@ use super::region_outages::RegionOutages;
 #[derive(Clone)]
 pub(super) struct RuleQueries {
     frontend: Frontend,
-    /// A frontend for the same data, at the priority of ad-hoc queries.
+    /// A query frontend for the same data that runs at the priority of ad-hoc queries instead of
+    /// that of rules.
     background: Frontend,
     federation: Arc<Federation>,
     outages: Arc<RegionOutages>,
@@ -45,7 +46,7 @@ impl RuleQueries {
         Self {
             frontend: frontend.for_rules(Arc::clone(&federation)).with_rule_priority(),
             background: frontend.for_rules(Arc::clone(&federation)),
-            outages: RegionOutages::start(Arc::clone(&federation), clock),
+            outages: RegionOutages::start_probing(Arc::clone(&federation), clock),
             federation,
             scope: RuleScope::Local,
             missing_region_counts: missing,
@@ -66,10 +67,11 @@ impl RuleQueries {
                 && region.label.as_deref().is_some_and(|label| !depends_on(label))
         });
 
-        // Missing regions are always collected, so that each one can be counted by name.
+        // Always collect the unavailable regions instead of failing the query, so that the metric
+        // can count each one by name.
         let missing_regions = MissingRegions::new(true)
             .with_provenance(provenance.clone())
-            .with_dispensable(dispensable.map(|region| region.name).collect());
+            .with_dispensable_regions(dispensable.map(|region| region.name).collect());
         let options =
             Options { missing_regions: Some(missing_regions.clone()), ..Options::for_tenant(tenant.clone()) };
         let outcome = self.frontend.instant_query(expr, time, &options).await;
@@ -135,7 +137,7 @@ impl RuleQueries {
 }
 
 impl ruler::Queries for RuleQueries {
-    fn for_scope(&self, scope: RuleScope) -> Option<Arc<dyn ruler::Queries>> {
+    fn engine_for_scope(&self, scope: RuleScope) -> Option<Arc<dyn ruler::Queries>> {
         let frontend = self.frontend.for_global_rules(Arc::clone(&self.federation));
         let background = self.background.with_reader(Arc::clone(&self.federation) as _);
         (scope != RuleScope::Local)
@@ -228,7 +230,7 @@ impl ruler::Queries for RuleQueries {
         Box::pin(async move {
             Ok(!self
                 .frontend
-                .series(selectors, range, 1, &Options::for_tenant(tenant.clone()))
+                .lookup_series(selectors, range, 1, &Options::for_tenant(tenant.clone()))
                 .await?
                 .is_empty())
         })

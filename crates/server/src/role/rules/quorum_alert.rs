@@ -21,9 +21,10 @@ use tokio::sync::watch;
 use super::Rules;
 use crate::role::alerting::Alerting;
 
-/// The number of checks without a quorum after which the node falls back to its own replica.
+/// The number of checks without a quorum after which the node serves alerts and silences from its
+/// own replica of the meta group.
 const FALLBACK_AFTER_CHECKS: u32 = 4;
-/// The number of checks between two resends of alerts.
+/// The number of quorum checks between two resends of the firing alerts.
 const RESEND_AFTER_CHECKS: u32 = 120;
 /// How long startup may take before the configuration is applied just for the quorum alert.
 const SLOW_START: Duration = Duration::from_secs(10);
@@ -39,7 +40,7 @@ struct QuorumWatcher {
 }
 
 /// Starts a task that watches the quorum until the node stops.
-pub(super) fn start(
+pub(super) fn start_quorum_watcher(
     alerting: &Alerting,
     external_alertmanagers: &Arc<Alertmanagers>,
     coordinator: Coordinator,
@@ -57,7 +58,7 @@ pub(super) fn start(
         clock,
         external_url,
     };
-    tokio::spawn(alerting.stopping.clone().run_until_cancelled_owned(watcher.run()));
+    tokio::spawn(alerting.stopping.clone().run_until_cancelled_owned(watcher.watch_quorum()));
 }
 
 impl Rules {
@@ -73,11 +74,11 @@ impl Rules {
         match self
             .external_alertmanagers
             .prepare_config(&loaded.alerting)
-            .and_then(|a| Ok((a, self.alerting.prepare(&loaded)?)))
+            .and_then(|a| Ok((a, self.alerting.prepare_config(&loaded)?)))
         {
             Ok((notifier, alerting)) => {
                 self.external_alertmanagers.apply_config(notifier, scraper.discovery_context());
-                self.alerting.apply_to_built_in(alerting);
+                self.alerting.apply_config_to_built_in_alerts(alerting);
             }
             Err(error) => tracing::error!(%error, "{NAME} cannot be sent before this node is ready"),
         }
@@ -91,7 +92,7 @@ impl Rules {
 }
 
 impl QuorumWatcher {
-    async fn run(self) {
+    async fn watch_quorum(self) {
         let built_in = self.alerting.api_handle();
         let mut detector = OutageDetector::default();
         let mut firing = None::<OutgoingAlert>;
@@ -103,7 +104,7 @@ impl QuorumWatcher {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(quorum) = self.coordinator.quorum_status() else { continue };
             let has_quorum = quorum.has_meta_quorum && quorum.lost_shards.is_empty();
-            detector.record_check(has_quorum);
+            detector.record_quorum_check(has_quorum);
 
             unassigned_checks = if *self.rules_unassigned.borrow() { unassigned_checks + 1 } else { 0 };
             if has_quorum && unassigned_checks == 0 {
@@ -114,8 +115,8 @@ impl QuorumWatcher {
             {
                 self.resend_firing_alerts(self.clock.now_ms()).await;
             }
-            if quorum.has_meta_quorum && built_in.shows_replica() {
-                built_in.show_replica(None).await;
+            if quorum.has_meta_quorum && built_in.serves_from_replica() {
+                built_in.serve_from_replica(None).await;
             }
 
             let now = self.clock.now_ms();
@@ -130,7 +131,7 @@ impl QuorumWatcher {
 
             let Some(labels) = self.alerting.external_labels.load_full() else { continue };
             let needs_replica =
-                !quorum.has_meta_quorum && !built_in.holds_lease() && !built_in.shows_replica();
+                !quorum.has_meta_quorum && !built_in.holds_lease() && !built_in.serves_from_replica();
             if needs_replica
                 && detector.lost_checks() >= FALLBACK_AFTER_CHECKS
                 && let Err(error) = self.alerting.serve_from_local_replica().await
@@ -161,8 +162,9 @@ impl QuorumWatcher {
         }
     }
 
-    /// Returns whether this node sends the quorum alert. The lease holder does; if no lease can be
-    /// granted, every candidate does; and so does any node that can reach no candidate.
+    /// Returns whether this node should send the `IsobarQuorumLost` alert. The holder of the
+    /// alerting lease sends it. If no lease can be granted, every candidate for the lease sends it.
+    /// So does any node that cannot reach a candidate.
     fn should_send_alert(&self, quorum: &Quorum) -> bool {
         self.alerting.api_handle().holds_lease()
             || !quorum.has_meta_quorum && self.alerting.has_role
@@ -203,7 +205,8 @@ impl QuorumWatcher {
             annotations: alert.annotations,
             starts_at: alert.starts_at,
             ends_at: now + ALERT_VALIDITY_MS,
-            // The expression is unknown, so this field carries the finished link instead.
+            // The rule's expression is unknown here, so `expr` carries the alert's finished
+            // generator URL instead.
             expr: alert.generator_url,
             evaluated_at: now,
             owner: alert.owner.and_then(|name| TenantId::new(&name).ok()),
@@ -211,7 +214,7 @@ impl QuorumWatcher {
         };
 
         let alerts: Vec<OutgoingAlert> =
-            self.alerting.api_handle().rule_alerts().await.into_iter().map(to_outgoing).collect();
+            self.alerting.api_handle().firing_rule_alerts().await.into_iter().map(to_outgoing).collect();
         self.external_alertmanagers.enqueue_alerts(&alerts, |alert| alert.expr.clone());
     }
 }

@@ -1,5 +1,5 @@
 //! Probes the regions while this node evaluates global rules, because even an outage between two
-//! evaluations leaves a backlog.
+//! evaluations leaves a backlog of samples.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,10 +13,12 @@ use parking_lot::Mutex;
 use query::{Federation, Region};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// Probing stops this long after the last evaluation, in ms.
+/// The time in ms after the last evaluation of a global rule at which the regions are no longer
+/// probed.
 const IDLE_AFTER_MS: i64 = 3_600_000;
-/// How long an ongoing outage is trusted, in ms. Evaluations notice a longer outage themselves; if
-/// they do not, only the probe is blocked, which must not hold back alerts.
+/// How long an ongoing region outage that the probes detected is reported, in ms. Rule evaluations
+/// notice a longer outage themselves. If they do not, only the probe is blocked, which must not
+/// hold back alerts.
 const TRUSTED_FOR_MS: i64 = 120_000;
 
 /// An outage of a region, from the last successful probe before it to the last failed probe, in ms.
@@ -29,13 +31,13 @@ struct Outage {
 pub(super) struct RegionOutages {
     clock: Arc<dyn Clock>,
     outages: Mutex<BTreeMap<String, Outage>>,
-    /// The tenant of the last evaluation, and its time in ms.
+    /// The tenant and the time in ms of the last evaluation of a global rule.
     last_use: Mutex<Option<(TenantId, i64)>>,
 }
 
 impl RegionOutages {
-    /// Starts the probing task. Must be called inside a runtime.
-    pub(super) fn start(federation: Arc<Federation>, clock: Arc<dyn Clock>) -> Arc<Self> {
+    /// Starts the task that probes the regions for outages. Must be called inside a Tokio runtime.
+    pub(super) fn start_probing(federation: Arc<Federation>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let outages = Arc::new(Self { clock, outages: Mutex::default(), last_use: Mutex::default() });
         tokio::spawn(Self::probe_regions(Arc::downgrade(&outages), federation));
         outages

@@ -21,8 +21,8 @@ use ruler::{Defaults, Group, GroupSpec, RuleFile};
 
 const KEY_PREFIX: &str = "rules/stored/";
 const VERSION_KEY: &[u8] = b"rules/version";
-/// The number of attempts for a change that conflicts with concurrent ones, and the delay before a
-/// retry.
+/// The number of attempts to change the stored rule groups when concurrent changes conflict, and
+/// the delay before a retry.
 const CHANGE_TRIES: (usize, Duration) = (20, Duration::from_millis(50));
 
 /// The rule groups that were stored through the HTTP API.
@@ -38,7 +38,7 @@ pub(super) struct StoredRuleGroups {
 struct LoadedGroup {
     /// The inputs from which the group was built: its text, the defaults and the minimum interval.
     source: (Vec<u8>, Defaults, i64),
-    /// `None` if the group is invalid on this node.
+    /// The parsed rule group; `None` if it is invalid on this node.
     group: Option<Group>,
 }
 
@@ -48,7 +48,7 @@ fn group_key(tenant: &TenantId, namespace: &str, group: &str) -> Vec<u8> {
     format!("{KEY_PREFIX}{}/{namespace}/{group}", tenant.as_str()).into_bytes()
 }
 
-/// Splits a key into its tenant, namespace and group name.
+/// Splits the key of a stored rule group into its tenant, namespace and group name.
 fn parse_group_key(key: &[u8]) -> Option<(TenantId, String, String)> {
     let mut parts = std::str::from_utf8(key).ok()?.strip_prefix(KEY_PREFIX)?.split('/');
     let tenant = TenantId::new(parts.next()?).ok()?;
@@ -61,16 +61,16 @@ impl StoredRuleGroups {
         Self { coordinator, options, limits: Arc::default(), loaded: Arc::default() }
     }
 
-    /// Returns a value that changes whenever the stored groups do.
-    pub(super) fn version(&self) -> Option<Vec<u8>> {
+    /// Returns a version that changes whenever the stored rule groups change.
+    pub(super) fn groups_version(&self) -> Option<Vec<u8>> {
         self.coordinator.get(VERSION_KEY).ok().flatten()
     }
 
-    /// Parses a stored group, and returns it with its namespace. Returns `None` if it is invalid,
-    /// as one stored by a node with other features may be.
+    /// Parses a stored rule group, and returns it with its namespace. Returns `None` if it is
+    /// invalid, which can happen if a node with other feature flags stored it.
     fn parse_group(&self, key: &[u8], text: &[u8]) -> Option<(String, GroupSpec)> {
         let (tenant, namespace, group) = parse_group_key(key)?;
-        let spec = ruler::parse_group(&String::from_utf8_lossy(text), &self.options).inspect_err(|errors| {
+        let spec = ruler::parse_rule_group(&String::from_utf8_lossy(text), &self.options).inspect_err(|errors| {
 tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed to load a stored rule group");
 });
         Some((namespace, spec.ok()?))
@@ -186,7 +186,8 @@ impl RuleStore for StoredRuleGroups {
         group: GroupSpec,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let write = (group_key(tenant, namespace, &group.name), Some(group.to_document().into_bytes()));
+            let write =
+                (group_key(tenant, namespace, &group.name), Some(group.to_yaml_document().into_bytes()));
             self.commit_change(|| {
                 self.check_limits(tenant, &write.0, &group).map(|()| Some(vec![write.clone()]))
             })

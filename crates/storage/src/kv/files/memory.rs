@@ -25,7 +25,7 @@ impl Contents {
         self.files.get(name).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    fn try_modify(&mut self) -> io::Result<&mut BTreeMap<String, Vec<u8>>> {
+    fn files_for_modification(&mut self) -> io::Result<&mut BTreeMap<String, Vec<u8>>> {
         if let Some(left) = &mut self.changes_left {
             *left = left.checked_sub(1).ok_or(ErrorKind::StorageFull)?;
         }
@@ -34,13 +34,14 @@ impl Contents {
 }
 
 impl MemoryFiles {
-    /// Lets `changes` more changes succeed and fails all later ones. `None` clears the fault.
-    pub fn fail_after(&self, changes: Option<u64>) {
+    /// Lets `changes` more file modifications succeed and fails all later ones as on a full disk.
+    /// `None` clears the fault.
+    pub fn fail_after_changes(&self, changes: Option<u64>) {
         self.0.lock().changes_left = changes;
     }
 
     /// Returns the number of bytes read so far, including readahead.
-    pub fn read_bytes(&self) -> u64 {
+    pub fn total_bytes_read(&self) -> u64 {
         self.0.lock().read_bytes
     }
 
@@ -54,19 +55,19 @@ impl MemoryFiles {
 
 impl Files for MemoryFiles {
     fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.0.lock().try_modify()?.entry(name.to_owned()).or_default().extend_from_slice(bytes);
+        self.0.lock().files_for_modification()?.entry(name.to_owned()).or_default().extend_from_slice(bytes);
         Ok(())
     }
 
     fn rename_durably(&self, from: &str, to: &str) -> io::Result<()> {
         let mut contents = self.0.lock();
-        let files = contents.try_modify()?;
+        let files = contents.files_for_modification()?;
         let bytes = files.remove(from).ok_or(ErrorKind::NotFound)?;
         files.insert(to.to_owned(), bytes);
         Ok(())
     }
 
-    fn read(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>> {
+    fn read_range(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>> {
         let mut contents = self.0.lock();
         contents.read_bytes += len as u64 + readahead_bytes;
         let bytes = contents.get(name)?.get(offset as usize..).and_then(|rest| rest.get(..len));
@@ -78,11 +79,11 @@ impl Files for MemoryFiles {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.lock().try_modify()?.remove(name);
+        self.0.lock().files_for_modification()?.remove(name);
         Ok(())
     }
 
-    fn list(&self, prefix: &str) -> io::Result<Vec<String>> {
+    fn list_names(&self, prefix: &str) -> io::Result<Vec<String>> {
         Ok(self.0.lock().files.keys().filter(|name| name.starts_with(prefix)).cloned().collect())
     }
 
@@ -90,12 +91,12 @@ impl Files for MemoryFiles {
         Ok(self.0.lock().get(name)?.len() as u64)
     }
 
-    fn export_link(&self, name: &str, path: &Path) -> io::Result<()> {
+    fn export_by_hard_link(&self, name: &str, path: &Path) -> io::Result<()> {
         std::fs::write(path, self.0.lock().get(name)?)
     }
 
-    fn import_link(&self, path: &Path, name: &str) -> io::Result<()> {
-        self.0.lock().try_modify()?.insert(name.to_owned(), std::fs::read(path)?);
+    fn import_by_hard_link(&self, path: &Path, name: &str) -> io::Result<()> {
+        self.0.lock().files_for_modification()?.insert(name.to_owned(), std::fs::read(path)?);
         Ok(())
     }
 }

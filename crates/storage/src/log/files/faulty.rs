@@ -26,9 +26,9 @@ pub enum Fault {
 
 #[derive(Debug, Default)]
 struct Content {
-    /// The content that reads see.
+    /// The file content that reads return, including unsynced writes.
     visible: Vec<u8>,
-    /// The content that survives a power cut.
+    /// The file content that survives a power cut.
     durable: Vec<u8>,
     /// Sectors that were written and not yet synced.
     dirty: Vec<usize>,
@@ -44,7 +44,7 @@ struct Disk {
     /// The number of faults triggered so far, by kind: syncs, writes, creations.
     triggered: [u32; 3],
     syncs: u64,
-    /// Set by a power cut, after which older handles fail.
+    /// Whether a power cut or kill was simulated, after which all handles to this disk fail.
     is_powered_off: bool,
 }
 
@@ -60,7 +60,7 @@ impl FaultyFiles {
         Self::default()
     }
 
-    /// Schedules a fault.
+    /// Schedules `fault` to be triggered by a later file operation.
     pub fn inject_fault(&self, fault: Fault) {
         self.disk.lock().faults.push(fault);
     }
@@ -84,13 +84,14 @@ impl FaultyFiles {
     /// Returns the directory as it would be after a power cut now. `keep(random)` decides whether
     /// each unsynced sector and each unsynced file name reached the disk, where `random` comes from
     /// a sequence seeded with `seed`. Handles of the old directory fail from now on.
-    pub fn power_cut(&self, seed: u64, keep: impl Fn(u64) -> bool) -> Self {
+    pub fn after_power_cut(&self, seed: u64, keep: impl Fn(u64) -> bool) -> Self {
         let mut disk = self.disk.lock();
         disk.is_powered_off = true;
 
         let mut state = seed | 1;
         let mut next_random = || {
-            // xorshift64*, which is small and the same on every platform.
+            // Generates random numbers with xorshift64*, which is small and gives the same sequence
+            // on every platform.
             state ^= state >> 12;
             state ^= state << 25;
             state ^= state >> 27;
@@ -171,7 +172,7 @@ impl FaultyFiles {
         }
     }
 
-    fn trigger_fault(&self, is_due: impl Fn(&mut Fault) -> bool, kind: usize) -> bool {
+    fn trigger_fault_if_due(&self, is_due: impl Fn(&mut Fault) -> bool, kind: usize) -> bool {
         let mut disk = self.disk.lock();
         let Some(position) = disk.faults.iter_mut().position(is_due) else { return false };
         if disk.faults[position] != Fault::Full {
@@ -187,21 +188,21 @@ impl FaultyFiles {
 }
 
 /// Decrements `n` and returns whether it was already 0.
-fn count_down(n: &mut u32) -> bool {
+fn decrement_and_check_due(n: &mut u32) -> bool {
     let was_zero = *n == 0;
     *n = n.saturating_sub(1);
     was_zero
 }
 
 impl LogFiles for FaultyFiles {
-    fn list(&self) -> io::Result<Vec<String>> {
+    fn list_names(&self) -> io::Result<Vec<String>> {
         self.check_powered_on()?;
         Ok(self.disk.lock().files.keys().cloned().collect())
     }
 
     fn create(&self, name: &str, size: u64) -> io::Result<Arc<dyn LogFile>> {
         self.check_powered_on()?;
-        if self.trigger_fault(|f| matches!(f, Fault::Full), 2) {
+        if self.trigger_fault_if_due(|f| matches!(f, Fault::Full), 2) {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
         let mut disk = self.disk.lock();
@@ -264,7 +265,10 @@ impl LogFile for FaultyFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.files.check_powered_on()?;
-        if self.files.trigger_fault(|f| if let Fault::Write(n) = f { count_down(n) } else { false }, 1) {
+        if self.files.trigger_fault_if_due(
+            |f| if let Fault::Write(n) = f { decrement_and_check_due(n) } else { false },
+            1,
+        ) {
             return Err(io::Error::other("injected write error"));
         }
 
@@ -282,8 +286,10 @@ impl LogFile for FaultyFile {
     fn sync(&self) -> io::Result<()> {
         self.files.check_powered_on()?;
         self.files.disk.lock().syncs += 1;
-        let failed =
-            self.files.trigger_fault(|f| if let Fault::Sync(n) = f { count_down(n) } else { false }, 0);
+        let failed = self.files.trigger_fault_if_due(
+            |f| if let Fault::Sync(n) = f { decrement_and_check_due(n) } else { false },
+            0,
+        );
         let mut content = self.content.lock();
         if failed {
             content.dirty.clear();
@@ -293,11 +299,11 @@ impl LogFile for FaultyFile {
         let mut dirty = std::mem::take(&mut content.dirty);
         dirty.sort_unstable();
         dirty.dedup();
-        let Content { visible: seen, durable, .. } = &mut *content;
-        durable.resize(seen.len(), 0);
+        let Content { visible, durable, .. } = &mut *content;
+        durable.resize(visible.len(), 0);
         for sector in dirty {
-            let range = sector * SECTOR..((sector + 1) * SECTOR).min(seen.len());
-            durable[range.clone()].copy_from_slice(&seen[range]);
+            let range = sector * SECTOR..((sector + 1) * SECTOR).min(visible.len());
+            durable[range.clone()].copy_from_slice(&visible[range]);
         }
         Ok(())
     }

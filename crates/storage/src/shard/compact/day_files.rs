@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 
 use super::rewrite::DayRewrite;
 use crate::StorageError;
-use crate::day_file::{DayFile, DayReader, format_date, name_prefix};
+use crate::day_file::{DayFile, DayReader, format_date, shard_file_name_prefix};
 use crate::head::day_of;
 use crate::shard::Shard;
-use crate::shard::expired::expired_in_file;
+use crate::shard::expired::expired_series_in_file;
 use crate::shard::read::selection::{day_range, ranges_overlap};
 
 /// The number of maintenance steps before a failed day is retried: about an hour.
@@ -22,16 +22,19 @@ const NO_SPACE_RETRY_STEPS: u64 = 6;
 #[derive(Debug, Default)]
 pub(super) struct FileWork {
     rewrite: Option<DayRewrite>,
-    /// Days whose file could not be written, and the idle steps until the next attempt.
+    /// The days whose file could not be written, each with the number of idle maintenance steps
+    /// until the next attempt.
     postponed: BTreeMap<i64, u64>,
-    /// By day, the log indexes up to which its file is known to have no expired and no deleted samples.
+    /// For each day, the log indexes at which its file was last checked for expired and deleted
+    /// samples: the day's last change, and that index capped at the durable index.
     checked: BTreeMap<i64, (u64, u64)>,
-    /// Whether the directory was compared with the records since the last attempt to write a file.
+    /// Whether the directory of day files was compared with the database's records since the last
+    /// attempt to write a file.
     is_dir_reconciled: bool,
 }
 
 impl FileWork {
-    /// The day whose file is being written.
+    /// Returns the day whose file is being written, if any.
     pub(super) fn day_in_progress(&self) -> Option<i64> {
         self.rewrite.as_ref().map(|rewrite| rewrite.day)
     }
@@ -40,8 +43,8 @@ impl FileWork {
         self.postponed.contains_key(&day)
     }
 
-    /// Abandons the file that is being written.
-    pub(super) fn abandon(&mut self) {
+    /// Abandons the day file that is being written.
+    pub(super) fn abandon_rewrite(&mut self) {
         self.rewrite = None;
     }
 
@@ -82,8 +85,8 @@ impl Shard {
         true
     }
 
-    /// Returns the next day that needs work, with its rewrite unless a check found none necessary.
-    /// Newer days are queried more, so they come first.
+    /// Returns the next day whose file must be written or checked, with the started rewrite unless
+    /// the check found none necessary. Newer days are queried more, so they come first.
     fn begin_next_rewrite(
         &self,
         work: &mut FileWork,
@@ -94,30 +97,33 @@ impl Shard {
             !head.tombstones.is_empty() || !head.series_floors.0.is_empty()
         };
 
-        for day in self.data_days().into_iter().rev().filter(|day| !work.postponed.contains_key(day)) {
+        for day in self.stored_days().into_iter().rev().filter(|day| !work.postponed.contains_key(day)) {
             let stored = self.days.get(day);
             if (stored.has_pages || !stored.is_sealed) && self.is_day_complete(day) {
-                match self.begin_rewrite(day, true) {
+                match self.begin_day_file_rewrite(day, true) {
                     Ok(None) => {}
                     begun => return Some((day, begun)),
                 }
             }
 
-            let changed_at = self.days.changed_at(day);
+            let changed_at = self.days.last_change_index(day);
             let version = (changed_at, changed_at.min(durable));
             if let Some(file) = stored.file.filter(|_| may_have_garbage)
                 && work.checked.insert(day, version) != Some(version)
             {
-                return Some((day, self.begin_cleaning(&file)));
+                return Some((day, self.begin_rewrite_if_samples_removed(&file)));
             }
         }
         None
     }
 
     /// Starts rewriting a day file if it has deleted or expired samples.
-    pub(super) fn begin_cleaning(&self, file: &Arc<DayFile>) -> Result<Option<DayRewrite>, StorageError> {
+    pub(super) fn begin_rewrite_if_samples_removed(
+        &self,
+        file: &Arc<DayFile>,
+    ) -> Result<Option<DayRewrite>, StorageError> {
         if self.has_deleted_series(file)? || self.has_expired_series(file)? {
-            self.begin_rewrite(file.day, false)
+            self.begin_day_file_rewrite(file.day, false)
         } else {
             Ok(None)
         }
@@ -131,9 +137,9 @@ impl Shard {
             return Ok(false);
         }
         let mut reader = DayReader::new(file)?;
-        for ordinal in 0..reader.n_series() {
-            let (.., reference) = reader.locate_ordinal(ordinal)?;
-            if tombstones.iter().any(|tombstone| tombstone.refs.binary_search(&reference).is_ok()) {
+        for ordinal in 0..reader.series_count() {
+            let (.., series_ref) = reader.location_of_ordinal(ordinal)?;
+            if tombstones.iter().any(|tombstone| tombstone.refs.binary_search(&series_ref).is_ok()) {
                 return Ok(true);
             }
         }
@@ -142,24 +148,25 @@ impl Shard {
 
     fn has_expired_series(&self, file: &DayFile) -> Result<bool, StorageError> {
         let floors = Arc::clone(&self.state.read().head.series_floors);
-        Ok(!expired_in_file(file, &self.tenants(), &floors)?.is_empty())
+        Ok(!expired_series_in_file(file, &self.tenants(), &floors)?.is_empty())
     }
 
     /// Deletes the day files that no record references and no reader holds, and reports recorded
     /// files that are missing. Must not be called while a day file is being written.
-    pub(super) fn remove_unused_files(&self, work: &mut FileWork) -> Result<(), StorageError> {
-        let (released, held) = self.days.take_replaced();
+    pub(super) fn remove_unused_day_files(&self, work: &mut FileWork) -> Result<(), StorageError> {
+        let (released, held) = self.days.take_released_files();
         work.is_dir_reconciled &= released.is_empty();
         if work.is_dir_reconciled {
             return Ok(());
         }
 
-        self.files.cache.evict_owners(&released);
-        let io_error =
-            |error| StorageError::io(format!("remove unused day files of shard {}", self.id), &error);
-        let names = self.files.files.list(&name_prefix(self.id)).map_err(io_error)?;
+        self.files.cache.evict_entries_of_owners(&released);
+        let io_error = |error| {
+            StorageError::from_io_error(format!("remove unused day files of shard {}", self.id), &error)
+        };
+        let names = self.files.files.list_names(&shard_file_name_prefix(self.id)).map_err(io_error)?;
         let mut unused: hashbrown::HashSet<String> = names.into_iter().collect();
-        for file in self.days.files().iter().filter(|file| !unused.remove(&file.name)) {
+        for file in self.days.day_files().iter().filter(|file| !unused.remove(&file.name)) {
             let error = file.report_corruption(&"it is missing");
             tracing::error!(%error,  "queries of this day will fail on this replica");
         }
@@ -173,7 +180,7 @@ impl Shard {
                     // Files of days before the retention floor can be deleted without the flush:
                     // after a crash the WAL restores the floor, and nothing reads them.
                     let first_kept =
-                        name_prefix(self.id) + &format_date(day_of(self.retention_floor().max(0)));
+                        shard_file_name_prefix(self.id) + &format_date(day_of(self.retention_floor().max(0)));
                     let mut expired = unused.extract_if(|name| *name < first_kept);
                     expired.try_for_each(|name| self.files.files.remove(&name)).map_err(io_error)?;
                     self.kv

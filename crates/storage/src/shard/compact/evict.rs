@@ -12,9 +12,9 @@ use hashbrown::{HashMap, HashSet};
 use model::Labels;
 use roaring::RoaringBitmap;
 
-use super::merge::{LocatedSeries, put_index};
+use super::merge::{LocatedSeries, put_day_index};
 use crate::StorageError;
-use crate::codec::seal_record;
+use crate::codec::encode_checksummed_record;
 use crate::head::day_of;
 use crate::head::source::{NO_SERIES, Source};
 use crate::head::sources::Sources;
@@ -26,9 +26,10 @@ use crate::shard::{PageKey, SERIES_PER_LOCK, Shard, State, keys};
 
 /// The maximum number of series removed from memory in one step.
 const MAX_UNLOADS_PER_STEP: usize = 10_000;
-/// The minimum number of waiting series that justifies indexing a live day early.
+/// The number of evicted series waiting to leave memory at which a day that is not sealed yet gets
+/// an index early.
 const MIN_SERIES_FOR_EARLY_INDEX: usize = 1000;
-/// How long a step waits for readers to release the selection lock.
+/// How long the removal of evicted series waits for queries to release the selection lock.
 const SELECTION_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// An evicted series without samples in memory.
@@ -44,8 +45,8 @@ struct IdleSeries {
 impl Shard {
     /// Removes evicted series from memory. Returns whether more may be ready for removal.
     pub(in crate::shard) fn unload_evicted_series(&self) -> Result<bool, StorageError> {
-        let idle = self.idle_series();
-        let oldest_live = self.days.live_days().first().copied().unwrap_or(i64::MAX);
+        let idle = self.evicted_series_without_head_samples();
+        let oldest_live = self.days.unsealed_days().first().copied().unwrap_or(i64::MAX);
         let (ready, waiting): (Vec<IdleSeries>, Vec<IdleSeries>) =
             idle.into_iter().partition(|s| s.day < oldest_live);
         if !ready.is_empty() {
@@ -96,22 +97,22 @@ impl Shard {
     }
 
     /// Returns the evicted series that have no samples in memory.
-    fn idle_series(&self) -> Vec<IdleSeries> {
+    fn evicted_series_without_head_samples(&self) -> Vec<IdleSeries> {
         let state = self.state.read();
         let head = &state.head;
         let mut idle = Vec::new();
-        if head.series.n_active() == head.series.len() {
+        if head.series.active_series_count() == head.series.len() {
             return idle;
         }
 
-        let unsettled = unsettled_evictions(&state);
-        for (id, source) in head.sources.iter_with_ids().filter(|(_, source)| source.evicted > 0) {
-            let Some(oldest) = oldest_in_memory(source) else { continue };
+        let unfinalized = unfinalized_evictions(&state);
+        for (id, source) in head.sources.iter_with_ids().filter(|(_, source)| source.n_evicted > 0) {
+            let Some(oldest) = oldest_unflushed_timestamp(source) else { continue };
             for (slot, slot_state) in (0u32..).zip(&source.slots) {
                 let is_idle = slot_state.series != NO_SERIES
                     && slot_state.last_timestamp < oldest
                     && head.series.is_evicted(slot_state.series)
-                    && !unsettled.contains(slot_state.series);
+                    && !unfinalized.contains(slot_state.series);
                 if is_idle {
                     idle.push(IdleSeries {
                         source: id,
@@ -134,45 +135,46 @@ impl Shard {
             return Ok(true);
         };
         let mut guard = self.state.write();
-        let unsettled = unsettled_evictions(&guard);
+        let unfinalized = unfinalized_evictions(&guard);
         let head = &mut guard.head;
 
         let mut removed_by_tenant: HashMap<u32, RoaringBitmap> = HashMap::new();
         let mut oldest: HashMap<u32, Option<i64>> = HashMap::new();
         for idle in idle.iter().take(MAX_UNLOADS_PER_STEP) {
             let source = &mut head.sources[idle.source];
-            let oldest = *oldest.entry(idle.source).or_insert_with(|| oldest_in_memory(source));
+            let oldest = *oldest.entry(idle.source).or_insert_with(|| oldest_unflushed_timestamp(source));
             let slot = &mut source.slots[idle.slot as usize];
-            // An entry planned before the eviction may have been applied since the idle series were
-            // listed.
+            // The slot is checked again, because a write that was planned before the eviction may
+            // have been applied since the idle series were listed.
             let is_unchanged = slot.series == idle.sid
                 && day_of(slot.last_timestamp) == idle.day
-                && !unsettled.contains(idle.sid);
+                && !unfinalized.contains(idle.sid);
             if !is_unchanged || oldest.is_none_or(|oldest| slot.last_timestamp >= oldest) {
                 continue;
             }
 
             slot.series = NO_SERIES;
-            source.gone.remove(&idle.slot);
-            let key = keys::state_key_u64(self.id, keys::StateKind::Series, head.series.reference(idle.sid));
+            source.slots_with_newest_deleted.remove(&idle.slot);
+            let key = keys::state_key_u64(self.id, keys::StateKind::Series, head.series.series_ref(idle.sid));
             batch.delete(Family::State, key);
-            removed_by_tenant.entry(head.series.tenant(idle.sid)).or_default().insert(idle.sid);
+            removed_by_tenant.entry(head.series.tenant_number(idle.sid)).or_default().insert(idle.sid);
             head.series.remove(idle.sid);
         }
 
         for (tenant, ids) in removed_by_tenant {
             head.indexes[tenant as usize].remove_all(&ids);
         }
-        head.series.shrink();
+        head.series.release_unused_memory();
         drop(guard);
         self.kv.write(batch)?;
         Ok(idle.len() > MAX_UNLOADS_PER_STEP)
     }
 
-    /// Adds each of the `waiting` series to the indexes of the live days on which it has pages.
+    /// Adds the evicted series in `waiting` to the indexes of the unsealed days on which they have
+    /// pages, so that they can leave memory.
     fn index_live_days_early(&self, waiting: &[IdleSeries]) -> Result<(), StorageError> {
         let newest = waiting.iter().map(|series| series.day).max().unwrap_or(i64::MIN);
-        for day in self.days.live_days().into_iter().filter(|day| *day <= newest) {
+        for day in self.days.unsealed_days().into_iter().filter(|day| *day <= newest) {
             let on_pages = self.series_with_pages(day, waiting)?;
             if on_pages.is_empty() {
                 continue;
@@ -183,9 +185,12 @@ impl Shard {
                 let state = self.state.read();
                 let head = &state.head;
                 for series in part {
-                    let location = (series.source, series.slot, head.series.reference(series.sid));
-                    let labels: Labels = head.labels(series.sid);
-                    by_tenant.entry(head.series.tenant(series.sid)).or_default().push((labels, location));
+                    let location = (series.source, series.slot, head.series.series_ref(series.sid));
+                    let labels: Labels = head.series_labels(series.sid);
+                    by_tenant
+                        .entry(head.series.tenant_number(series.sid))
+                        .or_default()
+                        .push((labels, location));
                 }
             }
 
@@ -198,13 +203,13 @@ impl Shard {
                         series.push((labels, location));
                     }
                 })?;
-                put_index(self.id, day, tenant, series, &mut batch)?;
+                put_day_index(self.id, day, tenant, series, &mut batch)?;
             }
             for (part, text) in [(PART_SEALED, &b"sealed"[..]), (PART_REVIVED, b"revived")] {
                 batch.put(
                     Family::Index,
                     keys::index_key(day, self.id, SEAL_TENANT, part),
-                    seal_record(1, text),
+                    encode_checksummed_record(1, text),
                 );
             }
 
@@ -217,7 +222,7 @@ impl Shard {
 
     /// Removes the series that no longer have a page on `day` from its indexes. Called after
     /// deleted samples were removed.
-    pub(in crate::shard) fn prune_index(&self, day: i64) -> Result<(), StorageError> {
+    pub(in crate::shard) fn prune_day_index(&self, day: i64) -> Result<(), StorageError> {
         if !self.days.stored.read().get(&day).is_some_and(|stored| stored.has_page_index) {
             return Ok(());
         }
@@ -227,7 +232,7 @@ impl Shard {
         scan_prefix(&*self.kv, Family::Pages, &keys::day_prefix(day, self.id), |key, value| {
             match (PageKey::decode(key), PageReader::open(value)) {
                 (Some(key), Ok(page)) => {
-                    slots_on_pages.extend(page.series().map(|series| (key.source, series.slot)))
+                    slots_on_pages.extend(page.iter_series().map(|series| (key.source, series.slot)))
                 }
                 _ => has_corrupt_page = true,
             }
@@ -251,7 +256,7 @@ impl Shard {
                 }
             })?;
             if any_removed {
-                put_index(self.id, day, tenant, kept, &mut batch)?;
+                put_day_index(self.id, day, tenant, kept, &mut batch)?;
             }
         }
 
@@ -274,7 +279,7 @@ impl Shard {
                 &keys::group_prefix(day, self.id, source, group),
                 |_, value| {
                     match PageReader::open(value) {
-                        Ok(page) => slots.extend(page.series().map(|series| series.slot)),
+                        Ok(page) => slots.extend(page.iter_series().map(|series| series.slot)),
                         // The corrupt page's series must be indexed, so that queries for them report
                         // the corruption.
                         Err(_) => slots.extend(group_series.iter().map(|series| series.slot)),
@@ -307,10 +312,10 @@ impl Shard {
     }
 }
 
-/// Returns the oldest timestamp of a source that may not be on a stored page yet, or `None` if it
-/// is unknown.
-fn oldest_in_memory(source: &Source) -> Option<i64> {
-    if source.late.is_some() || !source.closed.is_empty() {
+/// Returns the oldest timestamp of a source that may not be on a stored page yet. Returns `None` if
+/// out-of-order samples or closed tiles make it unknown.
+fn oldest_unflushed_timestamp(source: &Source) -> Option<i64> {
+    if source.out_of_order.is_some() || !source.closed.is_empty() {
         return None;
     }
     let oldest_in_tile =
@@ -318,10 +323,11 @@ fn oldest_in_memory(source: &Source) -> Option<i64> {
     Some(source.sealed.iter().map(|page| page.min_time).fold(oldest_in_tile, i64::min))
 }
 
-/// Returns the series whose eviction is not flushed yet, or was flushed before it was settled.
-/// Replayed entries, and entries planned before the eviction, may still refer to them.
-fn unsettled_evictions(state: &State) -> RoaringBitmap {
+/// Returns the series whose eviction is not flushed yet, or was flushed before a log entry
+/// finalized it. Replayed entries, and entries planned before the eviction, may still refer to
+/// them.
+fn unfinalized_evictions(state: &State) -> RoaringBitmap {
     let series = &state.head.series;
     let changed = state.head.changes.series.iter().copied().filter(|sid| series.is_evicted(*sid));
-    changed.chain(state.evicted.iter().copied()).collect()
+    changed.chain(state.unfinalized_evictions.iter().copied()).collect()
 }

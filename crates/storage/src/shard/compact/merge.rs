@@ -12,7 +12,7 @@ use model::{Labels, ShardId, TimeRange};
 
 use super::day_files::FileWork;
 use crate::StorageError;
-use crate::codec::seal_record;
+use crate::codec::encode_checksummed_record;
 use crate::head::source::NO_SERIES;
 use crate::head::{DAY_MS, Head, day_of};
 use crate::index::MemIndex;
@@ -26,10 +26,11 @@ use crate::shard::{MaintenanceProgress, SERIES_PER_LOCK, Shard};
 
 /// The target number of rows in a compacted page.
 pub(in crate::shard) const TARGET_ROWS: usize = 480;
-/// A page is small if its longest series has fewer rows than this.
+/// A page counts as small, and so as a candidate for compaction, if its longest series has fewer
+/// rows than this.
 const SMALL_ROWS: usize = TARGET_ROWS / 2;
-/// The number of small or of out-of-order pages in a group that triggers a compaction before the
-/// day is complete.
+/// The number of small or of out-of-order pages of one group of 64 slots that triggers a compaction
+/// before the day is complete.
 const MIN_PAGES_TO_COMPACT: u32 = 12;
 /// The bit that is set in the page numbers of compacted pages.
 pub(in crate::shard) const COMPACTED_BIT: u64 = 1 << 63;
@@ -37,7 +38,7 @@ pub(in crate::shard) const COMPACTED_BIT: u64 = 1 << 63;
 /// The labels of a series with its source, slot and ref.
 pub(in crate::shard) type LocatedSeries = (Labels, (u32, u32, u64));
 
-/// The numbers of pages in a group that are waiting for compaction.
+/// The numbers of pages of one day and group of 64 slots that are waiting for compaction.
 #[derive(Clone, Copy, Debug, Default)]
 struct PendingPages {
     small: u32,
@@ -47,7 +48,7 @@ struct PendingPages {
 /// The state of background maintenance that is kept between steps.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct MaintenanceState {
-    /// Whether the pages of live days have been scanned since the shard was opened.
+    /// Whether the pages of the unsealed days have been scanned since the shard was opened.
     has_scanned: bool,
     pending_pages: BTreeMap<(i64, u32, u32), PendingPages>,
     pub(super) files: FileWork,
@@ -70,8 +71,9 @@ impl Shard {
     /// drops data before the retention floor. Concurrent calls run one at a time.
     pub fn run_maintenance_step(&self, max_bytes: u64) -> Result<MaintenanceProgress, StorageError> {
         let mut maintenance = self.maintenance.lock();
-        if self.state.read().broken.is_some() || self.files.is_removed.load(Ordering::SeqCst) {
-            // The records and files are no longer those that this state describes.
+        if self.state.read().apply_error.is_some() || self.files.is_removed.load(Ordering::SeqCst) {
+            // The shard has failed or its data was removed, so the stored records and files may no
+            // longer match this state.
             return Ok(MaintenanceProgress::default());
         }
 
@@ -83,9 +85,10 @@ impl Shard {
         self.drop_expired_days(self.retention_floor(), &mut maintenance)?;
 
         let progress = self.run_compaction_step(&mut maintenance, max_bytes);
-        // Also run after a failed step, which may have lacked the space that this frees.
+        // Unused day files are removed even after a failed step, which may have lacked the disk
+        // space that this frees.
         if maintenance.files.day_in_progress().is_none() {
-            self.remove_unused_files(&mut maintenance.files)?;
+            self.remove_unused_day_files(&mut maintenance.files)?;
         }
         progress
     }
@@ -97,20 +100,21 @@ impl Shard {
     ) -> Result<MaintenanceProgress, StorageError> {
         let mut progress = MaintenanceProgress::default();
         if !maintenance.has_scanned {
-            self.scan_live_days(maintenance)?;
+            self.scan_pages_of_unsealed_days(maintenance)?;
             maintenance.has_scanned = true;
         }
 
-        // A day that is still being imported would be compacted and sealed again after each flush.
+        // Only complete days are considered: a day that is still being imported would be compacted
+        // and sealed again after each flush.
         let mut days: BTreeSet<i64> = maintenance.pending_pages.keys().map(|(day, ..)| *day).collect();
-        days.extend(self.days.live_days());
+        days.extend(self.days.unsealed_days());
         days.retain(|day| self.is_day_complete(*day));
         let writes_files = self.compaction.writes_day_files.load(Ordering::Relaxed);
         let mut day_file_days: BTreeSet<i64> = maintenance.files.day_in_progress().into_iter().collect();
         day_file_days
             .extend(days.iter().filter(|day| writes_files && !maintenance.files.is_postponed(**day)));
         days.retain(|day| !day_file_days.contains(day));
-        let is_over = |day: i64| days.contains(&day);
+        let is_complete = |day: i64| days.contains(&day);
 
         let ready: Vec<(i64, u32, u32)> = maintenance
             .pending_pages
@@ -119,7 +123,7 @@ impl Shard {
             .filter(|((day, ..), pending)| {
                 pending.small >= MIN_PAGES_TO_COMPACT
                     || pending.out_of_order >= MIN_PAGES_TO_COMPACT
-                    || is_over(*day) && (pending.small >= 2 || pending.out_of_order >= 1)
+                    || is_complete(*day) && (pending.small >= 2 || pending.out_of_order >= 1)
             })
             .map(|(group, _)| *group)
             .collect();
@@ -129,12 +133,12 @@ impl Shard {
                 return Ok(progress);
             }
             maintenance.pending_pages.remove(&group);
-            self.compact_group(group, is_over(group.0), &mut progress)?;
+            self.compact_slot_group(group, is_complete(group.0), &mut progress)?;
         }
 
-        let live = self.days.live_days();
+        let live = self.days.unsealed_days();
         for day in live {
-            if is_over(day) && !has_samples_in_memory(&self.state.read().head, day) {
+            if is_complete(day) && !has_samples_in_memory(&self.state.read().head, day) {
                 self.seal_day(day)?;
                 maintenance.pending_pages.retain(|(d, ..), _| *d != day);
                 progress.has_more = true;
@@ -168,24 +172,25 @@ impl Shard {
             self.kv.drop_range(Family::Index, &from, &until)?;
             self.days.remove(day);
             maintenance.files.forget_day(day);
-            self.page_spans().forget_day(day);
+            self.page_spans().clear_day_spans(day);
             self.invalidate_page_indexes(|indexed_day| indexed_day == day);
             maintenance.pending_pages.retain(|(d, ..), _| *d != day);
         }
         Ok(())
     }
 
-    /// Counts the small pages of live days and records the time spans of all their pages. Neither
-    /// is known after a restart.
-    fn scan_live_days(&self, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
-        let live = self.days.live_days();
+    /// Counts the small pages of the unsealed days and records the time spans of all their pages.
+    /// Neither is known after a restart.
+    fn scan_pages_of_unsealed_days(&self, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
+        let live = self.days.unsealed_days();
         let spans = self.page_spans();
         maintenance.pending_pages.clear();
         for day in live {
             scan_prefix(&*self.kv, Family::Pages, &keys::day_prefix(day, self.id), |key, value| {
                 if let Some(key) = PageKey::decode(key) {
                     spans.add_page(&key);
-                    // Corruption is reported by the queries that need the page.
+                    // A corrupt page is not counted as small and not reported here; the queries
+                    // that need it report the corruption.
                     let rows = PageReader::open(value).map_or(usize::MAX, |page| max_series_rows(&page));
                     if key.is_out_of_order || rows < SMALL_ROWS {
                         maintenance.add_pending_page(&key);
@@ -198,9 +203,9 @@ impl Shard {
         Ok(())
     }
 
-    /// Compacts the small and the out-of-order pages of one group and day, together with the large
-    /// pages that the out-of-order pages overlap.
-    fn compact_group(
+    /// Compacts the small and the out-of-order pages of one day and group of 64 slots, together
+    /// with the large pages that the out-of-order pages overlap.
+    fn compact_slot_group(
         &self,
         (day, source, group): (i64, u32, u32),
         is_day_complete: bool,
@@ -222,8 +227,8 @@ impl Shard {
             },
         )?;
         if let Some(error) = corruption {
-            // Leave a group with a corrupt page unchanged, so that reads keep reporting the
-            // corruption.
+            // Leave the pages of these slots unchanged if one is corrupt, so that reads keep
+            // reporting the corruption.
             tracing::error!(shard = %self.id, %error, "corrupt page; skipping compaction of its neighbors");
             return Ok(());
         }
@@ -326,9 +331,9 @@ impl Shard {
         scan_prefix(&*self.kv, Family::Pages, &keys::day_prefix(day, self.id), |key, value| {
             let Some(key) = PageKey::decode(key) else { return Ok(()) };
             match PageReader::open(value) {
-                Ok(page) => slots.extend(page.series().map(|s| (key.source, s.slot))),
-                // The page's series stay indexed if they have other pages; queries that read this
-                // page report the corruption.
+                Ok(page) => slots.extend(page.iter_series().map(|s| (key.source, s.slot))),
+                // A corrupt page is skipped. Its series are still indexed if they have other pages,
+                // and queries that read it report the corruption.
                 Err(e) => {
                     let error = self.report_corruption(&key.describe(), e.to_string());
                     tracing::error!(shard = %self.id, %error, "corrupt page while sealing an index");
@@ -345,8 +350,8 @@ impl Shard {
             let state = self.state.read();
             for (source, slot) in part {
                 match series_in_slot(&state.head, *source, *slot) {
-                    Some((tenant, labels, reference)) => {
-                        by_tenant.entry(tenant).or_default().push((labels, (*source, *slot, reference)));
+                    Some((tenant, labels, series_ref)) => {
+                        by_tenant.entry(tenant).or_default().push((labels, (*source, *slot, series_ref)));
                     }
                     None => {
                         not_in_head.insert((*source, *slot));
@@ -356,7 +361,8 @@ impl Shard {
         }
 
         if !not_in_head.is_empty() {
-            // These series have left the head, but the day's previous index lists them.
+            // Series that have left the head are taken from the day's previous index, which still
+            // lists them.
             for tenant in 0..self.state.read().head.tenants.len() as u32 {
                 self.visit_indexed_series(day, tenant, |labels, location| {
                     if not_in_head.contains(&(location.0, location.1)) {
@@ -368,33 +374,33 @@ impl Shard {
 
         let mut batch = Batch::default();
         for (tenant, series) in by_tenant {
-            put_index(self.id, day, tenant, series, &mut batch)?;
+            put_day_index(self.id, day, tenant, series, &mut batch)?;
         }
         // The new index lists every series of the previous one, so it can be written before the day
         // is marked as sealed.
         self.kv.write(batch)?;
         self.invalidate_page_indexes(|indexed_day| indexed_day == day);
 
-        // A flush that adds pages to the day makes it live again, so block flushes until the day is
-        // marked as sealed.
+        // A flush that adds pages to the day would unseal it again, so block flushes until the day
+        // is marked as sealed.
         let _no_flush = self.flush_lock.lock();
         if self.has_newly_flushed_series(day, &slots)? {
             return Ok(());
         }
         {
-            // The lock also keeps entries from adding rows to the day between the check and sealing
-            // it.
+            // Holding the state lock keeps log entries from adding rows to the day between the
+            // check and the sealing.
             let state = self.state.read();
             if has_samples_in_memory(&state.head, day) {
                 return Ok(());
             }
             self.days.set_sealed(day);
-            state.spans.forget_day(day);
+            state.spans.clear_day_spans(day);
         }
 
         let mut batch = Batch::default();
         let seal_key = |part| keys::index_key(day, self.id, SEAL_TENANT, part);
-        batch.put(Family::Index, seal_key(PART_SEALED), seal_record(1, b"sealed"));
+        batch.put(Family::Index, seal_key(PART_SEALED), encode_checksummed_record(1, b"sealed"));
         batch.delete(Family::Index, seal_key(PART_REVIVED));
         self.kv.write(batch)
     }
@@ -407,7 +413,8 @@ impl Shard {
         for key in new_pages {
             let Some(bytes) = self.kv.get(Family::Pages, &key.encode())? else { return Ok(true) };
             let is_new = |slot| slots.binary_search(&(key.source, slot)).is_err();
-            if PageReader::open(bytes).is_ok_and(|page| page.series().any(|series| is_new(series.slot))) {
+            if PageReader::open(bytes).is_ok_and(|page| page.iter_series().any(|series| is_new(series.slot)))
+            {
                 return Ok(true);
             }
         }
@@ -415,8 +422,9 @@ impl Shard {
     }
 }
 
-/// Sorts `series` and adds their index for a day and tenant to `batch`.
-pub(in crate::shard) fn put_index(
+/// Builds the label index of `series` for a day and tenant, and adds it to `batch` with the series'
+/// locations.
+pub(in crate::shard) fn put_day_index(
     shard: ShardId,
     day: i64,
     tenant: u32,
@@ -451,18 +459,20 @@ pub(in crate::shard) fn has_samples_in_memory(head: &Head, day: i64) -> bool {
     let overlaps = |first: i64, last: i64| first <= *range.end() && last >= *range.start();
     head.sources.iter().any(|source| {
         source.tile.as_ref().is_some_and(|t| {
-            t.time_range().is_some_and(|(first, last)| overlaps(first, last)) && t.days().contains(&day)
+            t.time_range().is_some_and(|(first, last)| overlaps(first, last))
+                && t.days_with_samples().contains(&day)
         }) || source.sealed.iter().any(|p| p.day == day)
-            || source.closed.iter().any(|c| c.tile.days().contains(&day))
-            || source.late.iter().flat_map(|l| l.samples()).any(|s| range.contains(&s.timestamp))
+            || source.closed.iter().any(|c| c.tile.days_with_samples().contains(&day))
+            || source.out_of_order.iter().flat_map(|l| l.samples()).any(|s| range.contains(&s.timestamp))
     })
 }
 
 pub(super) fn series_in_slot(head: &Head, source: u32, slot: u32) -> Option<(u32, Labels, u64)> {
     let sid = head.sources.get(source)?.slots.get(slot as usize)?.series;
-    (sid != NO_SERIES).then(|| (head.series.tenant(sid), head.labels(sid), head.series.reference(sid)))
+    (sid != NO_SERIES)
+        .then(|| (head.series.tenant_number(sid), head.series_labels(sid), head.series.series_ref(sid)))
 }
 
 fn max_series_rows<B: AsRef<[u8]>>(page: &PageReader<B>) -> usize {
-    page.series().map(|s| s.rows).max().unwrap_or(0)
+    page.iter_series().map(|s| s.rows).max().unwrap_or(0)
 }

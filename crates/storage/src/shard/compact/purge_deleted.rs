@@ -26,7 +26,7 @@ impl Shard {
     /// those tombstones. Deleted samples that are still in memory need a flush and another call. A
     /// corrupt page is left unchanged, and the tombstones are then kept. Runs exclusively with
     /// other cleanups and with compaction.
-    pub fn clean_deleted(&self) -> Result<CleanupStats, StorageError> {
+    pub fn purge_deleted_samples(&self) -> Result<CleanupStats, StorageError> {
         let mut maintenance = self.maintenance.lock();
         let mut stats = CleanupStats::default();
         let durable = self.durable.lock().0;
@@ -36,33 +36,34 @@ impl Shard {
             return Ok(stats);
         }
 
-        // A day file that is being written may have been started before these deletions.
-        maintenance.files.abandon();
-        let mut days = self.data_days();
+        // Abandons the day file that is being written, because it may have been started before
+        // these deletions.
+        maintenance.files.abandon_rewrite();
+        let mut days = self.stored_days();
         days.retain(|day| {
             tombstones.iter().any(|tombstone| ranges_overlap(tombstone.range, day_range(*day)))
         });
 
-        // Sample replacements can happen every minute. They must not cost a pass over the whole
-        // day, and their old values need not be physically erased.
+        // Tombstones that only replace sample values can be created every minute. They must not
+        // cost a pass over the whole day, and the old values need not be physically erased.
         let must_erase = !tombstones.iter().all(Tombstone::is_replacement);
         let sources = if must_erase { None } else { self.tombstoned_sources(&tombstones) };
         let mut rewritten: BTreeSet<i64> = BTreeSet::new();
         for day in days {
             let stored = self.days.get(day);
             if let Some(file) = stored.file {
-                self.clean_day_file(&file, &mut stats)?;
+                self.purge_from_day_file(&file, &mut stats)?;
             }
             if stored.has_pages
-                && self.clean_day_pages(day, sources.as_ref(), &tombstones, &mut stats)?
+                && self.purge_from_day_pages(day, sources.as_ref(), &tombstones, &mut stats)?
                 && must_erase
             {
                 rewritten.insert(day);
-                self.prune_index(day)?;
+                self.prune_day_index(day)?;
             }
         }
 
-        self.remove_unused_files(&mut maintenance.files)?;
+        self.remove_unused_day_files(&mut maintenance.files)?;
         self.compaction.reclaim_space(&*self.kv, 0)?;
 
         // The old pages remain in the database's files until those are compacted. If that fails,
@@ -84,8 +85,8 @@ impl Shard {
         Ok(stats)
     }
 
-    fn clean_day_file(&self, file: &Arc<DayFile>, stats: &mut CleanupStats) -> Result<(), StorageError> {
-        let Some(rewrite) = self.begin_cleaning(file)? else { return Ok(()) };
+    fn purge_from_day_file(&self, file: &Arc<DayFile>, stats: &mut CleanupStats) -> Result<(), StorageError> {
+        let Some(rewrite) = self.begin_rewrite_if_samples_removed(file)? else { return Ok(()) };
         rewrite.run_step(self, u64::MAX)?;
         let size = self.days.get(file.day).file.map_or(0, |new| new.record.id.size);
         stats.pages += 1;
@@ -98,12 +99,12 @@ impl Shard {
     fn tombstoned_sources(&self, tombstones: &[Tombstone]) -> Option<BTreeSet<u32>> {
         let series = &self.state.read().head.series;
         let refs = tombstones.iter().flat_map(Tombstone::series_refs);
-        refs.map(|reference| Some(series.source_and_slot(series.find_any_by_ref(*reference)?).0)).collect()
+        refs.map(|series_ref| Some(series.source_and_slot(series.find_any_by_ref(*series_ref)?).0)).collect()
     }
 
     /// Removes deleted samples from a day's pages of `sources`, or of all sources if it is `None`.
     /// Returns whether any page was rewritten.
-    fn clean_day_pages(
+    fn purge_from_day_pages(
         &self,
         day: i64,
         sources: Option<&BTreeSet<u32>>,
@@ -148,7 +149,7 @@ impl Shard {
                 continue;
             };
             if !masks.is_empty() {
-                self.rewrite_page(&key, &page, &masks, stats)?;
+                self.rewrite_page_without_deleted(&key, &page, &masks, stats)?;
                 any_rewritten = true;
             }
         }
@@ -169,13 +170,15 @@ impl Shard {
             let slots = head.sources.get(source).map_or(&[][..], |source| &source.slots);
             let series_in_slot =
                 |slot: u32| slots.get(slot as usize).map(|s| s.series).filter(|sid| *sid != NO_SERIES);
-            page.series().map(|series| Some(head.series.reference(series_in_slot(series.slot)?))).collect()
+            page.iter_series()
+                .map(|series| Some(head.series.series_ref(series_in_slot(series.slot)?)))
+                .collect()
         };
 
         let mut masks = Vec::new();
-        for (series, in_head) in page.series().zip(in_head) {
-            let reference = match in_head {
-                Some(reference) => Some(reference),
+        for (series, in_head) in page.iter_series().zip(in_head) {
+            let series_ref = match in_head {
+                Some(series_ref) => Some(series_ref),
                 None => {
                     if evicted_refs.is_none() {
                         *evicted_refs = Some(self.load_evicted_refs(day)?);
@@ -183,12 +186,12 @@ impl Shard {
                     evicted_refs.as_ref().and_then(|refs| refs.get(&(source, series.slot)).copied())
                 }
             };
-            let Some(reference) = reference else { return Ok(None) };
+            let Some(series_ref) = series_ref else { return Ok(None) };
 
             for tombstone in tombstones {
                 if page.meta().last_sequence.0 <= tombstone.index
                     && page.overlaps(tombstone.range)
-                    && tombstone.refs.binary_search(&reference).is_ok()
+                    && tombstone.refs.binary_search(&series_ref).is_ok()
                 {
                     masks.push(Mask { slot: series.slot, range: tombstone.range });
                 }
@@ -204,13 +207,13 @@ impl Shard {
         for tenant in 0..n_tenants {
             let Some(sealed) = self.page_index(day, tenant)? else { continue };
             refs.extend(
-                sealed.locations.iter().map(|(source, slot, reference)| ((*source, *slot), *reference)),
+                sealed.locations.iter().map(|(source, slot, series_ref)| ((*source, *slot), *series_ref)),
             );
         }
         Ok(refs)
     }
 
-    fn rewrite_page(
+    fn rewrite_page_without_deleted(
         &self,
         key: &PageKey,
         page: &PageReader<Vec<u8>>,
@@ -248,7 +251,7 @@ impl Shard {
     }
 
     fn drop_tombstones(&self, tombstones: &[Tombstone]) -> Result<(), StorageError> {
-        // A concurrent flush would write the tombstone records again.
+        // Blocks flushes, because a concurrent one would write the dropped tombstones again.
         let _no_flush = self.flush_lock.lock();
         let indexes: BTreeSet<u64> = tombstones.iter().map(|t| t.index).collect();
         let mut batch = Batch::default();

@@ -17,14 +17,14 @@ use crate::entry::SlotId;
 use crate::head::{Tombstone, day_of};
 use crate::index::SeriesIndex as _;
 use crate::kv::{Batch, Cursor, Family};
-use crate::page::{PageReader, PageScratch, Precedence, join_parts};
+use crate::page::{PageReader, PageScratch, Precedence, merge_series_parts};
 use crate::retention::SeriesFloors;
 use crate::shard::keys::{self, PageKey};
-use crate::shard::read::samples::remove_range;
-use crate::shard::{Shard, day_key_ranges, file_key};
+use crate::shard::read::samples::remove_samples_in_range;
+use crate::shard::{Shard, day_file_key, day_key_ranges};
 
-/// A rewrite needs twice the size of the file, because the sorted runs and the file exist at the
-/// same time.
+/// The disk space that writing a day file needs, as a multiple of the file's size. The sorted runs
+/// and the finished file exist at the same time.
 const SPACE_FACTOR: u64 = 2;
 
 /// A day whose file is being written.
@@ -34,21 +34,23 @@ pub(super) struct DayRewrite {
     /// The log index of the day's last change when the rewrite began. `None` if only the file is
     /// rewritten and the day's pages are kept.
     changed_at: Option<u64>,
-    /// The durable index when the rewrite began.
+    /// The shard's durable log index when the rewrite of the day file began.
     sequence: u64,
-    /// The tombstones up to `sequence`.
+    /// The tombstones that the rewrite applies: those with a log index up to `sequence`.
     tombstones: Vec<Tombstone>,
     floors: Arc<SeriesFloors>,
     tenants: Vec<TenantId>,
-    /// The previous file and its sequence.
+    /// A scan of the day's previous file, with the log index up to which that file already has
+    /// deletions applied.
     previous: Option<(SeriesScan, u64)>,
     /// The key of the next page to read.
     next_page: Option<Vec<u8>>,
-    /// The pages of the current group, and the slots of that group that are not written yet,
-    /// descending.
+    /// The open pages of the current group of 64 slots. `slots` has the slots of that group that
+    /// are not written yet, descending.
     pages: Vec<(PageReader<Vec<u8>>, PageScratch)>,
     slots: Vec<SlotId>,
-    /// Tenant, index and ordinal of the series that are indexed in the database.
+    /// The tenant, label index and ordinal of each series in the day's page indexes, by source and
+    /// slot.
     indexed: HashMap<SlotId, (u32, Arc<LoadedIndex>, u32)>,
     writer: DayWriter,
     space: Reservation,
@@ -59,7 +61,7 @@ impl Shard {
     /// Starts writing the file of `day`. Returns `None` if `with_pages` is set and samples of the
     /// day are still in memory, or if other shards have reserved the disk space. Until the rewrite
     /// ends, no series may be removed from memory and no page of the day may be rewritten.
-    pub(super) fn begin_rewrite(
+    pub(super) fn begin_day_file_rewrite(
         &self,
         day: i64,
         with_pages: bool,
@@ -69,7 +71,7 @@ impl Shard {
         if with_pages && has_samples_in_memory(head, day) {
             return Ok(None);
         }
-        let changed_at = with_pages.then(|| self.days.changed_at(day));
+        let changed_at = with_pages.then(|| self.days.last_change_index(day));
         let sequence = self.durable.lock().0;
         let tombstones = head.tombstones.iter().filter(|t| t.index <= sequence).cloned().collect();
         let floors = Arc::clone(&head.series_floors);
@@ -77,11 +79,11 @@ impl Shard {
         drop(state);
 
         let frees_space =
-            !with_pages || tenants.iter().any(|tenant| day < day_of(floors.highest_floor(tenant)));
+            !with_pages || tenants.iter().any(|tenant| day < day_of(floors.highest_retention_floor(tenant)));
         let space = if frees_space {
             Some(self.compaction.space.reserve_on_demand())
         } else {
-            self.compaction.space.reserve(SPACE_FACTOR * self.day_bytes(day))?
+            self.compaction.space.reserve_bytes(SPACE_FACTOR * self.day_bytes(day))?
         };
         let Some(space) = space else { return Ok(None) };
 
@@ -117,14 +119,14 @@ impl Shard {
 }
 
 impl DayRewrite {
-    /// Does about `max_bytes` of work. Returns the rewrite, or `None` if it has finished or was
-    /// abandoned because the day changed.
+    /// Does about `max_bytes` of work on the day file. Returns the unfinished rewrite, or `None` if
+    /// it has finished or was abandoned because the day changed.
     pub(super) fn run_step(mut self, shard: &Shard, max_bytes: u64) -> Result<Option<Self>, StorageError> {
         let mut cursor = shard.kv.scan_cursor(Family::Pages);
         let mut work_bytes = 0;
-        // Check after creating the cursor, so that it cannot see a page written since the rewrite
-        // began.
-        if self.is_outdated(shard) {
+        // Check for changes to the day only after creating the cursor, so that the cursor cannot
+        // see a page written since the rewrite began.
+        if self.has_day_changed(shard) {
             return Ok(None);
         }
         if let Some(key) = &self.next_page {
@@ -135,41 +137,42 @@ impl DayRewrite {
         let mut data = SeriesData::default();
         while work_bytes <= max_bytes {
             if self.slots.is_empty() {
-                self.open_group(shard, &mut *cursor)?;
+                self.open_next_slot_group(shard, &mut *cursor)?;
             }
             parts.clear();
-            let Some(series) = self.read_series(shard, &mut parts)? else {
+            let Some(series) = self.read_next_series(shard, &mut parts)? else {
                 drop(cursor);
                 return if self.writer.write_sorted_series(max_bytes)? {
-                    self.commit(shard).map(|()| None)
+                    self.commit_day_file(shard).map(|()| None)
                 } else {
                     Ok(Some(self))
                 };
             };
 
-            join_parts(&parts, &mut data);
+            merge_series_parts(&parts, &mut data);
             let tenant = self.tenants.get(series.tenant as usize);
-            if tenant
-                .is_some_and(|tenant| self.day < day_of(self.floors.floor_for_series(tenant, &series.labels)))
-            {
+            if tenant.is_some_and(|tenant| {
+                self.day < day_of(self.floors.retention_floor_for_series(tenant, &series.labels))
+            }) {
                 self.expired_samples += data.timestamps.len() as u64;
             } else {
                 let bytes = self.writer.add_series(&series, &data)?;
-                self.space.consume(SPACE_FACTOR * bytes)?;
+                self.space.grow_if_on_demand(SPACE_FACTOR * bytes)?;
                 work_bytes += bytes;
             }
-            // Constant and expired series take time but no space.
+            // Also counts each series and its samples as work, because constant and expired series
+            // take time but add almost no bytes.
             work_bytes += 64 + data.timestamps.len() as u64 / 4;
         }
         Ok(Some(self))
     }
 
-    fn is_outdated(&self, shard: &Shard) -> bool {
-        self.changed_at.is_some_and(|index| index != shard.days.changed_at(self.day))
+    fn has_day_changed(&self, shard: &Shard) -> bool {
+        self.changed_at.is_some_and(|index| index != shard.days.last_change_index(self.day))
     }
 
-    /// Opens the pages of the group at the cursor.
-    fn open_group(&mut self, shard: &Shard, cursor: &mut dyn Cursor) -> Result<(), StorageError> {
+    /// Opens all pages of the next group of 64 slots, starting at the cursor.
+    fn open_next_slot_group(&mut self, shard: &Shard, cursor: &mut dyn Cursor) -> Result<(), StorageError> {
         self.pages.clear();
         if self.next_page.take().is_none() {
             return Ok(());
@@ -177,7 +180,7 @@ impl DayRewrite {
 
         let prefix = keys::day_prefix(self.day, shard.id);
         let mut group = None;
-        while let Some((bytes, value)) = cursor.entry().filter(|(key, _)| key.starts_with(&prefix)) {
+        while let Some((bytes, value)) = cursor.current_entry().filter(|(key, _)| key.starts_with(&prefix)) {
             let key = PageKey::decode(bytes)
                 .ok_or_else(|| shard.report_corruption("page key", format!("{bytes:02x?}")))?;
             if *group.get_or_insert((key.source, key.group)) != (key.source, key.group) {
@@ -186,7 +189,7 @@ impl DayRewrite {
             }
             let page = PageReader::open(value.to_vec())
                 .map_err(|e| shard.report_corruption(&key.describe(), e.to_string()))?;
-            self.slots.extend(page.series().map(|series| (key.source, series.slot)));
+            self.slots.extend(page.iter_series().map(|series| (key.source, series.slot)));
             self.pages.push((page, PageScratch::new()));
             cursor.advance();
         }
@@ -198,19 +201,19 @@ impl DayRewrite {
 
     /// Reads the next series from the previous file and the pages into `parts`, without its deleted
     /// samples.
-    fn read_series(
+    fn read_next_series(
         &mut self,
         shard: &Shard,
         parts: &mut Vec<(Precedence, SeriesData)>,
     ) -> Result<Option<SeriesIdentity>, StorageError> {
         let mut series = None;
         if let Some((scan, sequence)) = &mut self.previous
-            && let Some((source, slot, reference)) = scan.peek()?
+            && let Some((source, slot, series_ref)) = scan.peek_location()?
             && self.slots.last().is_none_or(|next| (source, slot) <= *next)
         {
             let mut part = SeriesData::default();
             series = scan.next(&mut part)?;
-            remove_deleted_samples(&self.tombstones, reference, *sequence + 1, &mut part);
+            remove_deleted_samples(&self.tombstones, series_ref, *sequence + 1, &mut part);
             parts.push((Precedence::in_order(LogIndex(0)), part));
         }
 
@@ -219,9 +222,9 @@ impl DayRewrite {
         let Some((source, slot)) = self.slots.pop_if(is_same) else { return Ok(series) };
         let series = series.map_or_else(|| self.identify_series(shard, (source, slot)), Ok)?;
         for (page, scratch) in &mut self.pages {
-            let Some(position) = page.find_slot(slot) else { continue };
+            let Some(position) = page.position_of_slot(slot) else { continue };
             let mut part = SeriesData::default();
-            page.read(position, TimeRange::ALL, scratch, &mut part).map_err(|e| {
+            page.read_series(position, TimeRange::ALL, scratch, &mut part).map_err(|e| {
                 shard.report_corruption(&format!("page of source {source}, slot {slot}"), e.to_string())
             })?;
             remove_deleted_samples(
@@ -236,8 +239,8 @@ impl DayRewrite {
     }
 
     fn identify_series(&self, shard: &Shard, (source, slot): SlotId) -> Result<SeriesIdentity, StorageError> {
-        if let Some((tenant, labels, reference)) = series_in_slot(&shard.state.read().head, source, slot) {
-            return Ok(SeriesIdentity { tenant, labels, location: (source, slot, reference) });
+        if let Some((tenant, labels, series_ref)) = series_in_slot(&shard.state.read().head, source, slot) {
+            return Ok(SeriesIdentity { tenant, labels, location: (source, slot, series_ref) });
         }
 
         let name = || format!("index of day {}", format_date(self.day));
@@ -247,15 +250,15 @@ impl DayRewrite {
             || StorageError::corrupt(name(), format!("slot {slot} of source {source} has no labels"));
         let (tenant, loaded, ordinal) = self.indexed.get(&(source, slot)).ok_or_else(unknown)?;
         let labels =
-            loaded.index.labels(*ordinal).map_err(|e| shard.report_corruption(&name(), e.to_string()))?;
+            loaded.index.get_labels(*ordinal).map_err(|e| shard.report_corruption(&name(), e.to_string()))?;
         let location = loaded.locations[*ordinal as usize];
         Ok(SeriesIdentity { tenant: *tenant, labels: labels.ok_or_else(unknown)?, location })
     }
 
-    fn commit(self, shard: &Shard) -> Result<(), StorageError> {
+    fn commit_day_file(self, shard: &Shard) -> Result<(), StorageError> {
         let Self { day, changed_at, sequence, writer, expired_samples, .. } = self;
-        let record = writer.finish()?.map(|id| FileRecord { id, sequence });
-        let key = file_key(day, shard.id);
+        let record = writer.finish_file()?.map(|id| FileRecord { id, sequence });
+        let key = day_file_key(day, shard.id);
         let mut batch = Batch::default();
         match record {
             Some(record) => batch.put(Family::Index, key.clone(), record.encode()),
@@ -271,7 +274,7 @@ impl DayRewrite {
 
         // Block flushes, so that only the pages that went into the file are deleted.
         let _no_flush = shard.flush_lock.lock();
-        let is_unchanged = || changed_at == Some(shard.days.changed_at(day));
+        let is_unchanged = || changed_at == Some(shard.days.last_change_index(day));
         if !is_unchanged() {
             return Ok(());
         }
@@ -283,10 +286,11 @@ impl DayRewrite {
         shard.compaction.record_deleted_range(from..until, bytes);
 
         {
-            // The lock keeps entries from adding rows to the day between the check and sealing it.
+            // Holding the state lock keeps log entries from adding rows to the day between the
+            // check and the sealing.
             let state = shard.state.read();
-            shard.days.drop_pages(day, is_unchanged());
-            state.spans.forget_day(day);
+            shard.days.record_pages_deleted(day, is_unchanged());
+            state.spans.clear_day_spans(day);
         }
         shard.invalidate_page_indexes(|indexed_day| indexed_day == day);
         Ok(())
@@ -294,10 +298,10 @@ impl DayRewrite {
 }
 
 /// Removes from `part` the samples deleted by tombstones with a log index of at least `min_index`.
-fn remove_deleted_samples(tombstones: &[Tombstone], reference: u64, min_index: u64, part: &mut SeriesData) {
+fn remove_deleted_samples(tombstones: &[Tombstone], series_ref: u64, min_index: u64, part: &mut SeriesData) {
     for tombstone in
-        tombstones.iter().filter(|t| t.index >= min_index && t.refs.binary_search(&reference).is_ok())
+        tombstones.iter().filter(|t| t.index >= min_index && t.refs.binary_search(&series_ref).is_ok())
     {
-        remove_range(part, tombstone.range);
+        remove_samples_in_range(part, tombstone.range);
     }
 }

@@ -10,12 +10,12 @@ use model::{Failure, Histogram, LogIndex, MatchOp, Matcher, TenantId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::StorageError;
-use crate::codec::open_record;
+use crate::codec::decode_checksummed_record;
 use crate::entry::put_histogram;
 use crate::head::{DAY_MS, Head, day_of};
 use crate::kv::{Family, prefix_end};
 use crate::retention::SeriesFloors;
-use crate::salvage::{check_index, check_page, describe_record};
+use crate::salvage::{check_index_record, check_page, describe_record};
 use crate::shard::read::selection::{day_range, ranges_overlap};
 use crate::shard::{Shard, keys, persist};
 
@@ -26,9 +26,10 @@ const METRIC_NAME_LABEL: &str = "__name__";
 /// The position at which [`Shard::verify_checksums`] resumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckedUpTo {
-    /// The index of the column family among those being checked, and the next key.
+    /// Resume at a database record, given by the index of its column family among those being
+    /// checked, and its key.
     Record(usize, Vec<u8>),
-    /// The offset in the day's file.
+    /// Resume at this byte offset in the day file.
     File(u64),
 }
 
@@ -36,7 +37,7 @@ pub enum CheckedUpTo {
 /// valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest {
-    /// Equal on replicas that have the same samples.
+    /// The hash of the day's samples, which is equal on replicas that have the same samples.
     pub hash: u64,
     /// The log index since which the day is unchanged.
     pub from: LogIndex,
@@ -81,7 +82,8 @@ impl Shard {
 
     /// Returns a description of the first corruption found in this shard, if any.
     pub fn first_corruption(&self) -> Option<String> {
-        self.corrupt_record().or_else(|| self.corrupt_day_files().into_iter().next().map(|file| file.reason))
+        self.first_record_corruption()
+            .or_else(|| self.corrupt_day_files().into_iter().next().map(|file| file.reason))
     }
 
     /// Verifies the checksums of about `max_bytes` of the records of `day` (`None` for the state
@@ -124,7 +126,7 @@ impl Shard {
             let mut cursor = self.kv.scan_cursor(*family);
             cursor.seek(&key);
             while let Some((record_key, value)) =
-                cursor.entry().filter(|(record_key, _)| record_key.starts_with(&prefix))
+                cursor.current_entry().filter(|(record_key, _)| record_key.starts_with(&prefix))
             {
                 if bytes >= max_bytes {
                     return Ok((bytes, Some(CheckedUpTo::Record(family_index, record_key.to_vec()))));
@@ -132,8 +134,10 @@ impl Shard {
                 bytes += (record_key.len() + value.len()) as u64;
                 let checked = match family {
                     Family::Pages => check_page(value),
-                    Family::Index => check_index(record_key, value),
-                    _ => open_record(persist::STATE_VERSION, value).map(|_| ()).map_err(|e| e.to_string()),
+                    Family::Index => check_index_record(record_key, value),
+                    _ => decode_checksummed_record(persist::STATE_VERSION, value)
+                        .map(|_| ())
+                        .map_err(|e| e.to_string()),
                 };
                 checked.map_err(|reason| {
                     self.report_corruption(&describe_record(*family, record_key), reason)
@@ -147,8 +151,8 @@ impl Shard {
         Ok((bytes, file.map(|file| file.evict_from_os_cache().map(|()| CheckedUpTo::File(0))).transpose()?))
     }
 
-    /// Returns whether a day ended at least the late window ago, so that few further samples are
-    /// expected for it.
+    /// Returns whether a day ended at least `late_window_ms` ago by the shard's clock, so that few
+    /// further samples are expected for it.
     pub fn is_day_over(&self, day: i64) -> bool {
         let end = day.saturating_add(1).saturating_mul(DAY_MS);
         self.state.read().head.clock >= end.saturating_add(self.config.late_window_ms)
@@ -156,12 +160,12 @@ impl Shard {
 
     /// Starts computing the digest of a day.
     pub fn begin_digest(self: &Arc<Self>, day: i64) -> Result<DigestBuilder, Failure> {
-        let from = self.days.changed_at(day);
+        let from = self.days.last_change_index(day);
         let tenants = self.state.read().head.tenants.clone();
         let mut remaining_metrics = Vec::new();
         for tenant in tenants {
-            let request = self.metric_request(day, &tenant, MatchOp::NotEqual, "")?;
-            let names = self.reader().label_values(&request, METRIC_NAME_LABEL, 0)?;
+            let request = self.select_request_for_metric(day, &tenant, MatchOp::NotEqual, "")?;
+            let names = self.series_reader().label_values(&request, METRIC_NAME_LABEL, 0)?;
             remaining_metrics
                 .extend(names.into_iter().chain([String::new()]).map(|name| (tenant.clone(), name)));
         }
@@ -182,8 +186,8 @@ impl Shard {
         while samples < max_samples
             && let Some((tenant, name)) = builder.remaining_metrics.pop()
         {
-            let request = self.metric_request(builder.day, &tenant, MatchOp::Equal, &name)?;
-            let reader = self.reader();
+            let request = self.select_request_for_metric(builder.day, &tenant, MatchOp::Equal, &name)?;
+            let reader = self.series_reader();
             let mut series = reader.select(&request)?;
             while series.next_series(&mut data)? {
                 if data.timestamps.is_empty() {
@@ -194,12 +198,13 @@ impl Shard {
                 bytes.clear();
                 bytes.extend_from_slice(tenant.as_str().as_bytes());
                 encode_series_for_digest(&data, &mut bytes);
-                // The sum does not depend on series order, which differs on replicas that have
-                // removed series from memory.
+                // The series' hashes are added, so that the digest does not depend on series order,
+                // which differs on replicas that have removed series from memory.
                 builder.hash = builder.hash.wrapping_add(xxh3_64(&bytes));
             }
 
-            // Count each metric, so that one without samples is not mistaken for the end.
+            // Each metric counts as one more sample, so that a metric without samples does not make
+            // this return 0, which means that the digest is complete.
             samples += 1;
         }
         Ok(samples)
@@ -217,14 +222,14 @@ impl Shard {
     /// Extends the validity of `digest` to the current log index. Returns `None` if the day has
     /// changed since.
     pub fn revalidate_digest(&self, day: i64, digest: Digest) -> Option<Digest> {
-        // The lock keeps entries from being applied between reading the day's last change and the
-        // current index.
+        // Holding the state lock keeps log entries from being applied between reading the day's
+        // last change and the current index.
         let state = self.state.read();
-        let is_unchanged = self.days.changed_at(day) == digest.from.0;
+        let is_unchanged = self.days.last_change_index(day) == digest.from.0;
         is_unchanged.then_some(Digest { until: LogIndex(state.mark.index), ..digest })
     }
 
-    fn metric_request(
+    fn select_request_for_metric(
         &self,
         day: i64,
         tenant: &TenantId,
@@ -252,7 +257,8 @@ fn encode_series_for_digest(data: &SeriesData, out: &mut Vec<u8>) {
         match histograms.next_if(|(at, _)| *at == row) {
             None => out.extend_from_slice(&value.to_bits().to_le_bytes()),
             Some((_, histogram)) => {
-                // Counter reset hints depend on page boundaries, so they are left out.
+                // Counter reset hints depend on page boundaries, so they are left out of the
+                // digest.
                 let is_gauge = histogram.reset_hint == ResetHint::Gauge;
                 let reset_hint = if is_gauge { ResetHint::Gauge } else { ResetHint::Unknown };
                 put_histogram(None, &Histogram { reset_hint, ..Histogram::clone(histogram) }, out);
@@ -280,7 +286,7 @@ mod tests {
             let timestamp = START + step * 1_000_000;
             let samples: Vec<_> =
                 (0..SERIES).map(|i| (i, vec![(timestamp, (step * 31 + i as i64) as u64)])).collect();
-            node.write(build_batch(&samples, None));
+            node.write_batch(build_batch(&samples, None));
             if step % flush_every == 0 {
                 node.shard.flush().unwrap();
                 node.shard.run_maintenance_step(u64::MAX).unwrap();
@@ -290,7 +296,7 @@ mod tests {
         node
     }
 
-    fn check_all(shard: &Shard, day: Option<i64>) -> Result<u64, StorageError> {
+    fn verify_all_checksums(shard: &Shard, day: Option<i64>) -> Result<u64, StorageError> {
         let mut read = 0;
         let mut position = None;
         loop {
@@ -313,13 +319,13 @@ mod tests {
 
         // Samples of another day keep the digest valid; new samples of the same day invalidate it.
         let batch_at = |timestamp| build_batch(&[(0, vec![(timestamp, 7)])], None);
-        b.write(batch_at(START + 5 * DAY_MS));
+        b.write_batch(batch_at(START + 5 * DAY_MS));
         assert!(
             b.shard
                 .revalidate_digest(day, digest_b)
                 .is_some_and(|revalidated| revalidated.until > digest_b.until)
         );
-        b.write(batch_at(START + 100_000));
+        b.write_batch(batch_at(START + 100_000));
         assert_eq!(b.shard.revalidate_digest(day, digest_b), None);
         assert_ne!(compute_digest(&b.shard, day).unwrap().hash, digest_a.hash);
     }
@@ -328,13 +334,13 @@ mod tests {
     fn scrub_reads_all_records_and_names_the_corrupt_one() {
         let node = node_with_samples(20);
         let day = day_of(START) + 1;
-        assert!(check_all(&node.shard, Some(day)).unwrap() > 1000);
-        assert!(check_all(&node.shard, None).unwrap() > 1000);
+        assert!(verify_all_checksums(&node.shard, Some(day)).unwrap() > 1000);
+        assert!(verify_all_checksums(&node.shard, None).unwrap() > 1000);
         assert_eq!(node.shard.first_corruption(), None);
 
-        let key = node.kv.keys(Family::Pages).into_iter().find(|key| keys::day_of_key(key) == Some(day));
+        let key = node.kv.list_keys(Family::Pages).into_iter().find(|key| keys::day_of_key(key) == Some(day));
         node.kv.corrupt_value(Family::Pages, &key.unwrap(), |value| *value.last_mut().unwrap() ^= 1);
-        let error = check_all(&node.shard, Some(day)).unwrap_err().to_string();
+        let error = verify_all_checksums(&node.shard, Some(day)).unwrap_err().to_string();
         assert!(error.contains(&format!("page of day {day}")), "{error}");
         assert_eq!(node.shard.first_corruption(), Some(error));
     }

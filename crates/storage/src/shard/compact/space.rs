@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::StorageError;
 
-/// Free space and the part of it that running rewrites have reserved, in bytes.
+/// The free disk space, and the part of it that is reserved for day files being written, in bytes.
 #[derive(Debug)]
 pub(crate) struct DiskSpace {
-    /// The free bytes above `--storage.min-free`.
+    /// The free disk space in bytes beyond the reserve set by `--storage.min-free`.
     pub(crate) available: AtomicU64,
-    /// The free bytes including `--storage.min-free`.
+    /// The total free disk space in bytes, including the reserve set by `--storage.min-free`.
     pub(crate) free: AtomicU64,
     reserved: AtomicU64,
     /// Set when work that would free space has failed because the disk is full.
@@ -28,7 +28,7 @@ impl Default for DiskSpace {
     }
 }
 
-/// The disk space reserved for one rewrite, released on drop.
+/// The disk space reserved for writing one day file, released on drop.
 #[derive(Debug)]
 pub(super) struct Reservation {
     space: Arc<DiskSpace>,
@@ -39,7 +39,7 @@ pub(super) struct Reservation {
 impl DiskSpace {
     /// Reserves `bytes` of the space above `--storage.min-free`. Returns `None` while other
     /// rewrites hold the space.
-    pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Result<Option<Reservation>, StorageError> {
+    pub(super) fn reserve_bytes(self: &Arc<Self>, bytes: u64) -> Result<Option<Reservation>, StorageError> {
         let available = self.available.load(Ordering::Relaxed);
         if bytes > available {
             return Err(no_space_error(format!(
@@ -66,8 +66,9 @@ impl DiskSpace {
 }
 
 impl Reservation {
-    /// Accounts for `bytes` that are about to be written.
-    pub(super) fn consume(&mut self, bytes: u64) -> Result<(), StorageError> {
+    /// Grows an on-demand reservation by `bytes` that are about to be written. Fails if the disk
+    /// lacks the space. A fixed reservation is unchanged.
+    pub(super) fn grow_if_on_demand(&mut self, bytes: u64) -> Result<(), StorageError> {
         if !self.is_on_demand {
             return Ok(());
         }
@@ -100,12 +101,12 @@ mod tests {
     #[test]
     fn one_rewrite_may_reserve_all_space_while_others_wait() {
         let space = Arc::new(DiskSpace { available: 100.into(), ..DiskSpace::default() });
-        assert!(space.reserve(101).is_err());
+        assert!(space.reserve_bytes(101).is_err());
 
-        let first = space.reserve(100).unwrap();
-        assert!(first.is_some() && space.reserve(1).unwrap().is_none());
+        let first = space.reserve_bytes(100).unwrap();
+        assert!(first.is_some() && space.reserve_bytes(1).unwrap().is_none());
 
         drop(first);
-        assert!(space.reserve(1).unwrap().is_some());
+        assert!(space.reserve_bytes(1).unwrap().is_some());
     }
 }

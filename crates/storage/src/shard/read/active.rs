@@ -1,4 +1,4 @@
-//! The active series and the metadata in memory, as counted for limits.
+//! Queries on a shard's active series and in-memory metadata, used to enforce tenant limits.
 
 use std::sync::Arc;
 
@@ -18,11 +18,13 @@ enum Activity {
 }
 
 impl Head {
-    /// Classifies the series in a slot. It is idle if it was last written at or before `since`
-    /// (ms).
-    fn series_activity(&self, (id, slot): (u32, u32), since: i64) -> Activity {
-        let source = &self.sources[id];
-        if self.last_written(id, slot as usize) <= since || source.gone.contains(&slot) {
+    /// Classifies the series in a source's slot as active, ended or idle. It is idle if it was last
+    /// written at or before `since` (ms).
+    fn series_activity(&self, (source_id, slot): (u32, u32), since: i64) -> Activity {
+        let source = &self.sources[source_id];
+        if self.last_write_time(source_id, slot as usize) <= since
+            || source.slots_with_newest_deleted.contains(&slot)
+        {
             Activity::Idle
         } else if source.slots[slot as usize].bits == STALE_NAN_BITS {
             Activity::Ended
@@ -35,7 +37,7 @@ impl Head {
 /// The ref and the index id of each series.
 type SeriesList = Vec<(u64, u32)>;
 
-/// The series of one source.
+/// The series of one source, grouped by whether they are still active.
 #[derive(Default)]
 struct SourceSeries {
     key: u128,
@@ -48,8 +50,8 @@ struct SourceSeries {
 }
 
 impl SourceSeries {
-    fn classify(head: &Head, id: u32, since: i64, next_ref: u64) -> Self {
-        let Some(source) = head.sources.get(id) else { return Self::default() };
+    fn classify_by_activity(head: &Head, source_id: u32, since: i64, next_ref: u64) -> Self {
+        let Some(source) = head.sources.get(source_id) else { return Self::default() };
         let mut series = Self { key: source.key, ..Self::default() };
         let mut ended_at = i64::MIN;
 
@@ -57,8 +59,8 @@ impl SourceSeries {
             if slot.series == NO_SERIES || head.series.is_evicted(slot.series) {
                 continue;
             }
-            let reference = head.series.reference(slot.series);
-            match head.series_activity((id, slot_index), since) {
+            let reference = head.series.series_ref(slot.series);
+            match head.series_activity((source_id, slot_index), since) {
                 _ if reference >= next_ref => {}
                 Activity::Active => series.active.push((reference, slot.series, slot.bits == 0)),
                 Activity::Ended if slot.last_timestamp >= ended_at => {
@@ -81,14 +83,14 @@ impl Shard {
         self.state.read().head.tenants.clone()
     }
 
-    /// Returns the ref of each of `series`, or `None` for those that a write would create.
+    /// Returns the ref of each of `series`, or `None` for a series that does not exist yet.
     pub fn lookup_refs(&self, tenant: &TenantId, series: &[&Labels]) -> Vec<Option<u64>> {
         let mut refs = Vec::with_capacity(series.len());
-        for part in series.chunks(SERIES_PER_LOCK) {
+        for chunk in series.chunks(SERIES_PER_LOCK) {
             let head = &self.state.read().head;
             let tenant = head.find_tenant(tenant.as_str());
             let find = |labels: &&Labels| head.find_series(tenant?, labels.hash128(), labels);
-            refs.extend(part.iter().map(|labels| find(labels).map(|sid| head.series.reference(sid))));
+            refs.extend(chunk.iter().map(|labels| find(labels).map(|sid| head.series.series_ref(sid))));
         }
         refs
     }
@@ -97,18 +99,19 @@ impl Shard {
     /// written at or before `since` (ms), and `None` for active and unknown series.
     pub fn inactive_series(&self, tenant: &TenantId, refs: &[u64], since: i64) -> Vec<Option<(Labels, i64)>> {
         let mut found = Vec::with_capacity(refs.len());
-        for part in refs.chunks(SERIES_PER_LOCK) {
+        for chunk in refs.chunks(SERIES_PER_LOCK) {
             let head = &self.state.read().head;
             let tenant = head.find_tenant(tenant.as_str());
-            found.extend(part.iter().map(|reference| {
+            found.extend(chunk.iter().map(|reference| {
                 let sid = head
                     .series
                     .find_active_by_ref(*reference)
-                    .filter(|sid| Some(head.series.tenant(*sid)) == tenant)?;
+                    .filter(|sid| Some(head.series.tenant_number(*sid)) == tenant)?;
                 let (source, slot) = head.series.source_and_slot(sid);
                 let is_inactive = head.series_activity((source, slot), since) != Activity::Active;
-                is_inactive
-                    .then(|| (head.labels(sid), head.sources[source].slots[slot as usize].last_timestamp))
+                is_inactive.then(|| {
+                    (head.series_labels(sid), head.sources[source].slots[slot as usize].last_timestamp)
+                })
             }));
         }
         found
@@ -120,7 +123,7 @@ impl Shard {
         let head = &self.state.read().head;
         let floor = head.floor;
         let floors = Arc::clone(&head.series_floors);
-        move |labels| floor.max(floors.floor_for_series(tenant, labels))
+        move |labels| floor.max(floors.retention_floor_for_series(tenant, labels))
     }
 
     /// Returns the lowest ref that a series created from now on can get.
@@ -128,14 +131,15 @@ impl Shard {
         self.state.read().head.next_ref
     }
 
-    /// Calls `visit` with the ref of every series below `next_ref`, and with its labels named in
-    /// `names` if it is active: written after `since` (ms) and not ended. Blocks.
+    /// Calls `visit` with the ref of every series below `next_ref`. For an active series (written
+    /// after `since`, in ms, and not ended), it also passes the labels named in `names`. Blocks the
+    /// calling thread.
     ///
     /// If `names` includes the metric name, series ended by a failed scrape also count as active
     /// while their target is down, since they are about to return. Series whose target labels
     /// differ from those of their `up`, as with `honor_labels`, are active if `was_failed_scrape`
     /// holds for the time of their staleness markers.
-    pub fn visit_activity(
+    pub fn visit_series_activity(
         &self,
         tenant: &TenantId,
         (since, next_ref): (i64, u64),
@@ -156,7 +160,7 @@ impl Shard {
         let mut ended = Vec::new();
         for id in sources {
             let SourceSeries { key, active, ended_last, ended_at, inactive } =
-                SourceSeries::classify(&self.state.read().head, id, since, next_ref);
+                SourceSeries::classify_by_activity(&self.state.read().head, id, since, next_ref);
             inactive.into_iter().for_each(|reference| visit(reference, None));
 
             let index = index.read();
@@ -172,7 +176,7 @@ impl Shard {
             if was_failed_scrape(ended_at)
                 && ended_last.iter().any(|(_, sid)| labels_of(*sid).metric_name() == "up")
             {
-                // The target was removed.
+                // `up` itself has a staleness marker, so the target was removed and is not down.
                 is_down.entry(key).or_insert(false);
             }
             ended.extend((!ended_last.is_empty()).then_some((key, ended_at, ended_last)));
@@ -192,8 +196,8 @@ impl Shard {
         head.find_tenant(tenant.as_str()).map_or(0, |tenant| head.metadata.entry_count(tenant) as u64)
     }
 
-    /// Returns the positions of the `entries` that are not stored.
-    pub fn unknown_metadata(&self, tenant: &TenantId, entries: &[MetricMetadata]) -> Vec<usize> {
+    /// Returns the indexes of the metadata `entries` that the shard has not stored yet.
+    pub fn find_unstored_metadata(&self, tenant: &TenantId, entries: &[MetricMetadata]) -> Vec<usize> {
         let head = &self.state.read().head;
         let tenant = head.find_tenant(tenant.as_str());
         let is_stored =

@@ -7,8 +7,8 @@ use roaring::RoaringBitmap;
 
 use super::samples::MemoryCharge;
 use super::selection::{
-    Presence, SampleLocation, clip_to_retention, day_range, id_chunks, index_failure, is_day_within,
-    locate_series, may_have_deleted_samples,
+    Presence, SampleLocation, clip_to_retention, corrupt_index_failure, day_range, is_day_within_range,
+    locate_series, may_have_deleted_samples, series_id_chunks,
 };
 use crate::head::{Head, day_of};
 use crate::index::{LabelTable, SeriesIndex as _};
@@ -20,13 +20,13 @@ use crate::shard::compact::merge::has_samples_in_memory;
 type SeriesVisitor<'v> =
     dyn FnMut(&LabelTable, &[u32], &mut dyn FnMut() -> Result<u64, Failure>) -> Result<(), Failure> + 'v;
 
-/// The location of the series in a table row, and whether it is known to have had a sample in the
-/// range.
+/// The storage location of a series in the label table, and whether the series is known to have had
+/// a sample in the queried range.
 type Candidate = (SampleLocation, bool);
 
 impl Shard {
-    /// Visits each matching series with a sample in the range once, and returns the table of their
-    /// labels. Blocks.
+    /// Calls `visit` once for each matching series that has a sample in the requested range, and
+    /// returns the table of their labels. Blocks the calling thread.
     pub fn visit_series(
         &self,
         request: &SelectRequest,
@@ -38,20 +38,21 @@ impl Shard {
             (clip_to_retention(head, request.range), head.tombstones.clone(), head.series_floors.clone())
         };
 
-        let (table, candidates) = self.find_candidates(request, range)?;
+        let (table, candidates) = self.find_candidate_series(request, range)?;
         let locations = candidates.iter().map(|(location, _)| *location);
         let mut samples = self.sample_reader(locations, request, MemoryCharge::new(&request.budget, 0)?)?;
         drop(selection);
 
         let start = range.after.saturating_add(1);
-        let has_floors = floors.highest_floor(&request.tenant) > start;
-        // A series can be in several indexes, and twice in one if it left memory and came back.
+        let has_floors = floors.highest_retention_floor(&request.tenant) > start;
+        // A series can be in several indexes, and twice in one index if it was evicted and created
+        // again.
         let mut seen = HashSet::with_capacity(candidates.len());
         let mut uncertain = Vec::new();
         for (row_index, (location, had_sample)) in candidates.into_iter().enumerate() {
-            let row = table.row(row_index);
+            let row = table.row_label_numbers(row_index);
             let floor = if has_floors {
-                floors.floor_for_series(&request.tenant, &table.row_labels(row))
+                floors.retention_floor_for_series(&request.tenant, &table.row_labels(row))
             } else {
                 i64::MIN
             };
@@ -66,14 +67,16 @@ impl Shard {
         }
 
         uncertain.retain(|(_, row_index, floor)| {
-            *floor <= range.until && !seen.contains(&table.row_hash(table.row(*row_index)))
+            *floor <= range.until && !seen.contains(&table.row_hash(table.row_label_numbers(*row_index)))
         });
         uncertain.sort_unstable_by_key(|(location, ..)| {
             u64::from(location.source) << 32 | u64::from(location.slot)
         });
         for (location, row_index, floor) in uncertain {
-            if samples.has_samples(location, floor)? && seen.insert(table.row_hash(table.row(row_index))) {
-                visit(&table, table.row(row_index), &mut || samples.stored_bytes(location))?;
+            if samples.has_samples(location, floor)?
+                && seen.insert(table.row_hash(table.row_label_numbers(row_index)))
+            {
+                visit(&table, table.row_label_numbers(row_index), &mut || samples.stored_bytes(location))?;
             }
         }
         Ok(table)
@@ -81,14 +84,14 @@ impl Shard {
 
     /// Returns the matching series in the head and in the indexes of the days in `range`. The
     /// caller must hold `selection_lock`.
-    fn find_candidates(
+    fn find_candidate_series(
         &self,
         request: &SelectRequest,
         range: TimeRange,
     ) -> Result<(LabelTable, Vec<Candidate>), Failure> {
         let mut table = LabelTable::default();
         let mut candidates = Vec::new();
-        let corrupt = |e| index_failure(&e);
+        let to_failure = |e| corrupt_index_failure(&e);
         let (index, needs_head) = {
             let head = &self.readable_state()?.head;
             (head.tenant_index(&request.tenant), !self.is_sealed_day(head, range))
@@ -96,27 +99,27 @@ impl Shard {
         let Some((tenant, index)) = index else { return Ok((table, candidates)) };
 
         if needs_head {
-            let ids = index.read().select(&request.matchers).map_err(corrupt)?;
-            for part in id_chunks(&ids) {
-                let located = locate_series(&self.readable_state()?.head, part.iter().copied(), range);
+            let ids = index.read().select_series(&request.matchers).map_err(to_failure)?;
+            for chunk in series_id_chunks(&ids) {
+                let located = locate_series(&self.readable_state()?.head, chunk.iter().copied(), range);
                 let found =
-                    part.into_iter().zip(located).filter(|(_, (_, presence))| *presence != Presence::None);
+                    chunk.into_iter().zip(located).filter(|(_, (_, presence))| *presence != Presence::None);
                 candidates.extend(
                     found.clone().map(|(_, (location, presence))| (location, presence == Presence::Some)),
                 );
                 let found: RoaringBitmap = found.map(|(id, _)| id).collect();
-                table.add_head_series(&index.read(), &found).map_err(corrupt)?;
+                table.add_head_series(&index.read(), &found).map_err(to_failure)?;
             }
         }
 
         for day in self.indexed_days(range) {
             for index in self.day_indexes(day, tenant)? {
-                let ids = index.label_index().select(&request.matchers).map_err(corrupt)?;
+                let ids = index.label_index().select_series(&request.matchers).map_err(to_failure)?;
                 let candidate = |(source, slot, reference)| {
-                    (SampleLocation { source, slot, reference }, is_day_within(day, range))
+                    (SampleLocation { source, slot, reference }, is_day_within_range(day, range))
                 };
-                candidates.extend(index.locations(&ids)?.into_iter().map(candidate));
-                table.add_sealed_series(index.label_index(), &ids).map_err(corrupt)?;
+                candidates.extend(index.series_locations(&ids)?.into_iter().map(candidate));
+                table.add_sealed_series(index.label_index(), &ids).map_err(to_failure)?;
             }
         }
         Ok((table, candidates))

@@ -23,7 +23,7 @@ use crate::shard::keys::{self, PageKey};
 const TYPICAL_ENTRY_BYTES: usize = 16 << 10;
 /// The maximum number of series of a group that are cached without the rest of the group.
 const MAX_EXCERPT_SERIES: u32 = 16;
-/// The slot mask of a whole group.
+/// The bit mask that selects all 64 slots of a page group.
 const ALL_SLOTS: u64 = u64::MAX;
 /// The memory of a cache entry without pages, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
@@ -31,25 +31,25 @@ const ENTRY_OVERHEAD_BYTES: usize = 200;
 /// The query cost of reading one series from a page, in samples.
 const PAGE_READ_COST: u64 = 64;
 
-/// The cache key: day, shard, and source with group.
+/// The key of the page cache: `(day, shard, (source, page group))`.
 type Key = (i64, u32, (u32, u32));
 
 /// A cache of opened pages, shared by the shards of a node.
 #[derive(Debug)]
 pub(crate) struct PageCache(Cache<Key, Arc<CachedPages>, MemoryWeighter, hashbrown::DefaultHashBuilder>);
 
-/// The cached pages of one group and day.
+/// The cached pages of one page group (64 adjacent slots) on one day.
 #[derive(Debug)]
 struct CachedPages {
-    /// The version of the store before the pages were read.
+    /// The store's page version before these pages were read, used to detect later writes.
     version: u64,
     /// The time range that these pages cover completely: no other page of the group has samples in
     /// it.
     covered_range: TimeRange,
-    /// The mask of the slots whose series are included.
+    /// The bit mask of the slots whose series the cached pages contain.
     slots: u64,
     pages: Vec<SharedPage>,
-    memory: usize,
+    memory_bytes: usize,
 }
 
 #[derive(Clone)]
@@ -57,7 +57,7 @@ struct MemoryWeighter;
 
 impl<K> Weighter<K, Arc<CachedPages>> for MemoryWeighter {
     fn weight(&self, _: &K, pages: &Arc<CachedPages>) -> u64 {
-        pages.memory as u64
+        pages.memory_bytes as u64
     }
 }
 
@@ -74,7 +74,7 @@ impl PageCache {
         )))
     }
 
-    /// Returns the memory in use, in bytes.
+    /// Returns the memory that the page cache uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.0.weight()
     }
@@ -86,7 +86,7 @@ pub(in crate::shard) struct StoredPages<'a> {
     spans: Arc<Spans>,
     version: u64,
     cursor: Box<dyn Cursor + 'a>,
-    /// The key prefix of the group that the cursor has just moved past.
+    /// The key prefix of the page group that the database cursor has just moved past.
     last_group_prefix: Option<Vec<u8>>,
 }
 
@@ -127,24 +127,26 @@ impl<'a> StoredPages<'a> {
                 else {
                     return Ok(());
                 };
-                budget.announce_blocking()?;
+                budget.check_may_block()?;
                 let slots = slots_to_cache(slots, cached.map(|cached| cached.slots));
-                let read = Arc::new(self.read_group(prefix, (min_time, skipped_until), slots, range)?);
-                shard.page_cache.0.insert(key, Arc::clone(&read));
-                read
+                let loaded =
+                    Arc::new(self.read_group_pages(prefix, (min_time, skipped_until), slots, range)?);
+                shard.page_cache.0.insert(key, Arc::clone(&loaded));
+                loaded
             }
         };
 
-        // Count the pages first, so that their CPU cache misses overlap.
+        // Count the pages before visiting them, so that the CPU cache misses for the different
+        // pages overlap.
         let wanted = entry.pages.iter().filter(|page| page.overlaps(range));
-        budget.announce_work(PAGE_READ_COST * wanted.clone().count() as u64)?;
+        budget.charge_inline_work(PAGE_READ_COST * wanted.clone().count() as u64)?;
         wanted.for_each(visit);
         Ok(())
     }
 
-    /// Reads the pages of the group with this `prefix` that begin at `min_time` or later. The
-    /// group's earlier pages end by `skipped_until`.
-    fn read_group(
+    /// Reads from the database the pages with the key `prefix` that begin at `min_time` or later.
+    /// The group's earlier pages have no samples after `skipped_until`.
+    fn read_group_pages(
         &mut self,
         prefix: Vec<u8>,
         (min_time, skipped_until): (i64, i64),
@@ -156,13 +158,14 @@ impl<'a> StoredPages<'a> {
 
         // A seek takes longer than reading a small group, and the cursor is often already at the
         // next wanted group.
-        let from = keys::page_seek_key(&prefix, false, min_time);
+        let seek_key = keys::page_seek_key(&prefix, false, min_time);
         let is_ahead = self.last_group_prefix.take().is_some_and(|last_prefix| last_prefix < prefix);
-        if !is_ahead || self.cursor.entry().is_some_and(|(key, _)| key < &from[..]) {
-            self.cursor.seek(&from);
+        if !is_ahead || self.cursor.current_entry().is_some_and(|(key, _)| key < &seek_key[..]) {
+            self.cursor.seek(&seek_key);
         }
 
-        while let Some((key, value)) = self.cursor.entry().filter(|(key, _)| key.starts_with(&prefix)) {
+        while let Some((key, value)) = self.cursor.current_entry().filter(|(key, _)| key.starts_with(&prefix))
+        {
             let Some(page_key) = PageKey::decode(key) else {
                 return Err(self.shard.report_corruption("page key", format!("{key:02x?}")));
             };
@@ -177,7 +180,7 @@ impl<'a> StoredPages<'a> {
             } else {
                 let page = match slots {
                     ALL_SLOTS => PageReader::open(Arc::from(value)),
-                    _ => PageReader::open(value).and_then(|page| page.to_excerpt(slots)),
+                    _ => PageReader::open(value).and_then(|page| page.copy_selected_series(slots)),
                 };
                 pages.push(Arc::new(
                     page.map_err(|e| self.shard.report_corruption(&page_key.describe(), e.to_string()))?,
@@ -188,8 +191,8 @@ impl<'a> StoredPages<'a> {
 
         self.cursor.check_status()?;
         self.last_group_prefix = Some(prefix);
-        let memory = ENTRY_OVERHEAD_BYTES + pages.iter().map(|page| page.memory()).sum::<usize>();
-        Ok(CachedPages { version: self.version, covered_range, slots, pages, memory })
+        let memory_bytes = ENTRY_OVERHEAD_BYTES + pages.iter().map(|page| page.memory_bytes()).sum::<usize>();
+        Ok(CachedPages { version: self.version, covered_range, slots, pages, memory_bytes })
     }
 }
 

@@ -11,7 +11,7 @@ use model::{Failure, Labels, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::samples::MemoryCharge;
-use super::selection::{SampleLocation, SelectedSeries, index_failure};
+use super::selection::{SampleLocation, SelectedSeries, corrupt_index_failure};
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::index::SeriesIndex;
@@ -32,11 +32,11 @@ impl Shard {
 
         if selected.iter().any(|series| !series.has_samples_for_certain) {
             selected.sort_by_key(|series| series.location);
-            let unsure = selected
+            let unconfirmed = selected
                 .iter()
                 .filter(|series| !series.has_samples_for_certain)
-                .flat_map(SelectedSeries::locations);
-            let mut samples = self.sample_reader(unsure.copied(), request, charge)?;
+                .flat_map(SelectedSeries::all_locations);
+            let mut samples = self.sample_reader(unconfirmed.copied(), request, charge)?;
             let mut kept = Vec::with_capacity(selected.len());
             for series in selected {
                 if limit != 0 && kept.len() == limit {
@@ -44,8 +44,8 @@ impl Shard {
                 }
                 let mut has_samples = series.has_samples_for_certain;
                 if !has_samples {
-                    request.budget.check()?;
-                    for location in series.locations() {
+                    request.budget.check_may_continue()?;
+                    for location in series.all_locations() {
                         has_samples = has_samples || samples.has_samples(*location, series.floor)?;
                     }
                 }
@@ -63,18 +63,18 @@ impl Shard {
         Ok(labels)
     }
 
-    /// Returns a digest of the labels in the head's index and in the indexes of the range's days,
-    /// regardless of samples.
+    /// Returns a digest of the labels in the head's index and in the day indexes of the requested
+    /// range, whether or not their series have samples in it.
     pub(in crate::shard) fn label_digest(&self, request: &SelectRequest) -> Result<Digest, Failure> {
         let _selection = self.selection_lock.read();
         let Some((tenant, index)) = self.readable_state()?.head.tenant_index(&request.tenant) else {
             return Ok(Digest::default());
         };
-        let mut digest = index.read().label_digest().map_err(|e| index_failure(&e))?;
+        let mut digest = index.read().label_digest().map_err(|e| corrupt_index_failure(&e))?;
         for day in self.indexed_days(request.range) {
-            request.budget.check()?;
+            request.budget.check_may_continue()?;
             for sealed in self.day_indexes(day, tenant)? {
-                digest.merge(sealed.label_index().label_digest().map_err(|e| index_failure(&e))?);
+                digest.merge(sealed.label_index().label_digest().map_err(|e| corrupt_index_failure(&e))?);
             }
         }
         Ok(digest)
@@ -82,16 +82,19 @@ impl Shard {
 
     /// Returns the ids of the head series whose samples were all deleted, by tenant. The caller
     /// must hold `selection_lock` for reading.
-    pub(in crate::shard) fn deleted_series(&self) -> Vec<RoaringBitmap> {
+    pub(in crate::shard) fn fully_deleted_series(&self) -> Vec<RoaringBitmap> {
         let (mut deleted, candidates, tombstones) = {
             let head = &self.state.read().head;
             let mut candidates: Vec<(u32, u32, SampleLocation)> = Vec::new();
             for (id, source) in head.sources.iter_with_ids() {
-                for slot in &source.gone {
+                for slot in &source.slots_with_newest_deleted {
                     let sid = source.slots.get(*slot as usize).map(|slot| slot.series);
                     if let Some(sid) = sid.filter(|sid| *sid != NO_SERIES) {
-                        let location =
-                            SampleLocation { source: id, slot: *slot, reference: head.series.reference(sid) };
+                        let location = SampleLocation {
+                            source: id,
+                            slot: *slot,
+                            reference: head.series.series_ref(sid),
+                        };
                         candidates.push((source.tenant, sid, location));
                     }
                 }

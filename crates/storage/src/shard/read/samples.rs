@@ -18,10 +18,10 @@ use crate::head::extras::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use crate::head::source::{ClosedTile, LazyPage, OpenSamples, SealedPage, Source};
 use crate::head::tile::Tile;
-use crate::page::{PageScratch, Precedence, SharedPage, join_parts, slot_bit};
+use crate::page::{PageScratch, Precedence, SharedPage, merge_series_parts, slot_bit};
 use crate::shard::Shard;
 
-/// A source and group, with the mask of the slots to read in it.
+/// A page group as `(source, group)`, with the bit mask of the slots to read from it.
 type GroupSlots = ((u32, u32), u64);
 
 /// A snapshot of a source's in-memory data.
@@ -29,19 +29,19 @@ type GroupSlots = ((u32, u32), u64);
 struct SourceSnapshot {
     tile: Option<Arc<Tile>>,
     extras: Option<Arc<Extras>>,
-    /// The sealed pages, each with its group.
+    /// The source's sealed pages that are still in memory, each with the number of its page group.
     sealed: Vec<(u32, Arc<LazyPage>)>,
     closed: Vec<ClosedTile>,
     out_of_order: Option<Arc<OutOfOrderSamples>>,
-    /// The out-of-order samples sorted by slot and time, keeping the lowest sequence at each time.
-    /// Built when the source is first read.
+    /// The out-of-order samples sorted by slot and time. Of duplicates, only the one with the
+    /// lowest sequence number is kept. Built when the source is first read.
     sorted_out_of_order: Vec<OutOfOrderSample>,
 }
 
 impl SourceSnapshot {
-    /// Captures a source, keeping only the sealed pages of `groups` (ascending) that overlap
-    /// `range`.
-    fn capture(source: &Source, groups: &[GroupSlots], range: TimeRange) -> Self {
+    /// Takes a snapshot of a source's in-memory data. Of its sealed pages, keeps only those that
+    /// belong to `groups` (sorted ascending) and overlap `range`.
+    fn from_source(source: &Source, groups: &[GroupSlots], range: TimeRange) -> Self {
         let is_wanted = |page: &&SealedPage| {
             page.min_time <= range.until
                 && page.max_time > range.after
@@ -57,7 +57,7 @@ impl SourceSnapshot {
                 .map(|page| (page.group, Arc::clone(&page.content)))
                 .collect(),
             closed: source.closed.clone(),
-            out_of_order: source.late.clone(),
+            out_of_order: source.out_of_order.clone(),
             sorted_out_of_order: Vec::new(),
         }
     }
@@ -72,7 +72,7 @@ impl SourceSnapshot {
         self.tile.as_ref().map(|tile| OpenSamples { tile, extras: self.extras.as_deref() })
     }
 
-    fn sort_out_of_order(&mut self) {
+    fn sort_out_of_order_samples(&mut self) {
         if let Some(samples) = self.out_of_order.take() {
             self.sorted_out_of_order = samples.samples().to_vec();
             self.sorted_out_of_order.sort_by_key(|s| (s.slot, s.timestamp, s.sequence));
@@ -80,7 +80,7 @@ impl SourceSnapshot {
         }
     }
 
-    fn out_of_order_in_slot(&self, slot: u32) -> &[OutOfOrderSample] {
+    fn out_of_order_samples_in_slot(&self, slot: u32) -> &[OutOfOrderSample] {
         let from = self.sorted_out_of_order.partition_point(|s| s.slot < slot);
         let len = self.sorted_out_of_order[from..].partition_point(|s| s.slot == slot);
         &self.sorted_out_of_order[from..from + len]
@@ -100,15 +100,15 @@ impl MemoryCharge {
         Ok(charge)
     }
 
-    fn resize(&mut self, base: u64, bytes: u64) -> Result<(), Failure> {
-        let wanted = base + bytes;
-        if wanted > self.bytes {
-            let additional = wanted - self.bytes;
-            self.bytes = wanted;
+    fn set_charged_bytes(&mut self, base: u64, bytes: u64) -> Result<(), Failure> {
+        let total = base + bytes;
+        if total > self.bytes {
+            let additional = total - self.bytes;
+            self.bytes = total;
             return self.budget.charge_memory(additional);
         }
-        self.budget.release_memory(self.bytes - wanted);
-        self.bytes = wanted;
+        self.budget.release_memory(self.bytes - total);
+        self.bytes = total;
         Ok(())
     }
 }
@@ -119,36 +119,36 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// Charges the decoded size of the largest series read so far, because the caller reuses its
-/// buffers.
+/// Accounts for decoded samples in the query's memory budget. Only the largest series read so far
+/// is charged, because the caller reuses its buffers.
 struct DecodedBytes {
     charge: MemoryCharge,
-    /// The decoded bytes of the current series.
+    /// The size in bytes of the samples decoded so far for the series being read.
     current: u64,
 }
 
 impl DecodedBytes {
-    /// Charges the samples of `data` from `row` on.
-    fn add(&mut self, data: &SeriesData, row: usize) -> Result<(), Failure> {
-        let histograms = data.histograms.iter().rev().take_while(|(at, _)| *at as usize >= row);
+    /// Charges the query's memory budget for the samples of `data` from index `first_row` on.
+    fn charge_samples(&mut self, data: &SeriesData, first_row: usize) -> Result<(), Failure> {
+        let histograms = data.histograms.iter().rev().take_while(|(at, _)| *at as usize >= first_row);
         let sizes = histograms
             .map(|(_, h)| size_of::<Histogram>() + 8 * (h.positive_buckets.len() + h.negative_buckets.len()));
         let sample_bytes = if data.starts.is_empty() { 16 } else { 24 };
-        self.current += ((data.timestamps.len() - row) * sample_bytes + sizes.sum::<usize>()) as u64;
-        if self.current > self.charge.bytes { self.charge.resize(0, self.current) } else { Ok(()) }
+        self.current += ((data.timestamps.len() - first_row) * sample_bytes + sizes.sum::<usize>()) as u64;
+        if self.current > self.charge.bytes { self.charge.set_charged_bytes(0, self.current) } else { Ok(()) }
     }
 }
 
-/// A day file in the range, which is opened by its first read.
+/// A day file in the queried range, opened lazily on the first read.
 struct LazyFile {
     file: Arc<DayFile>,
     reader: Option<DayReader>,
 }
 
 impl LazyFile {
-    /// Returns whether the file's day has not expired and, if there are `windows`, overlaps one of
-    /// them.
-    fn is_wanted(&self, floor: i64, windows: Option<&Windows>) -> bool {
+    /// Returns whether the day file must be read: its day is within retention and, if `windows` is
+    /// set, overlaps one of the windows.
+    fn is_needed_by_query(&self, floor: i64, windows: Option<&Windows>) -> bool {
         let day = day_range(self.file.day);
         day.until >= floor
             && windows
@@ -159,32 +159,33 @@ impl LazyFile {
         match &mut self.reader {
             Some(reader) => Ok(reader),
             unopened => {
-                charge.budget.announce_blocking()?;
-                charge.resize(charge.bytes, DayReader::MEMORY.min(self.file.record.id.size))?;
+                charge.budget.check_may_block()?;
+                charge.set_charged_bytes(charge.bytes, DayReader::MEMORY.min(self.file.record.id.size))?;
                 Ok(unopened.insert(DayReader::new(&self.file)?))
             }
         }
     }
 }
 
-/// A page of the current group, with its decoding scratch space.
+/// A page of the page group being read, with scratch buffers for decoding it.
 struct OpenPage {
     page: SharedPage,
     scratch: PageScratch,
 }
 
-/// The pages of 64 adjacent slots.
+/// The loaded pages of one page group, which covers 64 adjacent slots of a source.
 #[derive(Default)]
-struct Group {
+struct PageGroup {
     loaded: Option<GroupSlots>,
     /// The in-order pages, then the out-of-order pages, each sorted by time.
     pages: Vec<OpenPage>,
     bytes: u64,
-    /// Scratch buffers of previous groups' pages, for reuse. That of the oldest page comes last.
+    /// Scratch buffers from the pages of previous groups, kept for reuse. The oldest page's buffer
+    /// comes last.
     spare_scratch: Vec<PageScratch>,
 }
 
-impl Group {
+impl PageGroup {
     fn add_page(&mut self, page: SharedPage) {
         let mut scratch = self.spare_scratch.pop().unwrap_or_default();
         scratch.reset();
@@ -192,13 +193,13 @@ impl Group {
     }
 }
 
-/// Reads the samples of series in a range.
+/// Reads the samples of selected series within a query's time range.
 pub(in crate::shard) struct SampleReader<'a> {
     shard: &'a Shard,
     stored: StoredPages<'a>,
-    /// The groups and slots to read, ascending.
+    /// The page groups to read in ascending order, each with the mask of its selected slots.
     groups: Vec<GroupSlots>,
-    /// The days in the range that have pages.
+    /// The days in the queried range that have pages in the database.
     days: Vec<i64>,
     files: Vec<LazyFile>,
     decoded: DecodedBytes,
@@ -206,7 +207,7 @@ pub(in crate::shard) struct SampleReader<'a> {
     sources: HashMap<u32, SourceSnapshot>,
     /// The log index and time range of each tombstone, by series ref.
     tombstones: HashMap<u64, Vec<(u64, TimeRange)>>,
-    group: Group,
+    group: PageGroup,
     charge: MemoryCharge,
     parts: Vec<(Precedence, SeriesData)>,
 }
@@ -234,7 +235,7 @@ impl Shard {
             let head = &state.head;
             let snapshots = groups.chunk_by(|a, b| a.0.0 == b.0.0).filter_map(|groups| {
                 let source = groups.first()?.0.0;
-                Some((source, SourceSnapshot::capture(head.sources.get(source)?, groups, request.range)))
+                Some((source, SourceSnapshot::from_source(head.sources.get(source)?, groups, request.range)))
             });
             let sources: HashMap<u32, SourceSnapshot> = snapshots.collect();
             // Create the cursor under the state lock, because installing a snapshot from another
@@ -252,12 +253,12 @@ impl Shard {
         if !overlapping.is_empty() {
             refs.sort_unstable();
             for Tombstone { index, range, refs: deleted_refs } in overlapping {
-                let (few, many) = if deleted_refs.len() < refs.len() {
+                let (shorter, longer) = if deleted_refs.len() < refs.len() {
                     (&deleted_refs[..], &refs[..])
                 } else {
                     (&refs[..], &deleted_refs[..])
                 };
-                for reference in few.iter().filter(|reference| many.binary_search(reference).is_ok()) {
+                for reference in shorter.iter().filter(|reference| longer.binary_search(reference).is_ok()) {
                     tombstones.entry(*reference).or_default().push((*index, *range));
                 }
             }
@@ -273,7 +274,7 @@ impl Shard {
             range,
             sources,
             tombstones,
-            group: Group::default(),
+            group: PageGroup::default(),
             charge,
             parts: Vec::new(),
         })
@@ -281,35 +282,38 @@ impl Shard {
 }
 
 impl SampleReader<'_> {
-    pub(super) fn has_files(&self) -> bool {
+    pub(super) fn has_day_files(&self) -> bool {
         !self.files.is_empty()
     }
 
-    /// Returns whether the series at `location` has a sample in the range, from `floor` on, that is
-    /// not a staleness marker.
+    /// Returns whether the series at `location` has a sample other than a staleness marker in the
+    /// queried range, at or after the retention `floor`.
     pub(in crate::shard) fn has_samples(
         &mut self,
         location: SampleLocation,
         floor: i64,
     ) -> Result<bool, Failure> {
-        self.open_group(location)?;
+        self.load_page_group(location)?;
         let range = TimeRange { after: self.range.after.max(floor.saturating_sub(1)), ..self.range };
         let mut data = SeriesData::default();
 
         if !self.tombstones.contains_key(&location.reference) {
             let is_within_range =
                 |page: &SharedPage| page.min_time() > range.after && page.max_time() <= range.until;
-            // A single row may be a staleness marker, but two rows are not both markers.
-            let has_rows = |open: &OpenPage| {
-                let series = || open.page.find_slot(location.slot).and_then(|at| open.page.series().nth(at));
+            // A series with a single row may have only a staleness marker, but two rows are never
+            // both markers.
+            let has_multiple_rows = |open: &OpenPage| {
+                let series = || {
+                    open.page.position_of_slot(location.slot).and_then(|at| open.page.iter_series().nth(at))
+                };
                 is_within_range(&open.page) && series().is_some_and(|series| series.rows > 1)
             };
-            if self.group.pages.iter().any(has_rows) {
+            if self.group.pages.iter().any(has_multiple_rows) {
                 return Ok(true);
             }
 
-            for file in self.files.iter_mut().filter(|file| file.is_wanted(floor, None)) {
-                file.get_or_open_reader(&mut self.charge)?.read(
+            for file in self.files.iter_mut().filter(|file| file.is_needed_by_query(floor, None)) {
+                file.get_or_open_reader(&mut self.charge)?.read_samples(
                     location.to_file_location(),
                     range,
                     None,
@@ -326,8 +330,8 @@ impl SampleReader<'_> {
         Ok(has_non_stale_sample(&data))
     }
 
-    /// Fills the empty `out` with the samples at `location` from `floor` on: all of them, or at
-    /// least those that `windows` need.
+    /// Reads the samples of the series at `location`, from the retention `floor` on, into `out`,
+    /// which must be empty. If `windows` is set, samples that they do not need may be omitted.
     pub(super) fn read_samples(
         &mut self,
         location: SampleLocation,
@@ -337,44 +341,44 @@ impl SampleReader<'_> {
     ) -> Result<(), Failure> {
         let range = TimeRange { after: self.range.after.max(floor.saturating_sub(1)), ..self.range };
         self.decoded.current = 0;
-        self.open_group(location)?;
-        self.group.pages.iter().for_each(|open| open.page.prefetch(location.slot));
+        self.load_page_group(location)?;
+        self.group.pages.iter().for_each(|open| open.page.prefetch_series(location.slot));
 
         let snapshot = self.sources.get(&location.source);
-        let has_out_of_order = snapshot.is_some_and(|m| !m.out_of_order_in_slot(location.slot).is_empty())
-            || self
-                .group
-                .pages
-                .iter()
-                .any(|p| p.page.meta().is_out_of_order && p.page.find_slot(location.slot).is_some());
+        let has_out_of_order =
+            snapshot.is_some_and(|m| !m.out_of_order_samples_in_slot(location.slot).is_empty())
+                || self.group.pages.iter().any(|p| {
+                    p.page.meta().is_out_of_order && p.page.position_of_slot(location.slot).is_some()
+                });
         let inclusive_range = range.after.saturating_add(1)..=range.until;
 
         if !has_out_of_order && !self.tombstones.contains_key(&location.reference) {
-            // A retention floor falls on a day boundary, so it excludes whole files.
-            for file in self.files.iter_mut().filter(|file| file.is_wanted(floor, windows)) {
-                let before = out.timestamps.len();
-                file.get_or_open_reader(&mut self.charge)?.read(
+            // A retention floor falls on a day boundary, so a day file is either read or skipped as
+            // a whole.
+            for file in self.files.iter_mut().filter(|file| file.is_needed_by_query(floor, windows)) {
+                let previous_len = out.timestamps.len();
+                file.get_or_open_reader(&mut self.charge)?.read_samples(
                     location.to_file_location(),
                     self.range,
                     windows,
                     out,
                 )?;
-                self.decoded.add(out, before)?;
+                self.decoded.charge_samples(out, previous_len)?;
             }
 
             let mut is_in_order = true;
             for open in &mut self.group.pages {
-                let Some(position) = open.page.find_slot(location.slot) else { continue };
-                let before = out.timestamps.len();
-                read_page(self.shard, location, open, position, range, out)?;
-                is_in_order &= is_appended_in_order(out, before);
-                self.decoded.add(out, before)?;
+                let Some(position) = open.page.position_of_slot(location.slot) else { continue };
+                let previous_len = out.timestamps.len();
+                read_series_from_page(self.shard, location, open, position, range, out)?;
+                is_in_order &= is_appended_in_order(out, previous_len);
+                self.decoded.charge_samples(out, previous_len)?;
             }
             for open in snapshot.into_iter().flat_map(SourceSnapshot::unsealed_tiles) {
-                let before = out.timestamps.len();
+                let previous_len = out.timestamps.len();
                 open.read_series(location.slot, &inclusive_range, out);
-                is_in_order &= is_appended_in_order(out, before);
-                self.decoded.add(out, before)?;
+                is_in_order &= is_appended_in_order(out, previous_len);
+                self.decoded.charge_samples(out, previous_len)?;
             }
             if is_in_order {
                 return Ok(());
@@ -386,8 +390,8 @@ impl SampleReader<'_> {
         self.merge_samples(location, range, out)
     }
 
-    /// Reads the samples at `location` by merging all parts. This is the slow path for overlapping
-    /// parts, out-of-order samples and tombstones.
+    /// Reads a series by merging its samples from day files, pages and memory. This is the slow
+    /// path for overlapping data, out-of-order samples and tombstones.
     fn merge_samples(
         &mut self,
         location: SampleLocation,
@@ -395,34 +399,37 @@ impl SampleReader<'_> {
         out: &mut SeriesData,
     ) -> Result<(), Failure> {
         self.parts.clear();
-        let no_masks = Vec::new();
-        let masks = self.tombstones.get(&location.reference).unwrap_or(&no_masks);
+        let no_tombstones = Vec::new();
+        let tombstones = self.tombstones.get(&location.reference).unwrap_or(&no_tombstones);
 
-        for file in self.files.iter_mut().filter(|file| file.is_wanted(range.after.saturating_add(1), None)) {
+        for file in
+            self.files.iter_mut().filter(|file| file.is_needed_by_query(range.after.saturating_add(1), None))
+        {
             let mut part = SeriesData::default();
-            file.get_or_open_reader(&mut self.charge)?.read(
+            file.get_or_open_reader(&mut self.charge)?.read_samples(
                 location.to_file_location(),
                 range,
                 None,
                 &mut part,
             )?;
-            for (_, range) in masks.iter().filter(|(index, _)| file.file.record.sequence < *index) {
-                remove_range(&mut part, *range);
+            for (_, range) in tombstones.iter().filter(|(index, _)| file.file.record.sequence < *index) {
+                remove_samples_in_range(&mut part, *range);
             }
-            self.decoded.add(&part, 0)?;
-            // Any other data of the file's day was written later, so the file takes precedence.
+            self.decoded.charge_samples(&part, 0)?;
+            // All other data for that day was written after the day file, so the file's samples
+            // take precedence.
             self.parts.push((Precedence::in_order(LogIndex(0)), part));
         }
 
         for open in &mut self.group.pages {
-            let Some(position) = open.page.find_slot(location.slot) else { continue };
+            let Some(position) = open.page.position_of_slot(location.slot) else { continue };
             let meta = open.page.meta();
             let mut part = SeriesData::default();
-            read_page(self.shard, location, open, position, range, &mut part)?;
-            for (_, range) in masks.iter().filter(|(index, _)| meta.last_sequence.0 <= *index) {
-                remove_range(&mut part, *range);
+            read_series_from_page(self.shard, location, open, position, range, &mut part)?;
+            for (_, range) in tombstones.iter().filter(|(index, _)| meta.last_sequence.0 <= *index) {
+                remove_samples_in_range(&mut part, *range);
             }
-            self.decoded.add(&part, 0)?;
+            self.decoded.charge_samples(&part, 0)?;
             self.parts.push((meta.precedence(), part));
         }
 
@@ -431,8 +438,8 @@ impl SampleReader<'_> {
             for tile in &snapshot.closed {
                 let mut part = SeriesData::default();
                 tile.samples().read_series(location.slot, &inclusive_range, &mut part);
-                for (_, range) in masks.iter().filter(|(index, _)| tile.sequence <= *index) {
-                    remove_range(&mut part, *range);
+                for (_, range) in tombstones.iter().filter(|(index, _)| tile.sequence <= *index) {
+                    remove_samples_in_range(&mut part, *range);
                 }
                 self.parts.push((tile.page_meta().precedence(), part));
             }
@@ -445,7 +452,7 @@ impl SampleReader<'_> {
 
             let mut part = SeriesData::default();
             for sample in snapshot
-                .out_of_order_in_slot(location.slot)
+                .out_of_order_samples_in_slot(location.slot)
                 .iter()
                 .filter(|s| inclusive_range.contains(&s.timestamp))
             {
@@ -455,18 +462,18 @@ impl SampleReader<'_> {
             self.parts.push((Precedence::out_of_order(LogIndex(u64::MAX)), part));
         }
 
-        join_parts(&self.parts, out);
-        self.decoded.add(out, 0)
+        merge_series_parts(&self.parts, out);
+        self.decoded.charge_samples(out, 0)
     }
 
     /// Returns the bytes that a series takes in the pages and day files that overlap the range.
     pub(super) fn stored_bytes(&mut self, location: SampleLocation) -> Result<u64, Failure> {
-        self.open_group(location)?;
+        self.load_page_group(location)?;
         let in_pages = self
             .group
             .pages
             .iter()
-            .filter_map(|open| open.page.series().nth(open.page.find_slot(location.slot)?));
+            .filter_map(|open| open.page.iter_series().nth(open.page.position_of_slot(location.slot)?));
         let mut bytes = in_pages.map(|series| series.bytes as u64).sum();
         for file in &mut self.files {
             bytes += file.get_or_open_reader(&mut self.charge)?.stored_bytes(location.to_file_location())?;
@@ -474,8 +481,9 @@ impl SampleReader<'_> {
         Ok(bytes)
     }
 
-    /// Loads the in-memory and stored pages that overlap the range for the group of `location`.
-    fn open_group(&mut self, location: SampleLocation) -> Result<(), Failure> {
+    /// Loads the page group that contains `location`: its in-memory and stored pages that overlap
+    /// the queried range.
+    fn load_page_group(&mut self, location: SampleLocation) -> Result<(), Failure> {
         let group_key @ (source, group) = location.page_group();
         let own_slot = slot_bit(location.slot);
         if self.group.loaded.is_some_and(|(open, slots)| open == group_key && slots & own_slot != 0) {
@@ -488,7 +496,7 @@ impl SampleReader<'_> {
         self.group.spare_scratch.extend(self.group.pages.drain(..).rev().map(|open| open.scratch));
         let base = self.charge.bytes - self.group.bytes;
         self.group.bytes = 0;
-        self.charge.resize(base, 0)?;
+        self.charge.set_charged_bytes(base, 0)?;
 
         for day in &self.days {
             self.stored.visit_pages((*day, group_key), slots, self.range, &self.charge.budget, |page| {
@@ -499,12 +507,13 @@ impl SampleReader<'_> {
 
         if let Some(snapshot) = self.sources.get_mut(&source) {
             if snapshot.out_of_order.is_some() || snapshot.extras.is_some() {
-                self.charge.budget.announce_blocking()?;
+                self.charge.budget.check_may_block()?;
             }
-            snapshot.sort_out_of_order();
+            snapshot.sort_out_of_order_samples();
             for (_, page) in snapshot.sealed.iter().filter(|(page_group, _)| *page_group == group) {
                 self.group.add_page(
-                    page.open().map_err(|e| self.shard.report_corruption("page in memory", e.to_string()))?,
+                    page.get_or_open()
+                        .map_err(|e| self.shard.report_corruption("page in memory", e.to_string()))?,
                 );
             }
         }
@@ -512,13 +521,13 @@ impl SampleReader<'_> {
         self.group.pages.sort_by_key(|open| {
             (open.page.meta().is_out_of_order, open.page.min_time(), open.page.max_time())
         });
-        self.charge.resize(base, self.group.bytes)?;
+        self.charge.set_charged_bytes(base, self.group.bytes)?;
         self.group.loaded = Some((group_key, slots));
         Ok(())
     }
 }
 
-fn read_page(
+fn read_series_from_page(
     shard: &Shard,
     location: SampleLocation,
     open: &mut OpenPage,
@@ -526,7 +535,7 @@ fn read_page(
     range: TimeRange,
     out: &mut SeriesData,
 ) -> Result<(), Failure> {
-    open.page.read(position, range, &mut open.scratch, out).map(|_| ()).map_err(|e| {
+    open.page.read_series(position, range, &mut open.scratch, out).map(|_| ()).map_err(|e| {
         let name = format!("page of source {}, slot {}", location.source, location.slot);
         shard.report_corruption(&name, e.to_string()).into()
     })
@@ -547,8 +556,9 @@ fn is_appended_in_order(out: &SeriesData, previous_len: usize) -> bool {
         || out.timestamps[previous_len - 1] < out.timestamps[previous_len]
 }
 
-/// Removes the samples in `range` from `part`.
-pub(in crate::shard) fn remove_range(part: &mut SeriesData, range: TimeRange) {
+/// Removes the samples with timestamps in `range` from a series' decoded data, including their
+/// histograms and start timestamps.
+pub(in crate::shard) fn remove_samples_in_range(part: &mut SeriesData, range: TimeRange) {
     let keep: Vec<bool> = part.timestamps.iter().map(|t| !range.contains(*t)).collect();
     if keep.iter().all(|k| *k) {
         return;

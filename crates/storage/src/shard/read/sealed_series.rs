@@ -1,4 +1,4 @@
-//! The series that a selector matches in the indexes of days.
+//! Finds the series that match a selector in the per-day label indexes.
 //!
 //! A year has an index for each of its days, and a dashboard repeats its selectors. The matches in a set of day files are
 //! therefore cached. The key has the hashes of the files, so an entry is never outdated.
@@ -11,7 +11,7 @@ use model::{Failure, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::selection::{
-    SampleLocation, SelectedSeries, index_failure, is_day_within, may_have_deleted_samples,
+    SampleLocation, SelectedSeries, corrupt_index_failure, is_day_within_range, may_have_deleted_samples,
 };
 use crate::codec::put_bytes;
 use crate::day_file::DayFile;
@@ -28,8 +28,9 @@ struct SeriesUnion {
 }
 
 impl SeriesUnion {
-    /// Returns the series at `location`, and whether it was just added and has no labels yet.
-    fn entry(&mut self, location: SampleLocation) -> (&mut SelectedSeries, bool) {
+    /// Returns the series at `location`, adding it if needed, and whether it was added. A new
+    /// series has no labels yet.
+    fn get_or_insert_series(&mut self, location: SampleLocation) -> (&mut SelectedSeries, bool) {
         let position = *self.positions.entry((location.source, location.slot)).or_insert(self.series.len());
         let is_new = position == self.series.len();
         self.series.extend(is_new.then(|| SelectedSeries::without_labels(location)));
@@ -38,38 +39,39 @@ impl SeriesUnion {
 
     /// Adds the series of `index` that match `request`. `has_samples` returns whether a ref is
     /// certain to have samples in the range.
-    fn add_matches(
+    fn add_matching_series(
         &mut self,
         index: &DayIndex,
         request: &SelectRequest,
         has_samples: impl Fn(u64) -> bool,
     ) -> Result<(), Failure> {
-        request.budget.check()?;
-        let ids = index.label_index().select(&request.matchers).map_err(|e| index_failure(&e))?;
+        request.budget.check_may_continue()?;
+        let ids =
+            index.label_index().select_series(&request.matchers).map_err(|e| corrupt_index_failure(&e))?;
         if ids.is_empty() {
             return Ok(());
         }
 
         let mut new_ids = RoaringBitmap::new();
-        let mut next = self.series.len();
-        for (id, (source, slot, reference)) in ids.iter().zip(index.locations(&ids)?) {
-            let (series, is_new) = self.entry(SampleLocation { source, slot, reference });
+        let mut next_unlabeled = self.series.len();
+        for (id, (source, slot, reference)) in ids.iter().zip(index.series_locations(&ids)?) {
+            let (series, is_new) = self.get_or_insert_series(SampleLocation { source, slot, reference });
             series.has_samples_for_certain = series.has_samples_for_certain || has_samples(reference);
             new_ids.extend(is_new.then_some(id));
         }
 
         let visited = index.label_index().visit_labels(&new_ids, &mut |_, labels| {
-            self.series[next].labels = labels;
-            next += 1;
+            self.series[next_unlabeled].labels = labels;
+            next_unlabeled += 1;
             true
         });
-        visited.map_err(|e| index_failure(&e))
+        visited.map_err(|e| corrupt_index_failure(&e))
     }
 }
 
 impl Shard {
-    /// Adds the series that match `request` in `days`, which overlap `range`, to the `series` from
-    /// the head.
+    /// Extends `series`, which were selected from the head, with the series that match `request` in
+    /// the indexes of `days`. All `days` overlap `range`.
     pub(super) fn add_sealed_series(
         &self,
         series: Vec<SelectedSeries>,
@@ -83,12 +85,14 @@ impl Shard {
         let mut union = SeriesUnion { series, positions };
         let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
 
-        let (with_pages, mut files) = self.page_days_and_files(range);
-        files.retain(|file| is_day_within(file.day, range) && with_pages.binary_search(&file.day).is_err());
+        let (days_with_pages, mut files) = self.page_days_and_files(range);
+        files.retain(|file| {
+            is_day_within_range(file.day, range) && days_with_pages.binary_search(&file.day).is_err()
+        });
         if !files.is_empty() {
             days.retain(|day| files.binary_search_by_key(day, |file| file.day).is_err());
-            for cached in self.matches_in_files(&files, request, tenant)?.iter() {
-                let (series, is_new) = union.entry(cached.location);
+            for cached in self.matching_series_in_day_files(&files, request, tenant)?.iter() {
+                let (series, is_new) = union.get_or_insert_series(cached.location);
                 series.has_samples_for_certain =
                     series.has_samples_for_certain || has_no_deletions(cached.location.reference);
                 if is_new {
@@ -99,15 +103,15 @@ impl Shard {
 
         for day in days {
             for index in self.day_indexes(day, tenant)? {
-                union.add_matches(&index, request, |reference| {
-                    is_day_within(day, range) && has_no_deletions(reference)
+                union.add_matching_series(&index, request, |reference| {
+                    is_day_within_range(day, range) && has_no_deletions(reference)
                 })?;
             }
         }
         Ok(union.series)
     }
 
-    fn matches_in_files(
+    fn matching_series_in_day_files(
         &self,
         files: &[Arc<DayFile>],
         request: &SelectRequest,
@@ -120,14 +124,15 @@ impl Shard {
             put_bytes(&mut key, matcher.name().as_bytes());
             put_bytes(&mut key, matcher.value().as_bytes());
         }
-        // The tenant is not hashed, so that no selector can collide with that of another tenant.
+        // The tenant stays outside the hash, so that a hash collision cannot return another
+        // tenant's series.
         let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
 
         Ok(self.files.cache.blocks.get_or_load(key, || {
             let mut union = SeriesUnion::default();
             for file in files {
                 if let Some(index) = DayIndex::from_file(Arc::clone(file), tenant)? {
-                    union.add_matches(&index, request, |_| false)?;
+                    union.add_matching_series(&index, request, |_| false)?;
                 }
             }
             let labels: usize = union.series.iter().map(|series| series.labels.as_bytes().len()).sum();

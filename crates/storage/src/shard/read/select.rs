@@ -1,5 +1,5 @@
-//! A shard as a source of series. A select picks series by the label indexes and visits them in order of source and slot,
-//! so each page and each block of a day file is fetched once.
+//! Implements `SeriesSource` for a shard. A select finds series in the label indexes and visits
+//! them in order of source and slot, so each page and each block of a day file is fetched once.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, Stri
 
 use super::samples::{MemoryCharge, SampleReader};
 use super::selection::{SelectedSeries, clip_to_retention};
-use crate::page::{Precedence, join_parts};
+use crate::page::{Precedence, merge_series_parts};
 use crate::shard::Shard;
 
 /// A view of a shard for queries.
@@ -42,8 +42,10 @@ impl SeriesSource for Reader {
             request.budget.check_after_series(selected.len())?;
             selected.sort_unstable_by_key(|series| series.location);
             request.budget.check_after_series(selected.len())?;
-            let locations =
-                selected.iter().filter(|series| series.newest.is_none()).flat_map(SelectedSeries::locations);
+            let locations = selected
+                .iter()
+                .filter(|series| series.newest.is_none())
+                .flat_map(SelectedSeries::all_locations);
             samples = Some(self.0.sample_reader(
                 locations.copied(),
                 request,
@@ -81,18 +83,18 @@ impl SeriesSource for Reader {
         Terms::ValuesOf(name).collect_sorted(self, request, limit).map(|values| Vec::from(&values))
     }
 
-    fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
-        self.0.announce_terms(request, terms)
+    fn charge_label_lookup(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
+        self.0.announce_label_query_cost(request, terms)
     }
 
-    fn add_terms(
+    fn add_label_terms(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
         _limit: usize,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        self.0.add_terms(request, terms, found)
+        self.0.collect_label_names_or_values(request, terms, found)
     }
 
     fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
@@ -107,15 +109,15 @@ impl SeriesSource for Reader {
             let Some(tenant) = head.find_tenant(request.tenant.as_str()) else { return Ok(Vec::new()) };
             let mut exemplars_by_ref: HashMap<u64, Vec<Exemplar>> = HashMap::new();
             let mut bytes = 0;
-            for numbered in head.exemplars.in_range(tenant, clip_to_retention(head, request.range)) {
+            for numbered in head.exemplars.visible_in_range(tenant, clip_to_retention(head, request.range)) {
                 bytes += (size_of::<Exemplar>() + numbered.exemplar.labels.as_bytes().len()) as u64;
-                exemplars_by_ref.entry(numbered.reference).or_default().push(numbered.exemplar.clone());
+                exemplars_by_ref.entry(numbered.series_ref).or_default().push(numbered.exemplar.clone());
             }
             (exemplars_by_ref, bytes)
         };
 
         let _charge = MemoryCharge::new(&request.budget, bytes)?;
-        request.budget.check()?;
+        request.budget.check_may_continue()?;
         // An exemplar may be newer than the newest sample of its series.
         let selected = self.0.select_series(
             request,
@@ -127,7 +129,7 @@ impl SeriesSource for Reader {
             .into_iter()
             .map(|series| {
                 let found =
-                    series.locations().filter_map(|location| exemplars_by_ref.get(&location.reference));
+                    series.all_locations().filter_map(|location| exemplars_by_ref.get(&location.reference));
                 let mut exemplars: Vec<Exemplar> = found.flatten().cloned().collect();
                 exemplars.sort_by_key(|e| e.timestamp);
                 SeriesExemplars { labels: series.labels, exemplars }
@@ -151,11 +153,12 @@ impl SeriesSource for Reader {
 /// Iterates over the selected series and reads their samples.
 struct SelectedSeriesIter<'a> {
     shard: &'a Shard,
-    /// `None` if no selected series needs more than its newest sample.
+    /// The reader for stored samples, or `None` if the query needs only the newest sample of each
+    /// series, which is already known.
     samples: Option<SampleReader<'a>>,
     selected: std::vec::IntoIter<SelectedSeries>,
     windows: Option<Windows>,
-    /// The memory charge for `selected`.
+    /// Keeps the list of selected series charged to the query's memory budget.
     charge: MemoryCharge,
 }
 
@@ -163,20 +166,21 @@ impl SeriesIter for SelectedSeriesIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         out.clear();
         let Some(series) = self.selected.next() else {
-            // Fail if reads were blocked meanwhile, because the data already returned may be wrong.
+            // Fail if the shard became unreadable during the select, because the data already
+            // returned may be wrong.
             drop(self.shard.readable_state()?);
             return Ok(false);
         };
 
-        self.charge.budget.check()?;
+        self.charge.budget.check_may_continue()?;
         let (Some(samples), None) = (&mut self.samples, series.newest) else {
-            out.timestamps.extend(series.newest.map(|(stamp, _)| stamp));
+            out.timestamps.extend(series.newest.map(|(timestamp, _)| timestamp));
             out.values.extend(series.newest.map(|(_, value)| value));
             out.labels = series.labels;
             return Ok(true);
         };
 
-        let windows = self.windows.filter(|_| series.extra_locations.is_empty() && samples.has_files());
+        let windows = self.windows.filter(|_| series.extra_locations.is_empty() && samples.has_day_files());
         samples.read_samples(series.location, series.floor, windows.as_ref(), out)?;
         if windows.is_some() && !out.histograms.is_empty() {
             // The reset hint of a histogram depends on the sample before it, which may have been skipped.
@@ -192,12 +196,12 @@ impl SeriesIter for SelectedSeriesIter<'_> {
                 samples.read_samples(*location, series.floor, None, &mut part)?;
                 parts.push((Precedence::in_order(LogIndex(rank)), part));
             }
-            join_parts(&parts, out);
+            merge_series_parts(&parts, out);
         }
 
-        self.charge.budget.announce_work(out.timestamps.len() as u64)?;
+        self.charge.budget.charge_inline_work(out.timestamps.len() as u64)?;
         if !out.histograms.is_empty() {
-            self.charge.budget.announce_blocking()?;
+            self.charge.budget.check_may_block()?;
             set_reset_hints(out);
         }
         out.labels = series.labels;

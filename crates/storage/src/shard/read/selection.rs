@@ -17,8 +17,9 @@ use crate::index::{IndexError, SeriesIndex};
 use crate::page::MAX_SERIES;
 use crate::shard::{SERIES_PER_LOCK, Shard};
 
-/// The query cost of finding a series and its labels, in samples. It is overestimated, so that an
-/// inline attempt at a query that is too large gives up early.
+/// The query cost of looking up one series and its labels, expressed in samples. It is
+/// overestimated, so that a query that is too large to run inline (without a blocking thread) gives
+/// up that attempt early.
 const SERIES_LOOKUP_COST: u64 = 192;
 
 /// The source, slot and ref under which the samples of a series are stored.
@@ -33,7 +34,7 @@ impl SampleLocation {
     #[inline]
     fn from_head(head: &Head, sid: u32) -> Self {
         let (source, slot) = head.series.source_and_slot(sid);
-        Self { source, slot, reference: head.series.reference(sid) }
+        Self { source, slot, reference: head.series.series_ref(sid) }
     }
 
     pub(super) fn to_file_location(self) -> SeriesLocation {
@@ -50,13 +51,14 @@ impl SampleLocation {
 pub(in crate::shard) struct SelectedSeries {
     pub(in crate::shard) labels: Labels,
     pub(in crate::shard) location: SampleLocation,
-    /// Further locations with the same labels, if the series left the head and came back.
+    /// Further storage locations of the same label set, if the series was evicted from the head and
+    /// created again.
     pub(in crate::shard) extra_locations: Vec<SampleLocation>,
     /// Whether the series is known to have a sample in the range. Otherwise its samples must be
     /// read to find out.
     pub(in crate::shard) has_samples_for_certain: bool,
-    /// The newest sample in the range, if only that was requested and the head has it readily
-    /// available.
+    /// The series' newest sample in the range, if the query needs only that sample and the head has
+    /// it without decoding.
     pub(in crate::shard) newest: Option<(i64, f64)>,
     /// The retention floor of the series: samples before this timestamp have expired.
     pub(in crate::shard) floor: i64,
@@ -76,14 +78,14 @@ impl SelectedSeries {
     }
 
     /// Applies the series' retention floor. Returns whether any part of `range` is still retained.
-    fn set_floor(&mut self, floor: i64, range: TimeRange) -> bool {
+    fn apply_retention_floor(&mut self, floor: i64, range: TimeRange) -> bool {
         if floor > range.after.saturating_add(1) {
             (self.floor, self.has_samples_for_certain, self.newest) = (floor, false, None);
         }
         floor <= range.until
     }
 
-    pub(in crate::shard) fn locations(&self) -> impl Iterator<Item = &SampleLocation> {
+    pub(in crate::shard) fn all_locations(&self) -> impl Iterator<Item = &SampleLocation> {
         std::iter::once(&self.location).chain(&self.extra_locations)
     }
 }
@@ -121,14 +123,15 @@ pub(super) fn presence_in_range(
     if state.last_timestamp <= range.after {
         return Presence::None;
     }
-    let has_sample =
-        state.last_timestamp <= range.until && state.bits != STALE_NAN_BITS && !source.gone.contains(&slot);
+    let has_sample = state.last_timestamp <= range.until
+        && state.bits != STALE_NAN_BITS
+        && !source.slots_with_newest_deleted.contains(&slot);
     if has_sample { Presence::Some } else { Presence::Unknown }
 }
 
 /// Returns the newest sample of a head series, unless it may be a histogram or have a start
 /// timestamp.
-fn newest_float(head: &Head, location: SampleLocation) -> Option<(i64, f64)> {
+fn newest_float_sample(head: &Head, location: SampleLocation) -> Option<(i64, f64)> {
     let source = &head.sources[location.source];
     let slot = &source.slots[location.slot as usize];
     source.extras.is_none().then(|| (slot.last_timestamp, f64::from_bits(slot.bits)))
@@ -154,7 +157,7 @@ pub(in crate::shard) fn day_range(day: i64) -> TimeRange {
 }
 
 /// Returns whether all of `day` lies within `range`.
-pub(in crate::shard) fn is_day_within(day: i64, range: TimeRange) -> bool {
+pub(in crate::shard) fn is_day_within_range(day: i64, range: TimeRange) -> bool {
     let day = day_range(day);
     range.after <= day.after && day.until <= range.until
 }
@@ -164,38 +167,38 @@ pub(in crate::shard) fn clip_to_retention(head: &Head, range: TimeRange) -> Time
     TimeRange { after: range.after.max(head.floor.saturating_sub(1)), until: range.until }
 }
 
-pub(in crate::shard) fn index_failure(error: &IndexError) -> Failure {
+pub(in crate::shard) fn corrupt_index_failure(error: &IndexError) -> Failure {
     Failure::new(Code::Corrupt, format!("label index: {error}"))
 }
 
 /// Splits a set of series ids into chunks of [`SERIES_PER_LOCK`].
-pub(in crate::shard) fn id_chunks(ids: &RoaringBitmap) -> impl Iterator<Item = Vec<u32>> + '_ {
+pub(in crate::shard) fn series_id_chunks(ids: &RoaringBitmap) -> impl Iterator<Item = Vec<u32>> + '_ {
     let mut rest = ids.iter();
     std::iter::from_fn(move || {
-        let part: Vec<u32> = rest.by_ref().take(SERIES_PER_LOCK).collect();
-        (!part.is_empty()).then_some(part)
+        let chunk: Vec<u32> = rest.by_ref().take(SERIES_PER_LOCK).collect();
+        (!chunk.is_empty()).then_some(chunk)
     })
 }
 
 impl Shard {
-    /// Returns the refs, ascending, of the series of `tenant` that match one of `selectors` (each a
-    /// list of matchers) and may have samples in `range`.
-    pub(in crate::shard) fn refs_matching(
+    /// Returns the sorted refs of the series of `tenant` that match one of `selectors` (each a list
+    /// of matchers) and may have samples in `range`.
+    pub(in crate::shard) fn refs_matching_selectors(
         &self,
         tenant: &TenantId,
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Vec<u64>, StorageError> {
-        self.refs_selected_by(tenant, range, |index| {
+        self.find_refs_in_indexes(tenant, range, |index| {
             selectors
                 .iter()
-                .try_fold(RoaringBitmap::new(), |found, matchers| Ok(found | index.select(matchers)?))
+                .try_fold(RoaringBitmap::new(), |found, matchers| Ok(found | index.select_series(matchers)?))
         })
     }
 
-    /// Returns the refs, ascending, of the series that `find` selects in the head's index and in
-    /// each day index overlapping `range`.
-    pub(in crate::shard) fn refs_selected_by(
+    /// Runs the lookup `find` on the head's index and on each day index that overlaps `range`, and
+    /// returns the sorted refs of the series found.
+    pub(in crate::shard) fn find_refs_in_indexes(
         &self,
         tenant: &TenantId,
         range: TimeRange,
@@ -210,13 +213,13 @@ impl Shard {
         let found = find(&*index.read()).map_err(corrupt)?;
         let mut refs: Vec<u64> = {
             let series = &self.state.read().head.series;
-            found.iter().map(|sid| series.reference(sid)).collect()
+            found.iter().map(|sid| series.series_ref(sid)).collect()
         };
 
         for day in self.indexed_days(range) {
             for sealed in self.day_indexes(day, tenant)? {
                 let found = find(sealed.label_index()).map_err(corrupt)?;
-                refs.extend(sealed.locations(found)?.into_iter().map(|(.., reference)| reference));
+                refs.extend(sealed.series_locations(found)?.into_iter().map(|(.., reference)| reference));
             }
         }
 
@@ -225,8 +228,9 @@ impl Shard {
         Ok(refs)
     }
 
-    /// Takes `selection_lock` for reading. Warns the query's budget first if the selection may be
-    /// slow regardless of the number of series.
+    /// Takes `selection_lock` for reading. If the selection may be slow even for few series, first
+    /// announces blocking work to the query's budget, which ends an attempt to run the query
+    /// inline.
     pub(in crate::shard) fn begin_selection(
         &self,
         request: &SelectRequest,
@@ -241,7 +245,7 @@ impl Shard {
                 && self.indexed_days(request.range).is_empty()
         };
         if request.budget.is_inline() && !is_quick() {
-            request.budget.announce_blocking()?;
+            request.budget.check_may_block()?;
         }
         Ok(self.selection_lock.read())
     }
@@ -273,34 +277,37 @@ impl Shard {
 
         let mut ids = index
             .read_with_budget(&request.budget)?
-            .select(&request.matchers)
-            .map_err(|e| index_failure(&e))?;
+            .select_series(&request.matchers)
+            .map_err(|e| corrupt_index_failure(&e))?;
         if let Some(allowed_ids) = allowed_ids {
             ids &= allowed_ids;
         }
-        request.budget.announce_work(SERIES_LOOKUP_COST * ids.len())?;
+        request.budget.charge_inline_work(SERIES_LOOKUP_COST * ids.len())?;
 
         let days = self.indexed_days(range);
-        let has_floors = floors.highest_floor(&request.tenant) > range.after.saturating_add(1);
+        let has_floors = floors.highest_retention_floor(&request.tenant) > range.after.saturating_add(1);
         let names = projection.labels.as_deref().filter(|_| days.is_empty() && !has_floors);
 
         let mut selected = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
         let mut found = Vec::with_capacity(selected.capacity().min(SERIES_PER_LOCK));
         let mut may_have_duplicates = false;
-        for part in id_chunks(&ids) {
-            request.budget.check_after_series(part.len())?;
+        for chunk in series_id_chunks(&ids) {
+            request.budget.check_after_series(chunk.len())?;
             found.clear();
             {
                 let head = &self.readable_state()?.head;
                 for (&sid, (location, presence)) in
-                    part.iter().zip(locate_series(head, part.iter().copied(), range))
+                    chunk.iter().zip(locate_series(head, chunk.iter().copied(), range))
                 {
                     let presence = if refs.is_some() { Presence::Unknown } else { presence };
                     if presence != Presence::None {
                         may_have_duplicates |= head.series.is_evicted(sid);
                         let has_sample = presence == Presence::Some;
-                        let newest =
-                            if has_sample && projection.newest { newest_float(head, location) } else { None };
+                        let newest = if has_sample && projection.newest {
+                            newest_float_sample(head, location)
+                        } else {
+                            None
+                        };
                         found.push((sid, location, has_sample, newest));
                     }
                 }
@@ -312,7 +319,7 @@ impl Shard {
             }
 
             let index = index.read_with_budget(&request.budget)?;
-            index.prefetch(found.iter().map(|(sid, ..)| *sid));
+            index.prefetch_label_pairs(found.iter().map(|(sid, ..)| *sid));
             let mut labels_of = index.label_reader(names);
             selected.extend(found.iter().map(|&(sid, location, has_sample, newest)| {
                 let is_certain =
@@ -336,7 +343,10 @@ impl Shard {
         }
         if has_floors {
             selected.retain_mut(|series| {
-                series.set_floor(floors.floor_for_series(&request.tenant, &series.labels), range)
+                series.apply_retention_floor(
+                    floors.retention_floor_for_series(&request.tenant, &series.labels),
+                    range,
+                )
             });
         }
         Ok(if may_have_duplicates { merge_duplicate_series(selected) } else { selected })

@@ -1,4 +1,5 @@
-//! Finds the first stored page of a group for a given time, so that reading recent data costs the same at any time of day.
+//! Finds the first stored page of a page group that can have samples after a given time, so that
+//! reading recent data costs the same at any time of day.
 //!
 //! Keys are ordered by a page's oldest sample, and pages may have any length. The keys alone therefore do not show which
 //! earlier pages reach into a range, and the database must read a page to return its key.
@@ -10,7 +11,8 @@ use parking_lot::RwLock;
 
 use crate::shard::keys::PageKey;
 
-/// The maximum number of spans per source and day. A day of scrapes every 15 s has about 25.
+/// The maximum number of page time spans tracked per source and day. A day of scrapes every 15 s
+/// has about 25.
 const MAX_SPANS: usize = 64;
 
 /// The time spans that a shard's pages cover, by day and source. They always cover at least the
@@ -20,41 +22,44 @@ pub(in crate::shard) struct Spans(RwLock<SpanTable>);
 
 #[derive(Debug)]
 struct SpanTable {
-    /// The days that may have pages not covered by `spans`.
+    /// The days whose page time spans are not fully known, so that reads must start at their first
+    /// page.
     unknown_days: BTreeSet<i64>,
-    /// The oldest and newest time of each span, both ascending. Every page lies within one span.
+    /// The `(oldest, newest)` timestamps of the spans of each day and source, ascending in both
+    /// values. Every page lies within one span.
     spans: HashMap<(i64, u32), Vec<(i64, i64)>>,
 }
 
 /// The position at which to start reading pages to find the samples after a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::shard) struct ScanStart {
-    /// No page with samples after the given time begins before this. `None` if there is no such
-    /// page.
+    /// The earliest start time of a page that may have samples after the requested time, or `None`
+    /// if there is no such page.
     pub(in crate::shard) min_time: Option<i64>,
-    /// The skipped pages have no sample after this time.
+    /// The upper bound on the sample timestamps in the pages that the scan skips.
     pub(in crate::shard) skipped_until: i64,
 }
 
 impl Spans {
-    /// Creates spans for a database that already has pages of `days`.
+    /// Creates an empty span table for a database that already has pages on `days`. The spans of
+    /// those days count as unknown.
     pub(in crate::shard) fn new(days: impl IntoIterator<Item = i64>) -> Self {
         Self(RwLock::new(SpanTable { unknown_days: days.into_iter().collect(), spans: HashMap::new() }))
     }
 
-    /// Records the span of a page. Must be called before the page is written.
+    /// Records the time span that a page covers. Must be called before the page is written.
     pub(in crate::shard) fn add_page(&self, page: &PageKey) {
         let table = &mut *self.0.write();
         insert_span(table.spans.entry((page.day, page.source)).or_default(), (page.min_time, page.max_time));
     }
 
-    /// Records that every page of `day` has been added.
+    /// Records that the time spans of all pages of `day` are known, so that reads may skip pages.
     pub(in crate::shard) fn mark_day_complete(&self, day: i64) {
         self.0.write().unknown_days.remove(&day);
     }
 
     /// Drops the spans of `day`, so that reads start at its first page.
-    pub(in crate::shard) fn forget_day(&self, day: i64) {
+    pub(in crate::shard) fn clear_day_spans(&self, day: i64) {
         let table = &mut *self.0.write();
         table.unknown_days.insert(day);
         table.spans.retain(|(span_day, _), _| *span_day != day);
@@ -99,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    fn page(min_time: i64, max_time: i64) -> PageKey {
+    fn page_key(min_time: i64, max_time: i64) -> PageKey {
         PageKey {
             day: 1,
             shard: 0,
@@ -119,7 +124,7 @@ mod tests {
             after in -1i64..2100,
         ) {
             let spans = Spans::new([]);
-            pages.iter().for_each(|(oldest, length)| spans.add_page(&page(*oldest, oldest + length)));
+            pages.iter().for_each(|(oldest, length)| spans.add_page(&page_key(*oldest, oldest + length)));
             let ScanStart { min_time, skipped_until } = spans.scan_start(1, 7, after);
             let is_skipped = |(oldest, _): &&(i64, i64)| min_time.is_none_or(|first| *oldest < first);
             prop_assert!(skipped_until <= after);
@@ -135,11 +140,11 @@ mod tests {
     #[test]
     fn day_with_incomplete_spans_is_read_from_its_first_page() {
         let spans = Spans::new([1]);
-        [page(0, 9), page(10, 19)].iter().for_each(|page| spans.add_page(page));
+        [page_key(0, 9), page_key(10, 19)].iter().for_each(|page| spans.add_page(page));
         assert_eq!(spans.scan_start(1, 7, 15).min_time, Some(i64::MIN));
         spans.mark_day_complete(1);
         assert_eq!(spans.scan_start(1, 7, 15), ScanStart { min_time: Some(10), skipped_until: 9 });
-        spans.forget_day(1);
+        spans.clear_day_spans(1);
         assert_eq!(spans.scan_start(1, 7, 15).min_time, Some(i64::MIN));
         assert!(spans.0.read().spans.is_empty());
     }

@@ -13,7 +13,7 @@ use crate::kv::Family;
 use crate::page::PageReader;
 use crate::shard::Shard;
 use crate::shard::keys::{self, PageKey};
-use crate::status::{Totals, encode};
+use crate::status::{Totals, encode_shard_status};
 
 /// The number of sources processed per lock acquisition.
 const SOURCES_PER_LOCK: usize = 64;
@@ -23,7 +23,8 @@ const SOURCES_PER_LOCK: usize = 64;
 #[derive(Debug, Default)]
 pub(in crate::shard) struct OldestSamples(Mutex<HashMap<TenantId, (DayVersion, i64)>>);
 
-/// A day, and the log index of its last change.
+/// A day and the log index of its last change, which together show whether a cached result is still
+/// valid.
 type DayVersion = (i64, u64);
 
 impl Shard {
@@ -43,10 +44,11 @@ impl Shard {
             (found, head.floor)
         };
         let Some((tenant_number, index, sources)) = found else {
-            return Ok(encode(totals, std::iter::empty()));
+            return Ok(encode_shard_status(totals, std::iter::empty()));
         };
 
-        // Read memory before the disk, so that a flush in between hides nothing.
+        // Read the in-memory data before the disk, so that samples flushed in between are not
+        // missed.
         for ids in sources.chunks(SOURCES_PER_LOCK) {
             let mut pages = Vec::new();
             let state = self.state.read();
@@ -62,26 +64,26 @@ impl Shard {
         }
 
         totals.min_time =
-            totals.min_time.min(self.oldest_on_disk((tenant, tenant_number), &sources, floor)?);
+            totals.min_time.min(self.oldest_timestamp_on_disk((tenant, tenant_number), &sources, floor)?);
 
         let _selection = self.selection_lock.read();
-        let deleted = self.deleted_series().into_iter().nth(tenant_number as usize).unwrap_or_default();
+        let deleted = self.fully_deleted_series().into_iter().nth(tenant_number as usize).unwrap_or_default();
         let index = index.read();
         totals.series = index.len().saturating_sub(deleted.len());
         totals.chunks += totals.series;
-        Ok(encode(totals, index.pair_counts(&deleted)))
+        Ok(encode_shard_status(totals, index.series_counts_by_pair(&deleted)))
     }
 
     /// Returns the oldest timestamp from `floor` on in the stored data of `sources`, or `i64::MAX`
     /// if there is none.
-    fn oldest_on_disk(
+    fn oldest_timestamp_on_disk(
         &self,
         (tenant, tenant_number): (&TenantId, u32),
         sources: &[u32],
         floor: i64,
     ) -> Result<i64, StorageError> {
-        for day in self.data_days().into_iter().filter(|day| *day >= day_of(floor)) {
-            let version = (day, self.days.changed_at(day));
+        for day in self.stored_days().into_iter().filter(|day| *day >= day_of(floor)) {
+            let version = (day, self.days.last_change_index(day));
             if let Some((cached_version, oldest)) = self.oldest_samples.0.lock().get(tenant)
                 && *cached_version == version
             {
@@ -89,7 +91,7 @@ impl Shard {
             }
 
             let is_flushed = version.1 <= self.durable_mark().0.0;
-            let in_pages = self.oldest_in_day_pages(day, sources, floor)?;
+            let in_pages = self.oldest_timestamp_in_day_pages(day, sources, floor)?;
             let in_file =
                 self.days.get(day).file.map(|file| file.min_time(tenant_number)).transpose()?.flatten();
             let Some(oldest) = in_pages.into_iter().chain(in_file.map(|time| time.max(floor))).min() else {
@@ -104,9 +106,9 @@ impl Shard {
         Ok(i64::MAX)
     }
 
-    /// Returns the oldest timestamp from `floor` on in one day's pages of `sources` (ascending),
-    /// using the keys of the first pages of each group.
-    fn oldest_in_day_pages(
+    /// Returns the oldest timestamp at or after `floor` in the pages that `sources` (sorted
+    /// ascending) have on `day`. Uses only the keys of the first pages of each page group.
+    fn oldest_timestamp_in_day_pages(
         &self,
         day: i64,
         sources: &[u32],
@@ -116,7 +118,7 @@ impl Shard {
         let mut cursor = self.kv.cursor(Family::Pages);
         cursor.seek(&keys::day_prefix(day, self.id));
         while oldest != Some(floor)
-            && let Some(page) = cursor.entry().and_then(|(key, _)| PageKey::decode(key))
+            && let Some(page) = cursor.current_entry().and_then(|(key, _)| PageKey::decode(key))
             && (page.day, page.shard) == (day, self.id.0)
             && let Some(source) = sources.get(sources.partition_point(|id| *id < page.source))
         {
@@ -141,12 +143,16 @@ impl Shard {
     }
 }
 
-/// Extends the time range of `totals` to the in-memory samples of a source from `floor` on.
+/// Extends the min and max time in `totals` to cover a source's in-memory samples at or after the
+/// retention `floor`.
 fn extend_time_range(source: &Source, floor: i64, totals: &mut Totals) {
     let tiles = source.tile.iter().chain(source.closed.iter().map(|closed| &closed.tile));
     let pages = source.sealed.iter().map(|page| (page.min_time, page.max_time));
-    let out_of_order =
-        source.late.iter().flat_map(|out_of_order| out_of_order.samples()).map(|sample| sample.timestamp);
+    let out_of_order = source
+        .out_of_order
+        .iter()
+        .flat_map(|out_of_order| out_of_order.samples())
+        .map(|sample| sample.timestamp);
     let newest = source.slots.iter().map(|slot| slot.last_timestamp).filter(|last| *last != NEVER).max();
     let ranges = tiles
         .filter_map(|tile| tile.time_range())

@@ -11,16 +11,16 @@ use model::{Failure, StringSet, TimeRange};
 
 use super::samples::MemoryCharge;
 use super::selection::{
-    Presence, SampleLocation, clip_to_retention, day_range, index_failure, is_day_within, locate_series,
-    may_have_deleted_samples, presence_in_range,
+    Presence, SampleLocation, clip_to_retention, corrupt_index_failure, day_range, is_day_within_range,
+    locate_series, may_have_deleted_samples, presence_in_range,
 };
 use crate::head::{Tombstone, day_of};
-use crate::index::{IndexError, SeriesIndex, SharedIndex, Witnesses};
+use crate::index::{IndexError, SeriesIndex, SharedIndex, TermsWithSeries};
 use crate::retention::SeriesFloors;
 use crate::shard::day_index::DayIndex;
 use crate::shard::{SERIES_PER_LOCK, Shard};
 
-/// The query cost of one label value, in samples.
+/// The query cost of processing one label value, expressed as an equivalent number of samples.
 const LABEL_VALUE_COST: u64 = 6;
 
 /// A query for label names or values on one shard.
@@ -39,32 +39,34 @@ struct LabelSearch<'a> {
     all_head_series_have_samples: bool,
 }
 
-/// The index of the head, or of a day.
+/// A label index to search: the head's index or the index of one stored day.
 enum Index {
     Head,
     Day(i64, DayIndex),
 }
 
 impl Shard {
-    /// See [`model::seam::SeriesSource::announce_terms`].
-    pub(in crate::shard) fn announce_terms(
+    /// Announces the expected cost of a label name or value query to its budget. Implements
+    /// [`model::seam::SeriesSource::charge_label_lookup`].
+    pub(in crate::shard) fn announce_label_query_cost(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
     ) -> Result<(), Failure> {
         let (Terms::ValuesOf(name), []) = (terms, &request.matchers[..]) else {
-            return request.budget.announce_blocking();
+            return request.budget.check_may_block();
         };
-        let _picking = self.begin_selection(request)?;
+        let _selection = self.begin_selection(request)?;
         let Some((_, index)) = self.readable_state()?.head.tenant_index(&request.tenant) else {
             return Ok(());
         };
-        let values = index.read_with_budget(&request.budget)?.n_values(name);
-        request.budget.announce_work(LABEL_VALUE_COST * values as u64)
+        let values = index.read_with_budget(&request.budget)?.n_label_values(name);
+        request.budget.charge_inline_work(LABEL_VALUE_COST * values as u64)
     }
 
-    /// See [`model::seam::SeriesSource::add_terms`].
-    pub(in crate::shard) fn add_terms(
+    /// Adds to `found` the label names or values of the matching series that have samples in the
+    /// range. Implements [`model::seam::SeriesSource::add_label_terms`].
+    pub(in crate::shard) fn collect_label_names_or_values(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
@@ -76,13 +78,14 @@ impl Shard {
             let Some((tenant, head_index)) = head.tenant_index(&request.tenant) else { return Ok(()) };
             let range = clip_to_retention(head, request.range);
             let tombstones = Arc::clone(&head.tombstones);
-            let floors = (head.series_floors.highest_floor(&request.tenant) > range.after.saturating_add(1))
-                .then(|| Arc::clone(&head.series_floors));
+            let floors = (head.series_floors.highest_retention_floor(&request.tenant)
+                > range.after.saturating_add(1))
+            .then(|| Arc::clone(&head.series_floors));
             let all_head_series_have_samples = floors.is_none()
                 && range.after < head.floor.max(i64::MIN + 1)
                 && range.until == i64::MAX
                 && tombstones.iter().all(Tombstone::is_replacement)
-                && head.sources.iter().all(|source| source.gone.is_empty());
+                && head.sources.iter().all(|source| source.slots_with_newest_deleted.is_empty());
             LabelSearch {
                 shard: self,
                 request,
@@ -97,21 +100,24 @@ impl Shard {
         };
 
         let add_day = |day: i64, found: &mut StringSet| {
-            request.budget.check()?;
+            request.budget.check_may_continue()?;
             self.day_indexes(day, search.tenant)?
                 .into_iter()
-                .try_for_each(|sealed| search.add_terms_from_index(&Index::Day(day, sealed), found))
+                .try_for_each(|sealed| search.collect_from_label_index(&Index::Day(day, sealed), found))
         };
 
-        // Check before listing the days, because a day may be sealed in between.
+        // Decide whether the head is needed before listing the indexed days, because a day may be
+        // sealed between the two steps.
         let needs_head = !self.is_covered_by_sealed_days(search.range);
-        // The head and partly covered days may require reading samples, so search them last, when
-        // few terms are still missing.
-        let (whole, partial): (Vec<_>, Vec<_>) =
-            self.indexed_days(search.range).into_iter().partition(|day| is_day_within(*day, search.range));
+        // Searching the head and partly covered days may require reading samples, so search them
+        // last, when most label names or values have already been found.
+        let (whole, partial): (Vec<_>, Vec<_>) = self
+            .indexed_days(search.range)
+            .into_iter()
+            .partition(|day| is_day_within_range(*day, search.range));
         whole.into_iter().try_for_each(|day| add_day(day, found))?;
         if needs_head {
-            search.add_terms_from_index(&Index::Head, found)?;
+            search.collect_from_label_index(&Index::Head, found)?;
         }
         partial.into_iter().try_for_each(|day| add_day(day, found))
     }
@@ -122,24 +128,25 @@ impl Shard {
         let first = day_of(range.after.saturating_add(1));
         let last = day_of(range.until);
         let stored = self.days.stored.read();
-        // A day without pages may have samples in memory.
+        // A day that is not stored on disk may still have samples in memory.
         last.saturating_sub(first) < stored.len() as i64
             && (first..=last).all(|day| stored.get(&day).is_some_and(|day| day.is_sealed))
     }
 }
 
 impl LabelSearch<'_> {
-    /// Adds the names or values of `index` that are not in `found` yet.
-    fn add_terms_from_index(&self, index: &Index, found: &mut StringSet) -> Result<(), Failure> {
+    /// Adds the label names or values in `index` that belong to a series with samples and are not
+    /// in `found` yet.
+    fn collect_from_label_index(&self, index: &Index, found: &mut StringSet) -> Result<(), Failure> {
         let matchers = &self.request.matchers;
-        let (matching, Witnesses { terms, series }) = self.query_index(index, |labels| {
-            let mut matching = (!matchers.is_empty()).then(|| labels.select(matchers)).transpose()?;
+        let (matching, TermsWithSeries { terms, series }) = self.query_index(index, |labels| {
+            let mut matching = (!matchers.is_empty()).then(|| labels.select_series(matchers)).transpose()?;
             if let (Some(floors), Index::Day(day, _)) = (&self.floors, index) {
                 *matching.get_or_insert_with(|| labels.all_series().into_owned()) -=
                     floors.expired_series(&self.request.tenant, labels, *day)?;
             }
-            let witnesses =
-                labels.find_witnesses(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
+            let witnesses = labels
+                .find_terms_with_series(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
             Ok((matching, witnesses))
         })?;
         if series.is_empty() {
@@ -150,16 +157,16 @@ impl LabelSearch<'_> {
         let mut candidates: Vec<(usize, u32)> = series.iter().copied().enumerate().collect();
         candidates
             .chunks(SERIES_PER_LOCK)
-            .try_for_each(|part| self.check_candidates(index, part, &mut has_samples))?;
+            .try_for_each(|part| self.check_candidates_for_samples(index, part, &mut has_samples))?;
 
         candidates.clear();
         for (term_index, (term, witness)) in terms.iter().zip(&series).enumerate() {
             if has_samples[term_index] {
                 continue;
             }
-            self.request.budget.check()?;
+            self.request.budget.check_may_continue()?;
             let mut others = self.query_index(index, |index| index.series_with_term(self.terms, term))?;
-            self.request.budget.announce_work(LABEL_VALUE_COST * others.len())?;
+            self.request.budget.charge_inline_work(LABEL_VALUE_COST * others.len())?;
             others.remove(*witness);
             if let Some(matching) = &matching {
                 others &= matching;
@@ -167,7 +174,11 @@ impl LabelSearch<'_> {
             for series in others.iter().rev() {
                 candidates.push((term_index, series));
                 if candidates.len() == SERIES_PER_LOCK {
-                    self.check_candidates(index, &std::mem::take(&mut candidates), &mut has_samples)?;
+                    self.check_candidates_for_samples(
+                        index,
+                        &std::mem::take(&mut candidates),
+                        &mut has_samples,
+                    )?;
                     if has_samples[term_index] {
                         break;
                     }
@@ -175,7 +186,7 @@ impl LabelSearch<'_> {
             }
         }
 
-        self.check_candidates(index, &candidates, &mut has_samples)?;
+        self.check_candidates_for_samples(index, &candidates, &mut has_samples)?;
         found.extend(terms.iter().zip(has_samples).filter_map(|(term, has)| has.then_some(term)));
         Ok(())
     }
@@ -189,12 +200,12 @@ impl LabelSearch<'_> {
             Index::Head => query(&*self.head_index.read_with_budget(&self.request.budget)?),
             Index::Day(_, sealed) => query(sealed.label_index()),
         };
-        result.map_err(|error| index_failure(&error))
+        result.map_err(|error| corrupt_index_failure(&error))
     }
 
-    /// Sets `has_samples` for each term of which one of the `candidates` has samples. A candidate
-    /// is the position of a term and a series ordinal.
-    fn check_candidates(
+    /// Sets `has_samples` for each label name or value that has a candidate series with samples. A
+    /// candidate is an index into `has_samples` and a series ordinal.
+    fn check_candidates_for_samples(
         &self,
         index: &Index,
         candidates: &[(usize, u32)],
@@ -224,7 +235,8 @@ impl LabelSearch<'_> {
                     self.range,
                 )) {
                     if let Some(floors) = &self.floors {
-                        let floor = floors.floor_for_series(&self.request.tenant, &head.labels(*id));
+                        let floor =
+                            floors.retention_floor_for_series(&self.request.tenant, &head.series_labels(*id));
                         let retained =
                             TimeRange { after: self.range.after.max(floor.saturating_sub(1)), ..self.range };
                         record(*term_index, location, presence_in_range(head, location, retained), retained);
@@ -240,8 +252,8 @@ impl LabelSearch<'_> {
             }
             Index::Day(day, sealed) => {
                 let presence =
-                    if is_day_within(*day, self.range) { Presence::Some } else { Presence::Unknown };
-                let locations = sealed.locations(candidates.iter().map(|(_, id)| *id))?;
+                    if is_day_within_range(*day, self.range) { Presence::Some } else { Presence::Unknown };
+                let locations = sealed.series_locations(candidates.iter().map(|(_, id)| *id))?;
                 for ((term_index, _), (source, slot, reference)) in candidates.iter().zip(locations) {
                     record(
                         *term_index,
@@ -258,7 +270,7 @@ impl LabelSearch<'_> {
             return Ok(());
         }
 
-        self.request.budget.announce_blocking()?;
+        self.request.budget.check_may_block()?;
         uncertain.sort_unstable();
         let charge = MemoryCharge::new(&self.request.budget, 0)?;
         let mut samples = self.shard.sample_reader(
@@ -267,7 +279,7 @@ impl LabelSearch<'_> {
             charge,
         )?;
         for (location, term_index, floor) in uncertain {
-            self.request.budget.check()?;
+            self.request.budget.check_may_continue()?;
             has_samples[term_index] = has_samples[term_index] || samples.has_samples(location, floor)?;
         }
         Ok(())

@@ -6,28 +6,30 @@ fn scrape_batch(node: &Node, instance: &str, metrics: usize) -> ShardBatch {
     float_batch((0..metrics).map(|m| (format!("m{m}"), instance.to_owned(), vec![(node.now, 1.0)])))
 }
 
-/// Lets a day pass, and evicts the series that were not written in its last hour.
-fn end_day(node: &mut Node) {
+/// Advances the clock by a day, evicts the series that were not written in the last hour, and seals
+/// past days.
+fn advance_day_and_evict(node: &mut Node) {
     node.now += DAY_MS;
-    node.write(scrape_batch(node, "lasting", 1));
+    node.write_batch(scrape_batch(node, "lasting", 1));
     for _ in 0..2 {
-        node.commit_if_any(node.shard.plan_evict(node.now - 3_600_000, usize::MAX, node.now));
+        node.commit_unless_empty(node.shard.plan_evict_idle(node.now - 3_600_000, usize::MAX, node.now));
         node.now += 60_000;
     }
     node.seal_days();
 }
 
 #[test]
-fn constant_churn_stops_growing_once_retention_deletes() {
+fn resource_use_under_constant_churn_is_bounded_by_retention() {
     let mut node = Node { now: START + DAY_MS / 8, ..Node::new() };
     let mut sizes = Vec::new();
     for day in 0..60 {
-        (0..20).for_each(|pod| drop(node.write(scrape_batch(&node, &format!("pod-{day:02}-{pod}"), 50))));
-        end_day(&mut node);
-        node.commit(node.shard.plan_retention(node.now - 5 * DAY_MS, node.now));
-        let records: usize = Family::ALL.map(|family| node.kv.keys(family).len()).iter().sum();
-        let sources = node.shard.state.read().head.sources.ids().len();
-        sizes.push([node.shard.memory_bytes(), records, sources, node.file_names().len()]);
+        (0..20)
+            .for_each(|pod| drop(node.write_batch(scrape_batch(&node, &format!("pod-{day:02}-{pod}"), 50))));
+        advance_day_and_evict(&mut node);
+        node.commit_entry(node.shard.plan_retention_floor(node.now - 5 * DAY_MS, node.now));
+        let records: usize = Family::ALL.map(|family| node.kv.list_keys(family).len()).iter().sum();
+        let sources = node.shard.state.read().head.sources.sorted_ids().len();
+        sizes.push([node.shard.memory_bytes(), records, sources, node.day_file_names().len()]);
     }
 
     for (column, resource) in
@@ -45,33 +47,33 @@ fn constant_churn_stops_growing_once_retention_deletes() {
 
 #[test]
 fn target_can_return_at_any_stage_of_its_retirement() {
-    for point in 0..4 {
+    for stage in 0..4 {
         let mut node = Node { now: START + DAY_MS / 8, ..Node::new() };
-        node.write(scrape_batch(&node, "lasting", 1));
-        node.write(ShardBatch {
+        node.write_batch(scrape_batch(&node, "lasting", 1));
+        node.write_batch(ShardBatch {
             scrape: Some(ScrapeMark { target: 1, timestamp: node.now }),
             ..scrape_batch(&node, "pod", 3)
         });
-        end_day(&mut node);
+        advance_day_and_evict(&mut node);
 
         let plan_return =
-            |node: &Node| node.shard.plan(&[Arc::new(scrape_batch(node, "pod", 3))], node.now).entry;
-        let mut returned = (point == 0).then(|| plan_return(&node));
-        let retirement = node.shard.plan_retire(10, node.now);
-        assert_eq!(retirement.is_empty(), point == 0, "a source with a pending write stays");
-        returned = returned.or_else(|| (point == 1).then(|| plan_return(&node)));
-        node.commit_if_any(retirement);
-        if point == 3 {
+            |node: &Node| node.shard.plan_entry(&[Arc::new(scrape_batch(node, "pod", 3))], node.now).entry;
+        let mut returned = (stage == 0).then(|| plan_return(&node));
+        let retirement = node.shard.plan_source_retirement(10, node.now);
+        assert_eq!(retirement.is_empty(), stage == 0, "a source with a pending write stays");
+        returned = returned.or_else(|| (stage == 1).then(|| plan_return(&node)));
+        node.commit_unless_empty(retirement);
+        if stage == 3 {
             node.seal_days();
             node.kv.flush().unwrap();
             node.crash_and_recover();
-            assert_eq!(node.shard.state.read().head.sources.ids(), [0]);
+            assert_eq!(node.shard.state.read().head.sources.sorted_ids(), [0]);
         }
 
-        node.commit(returned.unwrap_or_else(|| plan_return(&node)));
+        node.commit_entry(returned.unwrap_or_else(|| plan_return(&node)));
         assert_eq!(
             node.shard.state.read().head.sources.next_id,
-            if point == 0 { 2 } else { 3 },
+            if stage == 0 { 2 } else { 3 },
             "ids are not reused"
         );
         for replica in [&node, &node.new_follower()] {

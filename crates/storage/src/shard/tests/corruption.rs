@@ -13,25 +13,25 @@ use crate::{StorageError, Store, StoreConfig};
 fn corruption_is_reported_and_never_served() {
     let mut node = Node::new();
     for k in 0..40 {
-        node.write(build_batch(&[(0, vec![(START + k * 1000, k as u64)])], None));
+        node.write_batch(build_batch(&[(0, vec![(START + k * 1000, k as u64)])], None));
     }
     node.shard.flush().unwrap();
 
-    let key = node.kv.keys(Family::Pages).remove(0);
+    let key = node.kv.list_keys(Family::Pages).remove(0);
     let range = TimeRange::ALL;
-    let intact = read_samples(&*node.shard.reader(), any_series(), range).unwrap();
+    let intact = read_samples(&*node.shard.series_reader(), all_series_matchers(), range).unwrap();
     let len = node.kv.get(Family::Pages, &key).unwrap().unwrap().len();
 
     for offset in 0..len {
         node.kv.corrupt_value(Family::Pages, &key, |v| v[offset] ^= 16);
-        let failure = read_samples(&*node.shard.reader(), any_series(), range).unwrap_err();
+        let failure = read_samples(&*node.shard.series_reader(), all_series_matchers(), range).unwrap_err();
         assert_eq!(failure.code, Code::Corrupt);
         assert!(failure.message.contains("source 0"), "{failure}");
         node.kv.corrupt_value(Family::Pages, &key, |v| v[offset] ^= 16);
     }
-    assert_eq!(read_samples(&*node.shard.reader(), any_series(), range).unwrap(), intact);
+    assert_eq!(read_samples(&*node.shard.series_reader(), all_series_matchers(), range).unwrap(), intact);
 
-    for key in node.kv.keys(Family::State) {
+    for key in node.kv.list_keys(Family::State) {
         node.kv.corrupt_value(Family::State, &key, |v| *v.last_mut().unwrap() ^= 1);
         assert!(matches!(open_shard(&node.kv), Err(StorageError::Corrupt { .. })), "{key:?}");
         node.kv.corrupt_value(Family::State, &key, |v| *v.last_mut().unwrap() ^= 1);
@@ -44,7 +44,7 @@ fn salvage_quarantines_corrupt_records_and_the_shard_opens() {
     use crate::salvage::salvage_kv;
     let mut node = Node::new();
     for k in 0..40 {
-        node.write(build_batch(
+        node.write_batch(build_batch(
             &[(0, vec![(START + k * 1000, k as u64)]), (6, vec![(START + k * 1000, 1)])],
             None,
         ));
@@ -53,7 +53,7 @@ fn salvage_quarantines_corrupt_records_and_the_shard_opens() {
     assert_eq!(salvage_kv(&*node.kv, true).unwrap().corrupt, []);
 
     // Corrupt the only page of source 0, and the record of source 1.
-    let page = node.kv.keys(Family::Pages).remove(0);
+    let page = node.kv.list_keys(Family::Pages).remove(0);
     node.kv.corrupt_value(Family::Pages, &page, |v| v[7] ^= 1);
     node.kv.corrupt_value(Family::State, &[0, 0, 0, 3, 1, 0, 0, 0, 1], |v| v[9] ^= 1);
     assert!(open_shard(&node.kv).is_err());
@@ -62,10 +62,10 @@ fn salvage_quarantines_corrupt_records_and_the_shard_opens() {
     assert_eq!((report.corrupt.len(), report.corrupt.iter().any(|d| d.moved)), (3, false));
     let report = salvage_kv(&*node.kv, true).unwrap();
     assert!(report.corrupt.iter().all(|d| d.moved), "{report:?}");
-    assert_eq!(node.kv.keys(Family::Quarantine).len(), 3);
+    assert_eq!(node.kv.list_keys(Family::Quarantine).len(), 3);
 
     node.shard = open_shard(&node.kv).unwrap();
-    let remaining = node.read(any_series(), TimeRange::ALL);
+    let remaining = node.query_samples(all_series_matchers(), TimeRange::ALL);
     assert_eq!(
         remaining.keys().collect::<Vec<_>>(),
         [&series_labels(0)],
@@ -73,8 +73,8 @@ fn salvage_quarantines_corrupt_records_and_the_shard_opens() {
     );
     assert!(remaining[&series_labels(0)].len() < 40);
 
-    // The shard cannot be restored without its mark, so a corrupt mark is not quarantined and
-    // opening still fails.
+    // The shard cannot be restored without its mark (the stored Raft state), so a corrupt mark is
+    // not quarantined and opening still fails.
     node.kv.corrupt_value(Family::State, &[0, 0, 0, 3, 0], |v| v[9] ^= 1);
     assert!(!salvage_kv(&*node.kv, true).unwrap().corrupt[0].moved);
     assert!(open_shard(&node.kv).is_err());
@@ -85,7 +85,7 @@ fn shard_on_rocksdb_survives_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
         let store = Store::open(dir.path(), StoreConfig::default(), &mut Registry::default()).unwrap();
-        let shards = [1, 2].map(|id| store.shard(ShardId(id), ReplicaId(1)).unwrap());
+        let shards = [1, 2].map(|id| store.get_or_open_shard(ShardId(id), ReplicaId(1)).unwrap());
         (store, shards)
     };
 
@@ -94,8 +94,8 @@ fn shard_on_rocksdb_survives_reopening() {
         shard.begin_term(1);
         for k in 0..100u64 {
             let request = build_batch(&[(i, vec![(START + k as i64 * 15_000, k)])], None);
-            let plan = shard.plan(&[Arc::new(request)], START + k as i64 * 15_000);
-            shard.apply(LogIndex(k), &plan.entry, b"mark").unwrap();
+            let plan = shard.plan_entry(&[Arc::new(request)], START + k as i64 * 15_000);
+            shard.apply_entry(LogIndex(k), &plan.entry, b"mark").unwrap();
         }
     }
 
@@ -103,7 +103,7 @@ fn shard_on_rocksdb_survives_reopening() {
     while shards[0].run_maintenance_step(1 << 20).unwrap().has_more {}
     store.flush(&shards).unwrap();
     assert!(store.disk_bytes() > 0);
-    assert_eq!(store.status(&TenantId::anonymous(), 10).unwrap().series, 2);
+    assert_eq!(store.tsdb_status(&TenantId::anonymous(), 10).unwrap().series, 2);
 
     let hashes = shards.each_ref().map(|s| s.state_hash());
     drop((store, shards));
@@ -111,20 +111,21 @@ fn shard_on_rocksdb_survives_reopening() {
     assert_eq!(shards.each_ref().map(|s| s.state_hash()), hashes);
     for (i, shard) in shards.iter().enumerate() {
         assert_eq!(shard.durable_mark(), (LogIndex(99), b"mark".to_vec()));
-        let found = read_samples(&*shard.reader(), any_series(), TimeRange::ALL).unwrap();
+        let found = read_samples(&*shard.series_reader(), all_series_matchers(), TimeRange::ALL).unwrap();
         let samples: Vec<_> = (0..100).map(|k| (START + k * 15_000, k as u64)).collect();
         assert_eq!(found, BTreeMap::from([(series_labels(i), samples)]));
     }
 }
 
 /// Returns the path of the largest table file of a database.
-fn largest_table(dir: &std::path::Path) -> std::path::PathBuf {
+fn largest_table_file(dir: &std::path::Path) -> std::path::PathBuf {
     let tables = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
     let tables = tables.filter(|entry| entry.file_name().to_string_lossy().ends_with(".sst"));
     tables.max_by_key(|entry| entry.metadata().unwrap().len()).unwrap().path()
 }
 
-/// Creates a database whose pages are blocks of equal length. Returns it and that length.
+/// Creates a RocksDB database in which each page fills one block, all of equal length. Returns the
+/// database and the block length in bytes.
 fn database_with_equal_blocks(dir: &std::path::Path) -> (crate::kv::RocksKv, usize) {
     use crate::kv::{Batch, RocksConfig, RocksKv};
     let kv = RocksKv::open(dir, &RocksConfig::default()).unwrap();
@@ -142,7 +143,7 @@ fn database_with_equal_blocks(dir: &std::path::Path) -> (crate::kv::RocksKv, usi
     kv.write(batch).unwrap();
     kv.flush().unwrap();
 
-    let file = std::fs::read(largest_table(dir)).unwrap();
+    let file = std::fs::read(largest_table_file(dir)).unwrap();
     let offset_of = |value: &Vec<u8>| file.windows(64).position(|bytes| bytes == &value[..64]).unwrap();
     let length = offset_of(&values[1]) - offset_of(&values[0]);
     assert_eq!(offset_of(&values[5]) - offset_of(&values[2]), 3 * length, "blocks of equal length");
@@ -156,7 +157,7 @@ fn swapped_blocks_are_reported_as_corrupt() {
     let (kv, length) = database_with_equal_blocks(dir.path());
     drop(kv);
 
-    let path = largest_table(dir.path());
+    let path = largest_table_file(dir.path());
     let mut file = std::fs::read(&path).unwrap();
     let (left, right) = file.split_at_mut(4 * length);
     left[3 * length..].swap_with_slice(&mut right[..length]);
@@ -173,11 +174,11 @@ fn swapped_blocks_are_reported_as_corrupt() {
 fn scrub_finds_corruption_in_a_file_whose_blocks_are_cached() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), StoreConfig::default(), &mut Registry::default()).unwrap();
-    let shard = store.shard(ShardId(1), ReplicaId(1)).unwrap();
+    let shard = store.get_or_open_shard(ShardId(1), ReplicaId(1)).unwrap();
     shard.begin_term(1);
     let series: Vec<_> = (100..3100).map(|i| (i, vec![(START, i as u64 * 77_777_777)])).collect();
-    let plan = shard.plan(&[Arc::new(build_batch(&series, None))], START);
-    shard.apply(LogIndex(0), &plan.entry, b"mark").unwrap();
+    let plan = shard.plan_entry(&[Arc::new(build_batch(&series, None))], START);
+    shard.apply_entry(LogIndex(0), &plan.entry, b"mark").unwrap();
     shard.flush().unwrap();
     assert!(shard.verify_checksums(None, None, u64::MAX).is_ok());
 
@@ -185,14 +186,14 @@ fn scrub_finds_corruption_in_a_file_whose_blocks_are_cached() {
     let read_all = || {
         let mut cursor = shard.kv.cursor(Family::State);
         cursor.seek(&[]);
-        while cursor.entry().is_some() {
+        while cursor.current_entry().is_some() {
             cursor.advance();
         }
         cursor.check_status()
     };
     read_all().unwrap();
 
-    let path = largest_table(dir.path());
+    let path = largest_table_file(dir.path());
     let mut file = std::fs::read(&path).unwrap();
     let middle = file.len() / 2;
     file[middle] ^= 1;
@@ -206,11 +207,11 @@ fn scrub_finds_corruption_in_a_file_whose_blocks_are_cached() {
 fn compaction_of_a_corrupt_block_fails_and_stops_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let (kv, length) = database_with_equal_blocks(dir.path());
-    let path = largest_table(dir.path());
+    let path = largest_table_file(dir.path());
     kv.compact_range(Family::Pages, &[0], &[1]).unwrap();
-    assert_ne!(largest_table(dir.path()), path, "compaction deletes the old files before it returns");
+    assert_ne!(largest_table_file(dir.path()), path, "compaction deletes the old files before it returns");
 
-    let path = largest_table(dir.path());
+    let path = largest_table_file(dir.path());
     let mut file = std::fs::read(&path).unwrap();
     file[5 * length + 1000] ^= 1;
     std::fs::write(&path, file).unwrap();
@@ -223,57 +224,58 @@ fn compaction_of_a_corrupt_block_fails_and_stops_the_store() {
 
 #[test]
 fn salvage_skips_blocks_that_cannot_be_read() {
-    use crate::salvage::salvage;
+    use crate::salvage::salvage_database;
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("db");
     let open = || Store::open(&dir, StoreConfig::default(), &mut Registry::default()).unwrap();
     let read_all = |store: &Arc<Store>| {
-        let shard = store.shard(ShardId(1), ReplicaId(1)).unwrap();
-        read_samples(&*shard.reader(), any_series(), TimeRange::ALL)
+        let shard = store.get_or_open_shard(ShardId(1), ReplicaId(1)).unwrap();
+        read_samples(&*shard.series_reader(), all_series_matchers(), TimeRange::ALL)
     };
 
     let intact = {
         let store = open();
-        let shard = store.shard(ShardId(1), ReplicaId(1)).unwrap();
+        let shard = store.get_or_open_shard(ShardId(1), ReplicaId(1)).unwrap();
         shard.begin_term(1);
         for k in 0..70u64 {
             let timestamp = START + k as i64 * 15_000;
             let series: Vec<_> =
                 (100..1100).map(|i| (i, vec![(timestamp, (i as u64 * 77_777_777) ^ (k << 30))])).collect();
-            let plan = shard.plan(&[Arc::new(build_batch(&series, None))], timestamp);
-            shard.apply(LogIndex(k), &plan.entry, b"mark").unwrap();
+            let plan = shard.plan_entry(&[Arc::new(build_batch(&series, None))], timestamp);
+            shard.apply_entry(LogIndex(k), &plan.entry, b"mark").unwrap();
         }
         shard.flush().unwrap();
         read_all(&store).unwrap()
     };
     assert_eq!(intact.len(), 1000);
-    let report = salvage(&dir, true).unwrap();
+    let report = salvage_database(&dir, true).unwrap();
     assert!(
         report.corrupt.is_empty() && report.unreadable.is_empty() && report.old_database.is_none(),
         "{report:?}"
     );
 
-    let path = largest_table(&dir);
+    let path = largest_table_file(&dir);
     let mut file = std::fs::read(&path).unwrap();
     let middle = file.len() / 2;
     file[middle] ^= 1;
     std::fs::write(&path, file).unwrap();
     assert!(read_all(&open()).is_err());
 
-    let report = salvage(&dir, true).unwrap();
+    let report = salvage_database(&dir, true).unwrap();
     assert_eq!(report.unreadable.len(), 1, "{report:?}");
     assert!(report.unreadable[0].contains("page of day"), "{report:?}");
     assert!(report.old_database.is_some_and(|kept| kept.is_dir()), "the old database is kept");
 
     let remaining = read_all(&open()).unwrap();
-    let samples = |all: &BTreeMap<_, Vec<_>>| all.values().map(Vec::len).sum::<usize>();
+    let count_samples = |series: &BTreeMap<_, Vec<_>>| series.values().map(Vec::len).sum::<usize>();
     assert!(
-        samples(&remaining) < samples(&intact) && samples(&remaining) > samples(&intact) / 2,
+        count_samples(&remaining) < count_samples(&intact)
+            && count_samples(&remaining) > count_samples(&intact) / 2,
         "{} are left",
-        samples(&remaining)
+        count_samples(&remaining)
     );
     assert!(
         remaining.iter().all(|(labels, found)| found.iter().all(|sample| intact[labels].contains(sample)))
     );
-    assert!(salvage(&dir, true).unwrap().unreadable.is_empty());
+    assert!(salvage_database(&dir, true).unwrap().unreadable.is_empty());
 }

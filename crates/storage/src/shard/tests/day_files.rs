@@ -1,5 +1,5 @@
-//! Sealed days in files: faults while they are written, the data that queries and transfers read,
-//! and corruption.
+//! Tests of day files: faults while they are written, how much data queries and transfers read, and
+//! corruption.
 
 use model::Code;
 
@@ -11,48 +11,48 @@ use crate::{IncomingState, Subject};
 
 const FIRST_DAY_START: i64 = 20_000 * DAY_MS;
 
-/// Returns a shard with `days` complete but unsealed days of all series, with a sample every `step`
-/// ms.
+/// Returns a test replica with `days` complete but unsealed days, in which every test series has a
+/// sample every `step` ms.
 fn node_with_unsealed_days(days: i64, step: usize) -> Node {
     let mut node = Node { now: FIRST_DAY_START + (days + 1) * DAY_MS, ..Node::new() };
     let value = |i: usize, t: i64| xxhash_rust::xxh3::xxh3_64_with_seed(&t.to_le_bytes(), i as u64) >> 2;
     let samples = |i| {
         (FIRST_DAY_START..FIRST_DAY_START + days * DAY_MS).step_by(step).map(|t| (t, value(i, t))).collect()
     };
-    node.write(build_batch(&(0..SERIES).map(|i| (i, samples(i))).collect::<Vec<_>>(), None));
-    node.complete_days();
+    node.write_batch(build_batch(&(0..SERIES).map(|i| (i, samples(i))).collect::<Vec<_>>(), None));
+    node.complete_past_days();
     node
 }
 
 fn node_with_day_files(days: i64, step: usize) -> Node {
     let node = node_with_unsealed_days(days, step);
     node.run_maintenance();
-    assert_eq!(node.file_names().len(), days as usize);
+    assert_eq!(node.day_file_names().len(), days as usize);
     node
 }
 
-fn read_all(node: &Node) -> BTreeMap<Labels, Vec<(i64, u64)>> {
-    node.read(any_series(), TimeRange::ALL)
+fn read_all_samples(node: &Node) -> BTreeMap<Labels, Vec<(i64, u64)>> {
+    node.query_samples(all_series_matchers(), TimeRange::ALL)
 }
 
 #[test]
-fn days_that_ended_during_a_downtime_are_flushed_whichever_entry_comes_first() {
+fn day_that_ended_during_downtime_triggers_flush_in_any_entry_order() {
     for is_retention_first in [false, true] {
         let mut node = Node { now: FIRST_DAY_START, ..Node::new() };
-        node.write(build_batch(&[(1, vec![(FIRST_DAY_START, 7)])], None));
+        node.write_batch(build_batch(&[(1, vec![(FIRST_DAY_START, 7)])], None));
         node.shard.flush().unwrap();
         node.now += 3 * DAY_MS;
         if is_retention_first {
-            node.commit(node.shard.plan_retention(FIRST_DAY_START - DAY_MS, node.now));
+            node.commit_entry(node.shard.plan_retention_floor(FIRST_DAY_START - DAY_MS, node.now));
         }
-        node.commit_if_any(node.shard.plan_retire(usize::MAX, node.now));
+        node.commit_unless_empty(node.shard.plan_source_retirement(usize::MAX, node.now));
         assert!(node.shard.flush_stats().is_urgent, "{is_retention_first}");
     }
 }
 
 #[test]
 fn series_and_their_sizes_are_listed_from_pages_and_day_files() {
-    let visit = |node: &Node, day: i64| {
+    let count_and_size = |node: &Node, day: i64| {
         let range =
             TimeRange::closed(FIRST_DAY_START + day * DAY_MS, FIRST_DAY_START + (day + 1) * DAY_MS - 1);
         let request = SelectRequest {
@@ -68,20 +68,27 @@ fn series_and_their_sizes_are_listed_from_pages_and_day_files() {
             })
             .unwrap();
         found.sort();
-        assert!(found.iter().map(|(labels, _)| labels).eq(node.read(any_series(), range).keys()));
+        assert!(
+            found
+                .iter()
+                .map(|(labels, _)| labels)
+                .eq(node.query_samples(all_series_matchers(), range).keys())
+        );
         (found.len(), found.iter().map(|(_, bytes)| bytes).sum::<u64>())
     };
 
     let in_pages = node_with_unsealed_days(2, 300_000);
     let in_files = node_with_day_files(2, 300_000);
-    let file = in_files.kv.day_files().file_size(in_files.file_names().iter().min().unwrap()).unwrap();
-    // A file also has an index. Pages count uncompressed, but must not count the second day.
-    for (mut node, max_bytes) in [(in_pages, file * 3 / 2), (in_files, file)] {
-        assert_eq!([-1, 0, 1, 2].map(|day| visit(&node, day).0), [0, SERIES, SERIES, 0]);
-        let bytes = visit(&node, 0).1;
-        assert!((file * 9 / 10..max_bytes).contains(&bytes), "{bytes} bytes for a file of {file}");
-        node.delete("m2", TimeRange::ALL);
-        assert!(visit(&node, 0).0 < SERIES);
+    let file_size =
+        in_files.kv.day_files().file_size(in_files.day_file_names().iter().min().unwrap()).unwrap();
+    // The day file's size includes its index. Pages are counted uncompressed, so their bound is
+    // higher, but still too low to include the second day.
+    for (mut node, max_bytes) in [(in_pages, file_size * 3 / 2), (in_files, file_size)] {
+        assert_eq!([-1, 0, 1, 2].map(|day| count_and_size(&node, day).0), [0, SERIES, SERIES, 0]);
+        let bytes = count_and_size(&node, 0).1;
+        assert!((file_size * 9 / 10..max_bytes).contains(&bytes), "{bytes} bytes for a file of {file_size}");
+        node.delete_metric("m2", TimeRange::ALL);
+        assert!(count_and_size(&node, 0).0 < SERIES);
     }
 }
 
@@ -93,24 +100,24 @@ fn power_cut_at_any_point_of_writing_a_day_file_loses_nothing() {
             let mut node = node_with_unsealed_days(1, 300_000);
             if is_rewrite {
                 node.run_maintenance();
-                node.write(build_batch(&[(1, vec![(FIRST_DAY_START + 1, 7)])], None));
-                node.delete("m2", TimeRange::ALL);
-                node.complete_days();
+                node.write_batch(build_batch(&[(1, vec![(FIRST_DAY_START + 1, 7)])], None));
+                node.delete_metric("m2", TimeRange::ALL);
+                node.complete_past_days();
             }
 
-            let before = read_all(&node);
-            node.kv.day_files.fail_after(Some(changes));
+            let before = read_all_samples(&node);
+            node.kv.day_files.fail_after_changes(Some(changes));
             while node.shard.run_maintenance_step(0).is_ok_and(|progress| progress.has_more) {}
             let has_failed = node.kv.day_files().remove("none").is_err();
-            assert_eq!(read_all(&node), before, "after a failure at change {changes}");
+            assert_eq!(read_all_samples(&node), before, "after a failure at change {changes}");
 
             node.crash_and_recover();
-            node.kv.day_files.fail_after(None);
-            assert_eq!(read_all(&node), before, "after a power cut at change {changes}");
+            node.kv.day_files.fail_after_changes(None);
+            assert_eq!(read_all_samples(&node), before, "after a power cut at change {changes}");
 
             node.seal_days();
             assert_eq!(
-                (read_all(&node), node.file_names().len(), node.shard.first_corruption()),
+                (read_all_samples(&node), node.day_file_names().len(), node.shard.first_corruption()),
                 (before, 1, None)
             );
             assert!(node.shard.is_fully_in_day_file(20_000));
@@ -123,58 +130,61 @@ fn power_cut_at_any_point_of_writing_a_day_file_loses_nothing() {
 }
 
 #[test]
-fn a_replaced_file_stays_until_its_record_is_durable_and_its_readers_are_done() {
+fn replaced_day_file_is_kept_until_flush_and_last_reader_finish() {
     let mut node = node_with_day_files(1, 3_600_000);
-    let reader = node.shard.reader();
-    let request = select_request(any_series(), TimeRange::ALL);
+    let reader = node.shard.series_reader();
+    let request = select_request(all_series_matchers(), TimeRange::ALL);
     let mut running = reader.select(&request).unwrap();
 
-    node.delete("m0", TimeRange::ALL);
+    node.delete_metric("m0", TimeRange::ALL);
     node.seal_days();
-    assert_eq!(node.file_names().len(), 2);
+    assert_eq!(node.day_file_names().len(), 2);
 
     let mut data = SeriesData::default();
     assert!(running.next_series(&mut data).unwrap() && data.timestamps.len() == 24);
     drop(running);
 
     node.kv.set_faults(Faults { flush_fails: true, ..Faults::default() });
-    assert!(node.shard.run_maintenance_step(0).is_err() && node.file_names().len() == 2);
+    assert!(node.shard.run_maintenance_step(0).is_err() && node.day_file_names().len() == 2);
     node.kv.set_faults(Faults::default());
     node.run_maintenance();
-    assert_eq!(node.file_names().len(), 1);
+    assert_eq!(node.day_file_names().len(), 1);
 }
 
 #[test]
 fn without_disk_space_a_day_is_sealed_in_pages_and_converted_later() {
     let node = node_with_unsealed_days(2, 3_600_000);
-    let before = read_all(&node);
+    let before = read_all_samples(&node);
     node.shard.compaction.space.available.store(100, Ordering::Relaxed);
     node.run_maintenance();
-    assert_eq!((node.file_names().len(), node.shard.metrics.day_file_failures.get()), (0, 2));
-    assert!(node.shard.days.live_days().is_empty());
+    assert_eq!((node.day_file_names().len(), node.shard.metrics.day_file_failures.get()), (0, 2));
+    assert!(node.shard.days.unsealed_days().is_empty());
     node.shard.compaction.space.available.store(u64::MAX, Ordering::Relaxed);
     (0..1000).for_each(|_| node.run_maintenance());
-    assert_eq!((node.file_names().len(), node.kv.keys(Family::Index).len(), read_all(&node)), (2, 2, before));
+    assert_eq!(
+        (node.day_file_names().len(), node.kv.list_keys(Family::Index).len(), read_all_samples(&node)),
+        (2, 2, before)
+    );
 }
 
 #[test]
 fn deletion_rewrites_only_the_affected_days() {
     let mut node = node_with_day_files(5, 3_600_000);
-    node.write(float_batch([("recent".into(), "a".into(), vec![(node.now, 1.0)])]));
-    node.delete("recent", TimeRange::ALL);
-    node.delete("m1", TimeRange::closed(FIRST_DAY_START + DAY_MS, FIRST_DAY_START + DAY_MS + 1));
-    let before = read_all(&node);
+    node.write_batch(float_batch([("recent".into(), "a".into(), vec![(node.now, 1.0)])]));
+    node.delete_metric("recent", TimeRange::ALL);
+    node.delete_metric("m1", TimeRange::closed(FIRST_DAY_START + DAY_MS, FIRST_DAY_START + DAY_MS + 1));
+    let before = read_all_samples(&node);
     node.shard.flush().unwrap();
-    assert_eq!(node.shard.clean_deleted().unwrap().deletions, 2);
+    assert_eq!(node.shard.purge_deleted_samples().unwrap().deletions, 2);
     assert_eq!(
-        (node.shard.metrics.day_files_written.get(), node.file_names().len(), read_all(&node)),
+        (node.shard.metrics.day_files_written.get(), node.day_file_names().len(), read_all_samples(&node)),
         (6, 5, before)
     );
 }
 
 #[test]
-fn a_cold_query_reads_little_more_than_its_metric_and_is_charged_for_its_samples() {
-    let store = |metrics: std::ops::Range<u64>| {
+fn cold_query_reads_mostly_its_own_metric_and_charges_the_memory_budget() {
+    let node_with_metrics = |metrics: std::ops::Range<u64>| {
         let mut node = Node { now: FIRST_DAY_START + 2 * DAY_MS, ..Node::new() };
         let noise = |seed: u64, row: i64| {
             (xxhash_rust::xxh3::xxh3_64_with_seed(&row.to_le_bytes(), seed) % 999) as f64
@@ -187,7 +197,7 @@ fn a_cold_query_reads_little_more_than_its_metric_and_is_charged_for_its_samples
                     })
                     .collect()
             };
-            node.write(float_batch(
+            node.write_batch(float_batch(
                 metrics.clone().map(|m| (format!("m{m}"), target.to_string(), samples(m * 100 + target))),
             ));
         }
@@ -195,12 +205,12 @@ fn a_cold_query_reads_little_more_than_its_metric_and_is_charged_for_its_samples
         node
     };
 
-    let node = store(0..20);
-    let own_bytes = store(7..8).shard.day_file_bytes();
-    let before = node.kv.day_files.read_bytes();
+    let node = node_with_metrics(0..20);
+    let own_bytes = node_with_metrics(7..8).shard.day_file_bytes();
+    let before = node.kv.day_files.total_bytes_read();
     let mut request = select_request(vec![Matcher::equal("__name__", "m7")], TimeRange::ALL);
     assert_eq!(sample_counts(&node, &request).unwrap().values().sum::<usize>(), 30 * 1440);
-    let read = node.kv.day_files.read_bytes() - before;
+    let read = node.kv.day_files.total_bytes_read() - before;
     assert!(
         read <= 2 * own_bytes && node.shard.day_file_bytes() > 10 * own_bytes,
         "read {read} for {own_bytes}"
@@ -217,28 +227,34 @@ fn a_cold_query_reads_little_more_than_its_metric_and_is_charged_for_its_samples
 }
 
 #[test]
-fn a_repeated_selector_finds_the_series_of_rewritten_files() {
+fn cached_selector_matches_follow_day_file_rewrites() {
     let mut node = node_with_day_files(3, 3_600_000);
-    let found = |node: &Node| {
-        node.shard.reader().series(&select_request(any_series(), TimeRange::ALL), 0).unwrap().len()
+    let count_series = |node: &Node| {
+        node.shard
+            .series_reader()
+            .series(&select_request(all_series_matchers(), TimeRange::ALL), 0)
+            .unwrap()
+            .len()
     };
-    assert_eq!(found(&node), SERIES);
-    node.write(float_batch([("new".into(), "a".into(), vec![(FIRST_DAY_START + DAY_MS, 1.0)])]));
+    assert_eq!(count_series(&node), SERIES);
+
+    node.write_batch(float_batch([("new".into(), "a".into(), vec![(FIRST_DAY_START + DAY_MS, 1.0)])]));
     for _ in 0..2 {
-        node.commit_if_any(node.shard.plan_evict(i64::MAX, usize::MAX, node.now));
+        node.commit_unless_empty(node.shard.plan_evict_idle(i64::MAX, usize::MAX, node.now));
         node.seal_days();
     }
-    assert_eq!((found(&node), node.shard.state.read().head.series.len()), (SERIES + 1, 0));
-    node.delete("m0", TimeRange::ALL);
-    assert_eq!(found(&node), SERIES);
+    assert_eq!((count_series(&node), node.shard.state.read().head.series.len()), (SERIES + 1, 0));
+
+    node.delete_metric("m0", TimeRange::ALL);
+    assert_eq!(count_series(&node), SERIES);
 }
 
-/// Transfers the state, stopping after `limit` pieces of day files. Returns the offsets of those
-/// pieces.
+/// Transfers a shard snapshot between two replicas, stopping after `limit` pieces of day files.
+/// Returns the file offsets of the pieces sent.
 fn transfer_snapshot(from: &Node, to: &Node, dir: &std::path::Path, limit: usize) -> Vec<u64> {
     let mut incoming = IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap();
     let mut offsets = Vec::new();
-    to.shard.stage_day_files(&mut incoming).unwrap();
+    to.shard.stage_local_day_files(&mut incoming).unwrap();
     let exported =
         from.shard.export_snapshot(&incoming.staged_hashes().into_iter().collect(), &mut |piece| {
             if let Piece::File(_, offset, _) = Piece::decode(&piece).unwrap() {
@@ -252,7 +268,10 @@ fn transfer_snapshot(from: &Node, to: &Node, dir: &std::path::Path, limit: usize
     if incoming.is_complete() {
         to.shard.install_snapshot(ReplicaId(1), &incoming).unwrap();
         to.run_maintenance();
-        assert_eq!((to.file_names(), read_all(to)), (from.file_names(), read_all(from)));
+        assert_eq!(
+            (to.day_file_names(), read_all_samples(to)),
+            (from.day_file_names(), read_all_samples(from))
+        );
     }
     offsets
 }
@@ -262,8 +281,8 @@ fn a_returning_replica_fetches_only_the_days_that_changed() {
     let mut leader = node_with_day_files(30, 3_600_000);
     let mut follower = leader.new_follower();
     follower.seal_days();
-    leader.write(build_batch(&[(1, vec![(FIRST_DAY_START + 1, 7)])], None));
-    leader.delete("m2", TimeRange::closed(FIRST_DAY_START + 9 * DAY_MS, FIRST_DAY_START + 9 * DAY_MS));
+    leader.write_batch(build_batch(&[(1, vec![(FIRST_DAY_START + 1, 7)])], None));
+    leader.delete_metric("m2", TimeRange::closed(FIRST_DAY_START + 9 * DAY_MS, FIRST_DAY_START + 9 * DAY_MS));
     leader.seal_days();
     assert_eq!(
         transfer_snapshot(&leader, &follower, tempfile::tempdir().unwrap().path(), usize::MAX),
@@ -278,7 +297,7 @@ fn an_interrupted_transfer_continues_within_a_file() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(transfer_snapshot(&leader, &new, dir.path(), 1), [0]);
     assert_eq!(transfer_snapshot(&leader, &new, dir.path(), usize::MAX), [1 << 20]);
-    assert_eq!(new.file_names().len(), 1);
+    assert_eq!(new.day_file_names().len(), 1);
 }
 
 fn scrub_day(node: &Node) -> Result<(), StorageError> {
@@ -290,16 +309,18 @@ fn scrub_day(node: &Node) -> Result<(), StorageError> {
 }
 
 #[test]
-fn every_flipped_byte_is_found_and_none_is_read_or_sent() {
+fn any_corrupt_day_file_byte_is_detected_and_never_served_or_exported() {
     let mut node = node_with_day_files(1, 6 * 3_600_000);
     node.kv.flush().unwrap();
-    let name = node.file_names().remove(0);
+    let name = node.day_file_names().remove(0);
 
     for offset in 0..node.shard.day_file_bytes() as usize {
         node.kv.day_files.corrupt_file(&name, |bytes| bytes[offset] ^= 4);
         node.crash_and_recover();
         assert_eq!(
-            read_samples(&*node.shard.reader(), any_series(), TimeRange::ALL).unwrap_err().code,
+            read_samples(&*node.shard.series_reader(), all_series_matchers(), TimeRange::ALL)
+                .unwrap_err()
+                .code,
             Code::Corrupt
         );
         assert!(node.shard.first_corruption().unwrap().contains(&name));
@@ -318,20 +339,25 @@ fn every_flipped_byte_is_found_and_none_is_read_or_sent() {
 }
 
 #[test]
-fn a_salvage_keeps_the_intact_series_and_files_whose_record_is_lost() {
+fn salvage_keeps_intact_series_and_day_files_with_a_corrupt_record() {
     let mut node = node_with_day_files(2, 60_000);
     node.kv.flush().unwrap();
-    node.kv.day_files.corrupt_file(&node.file_names()[0], |bytes| bytes[50_000] ^= 1);
-    MemoryKv::corrupt_value(&node.kv, Family::Index, &crate::shard::file_key(20_001, ShardId(3)), |record| {
-        record[9] ^= 1
-    });
+    node.kv.day_files.corrupt_file(&node.day_file_names()[0], |bytes| bytes[50_000] ^= 1);
+    MemoryKv::corrupt_value(
+        &node.kv,
+        Family::Index,
+        &crate::shard::day_file_key(20_001, ShardId(3)),
+        |record| record[9] ^= 1,
+    );
+
     let report = salvage_kv(&*node.kv, true).unwrap();
     assert!(
         report.corrupt.len() == 2 && report.corrupt[1].reason.ends_with("1 of its series are lost"),
         "{report:?}"
     );
+
     node.crash_and_recover();
     node.run_maintenance();
-    assert_eq!(read_all(&node).values().map(Vec::len).sum::<usize>(), (2 * SERIES - 1) * 1440);
+    assert_eq!(read_all_samples(&node).values().map(Vec::len).sum::<usize>(), (2 * SERIES - 1) * 1440);
     assert_eq!(salvage_kv(&*node.kv, true).unwrap().corrupt, []);
 }

@@ -1,4 +1,5 @@
-//! Running totals of deltas: retries, reordering, several senders, failover.
+//! Tests of converting OTLP delta points to cumulative totals: retries, reordering, several
+//! senders, failover.
 
 use model::Code;
 use model::seam::{DeltaOrigin, RejectReason};
@@ -35,13 +36,13 @@ fn delta_batch(points: &[(i64, u32)]) -> ShardBatch {
     out
 }
 
-/// Returns the deltas of `worker` as a current node routes them. Each point is a start and an end
-/// in ms after `START`, and an amount.
+/// Returns a batch of delta points from `worker`, tagged with their origin as the current version's
+/// router does. Each point is `(start, end, amount)`, with times in ms after `START`.
 fn worker_delta_batch(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
     let mut out = delta_batch(&points.iter().map(|(_, _, amount)| (0, *amount)).collect::<Vec<_>>());
     for (position, (start, end, _)) in points.iter().enumerate() {
         let point = (worker + 1) << 20 | *end as u64;
-        let origin = DeltaOrigin::new(START + start, START + end, point).pack();
+        let origin = DeltaOrigin::new(START + start, START + end, point).to_start_timestamp();
         (out.samples[position].timestamp, out.starts[position]) = (START + end, origin);
         (out.histograms[position].0, out.histogram_starts[position]) = (START + end, origin);
     }
@@ -50,14 +51,14 @@ fn worker_delta_batch(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
 
 fn stored_series(node: &Node, i: usize) -> SeriesData {
     let request = select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
-    let reader = node.shard.reader();
+    let reader = node.shard.series_reader();
     let mut data = SeriesData::default();
     assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
     data
 }
 
-/// Returns each stored total with its time in ms after `START`. Asserts that the floats and the
-/// histograms agree.
+/// Returns each stored cumulative total with its time in ms after `START`. Asserts that the float
+/// series and the histogram series have the same totals.
 fn stored_totals(node: &Node) -> Vec<(i64, f64)> {
     let floats = stored_series(node, 0);
     let histograms = stored_series(node, 1);
@@ -76,9 +77,9 @@ fn reported_totals(report: &ShardReport) -> Vec<f64> {
 #[test]
 fn deltas_are_added_once_across_retries_and_a_failover() {
     let mut node = Node::new();
-    assert_eq!(reported_totals(&node.write(delta_batch(&[(20, 2), (10, 1)]))), [0.0, 1.0, 3.0]);
+    assert_eq!(reported_totals(&node.write_batch(delta_batch(&[(20, 2), (10, 1)]))), [0.0, 1.0, 3.0]);
     node.crash_and_recover();
-    let retry = node.write(delta_batch(&[(20, 2), (10, 1), (30, 4), (30, 4)]));
+    let retry = node.write_batch(delta_batch(&[(20, 2), (10, 1), (30, 4), (30, 4)]));
     assert_eq!((reported_totals(&retry), retry.rejected.len()), (vec![1.0, 3.0, 7.0], 0));
     assert_eq!(stored_totals(&node), [(9000, 0.0), (10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]);
 }
@@ -86,19 +87,19 @@ fn deltas_are_added_once_across_retries_and_a_failover() {
 #[test]
 fn an_out_of_order_delta_is_added_after_the_newest_sample() {
     let (kv, store) = memory_store(StoreConfig::default());
-    let mut node = Node::in_store(&kv, &store, 0);
-    node.write(delta_batch(&[(20, 2), (40, 8)]));
+    let mut node = Node::with_store(&kv, &store, 0);
+    node.write_batch(delta_batch(&[(20, 2), (40, 8)]));
     for _retry in 0..2 {
-        assert!(node.write(delta_batch(&[(10, 1), (30, 4)])).rejected.is_empty());
+        assert!(node.write_batch(delta_batch(&[(10, 1), (30, 4)])).rejected.is_empty());
         assert_eq!(
             stored_totals(&node),
             [(10_000, 0.0), (19_000, 0.0), (20_000, 2.0), (30_000, 2.0), (40_000, 10.0), (40_001, 15.0)]
         );
     }
-    assert!(store.order_warnings().is_empty());
+    assert!(store.out_of_order_warnings().is_empty());
 
     store.set_out_of_order_window(Some(0));
-    assert_eq!(node.write(delta_batch(&[(35, 1)])).rejected, [(RejectReason::OutOfOrder, 2)].into());
+    assert_eq!(node.write_batch(delta_batch(&[(35, 1)])).rejected, [(RejectReason::OutOfOrder, 2)].into());
     assert_eq!(stored_totals(&node).last(), Some(&(40_001, 15.0)));
 }
 
@@ -107,7 +108,7 @@ fn deltas_with_the_same_timestamp_are_all_counted() {
     let mut node = Node::new();
     for _retry in 0..2 {
         for (worker, amount) in [(0, 1), (1, 1), (0, 5)] {
-            assert!(node.write(worker_delta_batch(worker, &[(0, 1000, amount)])).rejected.is_empty());
+            assert!(node.write_batch(worker_delta_batch(worker, &[(0, 1000, amount)])).rejected.is_empty());
         }
         assert_eq!(stored_totals(&node), [(0, 0.0), (1000, 1.0), (1001, 2.0), (1002, 7.0)]);
         node.crash_and_recover();
@@ -115,17 +116,17 @@ fn deltas_with_the_same_timestamp_are_all_counted() {
 }
 
 #[test]
-fn a_second_worker_with_the_same_resource_and_milliseconds_is_no_retry_after_a_failover() {
+fn identical_delta_from_second_worker_is_not_taken_for_a_retry_after_failover() {
     let mut node = Node::new();
-    node.write(worker_delta_batch(0, &[(0, 1000, 1)]));
+    node.write_batch(worker_delta_batch(0, &[(0, 1000, 1)]));
     let first = worker_delta_batch(0, &[(1000, 2000, 1)]);
     let mut second = first.clone();
-    let origin = DeltaOrigin::new(START + 1000, START + 2000, 77).pack();
+    let origin = DeltaOrigin::new(START + 1000, START + 2000, 77).to_start_timestamp();
     (second.starts[0], second.histogram_starts[0]) = (origin, origin);
 
     for _retry in 0..2 {
         for batch in [&first, &second, &first, &second] {
-            assert!(node.write(batch.clone()).rejected.is_empty());
+            assert!(node.write_batch(batch.clone()).rejected.is_empty());
             node.crash_and_recover();
         }
         assert_eq!(stored_totals(&node), [(0, 0.0), (1000, 1.0), (2000, 2.0), (2001, 3.0)]);
@@ -134,33 +135,35 @@ fn a_second_worker_with_the_same_resource_and_milliseconds_is_no_retry_after_a_f
 }
 
 #[test]
-fn a_delta_without_a_free_millisecond_is_rejected() {
+fn delta_is_rejected_when_all_nearby_timestamps_are_taken() {
     let mut node = Node::new();
-    node.write(worker_delta_batch(0, &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>()));
-    let report = node.write(worker_delta_batch(1, &[(0, 1, 1), (0, 2, 1)]));
+    node.write_batch(worker_delta_batch(0, &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>()));
+    let report = node.write_batch(worker_delta_batch(1, &[(0, 1, 1), (0, 2, 1)]));
     assert_eq!(report.rejected, [(RejectReason::DuplicateTimestamp, 2)].into());
     assert_eq!(stored_totals(&node).last(), Some(&(1001, 1001.0)));
 }
 
 #[test]
-fn the_zero_is_at_most_a_minute_before_the_first_delta() {
+fn initial_zero_sample_is_at_most_a_minute_before_the_first_delta() {
     for (start, zero_at) in [(-5000, -5000), (-600_000, -60_000), (-START, -60_000), (0, -60_000)] {
         let mut node = Node::new();
-        node.write(worker_delta_batch(0, &[(start, 0, 50)]));
+        node.write_batch(worker_delta_batch(0, &[(start, 0, 50)]));
         assert_eq!(stored_totals(&node), [(zero_at, 0.0), (0, 50.0)]);
     }
 }
 
 #[test]
-fn a_retry_is_recognised_across_versions() {
-    // An older leader has stored this total, without a receipt.
+fn retried_delta_is_deduplicated_across_versions() {
+    // A leader of an older version has stored this total without recording which delta it came
+    // from.
     let mut node = Node::new();
-    node.write(ShardBatch { is_delta: false, ..delta_batch(&[(10, 3)]) });
-    node.write(worker_delta_batch(0, &[(9000, 10_000, 3)]));
-    // These deltas arrive through an older node and through a current one, in both orders.
-    node.write(delta_batch(&[(20, 1)]));
-    node.write(worker_delta_batch(0, &[(19_000, 20_000, 1), (29_000, 30_000, 1)]));
-    node.write(delta_batch(&[(30, 1)]));
+    node.write_batch(ShardBatch { is_delta: false, ..delta_batch(&[(10, 3)]) });
+    node.write_batch(worker_delta_batch(0, &[(9000, 10_000, 3)]));
+    // Each of these deltas arrives twice, through a node of an older version and one of the current
+    // version, in both orders.
+    node.write_batch(delta_batch(&[(20, 1)]));
+    node.write_batch(worker_delta_batch(0, &[(19_000, 20_000, 1), (29_000, 30_000, 1)]));
+    node.write_batch(delta_batch(&[(30, 1)]));
     assert_eq!(stored_totals(&node), [(10_000, 3.0), (20_000, 4.0), (30_000, 5.0)]);
 }
 
@@ -170,47 +173,48 @@ fn delta_waits_for_the_in_flight_total_that_it_builds_on() {
     for second in [10, 30] {
         let first = Arc::new(delta_batch(&[(second, 1)]));
         let next = Arc::new(delta_batch(&[(second + 10, 1)]));
-        let plan = node.shard.plan(&[first, Arc::clone(&next)], node.now);
-        let pipelined = node.shard.plan(std::slice::from_ref(&next), node.now);
+        let plan = node.shard.plan_entry(&[first, Arc::clone(&next)], node.now);
+        let pipelined = node.shard.plan_entry(std::slice::from_ref(&next), node.now);
         for verdict in [&plan.verdicts[1], &pipelined.verdicts[0]] {
             assert!(
                 matches!(verdict, PlannedBatch::Rejected(ShardWriteError::Failed(f)) if f.code == Code::Unavailable)
             );
         }
-        node.commit(plan.entry);
-        node.write((*next).clone());
+        node.commit_entry(plan.entry);
+        node.write_batch((*next).clone());
     }
 
-    // An entry that is lost with its leader is not part of the total.
-    assert!(!node.shard.plan(&[Arc::new(delta_batch(&[(50, 100)]))], node.now).entry.is_empty());
+    // A delta whose log entry is lost in a leader crash is not added to the total.
+    assert!(!node.shard.plan_entry(&[Arc::new(delta_batch(&[(50, 100)]))], node.now).entry.is_empty());
     node.crash_and_recover();
-    node.write(delta_batch(&[(60, 1)]));
+    node.write_batch(delta_batch(&[(60, 1)]));
     assert_eq!(stored_totals(&node).last(), Some(&(60_000, 5.0)));
 }
 
 #[test]
-fn a_total_restarts_after_a_staleness_marker() {
+fn delta_total_restarts_after_a_staleness_marker() {
     let mut node = Node::new();
-    node.write(delta_batch(&[(10, 5)]));
-    node.write(build_batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
-    assert_eq!(reported_totals(&node.write(delta_batch(&[(20, 1)]))), [0.0, 1.0]);
+    node.write_batch(delta_batch(&[(10, 5)]));
+    node.write_batch(build_batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
+    assert_eq!(reported_totals(&node.write_batch(delta_batch(&[(20, 1)]))), [0.0, 1.0]);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// The seconds cross midnight and fill several tiles.
+    /// The generated timestamps cross midnight and fill several tiles.
     #[test]
-    fn total_is_correct_for_any_order_of_requests_and_retries(
+    fn delta_total_is_correct_for_any_order_of_requests_and_retries(
         requests in prop::collection::vec((prop::collection::vec(0..90_i64, 1..6), 0..8_u8), 1..60),
     ) {
         let amount = |second: i64| (second * 7 % 11) as u32;
         let mut node = Node::new();
         let mut sent = BTreeMap::new();
         for (number, (seconds, event)) in (0..).zip(requests) {
-            // Time advances, so that both new and old deltas occur.
+            // Timestamps grow with the request number but are scattered, so that both in-order and
+            // out-of-order deltas occur.
             let points: Vec<_> = seconds.iter().map(|s| s / 8 + number * 2 - s % 3 * 20).map(|s| (s, amount(s.abs()))).collect();
-            prop_assert!(node.write(delta_batch(&points)).rejected.is_empty());
+            prop_assert!(node.write_batch(delta_batch(&points)).rejected.is_empty());
             sent.extend(points);
             match event {
                 0 => node.crash_and_recover(),
@@ -246,7 +250,7 @@ proptest! {
             let worker = worker % workers.len();
             let first = (number / 3).saturating_sub(delay * delay / 12);
             let points = &workers[worker][first..first + length];
-            prop_assert!(node.write(worker_delta_batch(worker as u64, points)).rejected.is_empty());
+            prop_assert!(node.write_batch(worker_delta_batch(worker as u64, points)).rejected.is_empty());
             sent.extend(points.iter().map(|(_, end, amount)| ((worker, *end), *amount)));
             let totals: Vec<f64> = stored_totals(&node).into_iter().map(|(_, total)| total).collect();
             prop_assert!(totals[0] == 0.0 && totals.is_sorted(), "{totals:?}");

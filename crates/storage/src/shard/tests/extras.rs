@@ -1,4 +1,5 @@
-//! Data other than floats: histograms, start timestamps, exemplars, metadata.
+//! Tests of storing data other than float samples: histograms, start timestamps, exemplars and
+//! metadata.
 
 use std::sync::Arc;
 
@@ -8,15 +9,15 @@ use model::{Exemplar, Histogram, Labels, LogIndex, MetricKind, MetricMetadata, T
 
 use super::*;
 
-/// A case that the model cannot express: one batch has a histogram and a float for the same series
-/// and timestamp. The float is kept.
+/// One batch has a histogram and a float for the same series and timestamp, and the float is kept.
+/// The randomized tests' reference model cannot express this case.
 #[test]
 fn float_wins_over_histogram_at_the_same_timestamp_in_a_batch() {
     let mut node = Node::new();
-    let report = node.write(build_batch(&[(0, vec![(START, HISTOGRAM | 8), (START, 5)])], None));
+    let report = node.write_batch(build_batch(&[(0, vec![(START, HISTOGRAM | 8), (START, 5)])], None));
     assert_eq!((report.written.samples, report.written.histograms), (1, 0));
     assert_eq!(report.rejected.get(&RejectReason::DuplicateTimestamp), Some(&1));
-    assert_eq!(node.read(any_series(), TimeRange::ALL)[&series_labels(0)], [(START, 5)]);
+    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL)[&series_labels(0)], [(START, 5)]);
 }
 
 /// Successive counter histograms take little space in the log, and a repeated start timestamp takes
@@ -44,7 +45,7 @@ fn histograms_are_encoded_against_the_previous_one() {
         request.histogram_starts = vec![START - 5_000];
         request.starts = vec![START - 7_000];
         request.ends = vec![(0, 1), (1, 1)];
-        let report = node.write(request);
+        let report = node.write_batch(request);
         assert_eq!((report.written.samples, report.written.histograms), (1, 1));
     }
 
@@ -54,7 +55,7 @@ fn histograms_are_encoded_against_the_previous_one() {
 
     let mut data = SeriesData::default();
     for _ in 0..2 {
-        let reader = node.shard.reader();
+        let reader = node.shard.series_reader();
         let request = select_request(vec![Matcher::equal("__name__", "m1")], TimeRange::ALL);
         assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
         assert_eq!((data.histograms.len(), &data.starts), (200, &vec![START - 5_000; 200]));
@@ -64,7 +65,7 @@ fn histograms_are_encoded_against_the_previous_one() {
             assert!(histogram.is_bitwise_equal(&Histogram { reset_hint: hint, ..histogram_at(k as u64) }));
         }
 
-        // The reset hint does not depend on where the range begins.
+        // A histogram's counter reset hint does not depend on where the queried range begins.
         for first in 1..200 {
             let range = TimeRange { after: START + (first - 1) * 1000, until: i64::MAX };
             let narrow = select_request(vec![Matcher::equal("__name__", "m1")], range);
@@ -97,7 +98,7 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
         0,
         vec![(0, exemplar(5, "a")), (1, exemplar(6, "b")), (0, exemplar(7, "c")), (2, exemplar(7, "d"))],
     );
-    let report = node.write(first_batch.clone());
+    let report = node.write_batch(first_batch.clone());
     assert_eq!((report.written.samples, report.written.exemplars), (2, 3));
     assert_eq!(
         report.rejected.get(&RejectReason::ExemplarWithoutSeries),
@@ -106,7 +107,7 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
     );
 
     let entries = node.log.len();
-    let report = node.write(first_batch);
+    let report = node.write_batch(first_batch);
     assert_eq!(
         (report.written.samples, report.written.exemplars),
         (2, 3),
@@ -118,14 +119,16 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
     let mut separate =
         build_batch(&[(20, vec![]), (20, vec![(START, 1)]), (21, vec![(START, 1)]), (21, vec![])], None);
     separate.exemplars = vec![(0, exemplar(0, "f")), (3, exemplar(0, "g"))];
-    assert_eq!(node.write(separate).written.exemplars, 2);
+    assert_eq!(node.write_batch(separate).written.exemplars, 2);
 
-    let report = node.write(batch_with_exemplars(1, vec![(0, exemplar(6, "late")), (0, exemplar(8, "e"))]));
+    let report =
+        node.write_batch(batch_with_exemplars(1, vec![(0, exemplar(6, "late")), (0, exemplar(8, "e"))]));
     assert_eq!(report.written.exemplars, 1);
     assert_eq!(report.rejected.get(&RejectReason::OutOfOrderExemplar), Some(&1));
 
     let query_exemplars = |node: &Node, range| -> Vec<(Labels, Vec<(i64, String)>)> {
-        let found = node.shard.reader().exemplars(&select_request(any_series(), range)).unwrap();
+        let found =
+            node.shard.series_reader().exemplars(&select_request(all_series_matchers(), range)).unwrap();
         found
             .into_iter()
             .map(|s| {
@@ -153,13 +156,13 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
     node.crash_and_recover();
     assert_eq!(query_exemplars(&node, TimeRange::ALL), expected, "restored from the database");
 
-    let report = node.write(batch_with_exemplars(2, vec![(0, exemplar(8, "e"))]));
+    let report = node.write_batch(batch_with_exemplars(2, vec![(0, exemplar(8, "e"))]));
     assert_eq!(report.written.exemplars, 1);
     assert_eq!(query_exemplars(&node, TimeRange::ALL), expected);
 
     let other = Node::new();
     for (index, entry) in (0..).zip(&node.log) {
-        other.shard.apply(LogIndex(index), entry, b"m").unwrap();
+        other.shard.apply_entry(LogIndex(index), entry, b"m").unwrap();
     }
     assert_eq!(other.shard.state_hash(), node.shard.state_hash());
     assert_eq!(query_exemplars(&other, TimeRange::ALL), expected);
@@ -177,20 +180,20 @@ fn metadata_survives_crashes() {
 
     let mut request = build_batch(&[], None);
     request.metadata = vec![item("a", "one"), item("b", "two")];
-    node.write(request.clone());
+    node.write_batch(request.clone());
     let entries = node.log.len();
-    node.write(request);
+    node.write_batch(request);
     assert_eq!(node.log.len(), entries, "known metadata is not proposed again");
 
     node.shard.flush().unwrap();
     let mut request = build_batch(&[], None);
     request.metadata = vec![item("a", "three")];
-    node.write(request);
+    node.write_batch(request);
     node.crash_and_recover();
     node.shard.flush().unwrap();
     node.crash_and_recover();
 
-    let reader = node.shard.reader();
+    let reader = node.shard.series_reader();
     let tenant = TenantId::anonymous();
     assert_eq!(
         reader.metadata(&tenant, None).unwrap(),

@@ -5,7 +5,7 @@ use model::seam::{Fence, FencingToken, RejectReason, ScrapeMark};
 
 use super::*;
 
-/// Returns a scrape of target 9 that contains only series 0, sent by the owner in `epoch`.
+/// Returns a scrape batch with one series, whose fencing token has the ownership `epoch`.
 fn scrape_batch(timestamp: i64, epoch: u64) -> ShardBatch {
     let mark = ScrapeMark { target: 9, timestamp };
     let token = Some(FencingToken { bucket: 70, epoch, due: timestamp });
@@ -19,18 +19,22 @@ fn is_fenced(report: &ShardReport) -> bool {
 #[test]
 fn former_owner_is_fenced_from_the_handover_time_on() {
     let mut node = Node::new();
-    assert_eq!(node.write(scrape_batch(START, 1)).written.samples, 1);
+    assert_eq!(node.write_batch(scrape_batch(START, 1)).written.samples, 1);
     let fence = Fence { buckets: vec![69, 70], epoch: 2, from: START + 10 };
     let entry = node.shard.plan_fence(&fence, START);
-    assert!(is_fenced(&node.write(scrape_batch(START + 10, 1))), "the fence holds even before it is applied");
-    node.commit(entry);
+    assert!(
+        is_fenced(&node.write_batch(scrape_batch(START + 10, 1))),
+        "the fence holds even before it is applied"
+    );
+    node.commit_entry(entry);
     assert!(node.shard.plan_fence(&fence, START).is_empty(), "the fence already exists");
 
     for round in 0..3 {
         let timestamp = START + 20 + round * 10;
-        assert!(is_fenced(&node.write(scrape_batch(timestamp, 1))));
-        assert!(!is_fenced(&node.write(scrape_batch(timestamp, 2))));
-        // The fence is restored first from the log, then from the database, then from both.
+        assert!(is_fenced(&node.write_batch(scrape_batch(timestamp, 1))));
+        assert!(!is_fenced(&node.write_batch(scrape_batch(timestamp, 2))));
+        // The restarts restore the fence first from the log, then from the database, then from
+        // both.
         if round == 1 {
             node.shard.flush().unwrap();
         }
@@ -38,15 +42,19 @@ fn former_owner_is_fenced_from_the_handover_time_on() {
     }
 
     assert_eq!(
-        node.write(scrape_batch(START + 5, 1)).written.samples,
+        node.write_batch(scrape_batch(START + 5, 1)).written.samples,
         1,
         "a scrape due before the handover is accepted"
     );
     let mut without_token = scrape_batch(START + 60, 0);
     without_token.token = None;
-    assert_eq!(node.write(without_token).written.samples, 1, "a scrape without a fencing token is accepted");
+    assert_eq!(
+        node.write_batch(without_token).written.samples,
+        1,
+        "a scrape without a fencing token is accepted"
+    );
 
-    let stored = node.read(any_series(), TimeRange::ALL);
+    let stored = node.query_samples(all_series_matchers(), TimeRange::ALL);
     let timestamps: Vec<i64> =
         stored[&series_labels(0)].iter().map(|(timestamp, _)| timestamp - START).collect();
     assert_eq!(timestamps, [0, 5, 20, 30, 40, 60]);

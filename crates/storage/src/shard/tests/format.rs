@@ -7,51 +7,55 @@ use super::*;
 use crate::entry::{self, Entry};
 use crate::page::example::example_bytes;
 
-/// Returns a small shard with two scrapes of a target that has two series.
-fn small_node() -> Node {
+/// Returns a test replica that has flushed two scrapes of a target with two series.
+fn node_with_two_scrapes() -> Node {
     let mut node = Node::new();
     for k in 0..2 {
         node.now = START + k * 15_000;
         let mark = ScrapeMark { target: 9, timestamp: node.now };
         let series =
             [(0, vec![(node.now, (3.0 + k as f64).to_bits())]), (1, vec![(node.now, 0.5f64.to_bits())])];
-        node.write(build_batch(&series, Some(mark)));
+        node.write_batch(build_batch(&series, Some(mark)));
     }
     node.shard.flush().unwrap();
     node
 }
 
-fn check_examples(examples: &[(&str, &[u8])]) {
-    let mut wrong = String::new();
+fn assert_matches_format_examples(examples: &[(&str, &[u8])]) {
+    let mut mismatches = String::new();
     for (name, found) in examples {
         if example_bytes(name) != *found {
             let hex: Vec<String> = found.iter().map(|b| format!("{b:02x}")).collect();
             let lines: Vec<String> = hex.chunks(16).map(|line| line.join(" ")).collect();
-            wrong += &format!("EXAMPLE {name}\n{}\n", lines.join("\n"));
+            mismatches += &format!("EXAMPLE {name}\n{}\n", lines.join("\n"));
         }
     }
-    assert!(wrong.is_empty(), "these are now:\n{wrong}");
+    assert!(
+        mismatches.is_empty(),
+        "the encoding differs from FORMAT.md; the actual bytes are:\n{mismatches}"
+    );
 }
 
-/// Returns the small shard, extended by a histogram with a start timestamp and an exemplar.
-fn node_with_extras() -> Node {
-    let mut node = small_node();
+/// Returns the replica of `node_with_two_scrapes` after also writing a histogram with a start
+/// timestamp and an exemplar.
+fn node_with_histogram_and_exemplar() -> Node {
+    let mut node = node_with_two_scrapes();
     node.now = START + 30_000;
     let mut request = build_batch(&[(0, vec![(node.now, HISTOGRAM | 8)])], None);
     let labels = Labels::from_pairs([("id", "a")]).unwrap();
     request.exemplars = vec![(0, Exemplar { labels, value: 1.0, timestamp: node.now })];
-    node.write(request);
+    node.write_batch(request);
     node.shard.flush().unwrap();
     node
 }
 
 #[test]
 fn log_entries_match_the_format_examples() {
-    let node = node_with_extras();
+    let node = node_with_histogram_and_exemplar();
     let matchers = vec![Matcher::equal("__name__", "m1")];
     let range = TimeRange::closed(START, START + 1);
     let delete = node.shard.plan_delete(&TenantId::anonymous(), &[matchers], range, START + 20_000).unwrap();
-    check_examples(&[
+    assert_matches_format_examples(&[
         ("shard write entry", &node.log[0]),
         ("shard write entry, the second", &node.log[1]),
         ("shard write entry, the third", &node.log[2]),
@@ -64,14 +68,14 @@ fn log_entries_match_the_format_examples() {
 
 #[test]
 fn state_records_match_the_format_examples() {
-    let node = small_node();
-    let later = node_with_extras();
+    let node = node_with_two_scrapes();
+    let later = node_with_histogram_and_exemplar();
     let exemplar = later.kv.get(Family::State, &[&[0, 0, 0, 3, 6][..], &[0; 12]].concat()).unwrap().unwrap();
     let value = |kind: u8, rest: &[u8]| {
         let key = [&[0, 0, 0, 3, kind][..], rest].concat();
         node.kv.get(Family::State, &key).unwrap().unwrap()
     };
-    check_examples(&[
+    assert_matches_format_examples(&[
         ("mark record", &value(0, &[])),
         ("source record", &value(1, &[0, 0, 0, 0])),
         ("series record", &value(2, &[0, 0, 0, 0, 0, 0, 0, 1])),
@@ -81,21 +85,25 @@ fn state_records_match_the_format_examples() {
     open_shard(&node.kv).unwrap();
 }
 
-/// Older data directories key exemplars by their position in a ring. Such exemplars are read, and
-/// moved by the next flush.
+/// Older data directories key exemplars by their position in a ring buffer. Such exemplars are
+/// still read, and the next flush moves them to the current keys.
 #[test]
 fn legacy_exemplar_keys_are_migrated() {
     use crate::kv::Batch;
-    let mut node = node_with_extras();
+    let mut node = node_with_histogram_and_exemplar();
     let query_exemplars = |node: &Node| {
-        let found = node.shard.reader().exemplars(&select_request(any_series(), TimeRange::ALL)).unwrap();
+        let found = node
+            .shard
+            .series_reader()
+            .exemplars(&select_request(all_series_matchers(), TimeRange::ALL))
+            .unwrap();
         found.into_iter().map(|s| (s.labels, s.exemplars)).collect::<Vec<_>>()
     };
     let before = query_exemplars(&node);
     assert_eq!(before.len(), 1);
 
     let keys = |node: &Node| -> Vec<Vec<u8>> {
-        node.kv.keys(Family::State).into_iter().filter(|key| key[4] == 6).collect()
+        node.kv.list_keys(Family::State).into_iter().filter(|key| key[4] == 6).collect()
     };
     let new_key = keys(&node).remove(0);
     let old_key = [&new_key[..9], &[0, 0, 0, 0]].concat();

@@ -1,4 +1,5 @@
-//! Out-of-order samples: the time window, staleness markers, interleaving, and waiting for a flush.
+//! Tests of out-of-order samples: the out-of-order window, staleness markers, interleaved senders,
+//! and waiting for a flush.
 
 use model::Code;
 use model::seam::RejectReason;
@@ -7,209 +8,239 @@ use super::*;
 
 const MINUTE: i64 = 60_000;
 
-fn leader_with_window(window_ms: Option<i64>) -> (Arc<Store>, Node) {
+fn leader_with_out_of_order_window(window_ms: Option<i64>) -> (Arc<Store>, Node) {
     let (kv, store) =
         memory_store(StoreConfig { out_of_order_window_ms: window_ms, ..StoreConfig::default() });
-    let node = Node::in_store(&kv, &store, 0);
+    let node = Node::with_store(&kv, &store, 0);
     (store, node)
 }
 
-/// Returns a batch of series `i` with `value` at these seconds after `START`.
-fn batch_at(i: usize, value: u64, seconds: impl IntoIterator<Item = i64>) -> ShardBatch {
+/// Returns a batch in which test series `i` has `value` at each of `seconds`, counted from `START`.
+fn batch_at_seconds(i: usize, value: u64, seconds: impl IntoIterator<Item = i64>) -> ShardBatch {
     build_batch(&[(i, seconds.into_iter().map(|second| (START + second * 1000, value)).collect())], None)
 }
 
-fn rejected_out_of_order(report: &ShardReport) -> u64 {
+fn count_out_of_order_rejections(report: &ShardReport) -> u64 {
     assert!(report.rejected.keys().all(|reason| *reason == RejectReason::OutOfOrder), "{report:?}");
     report.rejected.values().sum()
 }
 
 /// Returns the seconds after `START` at which series `i` has samples or staleness markers.
-fn stored_seconds(node: &Node, i: usize) -> Vec<i64> {
+fn stored_sample_seconds(node: &Node, i: usize) -> Vec<i64> {
     let request = select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
-    let reader = node.shard.reader();
+    let reader = node.shard.series_reader();
     let mut data = SeriesData::default();
     assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
     data.timestamps.iter().map(|timestamp| (timestamp - START) / 1000).collect()
 }
 
-fn warning_counts(store: &Store) -> Vec<(&'static str, u64)> {
-    store.order_warnings().iter().map(|warning| (warning.reason, warning.samples)).collect()
+fn order_warning_counts(store: &Store) -> Vec<(&'static str, u64)> {
+    store.out_of_order_warnings().iter().map(|warning| (warning.reason, warning.samples)).collect()
 }
 
-fn must_wait(verdict: &PlannedBatch) -> bool {
+fn is_rejected_as_unavailable(verdict: &PlannedBatch) -> bool {
     matches!(verdict, PlannedBatch::Rejected(ShardWriteError::Failed(failure)) if failure.code == Code::Unavailable)
 }
 
 #[test]
 fn zero_window_rejects_out_of_order_samples_and_accepts_retries() {
     for value in [1, HISTOGRAM | 4] {
-        let (store, mut node) = leader_with_window(Some(0));
-        let all_samples = || batch_at(0, value, (0..100).map(|k| k * 15));
-        assert_eq!(rejected_out_of_order(&node.write(all_samples())), 0);
+        let (store, mut node) = leader_with_out_of_order_window(Some(0));
+        let all_samples = || batch_at_seconds(0, value, (0..100).map(|k| k * 15));
+        assert_eq!(count_out_of_order_rejections(&node.write_batch(all_samples())), 0);
         node.shard.flush().unwrap();
-        let retry = node.write(all_samples());
+        let retry = node.write_batch(all_samples());
         assert_eq!(
-            (retry.written.samples + retry.written.histograms, rejected_out_of_order(&retry)),
+            (retry.written.samples + retry.written.histograms, count_out_of_order_rejections(&retry)),
             (100, 0)
         );
-        assert_eq!(rejected_out_of_order(&node.write(batch_at(0, value, [7, 1484, 1500, 1499]))), 3);
-        assert_eq!(stored_seconds(&node, 0).len(), 101);
-        assert_eq!(rejected_out_of_order(&node.write(batch_at(1, value, [-9000]))), 0, "old, but in order");
+        assert_eq!(
+            count_out_of_order_rejections(&node.write_batch(batch_at_seconds(
+                0,
+                value,
+                [7, 1484, 1500, 1499]
+            ))),
+            3
+        );
+        assert_eq!(stored_sample_seconds(&node, 0).len(), 101);
+        assert_eq!(
+            count_out_of_order_rejections(&node.write_batch(batch_at_seconds(1, value, [-9000]))),
+            0,
+            "old, but in order"
+        );
         let twice = build_batch(&[(2, vec![(START + 9, value)]), (2, vec![(START, value)])], None);
-        assert_eq!(rejected_out_of_order(&node.write(twice)), 1, "a new series listed twice in a batch");
+        assert_eq!(
+            count_out_of_order_rejections(&node.write_batch(twice)),
+            1,
+            "a new series listed twice in a batch"
+        );
 
         assert_eq!(
-            rejected_out_of_order(
-                &node.write(ShardBatch { ignores_window: true, ..batch_at(0, value, [7]) })
+            count_out_of_order_rejections(
+                &node.write_batch(ShardBatch { ignores_window: true, ..batch_at_seconds(0, value, [7]) })
             ),
             0
         );
         store.set_out_of_order_window(None);
-        assert_eq!(rejected_out_of_order(&node.write(batch_at(0, value, [8]))), 0);
-        assert_eq!(stored_seconds(&node, 0)[..4], [0, 7, 8, 15]);
+        assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, value, [8]))), 0);
+        assert_eq!(stored_sample_seconds(&node, 0)[..4], [0, 7, 8, 15]);
     }
 }
 
 #[test]
-fn the_window_ends_at_the_newest_sample_of_the_tenant() {
-    let (store, mut node) = leader_with_window(Some(10 * MINUTE));
-    node.write(batch_at(0, 1, [1000]));
+fn out_of_order_window_is_relative_to_the_tenants_newest_sample() {
+    let (store, mut node) = leader_with_out_of_order_window(Some(10 * MINUTE));
+    node.write_batch(batch_at_seconds(0, 1, [1000]));
     assert_eq!(
-        node.write(batch_at(0, 1, [400, 399])).rejections,
+        node.write_batch(batch_at_seconds(0, 1, [400, 399])).rejections,
         [(0, START + 399_000, RejectReason::OutOfOrder)]
     );
-    let mut other_shard = Node::in_store(&node.kv, &store, 1);
-    other_shard.write(ShardBatch { tenant: Some(TenantId::new("other").unwrap()), ..batch_at(1, 1, [9000]) });
-    other_shard.write(batch_at(1, 1, [1500]));
-    assert_eq!(rejected_out_of_order(&node.write(batch_at(0, 1, [899, 900]))), 1);
-    assert_eq!(stored_seconds(&node, 0), [400, 900, 1000]);
+
+    let mut other_shard = Node::with_store(&node.kv, &store, 1);
+    other_shard.write_batch(ShardBatch {
+        tenant: Some(TenantId::new("other").unwrap()),
+        ..batch_at_seconds(1, 1, [9000])
+    });
+    other_shard.write_batch(batch_at_seconds(1, 1, [1500]));
+    assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 1, [899, 900]))), 1);
+    assert_eq!(stored_sample_seconds(&node, 0), [400, 900, 1000]);
 }
 
 #[test]
 fn batch_that_depends_on_an_entry_in_flight_waits_for_it() {
-    let (_store, mut node) = leader_with_window(Some(0));
-    node.write(batch_at(0, 1, [0]));
-    let first = Arc::new(batch_at(0, 1, [10, 20]));
-    let other_sender = Arc::new(batch_at(0, 2, [15]));
-    let in_flight = node.shard.plan(&[Arc::clone(&first), Arc::clone(&other_sender)], node.now);
-    assert!(must_wait(&in_flight.verdicts[1]));
-    let retry = node.shard.plan(&[Arc::clone(&first)], node.now);
-    assert!(must_wait(&retry.verdicts[0]) && retry.entry.is_empty());
-    node.commit(in_flight.entry);
-    assert_eq!(rejected_out_of_order(&node.write((*first).clone())), 0);
-    assert_eq!(rejected_out_of_order(&node.write((*other_sender).clone())), 1);
-    assert_eq!(stored_seconds(&node, 0), [0, 10, 20]);
+    let (_store, mut node) = leader_with_out_of_order_window(Some(0));
+    node.write_batch(batch_at_seconds(0, 1, [0]));
+    let first = Arc::new(batch_at_seconds(0, 1, [10, 20]));
+    let other_sender = Arc::new(batch_at_seconds(0, 2, [15]));
+
+    let in_flight = node.shard.plan_entry(&[Arc::clone(&first), Arc::clone(&other_sender)], node.now);
+    assert!(is_rejected_as_unavailable(&in_flight.verdicts[1]));
+    let retry = node.shard.plan_entry(&[Arc::clone(&first)], node.now);
+    assert!(is_rejected_as_unavailable(&retry.verdicts[0]) && retry.entry.is_empty());
+
+    node.commit_entry(in_flight.entry);
+    assert_eq!(count_out_of_order_rejections(&node.write_batch((*first).clone())), 0);
+    assert_eq!(count_out_of_order_rejections(&node.write_batch((*other_sender).clone())), 1);
+    assert_eq!(stored_sample_seconds(&node, 0), [0, 10, 20]);
 }
 
 #[test]
 fn staleness_marker_does_not_end_a_series_that_has_continued() {
-    let (store, mut node) = leader_with_window(None);
+    let (store, mut node) = leader_with_out_of_order_window(None);
     let stale_histogram = |second: i64| ShardBatch {
         histograms: vec![(START + second * 1000, Arc::new(Histogram::stale_marker()))],
-        ..batch_at(1, HISTOGRAM, [second])
+        ..batch_at_seconds(1, HISTOGRAM, [second])
     };
     let scrapes = || (0..100).map(|k| k * 15);
-    node.write(batch_at(0, 1, scrapes()));
-    node.write(batch_at(1, HISTOGRAM | 4, scrapes()));
+    node.write_batch(batch_at_seconds(0, 1, scrapes()));
+    node.write_batch(batch_at_seconds(1, HISTOGRAM | 4, scrapes()));
 
-    // The markers fall just before midnight, in a sealed page and in the open tile. The second
-    // round repeats this after a flush.
+    // The staleness markers fall just before midnight, in a sealed page and in the open tile. The
+    // second round repeats the writes after a flush.
     for _ in 0..2 {
         for second in [29, 100, 1480] {
-            let marker = node.write(batch_at(0, STALE_NAN_BITS, [second]));
-            assert_eq!((marker.written.samples, rejected_out_of_order(&marker)), (1, 0));
-            assert_eq!(node.write(stale_histogram(second)).written.histograms, 1);
+            let marker = node.write_batch(batch_at_seconds(0, STALE_NAN_BITS, [second]));
+            assert_eq!((marker.written.samples, count_out_of_order_rejections(&marker)), (1, 0));
+            assert_eq!(node.write_batch(stale_histogram(second)).written.histograms, 1);
         }
         node.shard.flush().unwrap();
     }
     assert_eq!(
-        [stored_seconds(&node, 0), stored_seconds(&node, 1)],
+        [stored_sample_seconds(&node, 0), stored_sample_seconds(&node, 1)],
         [(); 2].map(|()| scrapes().collect::<Vec<_>>())
     );
-    assert_eq!(warning_counts(&store), [("late_staleness_marker", 12)]);
+    assert_eq!(order_warning_counts(&store), [("late_staleness_marker", 12)]);
 
-    // The sample that continues the series is still in flight, or in the same batch.
-    let in_flight = node.shard.plan(&[Arc::new(batch_at(0, 1, [1600]))], node.now);
-    assert!(node.shard.plan(&[Arc::new(batch_at(0, STALE_NAN_BITS, [1550]))], node.now).entry.is_empty());
-    node.commit(in_flight.entry);
-    node.write(build_batch(&[(2, vec![(START + 50_000, 1)]), (2, vec![(START, STALE_NAN_BITS)])], None));
-    assert_eq!(stored_seconds(&node, 2), [50]);
+    // The staleness marker is also dropped if the newer sample is still uncommitted, or in the same
+    // batch.
+    let in_flight = node.shard.plan_entry(&[Arc::new(batch_at_seconds(0, 1, [1600]))], node.now);
+    assert!(
+        node.shard
+            .plan_entry(&[Arc::new(batch_at_seconds(0, STALE_NAN_BITS, [1550]))], node.now)
+            .entry
+            .is_empty()
+    );
+    node.commit_entry(in_flight.entry);
+    node.write_batch(build_batch(
+        &[(2, vec![(START + 50_000, 1)]), (2, vec![(START, STALE_NAN_BITS)])],
+        None,
+    ));
+    assert_eq!(stored_sample_seconds(&node, 2), [50]);
 
-    // A marker generated by the shard, for a target that ended before the series continued from
-    // another sender.
+    // The shard generates a staleness marker when the series vanishes from a scrape, but drops it
+    // because another sender has already written a newer sample.
     let scrape = |series: &[_], timestamp| build_batch(series, Some(ScrapeMark { target: 1, timestamp }));
-    node.write(scrape(&[(3, vec![(START, 1)])], START));
-    node.write(batch_at(3, 1, [110]));
-    node.write(scrape(&[], START + MINUTE));
-    assert_eq!(stored_seconds(&node, 3), [0, 110]);
+    node.write_batch(scrape(&[(3, vec![(START, 1)])], START));
+    node.write_batch(batch_at_seconds(3, 1, [110]));
+    node.write_batch(scrape(&[], START + MINUTE));
+    assert_eq!(stored_sample_seconds(&node, 3), [0, 110]);
 }
 
 #[test]
-fn a_backfill_keeps_its_staleness_markers_and_does_not_interleave() {
-    let (store, mut node) = leader_with_window(None);
-    node.write(batch_at(0, 1, [3600]));
+fn backfill_keeps_staleness_markers_and_causes_no_interleaving_warning() {
+    let (store, mut node) = leader_with_out_of_order_window(None);
+    node.write_batch(batch_at_seconds(0, 1, [3600]));
     for past in [
-        batch_at(0, 1, [0, 15]),
-        batch_at(0, STALE_NAN_BITS, [30]),
-        batch_at(0, 1, [60, 3570]),
-        batch_at(0, 1, [3585]),
+        batch_at_seconds(0, 1, [0, 15]),
+        batch_at_seconds(0, STALE_NAN_BITS, [30]),
+        batch_at_seconds(0, 1, [60, 3570]),
+        batch_at_seconds(0, 1, [3585]),
     ] {
-        node.write(past);
+        node.write_batch(past);
         node.shard.flush().unwrap();
     }
-    assert_eq!(stored_seconds(&node, 0), [0, 15, 30, 60, 3570, 3585, 3600]);
-    assert_eq!(warning_counts(&store), []);
+    assert_eq!(stored_sample_seconds(&node, 0), [0, 15, 30, 60, 3570, 3585, 3600]);
+    assert_eq!(order_warning_counts(&store), []);
 }
 
 #[test]
 fn samples_of_a_second_sender_are_reported_as_interleaved() {
-    let (store, mut node) = leader_with_window(None);
-    node.write(batch_at(0, 1, (0..100).map(|k| k * 15)));
-    node.write(batch_at(0, 1, [15, 30]));
-    assert_eq!(warning_counts(&store), [], "a retry is not interleaved");
+    let (store, mut node) = leader_with_out_of_order_window(None);
+    node.write_batch(batch_at_seconds(0, 1, (0..100).map(|k| k * 15)));
+    node.write_batch(batch_at_seconds(0, 1, [15, 30]));
+    assert_eq!(order_warning_counts(&store), [], "a retry is not interleaved");
     node.shard.flush().unwrap();
-    assert_eq!(rejected_out_of_order(&node.write(batch_at(0, 2, [16, 31, 1471]))), 0);
-    assert_eq!(warning_counts(&store), [("interleaved", 3)]);
+    assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 2, [16, 31, 1471]))), 0);
+    assert_eq!(order_warning_counts(&store), [("interleaved", 3)]);
     let example = format!(r#"sample at {} of m0{{instance="h:1", job="a"}}"#, START + 16_000);
-    assert_eq!(store.order_warnings()[0].example, example);
+    assert_eq!(store.out_of_order_warnings()[0].example, example);
 }
 
 #[test]
 fn excess_out_of_order_samples_wait_for_a_flush_and_none_is_rejected() {
     let (kv, store) = memory_store(StoreConfig { max_out_of_order_samples: 10, ..StoreConfig::default() });
-    let mut node = Node::in_store(&kv, &store, 0);
-    node.write(batch_at(0, 1, [1000]));
+    let mut node = Node::with_store(&kv, &store, 0);
+    node.write_batch(batch_at_seconds(0, 1, [1000]));
     assert!(!node.shard.flush_stats().is_urgent);
-    assert_eq!(rejected_out_of_order(&node.write(batch_at(0, 1, 0..15))), 0);
+    assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 1, 0..15))), 0);
     assert!(node.shard.flush_stats().is_urgent);
 
     for value in [1, HISTOGRAM | 4] {
-        let plan = node.shard.plan(&[Arc::new(batch_at(0, value, [1001, 15]))], node.now);
-        assert!(must_wait(&plan.verdicts[0]) && plan.entry.is_empty());
+        let plan = node.shard.plan_entry(&[Arc::new(batch_at_seconds(0, value, [1001, 15]))], node.now);
+        assert!(is_rejected_as_unavailable(&plan.verdicts[0]) && plan.entry.is_empty());
     }
     assert_eq!(
-        rejected_out_of_order(&node.write(batch_at(0, 1, [14, 1001]))),
+        count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 1, [14, 1001]))),
         0,
         "neither sample needs out-of-order capacity"
     );
 
     node.shard.flush().unwrap();
-    assert_eq!(rejected_out_of_order(&node.write(batch_at(0, 1, [15]))), 0);
-    assert_eq!(stored_seconds(&node, 0).len(), 18);
+    assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 1, [15]))), 0);
+    assert_eq!(stored_sample_seconds(&node, 0).len(), 18);
 }
 
 #[test]
-fn two_endpoints_of_one_target_may_interleave_their_scrape_reports() {
+fn interleaved_up_samples_of_one_instance_cause_no_warning() {
     for (name, is_scrape, expected) in [("up", true, 0), ("up", false, 0), ("scrape_errors_total", true, 1)] {
-        let (store, mut node) = leader_with_window(None);
+        let (store, mut node) = leader_with_out_of_order_window(None);
         for (target, second) in [(1, 0), (1, 5), (2, 3)] {
-            let mut batch = batch_at(0, 1, [second]);
+            let mut batch = batch_at_seconds(0, 1, [second]);
             let ShardSeries::New { labels, .. } = &mut batch.series[0] else { unreachable!() };
             *labels = Labels::from_pairs([("__name__", name), ("instance", "h:1"), ("job", "a")]).unwrap();
             batch.scrape = is_scrape.then_some(ScrapeMark { target, timestamp: START + second * 1000 });
-            assert_eq!(node.write(batch).written.samples, 1);
+            assert_eq!(node.write_batch(batch).written.samples, 1);
         }
-        assert_eq!(store.order_warnings().len(), expected, "{name}, scraped: {is_scrape}");
+        assert_eq!(store.out_of_order_warnings().len(), expected, "{name}, scraped: {is_scrape}");
     }
 }

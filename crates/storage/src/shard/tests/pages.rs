@@ -7,7 +7,7 @@ const ROWS: i64 = 32;
 /// The number of series of the test source.
 const SOURCE_SERIES: usize = 5;
 
-fn row_time(row: i64) -> i64 {
+fn row_timestamp(row: i64) -> i64 {
     START + 60_000 + row * 1000
 }
 
@@ -16,31 +16,35 @@ fn row_value(series: usize, row: i64) -> u64 {
 }
 
 fn write_row(node: &mut Node, row: i64) -> ShardReport {
-    let series: Vec<_> = (0..SOURCE_SERIES).map(|i| (i, vec![(row_time(row), row_value(i, row))])).collect();
-    node.write(build_batch(&series, None))
+    let series: Vec<_> =
+        (0..SOURCE_SERIES).map(|i| (i, vec![(row_timestamp(row), row_value(i, row))])).collect();
+    node.write_batch(build_batch(&series, None))
 }
 
-/// Returns a node with stored pages that are not compacted, and one row in memory.
+/// Returns a test replica with many small, uncompacted pages in the database and one row in memory.
 fn node_with_small_pages() -> Node {
     let mut node = Node::new();
-    node.now = row_time(PAGES * ROWS);
+    node.now = row_timestamp(PAGES * ROWS);
     for row in 0..=PAGES * ROWS {
         write_row(&mut node, row);
     }
     node.shard.flush().unwrap();
-    assert_eq!(node.kv.keys(Family::Pages).len() as i64, PAGES);
+    assert_eq!(node.kv.list_keys(Family::Pages).len() as i64, PAGES);
     node
 }
 
-/// Checks the samples of a series in `rows`, and returns the number of keys that were read for
-/// them.
+/// Reads `rows` of a series, asserts that the samples are correct, and returns the number of
+/// database keys that the read visited.
 fn count_keys_read(node: &Node, series: usize, rows: std::ops::RangeInclusive<i64>) -> u64 {
     let before = node.kv.visited_keys();
     let name = Matcher::new("__name__", MatchOp::Equal, format!("m{series}")).unwrap();
-    let found = node.read(vec![name], TimeRange::closed(row_time(*rows.start()), row_time(*rows.end())));
+    let found = node.query_samples(
+        vec![name],
+        TimeRange::closed(row_timestamp(*rows.start()), row_timestamp(*rows.end())),
+    );
     assert_eq!(
         found[&series_labels(series)],
-        rows.map(|row| (row_time(row), row_value(series, row))).collect::<Vec<_>>()
+        rows.map(|row| (row_timestamp(row), row_value(series, row))).collect::<Vec<_>>()
     );
     node.kv.visited_keys() - before
 }
@@ -48,7 +52,7 @@ fn count_keys_read(node: &Node, series: usize, rows: std::ops::RangeInclusive<i6
 #[test]
 fn apply_hands_closed_tiles_to_the_sealer_thread_unless_it_lags() {
     let mut node = Node::new();
-    node.now = row_time(ROWS);
+    node.now = row_timestamp(ROWS);
     node.shard.seal_on_this_thread();
     let closed = |node: &Node| node.shard.state.read().head.closed_queue.len();
     let mut rows = 0..=PAGES * ROWS;
@@ -60,7 +64,8 @@ fn apply_hands_closed_tiles_to_the_sealer_thread_unless_it_lags() {
     };
 
     let row = until_closed(&mut node).unwrap();
-    // `park` returns at once, because apply has unparked this thread.
+    // `park` returns at once, because applying the entry that closed the tile has unparked this
+    // thread.
     std::thread::park();
     assert_eq!(count_keys_read(&node, 0, 0..=row), 0);
     node.shard.seal_on_this_thread();
@@ -72,7 +77,7 @@ fn apply_hands_closed_tiles_to_the_sealer_thread_unless_it_lags() {
 }
 
 #[test]
-fn a_short_range_reads_its_own_pages_and_not_the_whole_day() {
+fn short_range_query_reads_only_overlapping_pages() {
     let node = node_with_small_pages();
     let end = PAGES * ROWS;
     assert_eq!(count_keys_read(&node, 0, end..=end), 0);
@@ -94,9 +99,9 @@ fn lookup_of_resent_samples_starts_at_their_page() {
     assert_eq!(node.kv.visited_keys() - before, 1);
     let newer_first: Vec<_> = (0..SOURCE_SERIES)
         .zip((0..PAGES * ROWS).step_by(100).collect::<Vec<_>>().into_iter().rev())
-        .map(|(i, row)| (i, vec![(row_time(row), row_value(i, row))]))
+        .map(|(i, row)| (i, vec![(row_timestamp(row), row_value(i, row))]))
         .collect();
-    node.write(build_batch(&newer_first, None));
+    node.write_batch(build_batch(&newer_first, None));
     assert_eq!(node.log.len(), entries, "all resent samples were found");
 }
 
@@ -110,15 +115,18 @@ fn pages_are_found_after_restart_compaction_and_out_of_order_samples() {
         PAGES as u64,
         "page spans are unknown after a restart"
     );
+
     node.shard.run_maintenance_step(u64::MAX).unwrap();
-    assert_eq!(node.kv.keys(Family::Pages).len(), 3);
+    assert_eq!(node.kv.list_keys(Family::Pages).len(), 3);
     assert_eq!(count_keys_read(&node, 0, end - 200..=end), 1);
-    node.write(build_batch(&[(0, vec![(row_time(7) + 1, row_value(0, 0))])], None));
+
+    node.write_batch(build_batch(&[(0, vec![(row_timestamp(7) + 1, row_value(0, 0))])], None));
     node.shard.flush().unwrap();
-    let found = node.read(any_series(), TimeRange::closed(row_time(7), row_time(7) + 1));
+    let found =
+        node.query_samples(all_series_matchers(), TimeRange::closed(row_timestamp(7), row_timestamp(7) + 1));
     assert_eq!(
         found[&series_labels(0)],
-        [(row_time(7), row_value(0, 7)), (row_time(7) + 1, row_value(0, 0))]
+        [(row_timestamp(7), row_value(0, 7)), (row_timestamp(7) + 1, row_value(0, 0))]
     );
 }
 

@@ -1,4 +1,5 @@
-//! HA pairs: coverage, failover, and two simulated senders under faults.
+//! Tests of deduplicating HA pairs of Prometheus replicas: when the standby's samples are
+//! acknowledged, failover, and two simulated senders under faults.
 
 use std::collections::VecDeque;
 
@@ -15,8 +16,8 @@ fn counter_labels(name: &str) -> Labels {
     Labels::from_pairs([("__name__", name), ("instance", "h:1"), ("job", "a")]).unwrap()
 }
 
-/// Returns a batch from `replica` with one entry for each sample, as Prometheus sends them. Times
-/// are ms after `START`.
+/// Returns a batch from the HA `replica` that lists the series again for each sample, as Prometheus
+/// does. Timestamps are in ms after `START`.
 fn replica_batch(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
     let series: Vec<_> = samples.iter().map(|(_, at, bits)| (0, vec![(START + at, *bits)])).collect();
     let mut batch = build_batch(&series, None);
@@ -29,10 +30,11 @@ fn replica_batch(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
 }
 
 impl Node {
-    /// Sends samples that arrive at `now`. Returns whether they are acknowledged.
+    /// Writes samples from the HA `replica` that arrive at `now` (ms after `START`). Returns
+    /// whether the write is acknowledged.
     fn send_samples(&mut self, replica: &str, now: i64, samples: &[(&str, i64, u64)]) -> bool {
         self.now = START + now;
-        match self.try_write(replica_batch(replica, samples)) {
+        match self.try_write_batch(replica_batch(replica, samples)) {
             Ok(report) => {
                 assert!(report.rejected.is_empty(), "{report:?}");
                 assert_eq!(report.written.samples + report.written.histograms, samples.len() as u64);
@@ -43,20 +45,25 @@ impl Node {
         }
     }
 
-    /// Sends a sample of `x_total`, whose value is its time; times are in seconds.
-    fn send_scrape(&mut self, replica: &str, now: i64, at: i64) -> bool {
-        self.send_samples(replica, now * SECOND, &[("x_total", at * SECOND, (at as f64).to_bits())])
+    /// Writes one sample of `x_total` from the HA `replica`, with `timestamp` as its value,
+    /// arriving at `now`. Both times are in seconds. Returns whether the write is acknowledged.
+    fn send_scrape(&mut self, replica: &str, now: i64, timestamp: i64) -> bool {
+        self.send_samples(
+            replica,
+            now * SECOND,
+            &[("x_total", timestamp * SECOND, (timestamp as f64).to_bits())],
+        )
     }
 
     fn stored_samples(&self, name: &str) -> Vec<(i64, f64)> {
         let request = select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
-        let reader = self.shard.reader();
+        let reader = self.shard.series_reader();
         let mut data = SeriesData::default();
         assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
         data.timestamps.iter().map(|at| at - START).zip(data.values).collect()
     }
 
-    fn stored_seconds(&self, name: &str) -> Vec<i64> {
+    fn stored_sample_seconds(&self, name: &str) -> Vec<i64> {
         self.stored_samples(name).iter().map(|(at, _)| at / SECOND).collect()
     }
 
@@ -66,12 +73,13 @@ impl Node {
     }
 
     fn active_replica(&self) -> Option<String> {
-        self.shard.ha_pairs(self.now).remove(0).active
+        self.shard.ha_pair_statuses(self.now).remove(0).active
     }
 }
 
-/// Returns a node to which replica `a` has written at 0, 15, 30 and 45 s, and `b` 7 s after each.
-fn steady_pair() -> Node {
+/// Returns a test node to which HA replica `a` has written at 0, 15, 30 and 45 s, and replica `b` 7
+/// s after each of those.
+fn node_with_steady_ha_pair() -> Node {
     let mut node = Node::new();
     for at in [0, 15, 30, 45] {
         assert!(node.send_scrape("a", at, at) && node.send_scrape("b", at + 7, at + 7));
@@ -80,21 +88,25 @@ fn steady_pair() -> Node {
 }
 
 #[test]
-fn a_standby_waits_until_it_is_covered_and_is_not_logged() {
-    let mut node = steady_pair();
+fn standby_sample_is_acked_after_the_active_replica_writes_and_is_not_stored() {
+    let mut node = node_with_steady_ha_pair();
     let entries = node.log.len();
     assert_eq!(entries, 4);
     assert!(!node.send_scrape("b", 67, 67));
     assert!(node.send_scrape("a", 69, 60) && node.send_scrape("b", 69, 67));
-    assert_eq!((node.stored_seconds("x_total"), node.log.len()), (vec![0, 15, 30, 45, 60], entries + 1));
+    assert_eq!(
+        (node.stored_sample_seconds("x_total"), node.log.len()),
+        (vec![0, 15, 30, 45, 60], entries + 1)
+    );
 }
 
 #[test]
-fn an_uncommitted_sample_covers_nothing() {
-    let node = steady_pair();
+fn standby_sample_is_not_acked_while_the_active_sample_is_uncommitted() {
+    let node = node_with_steady_ha_pair();
     let sample =
         |replica, at| Arc::new(replica_batch(replica, &[("x_total", at * SECOND, (at as f64).to_bits())]));
-    let plan = node.shard.plan(&[sample("a", 60), sample("b", 67), sample("b", 52)], START + 67 * SECOND);
+    let plan =
+        node.shard.plan_entry(&[sample("a", 60), sample("b", 67), sample("b", 52)], START + 67 * SECOND);
     assert!(matches!(
         plan.verdicts[..],
         [
@@ -107,52 +119,52 @@ fn an_uncommitted_sample_covers_nothing() {
 
 #[test]
 fn a_failover_continues_where_the_active_replica_stopped() {
-    let mut node = steady_pair();
+    let mut node = node_with_steady_ha_pair();
     assert!(
         !node.send_scrape("b", 67, 67) && !node.send_scrape("b", 77, 67) && node.send_scrape("b", 78, 67)
     );
     assert!(node.send_scrape("b", 82, 82));
     // The formerly active replica sends its backlog.
     assert!(node.send_scrape("a", 90, 60) && node.send_scrape("a", 90, 75) && node.send_scrape("a", 90, 90));
-    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82]);
-    let failover = node.shard.ha_pairs(node.now).remove(0).last_failover.unwrap();
+    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 82]);
+    let failover = node.shard.ha_pair_statuses(node.now).remove(0).last_failover.unwrap();
     assert_eq!((failover.at_ms - START, failover.from.as_deref(), &*failover.to), (78_000, Some("a"), "b"));
 }
 
 #[test]
 fn a_delayed_standby_fills_the_gap_once() {
-    let mut node = steady_pair();
+    let mut node = node_with_steady_ha_pair();
     assert!(node.send_scrape("a", 150, 150));
     for (replica, offset) in [("b", 7), ("c", 11), ("b", 7)] {
         for at in (60..150).step_by(15) {
             assert!(node.send_scrape(replica, 151, at + offset));
         }
     }
-    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82, 97, 112, 127, 150]);
+    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 82, 97, 112, 127, 150]);
 }
 
 #[test]
-fn a_new_leader_does_not_fill_a_gap_again() {
+fn new_leader_does_not_refill_a_gap_that_a_standby_filled() {
     for flushes in [false, true] {
-        let mut node = steady_pair();
+        let mut node = node_with_steady_ha_pair();
         assert!(node.send_scrape("a", 90, 90) && node.send_scrape("b", 91, 67));
         if flushes {
             node.shard.flush().unwrap();
         }
         node.begin_new_term();
         assert!(node.send_scrape("c", 92, 71));
-        assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 90]);
+        assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 90]);
     }
 }
 
 #[test]
 fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
-    let mut node = steady_pair();
+    let mut node = node_with_steady_ha_pair();
     node.begin_new_term();
     assert!(node.send_scrape("b", 53, 52) && !node.send_scrape("b", 67, 67));
     assert!(node.send_scrape("a", 68, 60) && node.send_scrape("b", 68, 67));
     assert_eq!(
-        (node.stored_seconds("x_total"), node.active_replica()),
+        (node.stored_sample_seconds("x_total"), node.active_replica()),
         (vec![0, 15, 30, 45, 60], Some("a".into()))
     );
 }
@@ -163,24 +175,24 @@ fn new_leader_does_not_duplicate_the_only_sample_of_a_series() {
     assert!(node.send_scrape("a", 0, 0));
     node.begin_new_term();
     assert!([3, 18, 33].into_iter().all(|at| node.send_scrape("b", at, at)));
-    assert_eq!(node.stored_seconds("x_total"), [0, 18, 33]);
+    assert_eq!(node.stored_sample_seconds("x_total"), [0, 18, 33]);
 }
 
 #[test]
-fn the_standby_writes_a_series_while_only_it_can_scrape_it() {
-    let mut node = steady_pair();
+fn standby_samples_are_stored_while_the_active_replicas_scrapes_fail() {
+    let mut node = node_with_steady_ha_pair();
     assert!(node.send_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
     assert!(node.send_scrape("b", 67, 67) && node.send_scrape("b", 82, 82));
     for at in [90, 105, 120] {
         assert!(node.send_scrape("a", at, at) && node.send_scrape("b", at + 7, at + 7));
     }
-    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82, 105, 120]);
+    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 82, 105, 120]);
     assert_eq!(node.active_replica().as_deref(), Some("a"));
 }
 
 #[test]
 fn a_series_that_the_active_replica_has_abandoned_needs_no_failover() {
-    let mut node = steady_pair();
+    let mut node = node_with_steady_ha_pair();
     for at in [60, 75] {
         assert!(
             node.send_samples("a", at * SECOND, &[("y_total", at * SECOND, 0)])
@@ -189,14 +201,14 @@ fn a_series_that_the_active_replica_has_abandoned_needs_no_failover() {
     }
     assert!(node.send_samples("a", 78_000, &[("z_total", 78_000, 0)]) && node.send_scrape("b", 78, 67));
     assert_eq!(
-        (node.stored_seconds("x_total"), node.active_replica()),
+        (node.stored_sample_seconds("x_total"), node.active_replica()),
         (vec![0, 15, 30, 45, 67], Some("a".into()))
     );
 }
 
 #[test]
 fn a_standby_replaces_an_active_replica_that_lags() {
-    let mut node = steady_pair();
+    let mut node = node_with_steady_ha_pair();
     assert!(
         node.send_scrape("a", 600, 60) && node.send_scrape("b", 601, 67) && node.send_scrape("b", 601, 82)
     );
@@ -204,18 +216,18 @@ fn a_standby_replaces_an_active_replica_that_lags() {
 }
 
 #[test]
-fn histograms_are_deduplicated() {
+fn ha_pair_histograms_are_deduplicated() {
     let mut node = Node::new();
     for at in [0, 15_000, 30_000] {
         assert!(node.send_samples("a", at, &[("h", at, HISTOGRAM | 4)]));
         assert!(node.send_samples("b", at + 7000, &[("h", at + 7000, HISTOGRAM | 4)]));
     }
-    assert_eq!(node.stored_seconds("h"), [0, 15, 30]);
+    assert_eq!(node.stored_sample_seconds("h"), [0, 15, 30]);
 }
 
 #[test]
-fn first_name_wins_when_replicas_wait_for_each_other_in_two_shards() {
-    let mut shard_of_a = steady_pair();
+fn ha_deadlock_across_two_shards_is_resolved_by_replica_name() {
+    let mut shard_of_a = node_with_steady_ha_pair();
     let mut shard_of_b = Node::new();
     assert!([7, 22, 37].into_iter().all(|at| shard_of_b.send_scrape("b", at, at)));
     assert!(!shard_of_a.send_scrape("b", 67, 67) && !shard_of_b.send_scrape("a", 67, 60));
@@ -228,8 +240,8 @@ fn first_name_wins_when_replicas_wait_for_each_other_in_two_shards() {
 }
 
 #[test]
-fn a_series_that_only_the_standby_has_begins_with_its_second_sample() {
-    let mut node = steady_pair();
+fn standby_only_series_is_stored_from_its_second_sample() {
+    let mut node = node_with_steady_ha_pair();
     for at in [60, 75, 90] {
         let standby_time = (at + 7) * SECOND;
         assert!(node.send_scrape("a", at, at));
@@ -241,18 +253,19 @@ fn a_series_that_only_the_standby_has_begins_with_its_second_sample() {
             ));
         }
     }
-    assert_eq!(node.stored_seconds("own"), [82, 97]);
+    assert_eq!(node.stored_sample_seconds("own"), [82, 97]);
 }
 
-/// Simulates a target that exposes `old`, then `new` from `change` on, and `old` again a minute
-/// later. The active replica dies at `death`.
-fn simulate_series_change(change: i64, death: i64) -> Node {
-    let exposed = |at| if (change..change + 60).contains(&at) { "new" } else { "old" };
+/// Simulates an HA pair scraping a target that exposes the metric `old`, then `new` from
+/// `change_at` on, and `old` again a minute later. The active replica stops at `failure_at`. Times
+/// are in seconds.
+fn simulate_series_change(change_at: i64, failure_at: i64) -> Node {
+    let exposed = |at| if (change_at..change_at + 60).contains(&at) { "new" } else { "old" };
     let mut node = Node::new();
     let mut next = [("a", 0), ("b", 7)];
     for now in 0..240 {
         for (replica, at) in
-            next.iter_mut().filter(|(replica, at)| *at <= now && (*replica == "b" || now < death))
+            next.iter_mut().filter(|(replica, at)| *at <= now && (*replica == "b" || now < failure_at))
         {
             let mut scrape = vec![(exposed(*at), *at * SECOND, 0), ("up", *at * SECOND, 0)];
             if exposed(*at - 15) != exposed(*at) {
@@ -268,8 +281,8 @@ fn simulate_series_change(change: i64, death: i64) -> Node {
 
 #[test]
 fn a_series_and_its_successor_are_never_live_together() {
-    // The standby is the first to scrape a change at 50 s, and the active replica the first to
-    // scrape a change at 55 s.
+    // The standby is the first to see a series change at 50 s, and the active replica is the first
+    // to see one at 55 s.
     for (change, death) in
         [50, 55].into_iter().flat_map(|at| [20, 35, 46, 61, 106, 999].map(|death| (at, death)))
     {
@@ -285,19 +298,19 @@ fn a_series_and_its_successor_are_never_live_together() {
 }
 
 #[test]
-fn the_marker_of_a_failed_scrape_of_the_standby_is_never_stored() {
-    let mut node = steady_pair();
+fn staleness_marker_from_a_failed_standby_scrape_is_never_stored() {
+    let mut node = node_with_steady_ha_pair();
     assert!(
         node.send_scrape("a", 60, 60)
             && node.send_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)])
     );
     assert!([75, 90, 105].into_iter().all(|at| node.send_scrape("a", at, at)));
-    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60, 75, 90, 105]);
+    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 60, 75, 90, 105]);
 }
 
 #[test]
 fn retries_of_the_active_replica_do_not_delay_a_failover() {
-    let mut node = steady_pair();
+    let mut node = node_with_steady_ha_pair();
     for now in 67..78 {
         assert!(node.send_scrape("a", now, 45) && !node.send_scrape("b", now, 67));
     }
@@ -305,48 +318,48 @@ fn retries_of_the_active_replica_do_not_delay_a_failover() {
 }
 
 #[test]
-fn the_standby_continues_a_young_series_after_a_leader_change() {
+fn standby_continues_a_new_series_after_a_leader_change() {
     let mut node = Node::new();
     assert!(node.send_scrape("a", 0, 0) && node.send_scrape("b", 3, 3));
     node.begin_new_term();
     assert!(node.send_scrape("a", 10, 10) && node.send_scrape("b", 13, 13));
     assert!(!node.send_scrape("b", 23, 23) && node.send_scrape("b", 34, 23) && node.send_scrape("b", 34, 33));
-    assert_eq!(node.stored_seconds("x_total"), [0, 23, 33]);
+    assert_eq!(node.stored_sample_seconds("x_total"), [0, 23, 33]);
 }
 
-/// Returns [`steady_pair`] after a staleness marker from the active replica at 60 s, sent together
-/// with `others`.
-fn steady_pair_with_marker(others: &[(&str, i64, u64)]) -> Node {
-    let mut node = steady_pair();
+/// Returns [`node_with_steady_ha_pair`] after the active replica has sent a staleness marker at 60
+/// s, in one request with the samples `others`.
+fn ha_pair_with_staleness_marker(others: &[(&str, i64, u64)]) -> Node {
+    let mut node = node_with_steady_ha_pair();
     assert!(node.send_samples("a", 60_000, &[&[("x_total", 60_000, STALE_NAN_BITS)], others].concat()));
     node
 }
 
 #[test]
-fn only_the_marker_of_a_successful_scrape_is_stored_at_once() {
+fn staleness_marker_is_stored_immediately_only_if_the_scrape_succeeded() {
     let one = 1.0_f64.to_bits();
     for (name, bits, is_stored) in
         [("up", 0, false), ("scrape_duration_seconds", one, false), ("up", one, true), ("successor", 0, true)]
     {
-        let mut earlier = steady_pair();
+        let mut earlier = node_with_steady_ha_pair();
         assert!(earlier.send_samples("a", 60_000, &[(name, 60_000, bits)]));
         assert!(earlier.send_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
-        for node in [steady_pair_with_marker(&[(name, 60_000, bits)]), earlier] {
-            assert_eq!(node.stored_seconds("x_total").contains(&60), is_stored, "{name}");
+        for node in [ha_pair_with_staleness_marker(&[(name, 60_000, bits)]), earlier] {
+            assert_eq!(node.stored_sample_seconds("x_total").contains(&60), is_stored, "{name}");
         }
     }
 }
 
 #[test]
 fn deferred_marker_is_stored_once_the_standby_confirms_it_or_stops_writing() {
-    let mut confirmed = steady_pair_with_marker(&[]);
+    let mut confirmed = ha_pair_with_staleness_marker(&[]);
     for _retry in 0..2 {
         assert!(confirmed.send_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
     }
-    let mut alone = steady_pair_with_marker(&[]);
+    let mut alone = ha_pair_with_staleness_marker(&[]);
     assert!([75_000, 90_000].into_iter().all(|at| alone.send_samples("a", at, &[("up", at, 0)])));
     for node in [confirmed, alone] {
-        assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60]);
+        assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 60]);
         assert!(node.stored_samples("x_total")[4].1.is_nan());
     }
 }
@@ -365,7 +378,7 @@ enum Fault {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// One fault in every period, so that some replica scrapes at all times.
+    /// Only one replica is faulty in each period, so the target is scraped at all times.
     #[test]
     fn two_faulty_replicas_yield_one_monotonic_counter(
         interval in prop::sample::select(vec![5 * SECOND, 15 * SECOND, 60 * SECOND]),
@@ -396,7 +409,8 @@ proptest! {
                 if fault == Some(Fault::Killed) {
                     queue.clear();
                 }
-                // As with `batch_send_deadline: 5s`, and at most three samples in a request.
+                // Send every 5 s, like Prometheus with `batch_send_deadline: 5s`, and at most three
+                // samples per request.
                 while fault.is_none() && (second + 2 * number as i64) % 5 == 0 && !queue.is_empty() {
                     let request: Vec<_> = queue.iter().take(3).copied().collect();
                     if !node.send_samples(replica, now, &request) {

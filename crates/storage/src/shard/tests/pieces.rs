@@ -9,19 +9,19 @@ use proptest::prelude::*;
 use super::*;
 use crate::BatchPieces;
 
-/// Writes a batch in entries of about `max` bytes. Returns the report and the size of the largest
-/// entry.
-fn write_in_pieces(node: &mut Node, batch: ShardBatch, max: usize) -> (ShardReport, usize) {
+/// Writes a batch split into log entries of about `max_bytes` each. Returns the write report and
+/// the size of the largest entry.
+fn write_in_pieces(node: &mut Node, batch: ShardBatch, max_bytes: usize) -> (ShardReport, usize) {
     let batch = Arc::new(batch);
     let before = node.log.len();
-    let report = match BatchPieces::split_if_too_large(&batch, max) {
-        None => node.write((*batch).clone()),
+    let report = match BatchPieces::split_if_too_large(&batch, max_bytes) {
+        None => node.write_batch((*batch).clone()),
         Some(mut pieces) => {
             while let Some(piece) = pieces.next() {
-                let report = node.write((*piece).clone());
+                let report = node.write_batch((*piece).clone());
                 pieces.merge_report(report);
             }
-            pieces.finish()
+            pieces.into_report()
         }
     };
     (report, node.log[before..].iter().map(Vec::len).max().unwrap_or(0))
@@ -61,11 +61,11 @@ proptest! {
             let with_known_refs = |node: &mut Node, mut request: ShardBatch| {
                 // Address half of the series by ref, as a router with cached refs does.
                 let labels_only: Vec<_> = series.keys().map(|i| (*i, Vec::new())).collect();
-                let refs = node.write(build_batch(&labels_only, None));
+                let refs = node.write_batch(build_batch(&labels_only, None));
                 for (at, i) in series.keys().enumerate().filter(|(at, _)| by_ref && at % 2 == 0) {
                     if let Some(reference) = refs.refs.get(at).copied().flatten() {
                         request.series[at] = ShardSeries::Known(reference);
-                        request.known_check ^= series_labels(*i).hash128();
+                        request.known_series_checksum ^= series_labels(*i).hash128();
                         request.incarnation = node.incarnation;
                     }
                 }
@@ -74,28 +74,28 @@ proptest! {
 
             let a = with_known_refs(&mut whole, request.clone());
             let b = with_known_refs(&mut split, request);
-            let expected = whole.write(a);
+            let expected = whole.write_batch(a);
             let (report, largest) = write_in_pieces(&mut split, b, max);
             prop_assert!(largest <= max, "{largest} bytes of at most {max}");
             prop_assert_eq!((report.written, &report.rejected), (expected.written, &expected.rejected));
             let are_known = |report: &ShardReport| report.refs.iter().map(Option::is_some).collect::<Vec<_>>();
             prop_assert_eq!(are_known(&report), are_known(&expected));
 
-            let read_all = |node: &Node| node.read(any_series(), TimeRange::ALL);
+            let read_all = |node: &Node| node.query_samples(all_series_matchers(), TimeRange::ALL);
             prop_assert_eq!(read_all(&split), read_all(&whole));
             let exemplars = |node: &Node| {
-                let found = node.shard.reader().exemplars(&select_all_request()).unwrap();
+                let found = node.shard.series_reader().exemplars(&select_all_request()).unwrap();
                 found.into_iter().map(|s| (s.labels, s.exemplars)).collect::<Vec<_>>()
             };
             prop_assert_eq!(exemplars(&split), exemplars(&whole));
-            let metadata = |node: &Node| node.shard.reader().metadata(&TenantId::anonymous(), None).unwrap();
+            let metadata = |node: &Node| node.shard.series_reader().metadata(&TenantId::anonymous(), None).unwrap();
             prop_assert_eq!(metadata(&split), metadata(&whole));
         }
     }
 }
 
 fn select_all_request() -> SelectRequest {
-    select_request(any_series(), TimeRange::ALL)
+    select_request(all_series_matchers(), TimeRange::ALL)
 }
 
 #[test]
@@ -115,11 +115,11 @@ fn scrape_of_known_series_is_not_split_and_oversized_series_is_rejected() {
     let (report, _) = write_in_pieces(&mut node, request, 2000);
     assert_eq!((report.written.samples, report.rejected.get(&RejectReason::LabelLimit)), (2, Some(&1)));
     assert_eq!(report.rejections, [(1, START, RejectReason::LabelLimit)]);
-    assert_eq!(node.read(any_series(), TimeRange::ALL).len(), 2);
+    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL).len(), 2);
 }
 
 #[test]
-fn leader_change_between_pieces_is_retryable_instead_of_unknown_refs() {
+fn leader_change_during_a_split_batch_yields_a_retryable_error() {
     let request = Arc::new(build_batch(&[(0, vec![(START, 1)])], None));
     let pieces = BatchPieces::split_if_too_large(&request, 1).unwrap();
     assert!(
@@ -132,21 +132,24 @@ fn leader_change_between_pieces_is_retryable_instead_of_unknown_refs() {
 #[test]
 fn a_shard_is_loaded_again_after_a_failure() {
     let mut node = Node::new();
-    node.write(build_batch(&[(0, vec![(START, 1)])], None));
+    node.write_batch(build_batch(&[(0, vec![(START, 1)])], None));
     node.shard.flush().unwrap();
-    node.write(build_batch(&[(0, vec![(START + 1, 2)])], None));
+    node.write_batch(build_batch(&[(0, vec![(START + 1, 2)])], None));
     let (last_index, hash) = node.shard.state_hash();
 
     let next = LogIndex(last_index.0 + 1);
-    node.shard.apply(next, b"no entry", b"m").unwrap_err();
-    assert!(node.shard.apply(next, &node.log[0], b"m").is_err(), "nothing is applied any more");
+    node.shard.apply_entry(next, b"no entry", b"m").unwrap_err();
+    assert!(node.shard.apply_entry(next, &node.log[0], b"m").is_err(), "nothing is applied any more");
 
     node.shard.reload(ReplicaId(1)).unwrap();
     let durable = node.shard.durable_mark().0;
     assert_eq!(node.shard.applied_mark().0, durable);
     for index in durable.0 + 1..=last_index.0 {
-        node.shard.apply(LogIndex(index), &node.log[index as usize], b"m").unwrap();
+        node.shard.apply_entry(LogIndex(index), &node.log[index as usize], b"m").unwrap();
     }
     assert_eq!(node.shard.state_hash(), (last_index, hash));
-    assert_eq!(node.read(any_series(), TimeRange::ALL)[&series_labels(0)], [(START, 1), (START + 1, 2)]);
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL)[&series_labels(0)],
+        [(START, 1), (START + 1, 2)]
+    );
 }

@@ -1,4 +1,5 @@
-//! Tests that label calls return only series with undeleted samples in the range, and that ended series leave memory.
+//! Tests that series and label queries return only series with undeleted samples in the range, and
+//! that ended series are evicted from memory.
 
 use std::collections::BTreeSet;
 
@@ -8,16 +9,16 @@ use proptest::prelude::*;
 use super::*;
 use crate::kv::Faults;
 
-/// Checks that the three label calls (series, names, values) agree with the samples that a read
-/// finds.
-fn check_label_calls(node: &Node, range: TimeRange, matchers: &[Matcher]) {
-    let samples = node.read(matchers.to_vec(), range);
+/// Asserts that the series, label name and label value queries agree with the samples that a select
+/// returns.
+fn assert_label_queries_match_samples(node: &Node, range: TimeRange, matchers: &[Matcher]) {
+    let samples = node.query_samples(matchers.to_vec(), range);
     let is_data = |bits: &u64| *bits != STALE_NAN_BITS;
     let with_data = samples.iter().filter(|(_, samples)| samples.iter().any(|(_, bits)| is_data(bits)));
     let expected: BTreeSet<&Labels> = with_data.map(|(labels, _)| labels).collect();
 
     let request = select_request(matchers.to_vec(), range);
-    let reader = node.shard.reader();
+    let reader = node.shard.series_reader();
     let found = reader.series(&request, 0).unwrap();
     assert_eq!(found.iter().collect::<BTreeSet<_>>(), expected, "series in {range:?}");
     assert_eq!(found.len(), expected.len());
@@ -39,7 +40,7 @@ fn delete_series(node: &mut Node, i: usize, range: TimeRange) {
     let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
     let entry = node.shard.plan_delete(&TenantId::anonymous(), &[matchers], range, node.now).unwrap();
     if !entry.is_empty() {
-        node.commit(entry);
+        node.commit_entry(entry);
     }
 }
 
@@ -49,10 +50,10 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
     // Use values for which `build_batch` adds no start timestamps.
     let samples: Vec<_> = (1..=40).map(|k| (START + k, 7)).collect();
     for sample in &samples {
-        node.write(build_batch(&[(0, vec![*sample]), (1, vec![*sample])], None));
+        node.write_batch(build_batch(&[(0, vec![*sample]), (1, vec![*sample])], None));
     }
 
-    let reader = node.shard.reader();
+    let reader = node.shard.series_reader();
     let count = |op, allowance| {
         let request = select_request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
         let read = || {
@@ -73,7 +74,7 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
 
     node.shard.flush().unwrap();
     assert_eq!(count(MatchOp::Equal, 10_000), None, "pages are on the disk");
-    node.read(any_series(), TimeRange::ALL);
+    node.query_samples(all_series_matchers(), TimeRange::ALL);
     assert_eq!(count(MatchOp::Equal, 10_000), Some(80));
     assert_eq!(count(MatchOp::Equal, 400), None, "the read exceeds the allowance");
     assert_eq!(count(MatchOp::Regex, 10_000), None);
@@ -84,21 +85,21 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
     assert_eq!((count(MatchOp::Equal, 10_000), values(40)), (None, None));
 }
 
-/// Between the newest series and the only one with samples lie more series without samples than are
-/// checked in one chunk.
+/// The only series with a sample in the range is the oldest one, and more series than fit in one
+/// chunk of candidates are checked before it.
 #[test]
-fn one_series_among_thousands_is_enough_for_a_value() {
+fn label_value_is_found_if_one_series_among_thousands_has_samples() {
     let mut node = Node::new();
-    node.write(build_batch(&[(10, vec![(START + 1, 7), (START + 5, 7), (START + 9, 7)])], None));
+    node.write_batch(build_batch(&[(10, vec![(START + 1, 7), (START + 5, 7), (START + 9, 7)])], None));
     let ended_or_later = |i: usize| (i, vec![(START + if i.is_multiple_of(2) { 1 } else { 9 }, 7)]);
-    node.write(build_batch(&(11..5000).map(ended_or_later).collect::<Vec<_>>(), None));
+    node.write_batch(build_batch(&(11..5000).map(ended_or_later).collect::<Vec<_>>(), None));
     for (time, jobs) in [(5, vec!["b"]), (6, Vec::new())] {
         let range = TimeRange::closed(START + time, START + time);
         assert_eq!(
-            node.shard.reader().label_values(&select_request(Vec::new(), range), "job", 0).unwrap(),
+            node.shard.series_reader().label_values(&select_request(Vec::new(), range), "job", 0).unwrap(),
             jobs
         );
-        check_label_calls(&node, range, &[Matcher::equal("job", "b")]);
+        assert_label_queries_match_samples(&node, range, &[Matcher::equal("job", "b")]);
     }
 }
 
@@ -106,7 +107,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn label_calls_return_only_series_with_samples(
+    fn label_queries_return_only_series_with_samples(
         steps in prop::collection::vec((0..SERIES, 0i64..200, 0u8..12), 1..60),
         from in -2i64..200,
         len in 0i64..100,
@@ -114,7 +115,8 @@ proptest! {
         let mut node = Node::new();
         let hour = 3_600_000;
         for (i, k, action) in steps {
-            // Never the last minute of a day: a staleness marker alone on a day that ended counts as a sample.
+            // Avoid the last minute of a day: a staleness marker that is a series' only data on a
+            // completed day counts as a sample.
             let timestamp = START + 60_000 + k * hour;
             node.now = node.now.max(timestamp);
             match action {
@@ -122,22 +124,22 @@ proptest! {
                 1 => delete_series(&mut node, i, TimeRange::ALL),
                 2 => drop(node.shard.flush().unwrap()),
                 3 => while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {},
-                4 => drop(node.shard.clean_deleted().unwrap()),
+                4 => drop(node.shard.purge_deleted_samples().unwrap()),
                 5 => {
-                    let entry = node.shard.plan_evict(node.now - 50 * hour, 100, node.now);
+                    let entry = node.shard.plan_evict_idle(node.now - 50 * hour, 100, node.now);
                     if !entry.is_empty() {
-                        node.commit(entry);
+                        node.commit_entry(entry);
                     }
                 }
-                6 => drop(node.write(build_batch(&[(i, vec![(timestamp, 5), (timestamp + 60_000, STALE_NAN_BITS)])], None))),
-                _ => drop(node.write(build_batch(&[(i, vec![(timestamp, k as u64), (timestamp + 60_000, 1)])], None))),
+                6 => drop(node.write_batch(build_batch(&[(i, vec![(timestamp, 5), (timestamp + 60_000, STALE_NAN_BITS)])], None))),
+                _ => drop(node.write_batch(build_batch(&[(i, vec![(timestamp, k as u64), (timestamp + 60_000, 1)])], None))),
             }
         }
 
         let range = TimeRange { after: START + from * hour, until: START + (from + len) * hour };
         for range in [range, TimeRange::ALL] {
-            check_label_calls(&node, range, &[]);
-            check_label_calls(&node, range, &[Matcher::equal("job", "a")]);
+            assert_label_queries_match_samples(&node, range, &[]);
+            assert_label_queries_match_samples(&node, range, &[Matcher::equal("job", "a")]);
         }
     }
 }
@@ -152,16 +154,16 @@ fn series_that_ended_leave_memory_within_the_day() {
         node.now = START + 3_600_000 + k * 15_000;
         let mut listed = all_series(k as u64 + 1, node.now);
         listed.extend((0..5).map(|i| (i, vec![(node.now, 7)])));
-        node.write(build_batch(&listed, None));
+        node.write_batch(build_batch(&listed, None));
     }
-    let original = node.read(any_series(), TimeRange::ALL);
+    let original = node.query_samples(all_series_matchers(), TimeRange::ALL);
     assert_eq!(original.len(), 2005);
 
-    // The other series continue, in sources of the same job.
+    // The five long-lived series keep receiving samples.
     let advance_minutes = |node: &mut Node, minutes: i64| {
         node.now += minutes * 60_000;
         let now = node.now;
-        node.write(build_batch(&(0..5).map(|i| (i, vec![(now, 8)])).collect::<Vec<_>>(), None));
+        node.write_batch(build_batch(&(0..5).map(|i| (i, vec![(now, 8)])).collect::<Vec<_>>(), None));
         node.shard.flush().unwrap();
         while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
     };
@@ -170,15 +172,15 @@ fn series_that_ended_leave_memory_within_the_day() {
     let before = node.shard.memory_bytes();
     let idle = node.now - 600_000;
     while let Some(entry) =
-        Some(node.shard.plan_evict(idle, 1000, node.now)).filter(|entry| !entry.is_empty())
+        Some(node.shard.plan_evict_idle(idle, 1000, node.now)).filter(|entry| !entry.is_empty())
     {
-        node.commit(entry);
+        node.commit_entry(entry);
     }
     let in_head = |node: &Node| node.shard.state.read().head.series.len();
     assert_eq!(in_head(&node), 2005);
 
-    // Series stay in memory while log replay may refer to them. Two flushes later it no longer
-    // does.
+    // Evicted series stay in memory while log replay may refer to them, which ends after two more
+    // flushes.
     advance_minutes(&mut node, 61);
     advance_minutes(&mut node, 1);
     advance_minutes(&mut node, 1);
@@ -186,36 +188,38 @@ fn series_that_ended_leave_memory_within_the_day() {
     assert!(node.shard.memory_bytes() < before * 2 / 3, "{} of {before} bytes", node.shard.memory_bytes());
 
     let read_old_samples = |node: &Node| {
-        let mut found =
-            node.read(any_series(), TimeRange { after: i64::MIN, until: START + 3_600_000 + 60_000 });
+        let mut found = node.query_samples(
+            all_series_matchers(),
+            TimeRange { after: i64::MIN, until: START + 3_600_000 + 60_000 },
+        );
         found.retain(|_, samples| !samples.is_empty());
         found
     };
     assert_eq!(read_old_samples(&node), original);
-    check_label_calls(&node, TimeRange::ALL, &[]);
+    assert_label_queries_match_samples(&node, TimeRange::ALL, &[]);
 
-    // One series comes back and another is deleted. Neither a crash nor the end of the day changes
-    // the result.
+    // One evicted series is written again and another is deleted. Neither a crash nor the end of
+    // the day changes the query result.
     let now = node.now;
-    node.write(build_batch(&[(2500, vec![(now, 9)])], None));
+    node.write_batch(build_batch(&[(2500, vec![(now, 9)])], None));
     delete_series(&mut node, 2600, TimeRange::ALL);
-    let expected = node.read(any_series(), TimeRange::ALL);
+    let expected = node.query_samples(all_series_matchers(), TimeRange::ALL);
     assert_eq!((expected.len(), expected[&series_labels(2500)].len()), (2004, 5));
     node.crash_and_recover();
-    assert_eq!(node.read(any_series(), TimeRange::ALL), expected);
+    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), expected);
 
     node.shard.flush().unwrap();
-    assert_eq!(node.shard.clean_deleted().unwrap().skipped_pages, 0);
+    assert_eq!(node.shard.purge_deleted_samples().unwrap().skipped_pages, 0);
     node.now += 2 * DAY_MS;
     node.advance_clock();
     node.shard.flush().unwrap();
     while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
-    assert_eq!(node.read(any_series(), TimeRange::ALL), expected);
+    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), expected);
 
     node.shard.flush().unwrap();
     node.crash_and_recover();
-    assert_eq!(node.read(any_series(), TimeRange::ALL), expected);
-    check_label_calls(&node, TimeRange::ALL, &[Matcher::equal("job", "b")]);
+    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), expected);
+    assert_label_queries_match_samples(&node, TimeRange::ALL, &[Matcher::equal("job", "b")]);
 }
 
 /// Ended series leave memory within minutes, even if the shard receives no more writes.
@@ -227,20 +231,23 @@ fn ended_series_of_an_idle_shard_leave_memory() {
             node.now = START + 3_600_000 + k * 15_000;
             let now = node.now;
             let value = if k == 4 { STALE_NAN_BITS } else { 7 };
-            node.write(build_batch(&(2000..4000).map(|i| (i, vec![(now, value)])).collect::<Vec<_>>(), None));
+            node.write_batch(build_batch(
+                &(2000..4000).map(|i| (i, vec![(now, value)])).collect::<Vec<_>>(),
+                None,
+            ));
         }
-        let original = node.read(any_series(), TimeRange::ALL);
+        let original = node.query_samples(all_series_matchers(), TimeRange::ALL);
         node.shard.flush().unwrap();
 
         let evict = |node: &mut Node| {
             let mut entries = 0;
             loop {
                 let ended = node.now - 120_000;
-                let entry = node.shard.plan_evict_ended(i64::MIN, ended, 1000, node.now);
+                let entry = node.shard.plan_evict_idle_and_ended(i64::MIN, ended, 1000, node.now);
                 if entry.is_empty() {
                     return entries;
                 }
-                node.commit(entry);
+                node.commit_entry(entry);
                 entries += 1;
             }
         };
@@ -263,9 +270,9 @@ fn ended_series_of_an_idle_shard_leave_memory() {
         assert!(flushed_between || node.shard.flush_stats().sealed_bytes > 2000 << 10, "worth a flush");
         node.shard.flush().unwrap();
         assert_eq!(series_in_memory(&node), 0);
-        assert_eq!(node.read(any_series(), TimeRange::ALL), original);
+        assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), original);
         node.crash_and_recover();
-        assert_eq!(node.read(any_series(), TimeRange::ALL), original);
+        assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), original);
     }
 }
 
@@ -277,33 +284,33 @@ fn tombstones_are_kept_while_compaction_fails() {
     for k in 0..100i64 {
         node.now = START + k * 15_000;
         let now = node.now;
-        node.write(build_batch(&[(0, vec![(now, 1)]), (1, vec![(now, 2)])], None));
+        node.write_batch(build_batch(&[(0, vec![(now, 1)]), (1, vec![(now, 2)])], None));
     }
     node.shard.flush().unwrap();
     delete_series(&mut node, 0, TimeRange::ALL);
     node.shard.flush().unwrap();
 
-    let deletions = |node: &Node| node.kv.keys(Family::State).iter().filter(|key| key[4] == 5).count();
+    let deletions = |node: &Node| node.kv.list_keys(Family::State).iter().filter(|key| key[4] == 5).count();
     node.kv.set_faults(Faults { compact_fails: true, ..Faults::default() });
     for _ in 0..2 {
-        node.shard.clean_deleted().unwrap_err();
+        node.shard.purge_deleted_samples().unwrap_err();
         assert_eq!(deletions(&node), 1);
     }
 
     node.crash_and_recover();
     node.kv.set_faults(Faults { compact_fails: true, ..Faults::default() });
-    node.shard.clean_deleted().unwrap_err();
+    node.shard.purge_deleted_samples().unwrap_err();
 
     node.kv.set_faults(Faults::default());
-    assert_eq!(node.shard.clean_deleted().unwrap().deletions, 1);
+    assert_eq!(node.shard.purge_deleted_samples().unwrap().deletions, 1);
     assert_eq!(deletions(&node), 0);
-    assert_eq!(node.read(any_series(), TimeRange::ALL).len(), 1);
+    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL).len(), 1);
 }
 
 #[test]
 fn writes_and_flushes_continue_while_a_query_reads_the_index() {
     let mut node = Node::new();
-    node.write(build_batch(&[(0, vec![(START, 1)])], None));
+    node.write_batch(build_batch(&[(0, vec![(START, 1)])], None));
     let (_, index) = node.shard.state.read().head.tenant_index(&TenantId::anonymous()).unwrap();
 
     let (sender, receiver) = std::sync::mpsc::channel();
@@ -311,7 +318,7 @@ fn writes_and_flushes_continue_while_a_query_reads_the_index() {
         let _query = index.read();
         scope.spawn(|| {
             for timestamp in [START + 1, START + 2] {
-                node.write(build_batch(&[(0, vec![(timestamp, 2)]), (1, vec![(timestamp, 2)])], None));
+                node.write_batch(build_batch(&[(0, vec![(timestamp, 2)]), (1, vec![(timestamp, 2)])], None));
             }
             sender.send(node.shard.flush().is_ok()).unwrap();
         });
@@ -319,10 +326,10 @@ fn writes_and_flushes_continue_while_a_query_reads_the_index() {
     });
 
     for _ in ["before", "after a crash"] {
-        let found = node.read(any_series(), TimeRange::ALL);
+        let found = node.query_samples(all_series_matchers(), TimeRange::ALL);
         let lengths = found.into_iter().map(|(labels, samples)| (labels, samples.len()));
         assert_eq!(Vec::from_iter(lengths), [(series_labels(0), 3), (series_labels(1), 2)]);
-        check_label_calls(&node, TimeRange::ALL, &[]);
+        assert_label_queries_match_samples(&node, TimeRange::ALL, &[]);
         node.crash_and_recover();
     }
 }

@@ -1,9 +1,9 @@
-//! Replacing stored samples.
+//! Tests of replacing stored samples without showing a gap to queries.
 
 use super::*;
 
 fn write_floats(node: &mut Node, name: &str, samples: &[(i64, f64)]) {
-    let report = node.write(float_batch([(name.to_owned(), "a".to_owned(), samples.to_vec())]));
+    let report = node.write_batch(float_batch([(name.to_owned(), "a".to_owned(), samples.to_vec())]));
     assert_eq!(report.written.samples, samples.len() as u64, "{report:?}");
 }
 
@@ -21,11 +21,11 @@ fn stored_values(source: &dyn SeriesSource, name: &str) -> Vec<f64> {
 fn begin_replacement(node: &mut Node, id: u64, labels: &[(&str, &str)], range: TimeRange) {
     let series = [Labels::from_pairs(labels.iter().copied()).unwrap()];
     let entry = node.shard.plan_begin_replacement(id, &TenantId::anonymous(), &series, range, node.now);
-    node.commit(entry.unwrap());
+    node.commit_entry(entry.unwrap());
 }
 
 fn end_replacement(node: &mut Node, id: u64) {
-    node.commit(node.shard.plan_end_replacement(id, node.now));
+    node.commit_entry(node.shard.plan_end_replacement(id, node.now));
 }
 
 #[test]
@@ -47,18 +47,18 @@ fn repeated_replacements_survive_flushes_crashes_cleaning_and_sealing() {
         match round % 11 {
             2 | 7 => drop(node.shard.flush().unwrap()),
             4 => node.crash_and_recover(),
-            8 => assert_eq!(node.shard.clean_deleted().unwrap().skipped_pages, 0),
+            8 => assert_eq!(node.shard.purge_deleted_samples().unwrap().skipped_pages, 0),
             9 => node.run_maintenance(),
             _ => {}
         }
-        assert_eq!(stored_values(&*node.shard.reader(), "m"), expected, "round {round}");
+        assert_eq!(stored_values(&*node.shard.series_reader(), "m"), expected, "round {round}");
     }
-    assert_eq!(stored_values(&*node.new_follower().shard.reader(), "m"), expected);
+    assert_eq!(stored_values(&*node.new_follower().shard.series_reader(), "m"), expected);
 
     node.now += DAY_MS;
     node.seal_days();
-    node.shard.clean_deleted().unwrap();
-    assert_eq!(stored_values(&*node.shard.reader(), "m"), expected);
+    node.shard.purge_deleted_samples().unwrap();
+    assert_eq!(stored_values(&*node.shard.series_reader(), "m"), expected);
     assert!(node.shard.state.read().head.tombstones.is_empty());
 }
 
@@ -69,9 +69,10 @@ fn a_read_during_a_replacement_returns_the_new_samples() {
     write_floats(&mut node, "other", &[(START, 5.0)]);
     begin_replacement(&mut node, 1, &[("__name__", "m"), ("instance", "a")], TimeRange::ALL);
 
-    let reader = node.shard.reader();
-    let in_place = select_request(vec![Matcher::equal("__name__", "m")], TimeRange::ALL);
-    let has_failed = in_place.budget.try_inline(u64::MAX - 1, || reader.select(&in_place).is_err());
+    let reader = node.shard.series_reader();
+    let inline_request = select_request(vec![Matcher::equal("__name__", "m")], TimeRange::ALL);
+    let has_failed =
+        inline_request.budget.try_inline(u64::MAX - 1, || reader.select(&inline_request).is_err());
     assert_ne!(has_failed, Some(false), "the read has to wait");
     assert_eq!(stored_values(&*reader, "other"), [5.0]);
 
@@ -84,12 +85,12 @@ fn a_read_during_a_replacement_returns_the_new_samples() {
 }
 
 #[test]
-fn a_series_with_more_labels_is_not_replaced() {
+fn replacement_affects_only_series_with_exactly_the_given_labels() {
     let mut node = Node::new();
     write_floats(&mut node, "m", &[(START, 1.0)]);
     begin_replacement(&mut node, 1, &[("__name__", "m")], TimeRange::ALL);
     end_replacement(&mut node, 1);
-    assert_eq!(stored_values(&*node.shard.reader(), "m"), [1.0]);
+    assert_eq!(stored_values(&*node.shard.series_reader(), "m"), [1.0]);
 }
 
 #[test]
@@ -104,8 +105,8 @@ fn a_staleness_marker_among_the_new_samples_is_stored() {
     );
     let samples = vec![(START - 1000, model::stale_nan()), (START, 2.0)];
     let batch = float_batch([("m".to_owned(), "a".to_owned(), samples)]);
-    node.write(ShardBatch { origin: model::seam::WriteOrigin::Rule, ..batch });
+    node.write_batch(ShardBatch { origin: model::seam::WriteOrigin::Rule, ..batch });
     end_replacement(&mut node, 1);
-    let stored = stored_values(&*node.shard.reader(), "m");
+    let stored = stored_values(&*node.shard.series_reader(), "m");
     assert!(matches!(stored[..], [1.0, marker, 2.0] if model::is_stale(marker)), "{stored:?}");
 }

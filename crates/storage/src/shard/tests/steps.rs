@@ -1,4 +1,5 @@
-//! A shard behaves like a simple model, over random steps and handwritten histories.
+//! Tests that a shard behaves like a simple reference model, over random and handwritten sequences
+//! of operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,8 +31,8 @@ impl Model {
         kept == bits
     }
 
-    /// Returns `bits`, or 0 if they are a staleness marker older than the series' newest sample or
-    /// than `later`. `order.rs` tests such markers.
+    /// Returns the sample's `bits`, or 0 if the sample is a staleness marker that is older than the
+    /// series' newest sample or than `later`. Such out-of-order markers are tested in `order.rs`.
     fn replace_out_of_order_marker(&self, i: usize, (timestamp, bits): (i64, u64), later: i64) -> u64 {
         let newest = self.newest.get(&i).map_or(later, |(newest, _)| later.max(*newest));
         if bits == STALE_NAN_BITS && timestamp < newest { 0 } else { bits }
@@ -61,11 +62,11 @@ impl Model {
             }
         }
 
-        // A target that owns no series is removed.
+        // Drop the last scrape time of targets that no longer own any series.
         self.scraped.retain(|target, _| self.owner.values().any(|t| t == target));
     }
 
-    fn samples_in(&self, range: TimeRange) -> BTreeMap<Labels, Vec<(i64, u64)>> {
+    fn samples_in_range(&self, range: TimeRange) -> BTreeMap<Labels, Vec<(i64, u64)>> {
         let series = self.samples.iter().map(|(i, samples)| {
             (
                 series_labels(*i),
@@ -91,7 +92,8 @@ enum Step {
     FailedFlush,
     Compact,
     Clean,
-    /// Runs this many minimal maintenance steps with day files enabled.
+    /// Enables day files and runs up to this many maintenance steps, each with the smallest work
+    /// budget.
     Seal(usize),
     Crash,
     AdvanceClock(i64),
@@ -135,24 +137,30 @@ fn arb_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn check_reads(node: &Node, expected: &Model) {
-    assert_eq!(node.read(any_series(), TimeRange::ALL), expected.samples_in(TimeRange::ALL));
-    let part = TimeRange { after: START + 5_000, until: START + 31_000 };
-    assert_eq!(node.read(any_series(), part), expected.samples_in(part));
+fn assert_reads_match_model(node: &Node, expected: &Model) {
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL),
+        expected.samples_in_range(TimeRange::ALL)
+    );
+    let partial_range = TimeRange { after: START + 5_000, until: START + 31_000 };
+    assert_eq!(
+        node.query_samples(all_series_matchers(), partial_range),
+        expected.samples_in_range(partial_range)
+    );
     let one_instance = vec![Matcher::equal("instance", "h:2")];
-    let mut instance_samples = expected.samples_in(TimeRange::ALL);
+    let mut instance_samples = expected.samples_in_range(TimeRange::ALL);
     instance_samples.retain(|l, _| l.get("instance") == Some("h:2"));
-    assert_eq!(node.read(one_instance, TimeRange::ALL), instance_samples);
-    for range in [TimeRange::ALL, part] {
-        check_projection_and_digest(node, range, &expected.samples_in(range));
+    assert_eq!(node.query_samples(one_instance, TimeRange::ALL), instance_samples);
+    for range in [TimeRange::ALL, partial_range] {
+        check_projection_and_digest(node, range, &expected.samples_in_range(range));
     }
 }
 
-/// Checks that a projection returns the newest sample of each `expected` series, and that the
-/// digest matches their labels.
+/// Asserts that a newest-sample projection returns the newest sample of each `expected` series, and
+/// that the shard's label digest matches all their labels.
 fn check_projection_and_digest(node: &Node, range: TimeRange, expected: &BTreeMap<Labels, Vec<(i64, u64)>>) {
-    let reader = node.shard.reader();
-    let request = select_request(any_series(), range);
+    let reader = node.shard.series_reader();
+    let request = select_request(all_series_matchers(), range);
     let projection =
         model::seam::Projection { labels: Some(["instance".to_owned()].into()), newest: true, windows: None };
     let instance = |labels: &Labels| labels.get("instance").map(str::to_owned);
@@ -177,7 +185,7 @@ fn check_projection_and_digest(node: &Node, range: TimeRange, expected: &BTreeMa
     assert!(expected.keys().flatten().all(|(name, value)| digest.may_match(&Matcher::equal(name, value))));
 }
 
-fn run_steps(steps: Vec<Step>) {
+fn run_steps_against_model(steps: Vec<Step>) {
     let mut node = Node::new();
     // Start late enough that no sample is ahead of the clock. A separate test covers that case.
     node.now = START + 90_000_000;
@@ -204,8 +212,9 @@ fn run_steps(steps: Vec<Step>) {
                 let mut duplicates = 0;
                 let all_samples =
                     || series.iter().flat_map(|(i, s)| s.iter().map(|(t, code)| (*i, *t, *code)));
-                // The floats of a batch come before its histograms.
-                let is_float = |sample: &(usize, i64, u64)| histogram_for_code(sample.2).is_none();
+                // The shard applies a batch's float samples before its histograms, so the model
+                // does too.
+                let is_float = |sample: &(usize, i64, u64)| histogram_for_value(sample.2).is_none();
                 for (i, timestamp, code) in
                     all_samples().filter(is_float).chain(all_samples().filter(|s| !is_float(s)))
                 {
@@ -217,7 +226,7 @@ fn run_steps(steps: Vec<Step>) {
                 }
 
                 let request = build_batch(&series, None);
-                let report = node.write(request.clone());
+                let report = node.write_batch(request.clone());
                 if is_unique && !has_evicted {
                     assert_eq!(report.written.samples + report.written.histograms, accepted);
                     assert_eq!(
@@ -237,13 +246,13 @@ fn run_steps(steps: Vec<Step>) {
                 expected.apply_scrape(mark, &series.keys().copied().collect());
                 let series: Vec<_> =
                     series.into_iter().map(|(i, bits)| (i, vec![(timestamp, bits)])).collect();
-                node.write(build_batch(&series, Some(mark)));
+                node.write_batch(build_batch(&series, Some(mark)));
                 last_batch = None;
             }
             Step::Repeat => {
                 if let Some(request) = last_batch.clone() {
                     let entries = node.log.len();
-                    let report = node.write(request);
+                    let report = node.write_batch(request);
                     if !has_evicted && report.rejected.is_empty() {
                         assert_eq!(node.log.len(), entries, "applied samples are not proposed again");
                     }
@@ -255,15 +264,15 @@ fn run_steps(steps: Vec<Step>) {
                 let tenant = TenantId::anonymous();
                 let entry = node.shard.plan_delete(&tenant, &[matchers], range, node.now).unwrap();
                 if !entry.is_empty() {
-                    node.commit(entry);
+                    node.commit_entry(entry);
                 }
                 expected.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
                 last_batch = None;
             }
             Step::Evict(before) => {
-                let entry = node.shard.plan_evict(before, 100, node.now);
+                let entry = node.shard.plan_evict_idle(before, 100, node.now);
                 if !entry.is_empty() {
-                    node.commit(entry);
+                    node.commit_entry(entry);
                     has_evicted = true;
                     for (i, (t, _)) in expected.newest.clone() {
                         if t < before {
@@ -286,10 +295,10 @@ fn run_steps(steps: Vec<Step>) {
             }
             Step::Compact => while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {},
             Step::Clean => {
-                node.shard.clean_deleted().unwrap();
+                node.shard.purge_deleted_samples().unwrap();
             }
             Step::Seal(steps) => {
-                node.complete_days();
+                node.complete_past_days();
                 (0..steps).all(|_| node.shard.run_maintenance_step(0).unwrap().has_more);
             }
             Step::Crash => node.crash_and_recover(),
@@ -298,7 +307,7 @@ fn run_steps(steps: Vec<Step>) {
                 node.advance_clock();
             }
         }
-        check_reads(&node, &expected);
+        assert_reads_match_model(&node, &expected);
     }
 
     node.now += 3 * DAY_MS;
@@ -307,13 +316,13 @@ fn run_steps(steps: Vec<Step>) {
 
     let mut other = node.new_follower();
     assert_eq!(other.shard.state_hash(), node.shard.state_hash(), "equal logs, equal states");
-    check_reads(&other, &expected);
+    assert_reads_match_model(&other, &expected);
     other.seal_days();
     for replica in [&node, &other] {
-        check_reads(replica, &expected);
-        assert_eq!(replica.kv.keys(Family::Pages), [[0; 0]; 0], "all days are in files");
+        assert_reads_match_model(replica, &expected);
+        assert_eq!(replica.kv.list_keys(Family::Pages), [[0; 0]; 0], "all days are in files");
     }
-    assert_eq!(node.file_names(), other.file_names(), "equal samples, equal files");
+    assert_eq!(node.day_file_names(), other.day_file_names(), "equal samples, equal files");
 }
 
 proptest! {
@@ -321,15 +330,16 @@ proptest! {
 
     #[test]
     fn shard_matches_model_over_random_steps(steps in proptest::collection::vec(arb_step(), 1..40)) {
-        run_steps(steps);
+        run_steps_against_model(steps);
     }
 }
 
-/// A target may lose a slot without any row: the slot has a newer sample than the scrape that lacks it.
+/// A target can stop owning a series without writing a staleness marker, if the series has a sample
+/// newer than the scrape that lacks it. That change must survive a restart.
 #[test]
 fn slot_ownership_lost_without_a_row_is_persisted() {
     let at = START + 60_000;
-    run_steps(vec![
+    run_steps_against_model(vec![
         Step::Scrape(1, START, BTreeMap::from([(6, 0)])),
         Step::Write(vec![(0, vec![(START, 0)]), (6, vec![(at, 0)])]),
         Step::Flush,
@@ -356,7 +366,7 @@ fn hours_of_scrapes_survive_compaction_and_crashes() {
                 expected.add_sample(*i, samples[0].0, samples[0].1);
             }
             let mark = ScrapeMark { target: target as u64, timestamp };
-            assert!(node.write(build_batch(&series, Some(mark))).rejected.is_empty());
+            assert!(node.write_batch(build_batch(&series, Some(mark))).rejected.is_empty());
         }
 
         if k % 20 == 19 {
@@ -367,19 +377,21 @@ fn hours_of_scrapes_survive_compaction_and_crashes() {
         }
         if k % 300 == 299 {
             node.crash_and_recover();
-            check_reads(&node, &expected);
+            assert_reads_match_model(&node, &expected);
         }
     }
 
-    check_reads(&node, &expected);
-    let pages = node.kv.keys(Family::Pages).len();
+    assert_reads_match_model(&node, &expected);
+    let pages = node.kv.list_keys(Family::Pages).len();
     assert!(pages < 40, "small pages were compacted, {pages} are left");
     let bytes: usize = node.log.iter().map(Vec::len).sum();
-    // The bound allows for the test's start timestamps, which jump unlike those of a real counter.
+    // The size limit allows for the test's start timestamps, which change erratically, unlike those
+    // of a real counter.
     assert!(bytes < 900 * 2 * 100, "entries are small: {bytes}");
 }
 
-/// Plans are pipelined without waiting for apply, and some are never proposed.
+/// The leader plans log entries without waiting for earlier ones to be applied, and some planned
+/// entries are never proposed.
 #[test]
 fn pipelined_and_lost_plans_keep_the_shard_consistent() {
     let mut node = Node::new();
@@ -401,7 +413,7 @@ fn pipelined_and_lost_plans_keep_the_shard_consistent() {
         let samples: Vec<_> = series.iter().map(|(i, v)| (*i, timestamp, code(*v))).collect();
         let request: Vec<_> = samples.iter().map(|(i, t, v)| (*i, vec![(*t, *v)])).collect();
 
-        let plan = node.shard.plan(&[Arc::new(build_batch(&request, mark))], timestamp);
+        let plan = node.shard.plan_entry(&[Arc::new(build_batch(&request, mark))], timestamp);
         let is_lost = random(20) == 0;
         if !plan.entry.is_empty() && !is_lost {
             pending.push((plan.entry, samples, mark.map(|m| (m, series.keys().copied().collect()))));
@@ -409,7 +421,7 @@ fn pipelined_and_lost_plans_keep_the_shard_consistent() {
 
         while pending.len() > random(4) as usize {
             let (entry, samples, mark) = pending.remove(0);
-            node.commit(entry);
+            node.commit_entry(entry);
             for (i, t, v) in samples {
                 expected.add_sample(i, t, v);
             }
@@ -423,7 +435,7 @@ fn pipelined_and_lost_plans_keep_the_shard_consistent() {
     }
 
     for (entry, samples, mark) in pending {
-        node.commit(entry);
+        node.commit_entry(entry);
         samples.into_iter().for_each(|(i, t, v)| {
             expected.add_sample(i, t, v);
         });
@@ -432,9 +444,9 @@ fn pipelined_and_lost_plans_keep_the_shard_consistent() {
         }
     }
 
-    check_reads(&node, &expected);
+    assert_reads_match_model(&node, &expected);
     node.crash_and_recover();
-    check_reads(&node, &expected);
+    assert_reads_match_model(&node, &expected);
 }
 
 #[test]
@@ -451,12 +463,12 @@ fn ended_days_are_sealed_and_stay_readable() {
             for (i, samples) in &series {
                 expected.add_sample(*i, samples[0].0, samples[0].1);
             }
-            node.write(build_batch(&series, None));
+            node.write_batch(build_batch(&series, None));
         }
 
-        let entry = node.shard.plan_evict(START - 2 * 3_600_000 + day * DAY_MS, 1000, node.now);
+        let entry = node.shard.plan_evict_idle(START - 2 * 3_600_000 + day * DAY_MS, 1000, node.now);
         if !entry.is_empty() {
-            node.commit(entry);
+            node.commit_entry(entry);
         }
 
         node.now += 2 * 3_600_000;
@@ -466,49 +478,55 @@ fn ended_days_are_sealed_and_stay_readable() {
         node.advance_clock();
         node.shard.flush().unwrap();
         while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
-        check_reads(&node, &expected);
+        assert_reads_match_model(&node, &expected);
     }
 
-    assert!(!node.kv.keys(Family::Index).is_empty());
+    assert!(!node.kv.list_keys(Family::Index).is_empty());
     {
         let state = node.shard.state.read();
         assert!(state.head.series.len() < 10, "evicted series left memory: {}", state.head.series.len());
     }
 
     let first_day = TimeRange::closed(START - 3_600_000, START);
-    let names =
-        node.shard.reader().label_values(&select_request(Vec::new(), first_day), "__name__", 0).unwrap();
+    let names = node
+        .shard
+        .series_reader()
+        .label_values(&select_request(Vec::new(), first_day), "__name__", 0)
+        .unwrap();
     assert_eq!(names, ["m0", "m1", "m2", "m3"]);
 
     node.shard.flush().unwrap();
     node.crash_and_recover();
-    check_reads(&node, &expected);
+    assert_reads_match_model(&node, &expected);
     assert_eq!(
-        node.shard.reader().label_values(&select_request(Vec::new(), first_day), "__name__", 2).unwrap(),
+        node.shard
+            .series_reader()
+            .label_values(&select_request(Vec::new(), first_day), "__name__", 2)
+            .unwrap(),
         ["m0", "m1"]
     );
 
-    // An out-of-order sample makes a sealed day live again.
+    // An out-of-order sample reopens a sealed day.
     let old_timestamp = START - 1_000_000;
     expected.add_sample(11, old_timestamp, 5);
-    node.write(build_batch(&[(11, vec![(old_timestamp, 5)])], None));
-    check_reads(&node, &expected);
+    node.write_batch(build_batch(&[(11, vec![(old_timestamp, 5)])], None));
+    assert_reads_match_model(&node, &expected);
     node.now += crate::head::arrivals::QUIET_MS;
     node.advance_clock();
     node.shard.flush().unwrap();
-    check_reads(&node, &expected);
+    assert_reads_match_model(&node, &expected);
     while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
-    check_reads(&node, &expected);
+    assert_reads_match_model(&node, &expected);
 
     // The retention floor drops whole days.
     let floor = START + DAY_MS;
-    let entry = node.shard.plan_retention(floor, node.now);
-    node.commit(entry);
+    let entry = node.shard.plan_retention_floor(floor, node.now);
+    node.commit_entry(entry);
     node.shard.run_maintenance_step(1 << 20).unwrap();
-    let kept = node.read(any_series(), TimeRange::ALL);
-    assert_eq!(kept, expected.samples_in(TimeRange { after: floor - 1, until: i64::MAX }));
+    let kept = node.query_samples(all_series_matchers(), TimeRange::ALL);
+    assert_eq!(kept, expected.samples_in_range(TimeRange { after: floor - 1, until: i64::MAX }));
     assert_eq!(
-        node.write(build_batch(&[(1, vec![(floor - 1, 5)])], None)).rejected.get(&RejectReason::TooOld),
+        node.write_batch(build_batch(&[(1, vec![(floor - 1, 5)])], None)).rejected.get(&RejectReason::TooOld),
         Some(&1)
     );
 }
@@ -524,7 +542,7 @@ fn deleted_samples_are_removed_from_disk() {
             expected.add_sample(*i, samples[0].0, samples[0].1);
         }
         node.now = timestamp;
-        node.write(build_batch(&series, None));
+        node.write_batch(build_batch(&series, None));
         if k % 50 == 49 {
             node.shard.flush().unwrap();
         }
@@ -532,43 +550,43 @@ fn deleted_samples_are_removed_from_disk() {
 
     let size = |node: &Node| -> usize {
         let value = |key: &Vec<u8>| node.kv.get(Family::Pages, key).unwrap().unwrap().len();
-        node.kv.keys(Family::Pages).iter().map(value).sum()
+        node.kv.list_keys(Family::Pages).iter().map(value).sum()
     };
-    let deletions = |node: &Node| node.kv.keys(Family::State).iter().filter(|key| key[4] == 5).count();
+    let deletions = |node: &Node| node.kv.list_keys(Family::State).iter().filter(|key| key[4] == 5).count();
     let original_size = size(&node);
     let mut delete = |node: &mut Node, i: usize, range: TimeRange| {
         let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
         let entry = node.shard.plan_delete(&TenantId::anonymous(), &[matchers], range, node.now).unwrap();
-        node.commit(entry);
+        node.commit_entry(entry);
         expected.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
     };
 
     delete(&mut node, 0, TimeRange::ALL);
     delete(&mut node, 6, TimeRange { after: START + 100_000, until: START + 1_000_000 });
-    assert_eq!(node.shard.clean_deleted().unwrap(), CleanupStats::default(), "not durable yet");
+    assert_eq!(node.shard.purge_deleted_samples().unwrap(), CleanupStats::default(), "not durable yet");
     node.shard.flush().unwrap();
     assert_eq!((size(&node) >= original_size, deletions(&node)), (true, 2));
 
-    let stats = node.shard.clean_deleted().unwrap();
+    let stats = node.shard.purge_deleted_samples().unwrap();
     assert_eq!((stats.deletions, stats.skipped_pages), (2, 0));
     assert!(stats.pages > 0 && stats.freed_bytes > 0, "{stats:?}");
     assert!(size(&node) < original_size * 4 / 5, "{} of {original_size} bytes are left", size(&node));
     assert_eq!(deletions(&node), 0);
-    check_reads(&node, &expected);
+    assert_reads_match_model(&node, &expected);
 
     // A deleted series can be written again, even at a deleted timestamp.
     expected.add_sample(0, START, 77);
-    assert!(node.write(build_batch(&[(0, vec![(START, 77)])], None)).rejected.is_empty());
-    check_reads(&node, &expected);
+    assert!(node.write_batch(build_batch(&[(0, vec![(START, 77)])], None)).rejected.is_empty());
+    assert_reads_match_model(&node, &expected);
 
     node.shard.flush().unwrap();
     node.crash_and_recover();
-    check_reads(&node, &expected);
-    assert_eq!(node.shard.clean_deleted().unwrap(), CleanupStats::default());
+    assert_reads_match_model(&node, &expected);
+    assert_eq!(node.shard.purge_deleted_samples().unwrap(), CleanupStats::default());
 }
 
-/// After the clock was briefly 40 days ahead, the samples from that moment do not make later
-/// samples out of order.
+/// Samples written while the clock was briefly 40 days ahead do not make later samples count as out
+/// of order.
 #[test]
 fn shard_recovers_from_a_clock_that_was_ahead() {
     let mut node = Node::new();
@@ -580,7 +598,7 @@ fn shard_recovers_from_a_clock_that_was_ahead() {
         for (i, samples) in &listed {
             expected.add_sample(*i, timestamp, samples[0].1);
         }
-        let report = node.write(build_batch(&listed, Some(ScrapeMark { target: 1, timestamp })));
+        let report = node.write_batch(build_batch(&listed, Some(ScrapeMark { target: 1, timestamp })));
         assert_eq!(report.rejected.len(), 0);
     };
     let out_of_order_count = |node: &Node| node.shard.state.read().head.changes.out_of_order_samples;
@@ -595,8 +613,8 @@ fn shard_recovers_from_a_clock_that_was_ahead() {
     scrape(&mut node, &mut expected, START + 100 * 15_000, &[0, 3]);
     expected.add_sample(1, START + 100 * 15_000, STALE_NAN_BITS);
     assert_eq!(
-        node.read(any_series(), TimeRange::ALL),
-        expected.samples_in(TimeRange::ALL),
+        node.query_samples(all_series_matchers(), TimeRange::ALL),
+        expected.samples_in_range(TimeRange::ALL),
         "an ended series gets a staleness marker"
     );
 
@@ -610,7 +628,10 @@ fn shard_recovers_from_a_clock_that_was_ahead() {
 
     node.shard.flush().unwrap();
     node.crash_and_recover();
-    assert_eq!(node.read(any_series(), TimeRange::ALL), expected.samples_in(TimeRange::ALL));
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL),
+        expected.samples_in_range(TimeRange::ALL)
+    );
 }
 
 #[test]
@@ -623,7 +644,7 @@ fn page_cache_serves_any_range_across_flushes_and_compactions() {
         let samples: Vec<_> = (0..33).map(|row| (time(round * 33 + row), 1f64.to_bits())).collect();
         for sample in samples.into_iter().chain([(time(round) + 1, 2f64.to_bits())]) {
             expected.add_sample(0, sample.0, sample.1);
-            node.write(build_batch(&[(0, vec![sample])], None));
+            node.write_batch(build_batch(&[(0, vec![sample])], None));
         }
         node.shard.flush().unwrap();
 
@@ -633,8 +654,8 @@ fn page_cache_serves_any_range_across_flushes_and_compactions() {
             {
                 let range = TimeRange { after: time(after), until: time(until) };
                 assert_eq!(
-                    node.read(any_series(), range),
-                    expected.samples_in(range),
+                    node.query_samples(all_series_matchers(), range),
+                    expected.samples_in_range(range),
                     "{round} {after} {until}"
                 );
             }

@@ -1,4 +1,5 @@
-//! Applies a log entry to a head: a pure function of both.
+//! Applies a log entry to a shard's head. The result depends only on the entry and the head's
+//! previous state.
 //!
 //! The parts of an entry take effect in their encoded order: sources, series, and then for each
 //! batch its rows, histograms, exemplars, scrape mark (whose staleness markers follow from the
@@ -17,17 +18,18 @@ use crate::entry::{self, Decision, Entry, fold_hash};
 use crate::head::{Head, day_of};
 use crate::shard::replacement::ends_replacement;
 
-/// Applies the entry `bytes` at `index`. After an error the head is in an undefined state.
+/// Applies the encoded log entry `bytes`, whose log index is `index`, to `head`. After an error the
+/// head is in an undefined state.
 pub(crate) fn apply_entry(
     head: &mut Head,
     index: u64,
     bytes: &[u8],
-    work: &mut ApplyScratch,
+    scratch: &mut ApplyScratch,
 ) -> Result<ApplyOutcome, ApplyError> {
     let (entry_head, entry) = entry::decode(bytes)?;
     let is_write = matches!(entry, Entry::Write(_));
     let mut applied = ApplyOutcome {
-        head: entry_head,
+        header: entry_head,
         batches: Vec::new(),
         is_write,
         staleness_markers: 0,
@@ -44,7 +46,7 @@ pub(crate) fn apply_entry(
             outcome_hash = fold_hash(outcome_hash, 1);
         }
         Entry::Write(write) => {
-            apply_write(head, index, write, &mut applied, work)?;
+            apply_write(head, index, write, &mut applied, scratch)?;
             for batch in &applied.batches {
                 let Counts { samples, histograms, exemplars } = batch.written;
                 outcome_hash = [samples, histograms, exemplars].into_iter().fold(outcome_hash, fold_hash);
@@ -58,7 +60,7 @@ pub(crate) fn apply_entry(
         }
         Entry::Decision(decision) => match decision {
             Decision::Delete { mut refs, after, until } => {
-                refs.append(&mut work.expired_refs);
+                refs.append(&mut scratch.expired_refs);
                 if !refs.is_empty() && !ends_replacement(&refs) {
                     head.delete_samples(index, refs, TimeRange { after, until });
                 }

@@ -1,4 +1,5 @@
-//! Applies the write of a log entry to a head: sources, series, then batch after batch.
+//! Applies a write entry of the log to the head: first the new sources, then the new series, then
+//! each batch in order.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,7 @@ type ScrapedSlots = BTreeMap<u32, Vec<u64>>;
 struct WriteApplier<'a> {
     head: &'a mut Head,
     applied: &'a mut ApplyOutcome,
-    work: &'a mut ApplyScratch,
+    scratch: &'a mut ApplyScratch,
     /// The log index of the entry, and the shard's clock when it is applied.
     index_and_clock: (u64, i64),
     /// The running checksum of the decoded rows, compared with the entry's checksum at the end.
@@ -38,13 +39,14 @@ struct WriteApplier<'a> {
     previous_source: u32,
 }
 
-/// Applies `write`, which is the entry at `index`.
+/// Applies the decoded write entry with the log index `index` to `head`, and records the outcome in
+/// `applied`.
 pub(in crate::shard) fn apply_write(
     head: &mut Head,
     index: u64,
     mut write: WriteReader<'_>,
     applied: &mut ApplyOutcome,
-    work: &mut ApplyScratch,
+    scratch: &mut ApplyScratch,
 ) -> Result<(), ApplyError> {
     for def in std::mem::take(&mut write.sources) {
         define_source(head, &def)?;
@@ -53,13 +55,13 @@ pub(in crate::shard) fn apply_write(
         define_series(head, &def)?;
     }
 
-    work.previous.0.clear();
-    work.previous.1.clear();
-    let index_and_clock = (index, head.clock_after_entry(applied.head.now_ms));
+    scratch.previous.0.clear();
+    scratch.previous.1.clear();
+    let index_and_clock = (index, head.clock_after_entry(applied.header.now_ms));
     let mut applier = WriteApplier {
         head,
         applied,
-        work,
+        scratch,
         index_and_clock,
         checksum: 0,
         last_timestamp: 0,
@@ -70,7 +72,7 @@ pub(in crate::shard) fn apply_write(
     for _ in 0..write.n_batches {
         applier.apply_batch(&mut write)?;
     }
-    write.finish(applier.checksum)?;
+    write.verify_hash_and_finish(applier.checksum)?;
     Ok(())
 }
 
@@ -102,7 +104,7 @@ impl WriteApplier<'_> {
         Ok(())
     }
 
-    /// Decodes a row and merges it into its source.
+    /// Decodes the entry's next row of samples and merges it into the row's source in the head.
     fn apply_next_row(
         &mut self,
         reader: &mut Reader<'_>,
@@ -110,8 +112,8 @@ impl WriteApplier<'_> {
         outcome: &mut BatchOutcome,
         seen: Option<&mut ScrapedSlots>,
     ) -> Result<(), ApplyError> {
-        let Self { head, applied, work, index_and_clock, .. } = self;
-        let row = RowHeader::read(reader, self.last_timestamp)?;
+        let Self { head, applied, scratch: work, index_and_clock, .. } = self;
+        let row = RowHeader::decode(reader, self.last_timestamp)?;
         self.last_timestamp = row.timestamp;
         let day = day_of(row.timestamp);
         if self.last_day != Some(day) {
@@ -138,7 +140,7 @@ impl WriteApplier<'_> {
             None => None,
             Some(encoded) => {
                 let extras = source.extras.as_deref();
-                let newest = |slot| extras.map_or(0, |extras| extras.newest_start(slot));
+                let newest = |slot| extras.map_or(0, |extras| extras.newest_start_timestamp(slot));
                 encoded.resolve_starts(&work.slots, newest, &mut work.starts)?;
                 checksum =
                     work.starts.iter().fold(checksum, |checksum, start| fold_hash(checksum, *start as u64));
@@ -182,7 +184,8 @@ impl WriteApplier<'_> {
         }
     }
 
-    /// Applies the histograms of a batch, and adds their slots to `seen`.
+    /// Applies the histogram samples of a batch. For a scrape, also marks their slots as scraped in
+    /// `seen`.
     fn apply_histograms(
         &mut self,
         write: &mut WriteReader<'_>,
@@ -257,8 +260,8 @@ impl WriteApplier<'_> {
         }
 
         let seen: Vec<(u32, Vec<u64>)> = seen.into_iter().collect();
-        // The target that owns a slot is stored with its source, so these sources change even
-        // without a row.
+        // Each source stores which target owns its slots, so the sources of this scrape change even
+        // if they get no samples.
         let target_sources: Vec<u32> = self.head.targets.sources_of_target(mark.target).collect();
         seen.iter()
             .map(|(source, _)| *source)
@@ -283,7 +286,7 @@ impl WriteApplier<'_> {
                 (&slots, &values),
                 None,
                 self.index_and_clock,
-                &mut self.work.rows,
+                &mut self.scratch.rows,
             );
             self.mark_source_changed(id);
         }
@@ -317,8 +320,8 @@ fn define_series(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyError> {
     };
 
     if let Some(sid) = head.series.find_any_by_ref(def.reference) {
-        let is_same =
-            head.series.source_and_slot(sid) == (def.source, def.slot) && head.labels(sid) == def.labels;
+        let is_same = head.series.source_and_slot(sid) == (def.source, def.slot)
+            && head.series_labels(sid) == def.labels;
         return if is_same { Ok(()) } else { inconsistent("its ref belongs to another series") };
     }
     if head.find_series(tenant, def.labels.hash128(), &def.labels).is_some() {
@@ -367,7 +370,7 @@ fn resolve_row_slots(source: &Source, row: &RowHeader, slots: &mut Vec<u32>) -> 
     }
 
     match &row.set {
-        RowSet::Same => slots.extend(iter_set_bits(&source.last_set)),
+        RowSet::Same => slots.extend(iter_set_bits(&source.last_row_slots)),
         RowSet::Slots(listed) => slots.extend_from_slice(listed),
     }
 
@@ -385,23 +388,27 @@ fn resolve_row_bases(
     source: &Source,
     row: &RowHeader,
     previous_source: u32,
-    work: &mut ApplyScratch,
+    scratch: &mut ApplyScratch,
 ) -> Result<(), ApplyError> {
-    let bases = &mut work.bases;
+    let bases = &mut scratch.bases;
     bases.clear();
     match row.base {
-        Base::Absolute => bases.resize(work.slots.len(), 0),
-        Base::Applied { .. } => bases.extend(work.slots.iter().map(|slot| source.slots[*slot as usize].bits)),
+        Base::Absolute => bases.resize(scratch.slots.len(), 0),
+        Base::Applied { .. } => {
+            bases.extend(scratch.slots.iter().map(|slot| source.slots[*slot as usize].bits))
+        }
         Base::Previous if previous_source != row.source => {
             return Err(ApplyError::Inconsistent("row is encoded against a row of another source".into()));
         }
-        Base::Previous => push_previous_row_bases(&work.slots, &work.previous.0, &work.previous.1, bases),
+        Base::Previous => {
+            push_previous_row_bases(&scratch.slots, &scratch.previous.0, &scratch.previous.1, bases)
+        }
     }
     Ok(())
 }
 
-/// Appends to `bases` the value of each of `slots` in the previous row, or 0 if that row lacks the
-/// slot.
+/// Appends to `bases` the value that each of `slots` is encoded against: its value in the previous
+/// row, or 0 if that row lacks the slot.
 pub(crate) fn push_previous_row_bases(slots: &[u32], previous: &[u32], values: &[u64], bases: &mut Vec<u64>) {
     let mut position = 0;
     for slot in slots {

@@ -1,6 +1,6 @@
-//! The receipt that each sample of a running total stores instead of a start timestamp. It
-//! identifies the delta for which the sample was stored, so any leader can recognise a retry from
-//! the stored samples alone.
+//! Receipts for OTLP deltas. Each sample of a cumulative total stores a receipt instead of a start
+//! timestamp. The receipt identifies the delta that produced the sample, so any leader can
+//! recognise a retry from the stored samples alone.
 //!
 //! A series with a single sender pays for these hashes too: the first delta of a second worker can come at any time, and
 //! may differ from a retry only in nanoseconds that are not stored.
@@ -10,17 +10,18 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::head::source::StoredSample;
 
-/// The encoded receipts of deltas lie between these two distances below [`DELTA_RECEIPTS`].
+/// The bounds of the offsets below [`DELTA_RECEIPTS`] that encode a receipt of an identified delta.
 const IDENTIFIED_START: i64 = 1 << 20;
 const IDENTIFIED_END: i64 = IDENTIFIED_START + (1 << (u16::BITS + DeltaOrigin::POINT_BITS));
 
-/// Identifies the delta for which a sample was stored.
+/// Identifies the OTLP delta point that produced a stored sample of a cumulative total.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receipt {
-    /// No delta: the sample is the initial zero, or it adds out-of-order deltas that have their own
-    /// receipts.
+    /// The sample belongs to no single delta: it is the initial zero, or it adds out-of-order
+    /// deltas that have their own receipts.
     Empty,
-    /// The delta with this hash of its times and value, and this [`DeltaOrigin::point`].
+    /// A delta identified by a hash of its times and value (`content`) and by its
+    /// [`DeltaOrigin::point`].
     Identified { content: u16, point: u32 },
 }
 
@@ -38,9 +39,9 @@ impl Receipt {
         Self::Identified { content: xxh3_64(words.as_flattened()) as u16, point: origin.point }
     }
 
-    /// Returns whether both receipts identify the same delta. A delta routed through an older node
-    /// has no origin, and matches any origin.
-    pub(super) fn matches(self, other: Self) -> bool {
+    /// Returns whether both receipts identify the same delta. A delta routed through a node of an
+    /// older version has no origin, and matches any origin.
+    pub(super) fn identifies_same_delta(self, other: Self) -> bool {
         match (self, other) {
             (Self::Identified { content, point: a }, Self::Identified { content: other, point: b }) => {
                 content == other && (a == b || a == 0 || b == 0)
@@ -49,7 +50,7 @@ impl Receipt {
         }
     }
 
-    pub(super) fn to_start(self) -> i64 {
+    pub(super) fn to_start_timestamp(self) -> i64 {
         DELTA_RECEIPTS
             - match self {
                 Self::Empty => 0,
@@ -59,9 +60,9 @@ impl Receipt {
             }
     }
 
-    /// Decodes the receipt in a start timestamp. Returns `None` for a sample that an older leader
-    /// stored, or that is not a running total.
-    pub(super) fn from_start(start: i64) -> Option<Self> {
+    /// Decodes the delta receipt stored in a sample's start timestamp. Returns `None` if the sample
+    /// was stored by an older version or is not a cumulative total of deltas.
+    pub(super) fn from_start_timestamp(start: i64) -> Option<Self> {
         match DELTA_RECEIPTS.saturating_sub(start) {
             0 => Some(Self::Empty),
             code @ IDENTIFIED_START..IDENTIFIED_END => {
@@ -78,16 +79,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn receipts_are_distinct_from_each_other_and_from_real_starts() {
+    fn receipts_round_trip_and_differ_from_real_start_timestamps() {
         for receipt in [
             Receipt::Empty,
             Receipt::Identified { content: 0, point: 0 },
             Receipt::Identified { content: u16::MAX, point: (1 << DeltaOrigin::POINT_BITS) - 1 },
         ] {
-            assert_eq!(Receipt::from_start(receipt.to_start()), Some(receipt));
+            assert_eq!(Receipt::from_start_timestamp(receipt.to_start_timestamp()), Some(receipt));
         }
-        for start in [0, -1, DELTA_RECEIPTS - 1, i64::MAX, i64::MIN, DeltaOrigin::default().pack()] {
-            assert_eq!(Receipt::from_start(start), None);
+        for start in
+            [0, -1, DELTA_RECEIPTS - 1, i64::MAX, i64::MIN, DeltaOrigin::default().to_start_timestamp()]
+        {
+            assert_eq!(Receipt::from_start_timestamp(start), None);
         }
     }
 }

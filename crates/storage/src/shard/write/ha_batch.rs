@@ -1,6 +1,6 @@
-//! A batch with series of HA pairs during deduplication: its samples by pair and replica, the
-//! verdicts so far, and the batch that remains. None of this state is kept unless the whole batch
-//! is planned.
+//! The working state for deduplicating a batch from HA pairs of Prometheus replicas: its samples by
+//! pair and replica, the decisions so far, and the deduplicated batch. The state is discarded
+//! unless the whole batch is planned.
 
 use std::ops::Range;
 
@@ -16,17 +16,17 @@ use super::plan_order::{BatchOrder, SampleValue};
 use super::planner::Resolved;
 use crate::entry::SlotId;
 
-/// The part of a batch that one replica has sent.
+/// The entries of a batch that one HA replica has sent.
 pub(super) struct ReplicaPart<'b> {
     pub(super) replica: &'b HaReplica,
     pub(super) hash: ReplicaHash,
-    /// Positions in the batch's list of series.
+    /// The indexes of this replica's entries in the batch's list of series.
     pub(super) entries: Vec<usize>,
 }
 
-/// Groups the entries of a batch by pair, and within each pair by replica. A relay interleaves
-/// them.
-pub(super) fn parts_by_pair(batch: &ShardBatch) -> Vec<Vec<ReplicaPart<'_>>> {
+/// Groups the entries of a batch by HA pair, and within each pair by replica. A relay (a proxy that
+/// forwards for both replicas) interleaves them.
+pub(super) fn group_entries_by_ha_pair(batch: &ShardBatch) -> Vec<Vec<ReplicaPart<'_>>> {
     let mut pairs: Vec<Vec<ReplicaPart<'_>>> = Vec::new();
     let mut positions = HashMap::new();
     let mut end = 0;
@@ -61,7 +61,7 @@ pub(super) enum SeriesKey<'b> {
 /// A series of an HA pair. The batch may list it several times.
 pub(super) struct ListedSeries<'b> {
     pub(super) key: SeriesKey<'b>,
-    /// The first position of the series in the batch.
+    /// The index of the first batch entry that lists this series.
     pub(super) entry: usize,
     pub(super) series: PairSeries<'b>,
 }
@@ -69,7 +69,7 @@ pub(super) struct ListedSeries<'b> {
 /// A sample sent by one replica of an HA pair.
 #[derive(Clone, Copy)]
 pub(super) struct ReplicaSample<'b> {
-    /// The sample's position among the batch's floats, followed by the histograms.
+    /// The sample's index in the batch, counting the float samples first and then the histograms.
     pub(super) number: usize,
     /// The position of the sample's series in [`PairBatch::series`].
     pub(super) series: usize,
@@ -79,34 +79,34 @@ pub(super) struct ReplicaSample<'b> {
     pub(super) value: SampleValue<'b>,
 }
 
-/// A batch and the verdicts on its samples.
+/// A batch with series of HA pairs, and the deduplication decisions made for its samples.
 pub(super) struct PairBatch<'b> {
     pub(super) batch: &'b ShardBatch,
     pub(super) resolved: Vec<Resolved>,
     pub(super) order: BatchOrder,
-    /// Whether the batch came through a relay.
+    /// Whether the batch came through a relay, which forwards for both HA replicas from one queue.
     pub(super) is_relayed: bool,
     pub(super) series: Vec<ListedSeries<'b>>,
-    /// For each batch entry that belongs to an HA pair, its position in `series`.
+    /// For each batch entry that belongs to an HA pair, the index of its series in `series`.
     series_positions: Vec<Option<usize>>,
     /// Whether each sample is dropped, by [`ReplicaSample::number`].
     is_dropped: Vec<bool>,
     /// The new timestamps of staleness markers that are stored at another time, by
     /// [`ReplicaSample::number`].
     moved_markers: HashMap<usize, i64>,
-    /// For each entry, whether another replica writes its series. If so, its exemplars are dropped
-    /// too.
+    /// For each batch entry, whether its series is stored from another HA replica. If so, the
+    /// entry's exemplars are dropped too.
     pub(super) is_written_by_other: Vec<bool>,
-    /// The deferred staleness markers, each with its pair and batch entry. Their refs are known
-    /// once the batch is planned.
+    /// The deferred staleness markers, each with its HA pair and batch entry. Their series refs are
+    /// filled in once the batch is planned.
     pub(super) deferred_markers: Vec<(&'b Labels, usize, DeferredMarker)>,
-    pub(super) filled: u64,
-    pub(super) too_late: u64,
+    pub(super) gap_filling_samples: u64,
+    pub(super) too_late_samples: u64,
 }
 
 impl<'b> PairBatch<'b> {
-    /// Starts deduplicating `batch`. `load` returns the state of the series at a position of the
-    /// batch.
+    /// Starts deduplicating `batch`. `load` returns the deduplication state of the series at a
+    /// given index in the batch.
     pub(super) fn new(
         batch: &'b ShardBatch,
         resolved: Vec<Resolved>,
@@ -140,18 +140,18 @@ impl<'b> PairBatch<'b> {
             moved_markers: HashMap::new(),
             is_written_by_other: vec![false; batch.series.len()],
             deferred_markers: Vec::new(),
-            filled: 0,
-            too_late: 0,
+            gap_filling_samples: 0,
+            too_late_samples: 0,
         }
     }
 
     /// Returns the series of a batch entry, if it belongs to an HA pair.
-    pub(super) fn series_at(&self, entry: usize) -> Option<&PairSeries<'b>> {
+    pub(super) fn series_for_entry(&self, entry: usize) -> Option<&PairSeries<'b>> {
         Some(&self.series[(*self.series_positions.get(entry)?)?].series)
     }
 
-    /// Returns the samples of one replica's part. Those outside the accepted time range are
-    /// skipped, so that the planner rejects them.
+    /// Returns the samples that one HA replica sent in the batch. Samples outside the accepted time
+    /// range are left out, so that the planner rejects them.
     pub(super) fn replica_samples(&self, part: &ReplicaPart<'b>) -> Vec<ReplicaSample<'b>> {
         let replica = part.replica;
         let hash = part.hash;
@@ -171,23 +171,23 @@ impl<'b> PairBatch<'b> {
         self.is_dropped[sample.number] = true;
     }
 
-    pub(super) fn drop_too_late(&mut self, sample: &ReplicaSample<'_>) {
+    pub(super) fn drop_too_late_sample(&mut self, sample: &ReplicaSample<'_>) {
         self.drop_sample(sample);
-        self.too_late += 1;
+        self.too_late_samples += 1;
     }
 
-    pub(super) fn move_sample(&mut self, sample: &ReplicaSample<'_>, timestamp: i64) {
+    pub(super) fn set_marker_timestamp(&mut self, sample: &ReplicaSample<'_>, timestamp: i64) {
         self.moved_markers.insert(sample.number, timestamp);
     }
 
-    /// Returns the first batch entry and the state of each series.
+    /// Returns the deduplication state of each series, with the index of its first batch entry.
     pub(super) fn series_states(&self) -> impl Iterator<Item = (usize, SeriesState)> {
         self.series.iter().map(|listed| (listed.entry, listed.series.state))
     }
 
-    /// Returns the batch without the dropped data, or `None` if it is unchanged, and the dropped
-    /// counts. All samples of a series are placed at its first entry in time order, whichever
-    /// replicas sent them.
+    /// Returns the batch without the dropped samples and exemplars (`None` if it is unchanged), and
+    /// how many were dropped. All samples of a series are moved to its first entry in time order,
+    /// whichever replicas sent them.
     pub(super) fn deduplicated_batch(&self) -> (Option<ShardBatch>, Counts) {
         let batch = self.batch;
         let is_written_by_other =

@@ -1,8 +1,10 @@
-//! Keeps the series of an HA pair from overlapping their successors, as when a label of an info metric changes.
+//! Keeps an old series and the series that replaces it, as when a label of an info metric changes,
+//! from being live together in the data of an HA pair.
 //!
-//! Half of the time the standby scrapes such a change first. That scrape is covered, so it must neither begin the new series
-//! ([`FirstSamples`]) nor end the old one. But if the active replica fails before its own scrape, the standby's staleness
-//! marker is the only one ([`DeferredMarkers`]). The marker of a scrape that may have failed is deferred too.
+//! Half of the time the standby scrapes such a change first. That scrape duplicates one of the
+//! active replica, so it must neither begin the new series ([`FirstSamples`]) nor end the old one.
+//! But if the active replica fails before its own scrape, the standby's staleness marker is the
+//! only one ([`DeferredMarkers`]). The marker of a scrape that may have failed is deferred too.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, Hash};
@@ -11,10 +13,12 @@ use hashbrown::{DefaultHashBuilder, HashMap};
 
 use super::ha_scrapes::{MAX_INTERVAL_MS, ReplicaHash};
 
-/// The number of series in one generation of [`FirstSamples`], which then takes about 1 MiB.
+/// The maximum number of series in each of the two maps of [`FirstSamples`]. A full map takes about
+/// 1 MiB.
 const GENERATION_SIZE: usize = 50_000;
 
-/// The timestamps at which standbys first sent series that were not live.
+/// The timestamp of the first sample that a standby replica sent for each series that was new or
+/// had ended.
 #[derive(Debug, Default)]
 pub(super) struct FirstSamples {
     hasher: DefaultHashBuilder,
@@ -24,9 +28,9 @@ pub(super) struct FirstSamples {
 }
 
 impl FirstSamples {
-    /// Returns whether this is the first sample of `series`, or a retry of it. Returns false if
-    /// there is no capacity left to remember it, since the second sample could then not be
-    /// recognised.
+    /// Returns whether this is the first sample of `series`, or a retry of that sample. Returns
+    /// false if there is no capacity left to record it, since the series' second sample could then
+    /// not be recognised.
     pub(super) fn is_first_sample(&mut self, series: impl Hash, timestamp: i64, now_ms: i64) -> bool {
         let key = self.hasher.hash_one(series);
         if let Some(first) = self.current.get(&key).or_else(|| self.previous.get(&key)) {
@@ -44,10 +48,12 @@ impl FirstSamples {
     }
 }
 
-/// A staleness marker that is stored unless another sample of its series arrives.
+/// A postponed staleness marker from an HA replica. It is stored later, unless another sample of
+/// its series arrives first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DeferredMarker {
-    /// The marker is stored once the active replica is well past this time.
+    /// The time in ms that the active replica's samples must be well past before the staleness
+    /// marker is stored.
     pub(super) due_ms: i64,
     pub(super) timestamp: i64,
     pub(super) reference: u64,
@@ -65,8 +71,8 @@ impl DeferredMarkers {
         self.0.insert(marker);
     }
 
-    /// Removes and returns the earliest marker, if it is due by `until`.
-    pub(super) fn pop_due(&mut self, until: i64) -> Option<DeferredMarker> {
+    /// Removes and returns the earliest deferred staleness marker, if it is due by `until`.
+    pub(super) fn pop_due_marker(&mut self, until: i64) -> Option<DeferredMarker> {
         if self.0.first()?.due_ms <= until { self.0.pop_first() } else { None }
     }
 }
@@ -76,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn second_samples_are_not_taken_for_first_ones_at_capacity() {
+    fn second_sample_is_not_mistaken_for_the_first_when_the_table_is_full() {
         let mut first_samples = FirstSamples::default();
         let now = 1 << 40;
         let mut count = |timestamp, now| {

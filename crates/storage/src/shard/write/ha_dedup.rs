@@ -1,7 +1,8 @@
 //! Decides which samples of one HA pair in a batch are stored. They are processed in time order,
 //! whichever replica sent them, so the result does not depend on how a relay composed the request.
 //!
-//! A standby's sample that is newer than its series and not covered is handled as follows:
+//! A sample is *covered* if another replica's stored sample makes it redundant. A standby's sample
+//! that is newer than its series and not covered is handled as follows:
 //!
 //! | case | result |
 //! |---|---|
@@ -23,63 +24,71 @@ use super::ha_series::Verdict;
 use super::lookup::SampleLookup;
 use super::planner::PlanContext;
 
-/// The time after its end at which a series may leave the head, in ms. Its samples can then no
-/// longer be compared with a standby's.
+/// How soon after its staleness marker a series may be evicted from the head, in ms. Its samples
+/// can then no longer be compared with a standby replica's.
 const MIN_EVICTION_DELAY_MS: i64 = 120_000;
 /// The number of series whose scrape schedule a new leader checks to decide whether their sender
 /// was the active replica.
 const SCHEDULE_VOTES: usize = 32;
 
-/// Signals that a sample, and with it the whole batch, must wait and be retried.
+/// Signals that an HA replica's sample cannot be decided yet, so the whole batch must be retried
+/// later.
 pub(super) struct MustWait;
 
-/// Decides on the samples of one HA pair in a batch.
+/// Decides which of the samples that one HA pair sent in a batch are stored.
 pub(super) struct PairDeduplicator<'a, 'b> {
-    work: &'a PlanContext<'a>,
+    context: &'a PlanContext<'a>,
     batch: &'a mut PairBatch<'b>,
     pair: &'a mut PairState,
     first_samples: &'a mut FirstSamples,
-    /// A standby's samples before this may belong to series that have left the head.
+    /// A standby replica's samples before this timestamp may belong to series that were already
+    /// evicted from the head.
     evicted_before: i64,
-    /// The replica and timestamp of each standby scrape that has a covered sample.
+    /// The replica and timestamp of each standby scrape that had a sample dropped as a duplicate.
     covered_scrapes: HashSet<(ReplicaHash, i64)>,
 }
 
 impl<'a, 'b> PairDeduplicator<'a, 'b> {
     pub(super) fn new(
-        work: &'a PlanContext<'a>,
+        context: &'a PlanContext<'a>,
         batch: &'a mut PairBatch<'b>,
         pair: &'a mut PairState,
         first_samples: &'a mut FirstSamples,
     ) -> Self {
         let evicted_before = pair.watermark.saturating_sub(MIN_EVICTION_DELAY_MS);
-        Self { work, batch, pair, first_samples, evicted_before, covered_scrapes: HashSet::new() }
+        Self { context, batch, pair, first_samples, evicted_before, covered_scrapes: HashSet::new() }
     }
 
-    /// Records a verdict for each sample of `parts`, which must all belong to this pair.
-    pub(super) fn deduplicate(
+    /// Decides for each sample of `parts` whether it is stored, and records that in the batch. All
+    /// `parts` must belong to this HA pair.
+    pub(super) fn deduplicate_samples(
         mut self,
         parts: &[ReplicaPart<'b>],
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(), MustWait> {
-        let mut samples = self.observe_replicas(parts);
-        // Within a scrape, live series come first, because they show whether it is covered.
+        let mut samples = self.record_writes_and_collect_samples(parts);
+        // Within a scrape, process the live series first, because they show whether the scrape
+        // duplicates another replica's.
         samples.sort_by_key(|sample| {
             let is_live = self.batch.series[sample.series].series.is_live();
-            (sample.timestamp, parts.len() > 1 && !self.pair.is_active(&sample.replica.name), !is_live)
+            (
+                sample.timestamp,
+                parts.len() > 1 && !self.pair.is_active_replica(&sample.replica.name),
+                !is_live,
+            )
         });
 
         for same_timestamp in samples.chunk_by(|a, b| a.timestamp == b.timestamp) {
             let mut scrapes = ScrapeOutcomes::new(same_timestamp);
             for sample in same_timestamp {
-                self.decide_sample(sample, &mut scrapes, lookup)?;
+                self.deduplicate_sample(sample, &mut scrapes, lookup)?;
             }
         }
 
         for part in parts {
-            let is_active = self.pair.is_active(&part.replica.name);
+            let is_active = self.pair.is_active_replica(&part.replica.name);
             for entry in &part.entries {
-                let Some(series) = self.batch.series_at(*entry) else { continue };
+                let Some(series) = self.batch.series_for_entry(*entry) else { continue };
                 let is_own = if series.is_empty() { is_active } else { series.is_written_by(part.hash) };
                 self.batch.is_written_by_other[*entry] = !is_own;
             }
@@ -87,12 +96,12 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         Ok(())
     }
 
-    /// Records which replicas wrote, chooses an active replica if there is none, and returns all
-    /// samples.
-    fn observe_replicas(&mut self, parts: &[ReplicaPart<'b>]) -> Vec<ReplicaSample<'b>> {
-        let now_ms = self.work.now_ms;
+    /// Records which HA replicas wrote in this batch, chooses an active replica if there is none,
+    /// and returns the samples of all replicas.
+    fn record_writes_and_collect_samples(&mut self, parts: &[ReplicaPart<'b>]) -> Vec<ReplicaSample<'b>> {
+        let now_ms = self.context.now_ms;
         if self.batch.is_relayed {
-            self.pair.record_relay(now_ms);
+            self.pair.record_relay_detected(now_ms);
         }
 
         let mut by_replica: Vec<_> =
@@ -100,37 +109,38 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         // The replica that scrapes first creates the series of a new pair, so it should become the
         // active one.
         by_replica.sort_by_cached_key(|(_, samples)| {
-            samples.iter().map(|offer| offer.timestamp).min().unwrap_or(i64::MAX)
+            samples.iter().map(|sample| sample.timestamp).min().unwrap_or(i64::MAX)
         });
 
         for (replica, samples) in &by_replica {
-            if self.pair.active.is_none() && self.is_on_schedule(samples) {
-                self.pair.activate(&replica.name, now_ms);
+            if self.pair.active.is_none() && self.fits_stored_scrape_schedule(samples) {
+                self.pair.set_active_replica(&replica.name, now_ms);
             }
-            let newest = samples.iter().map(|offer| offer.timestamp).max();
+            let newest = samples.iter().map(|sample| sample.timestamp).max();
             self.pair.record_write(&replica.name, newest.unwrap_or(i64::MIN), now_ms);
         }
         by_replica.into_iter().flat_map(|(_, samples)| samples).collect()
     }
 
-    /// Returns whether these samples may come from the replica that wrote the stored ones.
-    fn is_on_schedule(&self, samples: &[ReplicaSample<'_>]) -> bool {
-        let votes = samples
-            .iter()
-            .filter_map(|offer| self.batch.series[offer.series].series.is_on_schedule(offer.timestamp));
+    /// Returns whether most `samples` fit the scrape schedule of the stored samples, and so may
+    /// come from the replica that wrote those.
+    fn fits_stored_scrape_schedule(&self, samples: &[ReplicaSample<'_>]) -> bool {
+        let votes = samples.iter().filter_map(|sample| {
+            self.batch.series[sample.series].series.fits_scrape_schedule(sample.timestamp)
+        });
         votes.take(SCHEDULE_VOTES).map(|vote| if vote { 1 } else { -1 }).sum::<i32>() >= 0
     }
 
-    fn decide_sample(
+    fn deduplicate_sample(
         &mut self,
         sample: &ReplicaSample<'b>,
         scrapes: &mut ScrapeOutcomes<'_, 'b>,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(), MustWait> {
-        let head = self.work.head;
+        let head = self.context.head;
         let timestamp = sample.timestamp;
-        let is_active = self.pair.is_active(&sample.replica.name);
-        if self.starts_series_too_early(sample) {
+        let is_active = self.pair.is_active_replica(&sample.replica.name);
+        if self.is_premature_first_sample(sample) {
             self.batch.drop_sample(sample);
             return Ok(());
         }
@@ -138,88 +148,98 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         let listed = &mut self.batch.series[sample.series];
         let is_new = matches!(listed.key, SeriesKey::New(_)) && listed.series.is_empty();
         if is_new && !is_active && timestamp < self.evicted_before {
-            self.batch.drop_too_late(sample);
+            self.batch.drop_too_late_sample(sample);
             return Ok(());
         }
 
         let verdict =
-            listed.series.decide_sample((sample.hash, is_active), (timestamp, sample.value), head, lookup);
+            listed.series.classify_sample((sample.hash, is_active), (timestamp, sample.value), head, lookup);
         let newest = listed.series.newest;
         match verdict {
-            // Behind a relay, a standby can take over every series before the pair fails over.
+            // If the HA pair writes through a relay, a standby can take over every series without a
+            // failover, so check for one here.
             Verdict::Store
-                if !is_active && self.pair.is_stalled() && self.pair.is_relayed(self.work.now_ms) =>
+                if !is_active
+                    && self.pair.is_active_replica_stalled()
+                    && self.pair.writes_through_relay(self.context.now_ms) =>
             {
                 self.try_fail_over(sample);
             }
             Verdict::Store => {}
-            Verdict::EndAt(end) => self.batch.move_sample(sample, end),
+            Verdict::EndAt(end) => self.batch.set_marker_timestamp(sample, end),
             Verdict::Fill if self.batch.order.window.accepts_sample(timestamp, newest) => {
-                self.batch.filled += 1
+                self.batch.gap_filling_samples += 1
             }
-            Verdict::Fill => self.batch.drop_too_late(sample),
-            Verdict::Drop => self.drop_covered(sample, is_active),
-            Verdict::Disputed => self.decide_disputed_marker(sample, scrapes),
+            Verdict::Fill => self.batch.drop_too_late_sample(sample),
+            Verdict::Drop => self.drop_duplicate_sample(sample, is_active),
+            Verdict::Disputed => self.store_or_defer_staleness_marker(sample, scrapes),
             Verdict::Undecided => return Err(MustWait),
             Verdict::Uncovered if is_active => self.take_over_series(sample),
-            Verdict::Uncovered => return self.decide_uncovered_sample(sample, scrapes),
+            Verdict::Uncovered => return self.handle_non_duplicate_standby_sample(sample, scrapes),
         }
         Ok(())
     }
 
-    /// Returns whether this is a standby's first sample of a series, in a scrape that is otherwise
-    /// covered.
-    fn starts_series_too_early(&mut self, sample: &ReplicaSample<'_>) -> bool {
+    /// Returns whether this is a standby replica's first sample of a new or restarted series, in a
+    /// scrape whose other samples were dropped as duplicates.
+    fn is_premature_first_sample(&mut self, sample: &ReplicaSample<'_>) -> bool {
         let listed = &self.batch.series[sample.series];
         let identity = (sample.hash, &self.batch.batch.tenant, listed.key, listed.series.newest);
         (listed.series.is_empty() || listed.series.is_restarted_at(sample.timestamp))
             && self.covered_scrapes.contains(&(sample.hash, sample.timestamp))
-            && self.first_samples.is_first_sample(identity, sample.timestamp, self.work.now_ms)
+            && self.first_samples.is_first_sample(identity, sample.timestamp, self.context.now_ms)
     }
 
-    /// Decides on a standby's sample that is newer than its series and not covered.
-    fn decide_uncovered_sample(
+    /// Decides whether to store, drop or hold a standby replica's sample that is newer than its
+    /// series and duplicates no stored sample.
+    fn handle_non_duplicate_standby_sample(
         &mut self,
         sample: &ReplicaSample<'b>,
         scrapes: &mut ScrapeOutcomes<'_, 'b>,
     ) -> Result<(), MustWait> {
         let series = &self.batch.series[sample.series].series;
-        let is_abandoned = series.is_abandoned();
-        let can_skip = series.can_skip(sample.timestamp);
-        let is_disputed = sample.value.is_staleness_marker() && series.is_scraped_at(sample.timestamp);
-        // The active replica has moved on without this series.
+        let is_abandoned = series.is_ended_by_writer();
+        let can_skip = series.can_skip_standby_sample(sample.timestamp);
+        let is_disputed =
+            sample.value.is_staleness_marker() && series.was_scraped_shortly_before(sample.timestamp);
+        // The active replica has sent much newer samples, but none for this series.
         let is_left_behind = sample.timestamp + FAILOVER_MS <= self.pair.watermark;
         let may_take_over = is_abandoned || !is_left_behind && self.try_fail_over(sample);
-        let is_relayed = self.pair.is_relayed(self.work.now_ms);
+        let is_relayed = self.pair.writes_through_relay(self.context.now_ms);
 
         if !may_take_over && !is_relayed && !is_left_behind {
             return Err(MustWait);
         }
         if !may_take_over && is_relayed && can_skip {
-            self.drop_covered(sample, false);
+            self.drop_duplicate_sample(sample, false);
         } else if is_disputed {
-            self.decide_disputed_marker(sample, scrapes);
+            self.store_or_defer_staleness_marker(sample, scrapes);
         } else {
             self.take_over_series(sample);
         }
         Ok(())
     }
 
-    /// Decides on a staleness marker that would end a series which another replica still scrapes.
-    fn decide_disputed_marker(&mut self, marker: &ReplicaSample<'b>, scrapes: &mut ScrapeOutcomes<'_, 'b>) {
-        if scrapes.has_succeeded(marker, self.batch, self.work.head) {
+    /// Handles a staleness marker for a series that another replica still scrapes: stores it if its
+    /// own scrape succeeded, and defers it otherwise.
+    fn store_or_defer_staleness_marker(
+        &mut self,
+        marker: &ReplicaSample<'b>,
+        scrapes: &mut ScrapeOutcomes<'_, 'b>,
+    ) {
+        if scrapes.has_scrape_succeeded(marker, self.batch, self.context.head) {
             return self.take_over_series(marker);
         }
-        let due_ms = self.batch.series[marker.series].series.before_next_scrape(marker.timestamp);
+        let due_ms = self.batch.series[marker.series].series.time_before_next_scrape(marker.timestamp);
         self.batch.drop_sample(marker);
-        self.defer_marker(marker, due_ms, marker.timestamp);
+        self.defer_staleness_marker(marker, due_ms, marker.timestamp);
     }
 
-    /// Records that the active replica has not covered `sample`. Returns whether its sender has
-    /// become the active replica.
+    /// Records that the active replica has sent no counterpart to a standby's `sample`. Returns
+    /// whether this made the standby the active replica.
     fn try_fail_over(&mut self, sample: &ReplicaSample<'_>) -> bool {
         let has_failed_over =
-            self.pair.record_uncovered_sample(&sample.replica.name, sample.timestamp, self.work.now_ms);
+            self.pair.fail_over_if_overdue(&sample.replica.name, sample.timestamp, self.context.now_ms);
         if has_failed_over {
             self.report_failover(sample.replica);
         }
@@ -227,23 +247,24 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
     }
 
     fn take_over_series(&mut self, sample: &ReplicaSample<'b>) {
-        self.batch.series[sample.series].series.take_over(sample.hash, sample.timestamp, sample.value);
+        self.batch.series[sample.series].series.switch_writer(sample.hash, sample.timestamp, sample.value);
     }
 
-    fn drop_covered(&mut self, sample: &ReplicaSample<'b>, is_active: bool) {
+    fn drop_duplicate_sample(&mut self, sample: &ReplicaSample<'b>, is_active: bool) {
         self.batch.drop_sample(sample);
         if !is_active {
             self.covered_scrapes.insert((sample.hash, sample.timestamp));
         }
         let series = &self.batch.series[sample.series].series;
         if sample.value.is_staleness_marker() && sample.timestamp > series.newest && series.is_live() {
-            // A successor begins with the standby's next scrape.
-            let end = series.before_next_scrape(sample.timestamp);
-            self.defer_marker(sample, end, end);
+            // A series that replaces this one begins with the standby's next scrape, so end this
+            // one just before that.
+            let end = series.time_before_next_scrape(sample.timestamp);
+            self.defer_staleness_marker(sample, end, end);
         }
     }
 
-    fn defer_marker(&mut self, sample: &ReplicaSample<'b>, due_ms: i64, timestamp: i64) {
+    fn defer_staleness_marker(&mut self, sample: &ReplicaSample<'b>, due_ms: i64, timestamp: i64) {
         let listed = &self.batch.series[sample.series];
         let entry = listed.entry;
         let newest = listed.series.newest;
@@ -252,7 +273,7 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
     }
 
     fn report_failover(&self, replica: &HaReplica) {
-        self.work.metrics.ha_failovers.inc();
+        self.context.metrics.ha_failovers.inc();
         tracing::info!(
             tenant = self.batch.batch.tenant.as_ref().map(TenantId::as_str),
             pair = ?replica.pair,

@@ -1,4 +1,5 @@
-//! Distinguishes the staleness marker of a series that has ended from that of a failed scrape, which another replica may cover.
+//! Distinguishes a staleness marker for a series that has really ended from one caused by a failed
+//! scrape, for which another HA replica may have samples.
 //!
 //! A scrape has succeeded if it has a sample of the same target, in the batch or stored. Without one it may have failed, or
 //! its other samples may be in another request.
@@ -17,20 +18,21 @@ use crate::head::Head;
 /// marker needs it.
 pub(super) struct ScrapeOutcomes<'a, 'b> {
     samples: &'a [ReplicaSample<'b>],
-    /// The replica and source key of each successful scrape in `samples`.
+    /// The replica and source key of each scrape that the batch's samples show to have succeeded.
     in_batch: Option<HashSet<(ReplicaHash, u128)>>,
     /// For each source, whether it has a stored sample from a successful scrape.
     stored: HashMap<u32, bool>,
 }
 
 impl<'a, 'b> ScrapeOutcomes<'a, 'b> {
-    /// Creates the outcomes from all samples of an HA pair that share one timestamp.
+    /// Creates the lookup of scrape outcomes for the samples of an HA pair that share one
+    /// timestamp.
     pub(super) fn new(samples: &'a [ReplicaSample<'b>]) -> Self {
         Self { samples, in_batch: None, stored: HashMap::new() }
     }
 
-    /// Whether the scrape that produced `marker` is known to have succeeded.
-    pub(super) fn has_succeeded(
+    /// Returns whether the scrape that produced the staleness `marker` is known to have succeeded.
+    pub(super) fn has_scrape_succeeded(
         &mut self,
         marker: &ReplicaSample<'_>,
         batch: &PairBatch<'_>,
@@ -63,7 +65,7 @@ impl<'a, 'b> ScrapeOutcomes<'a, 'b> {
                 slot.last_timestamp == marker.timestamp
                     && slot.bits != STALE_NAN_BITS
                     && slot.is_defined()
-                    && proves_scrape_success(&head.labels(slot.series), slot.bits == 1.0_f64.to_bits())
+                    && proves_scrape_success(&head.series_labels(slot.series), slot.bits == 1.0_f64.to_bits())
             })
         })
     }
@@ -81,7 +83,7 @@ fn labels_and_source_key(
     }
     let (source, slot) = batch.resolved[entry].slot_id()?;
     let source = &head.sources[source];
-    Some((head.labels(source.slots[slot as usize].series), source.key))
+    Some((head.series_labels(source.slots[slot as usize].series), source.key))
 }
 
 /// Returns whether a sample proves that its scrape succeeded. A failed scrape also writes its

@@ -1,34 +1,38 @@
 //! Chooses the active replica of an HA pair for one shard, and detects whether the pair writes
 //! through a relay.
 //!
-//! Only the leader has this state. A wrong choice costs at most a failover, because [`super::ha_series`] keeps the samples
-//! of two replicas apart whichever is active.
+//! Only the leader has this state. A wrong choice costs at most a failover, because
+//! [`super::ha_series`] keeps the samples of two replicas apart whichever is active. A relay is a
+//! proxy that forwards for both replicas from one queue.
 
 use model::seam::HaFailover;
 
 use super::ha_churn::DeferredMarkers;
 
-/// How long a standby waits for the active replica, ms: twice Prometheus's default `batch_send_deadline`.
+/// How long a standby replica's sample waits for the active replica before a failover, in ms: twice
+/// Prometheus's default `batch_send_deadline`.
 pub(super) const FAILOVER_MS: i64 = 10_000;
-/// The extra wait of a standby whose name sorts after the active replica's, in ms. Replicas that
-/// are active in different shards can wait for each other. The first name then wins; otherwise they
-/// might swap shards.
+/// The extra failover delay for a standby whose name sorts after the active replica's, in ms. Two
+/// replicas that are active in different shards can wait for each other. The one whose name sorts
+/// first then wins; otherwise they might just swap shards.
 const TIE_BREAK_MS: i64 = 1000;
-/// An active replica whose samples arrive later than this counts as absent, ms.
+/// The maximum delay of the active replica's samples, in ms. A replica that lags more counts as not
+/// writing.
 const MAX_LAG_MS: i64 = 60_000;
 /// How long after a change of the active replica [`MAX_LAG_MS`] does not apply, in ms. After an
 /// outage both replicas lag.
 const LAG_GRACE_MS: i64 = 300_000;
-/// How long a pair counts as relayed after a relay was last detected, in ms.
+/// How long an HA pair is assumed to write through a relay after one was last detected, in ms.
 const RELAY_MEMORY_MS: i64 = 3_600_000;
-/// If the formerly active replica writes within this time after a standby's wait has ended, it was
-/// queued behind that standby, in ms. A relay may first wait for its `batch_send_deadline`.
+/// The time window for detecting a relay after a failover, in ms. If the formerly active replica
+/// writes this soon, its request was queued behind the standby's. A relay may first wait for its
+/// `batch_send_deadline`.
 const SHARED_QUEUE_WINDOW_MS: i64 = 6000;
 /// The maximum number of replicas listed for a pair. Pods of a Deployment get a new name at every
 /// start.
 const MAX_REPLICAS: usize = 16;
 
-/// The state of one pair.
+/// A shard leader's failover state for one HA pair of Prometheus replicas.
 #[derive(Debug)]
 pub(super) struct PairState {
     pub(super) active: Option<String>,
@@ -41,14 +45,15 @@ pub(super) struct PairState {
     last_progress_ms: i64,
     /// Timestamp of the active replica's newest sample.
     pub(super) watermark: i64,
-    /// The newest timestamp in the active replica's last request that advanced the watermark, not
-    /// capped to the leader's clock.
+    /// The newest timestamp in the active replica's last request that advanced `watermark`. Unlike
+    /// `watermark`, it is not capped to the leader's clock.
     last_newest: i64,
-    /// When a standby's sample was first not covered since `last_progress_ms`.
+    /// When a standby first sent a sample with no counterpart from the active replica, in ms. Reset
+    /// when the active replica makes progress.
     stalled_ms: Option<i64>,
-    /// When a failover ended a standby's wait.
+    /// The time of the last failover in ms, if the standby's request was being held until then.
     released_ms: Option<i64>,
-    /// When a relay was last detected.
+    /// When the HA pair was last seen to write through a relay, in ms.
     relayed_ms: Option<i64>,
     pub(super) markers: DeferredMarkers,
 }
@@ -72,7 +77,7 @@ impl PairState {
 
     /// Resets the active replica, which another leader may have changed. Keeps the deferred
     /// markers, the relay detection and the status information.
-    pub(super) fn begin_term(&mut self, now_ms: i64) {
+    pub(super) fn reset_active_replica(&mut self, now_ms: i64) {
         *self = Self {
             replicas: std::mem::take(&mut self.replicas),
             last_failover: self.last_failover.take(),
@@ -82,20 +87,21 @@ impl PairState {
         };
     }
 
-    pub(super) fn record_relay(&mut self, now_ms: i64) {
+    pub(super) fn record_relay_detected(&mut self, now_ms: i64) {
         self.relayed_ms = Some(now_ms);
     }
 
-    /// Whether the replicas share a queue. Holding a standby's request would then block the samples that it waits for.
-    pub(super) fn is_relayed(&self, now_ms: i64) -> bool {
+    /// Returns whether the replicas write through a relay with one shared queue. Holding a
+    /// standby's request would then block the active replica's samples that it waits for.
+    pub(super) fn writes_through_relay(&self, now_ms: i64) -> bool {
         self.relayed_ms.is_some_and(|at| now_ms - at < RELAY_MEMORY_MS)
     }
 
-    pub(super) fn is_stalled(&self) -> bool {
+    pub(super) fn is_active_replica_stalled(&self) -> bool {
         self.stalled_ms.is_some()
     }
 
-    pub(super) fn is_active(&self, replica: &str) -> bool {
+    pub(super) fn is_active_replica(&self, replica: &str) -> bool {
         self.active.as_deref() == Some(replica)
     }
 
@@ -114,46 +120,48 @@ impl PairState {
             }
         }
 
-        if !self.is_active(replica) {
+        if !self.is_active_replica(replica) {
             let replaced = self.last_failover.as_ref().and_then(|failover| failover.from.as_deref());
             if self.released_ms.is_some_and(|at| now_ms - at <= SHARED_QUEUE_WINDOW_MS)
                 && replaced.is_none_or(|replaced| replaced == replica)
             {
-                self.record_relay(now_ms);
+                self.record_relay_detected(now_ms);
             }
             return;
         }
 
-        // A retry covers nothing new, so it must not delay a failover.
+        // A retried request brings no new samples, so it must not count as progress and delay a
+        // failover.
         if newest <= self.watermark || newest == self.last_newest {
             return;
         }
-        // Cap the watermark at the current time, so that a replica whose clock is ahead does not
-        // cover the future.
+        // Cap the watermark at the current time, so that an active replica whose clock is ahead
+        // does not appear to have sent future samples already.
         (self.watermark, self.last_newest) = (self.watermark.max(newest.min(now_ms)), newest);
         if now_ms.saturating_sub(self.watermark) < MAX_LAG_MS || now_ms - self.activated_ms < LAG_GRACE_MS {
             (self.last_progress_ms, self.stalled_ms) = (now_ms, None);
         }
     }
 
-    pub(super) fn activate(&mut self, replica: &str, now_ms: i64) {
-        self.begin_term(now_ms);
+    pub(super) fn set_active_replica(&mut self, replica: &str, now_ms: i64) {
+        self.reset_active_replica(now_ms);
         self.active = Some(replica.to_owned());
     }
 
-    /// Records that a standby's sample at `timestamp` is not covered. Returns whether the standby
-    /// becomes the active replica.
-    pub(super) fn record_uncovered_sample(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
-        // The active replica's samples are in the same request.
-        if self.is_relayed(now_ms) && self.last_progress_ms == now_ms {
+    /// Records that the active replica has sent no counterpart to a standby's sample at
+    /// `timestamp`, and fails over if that is overdue. Returns whether the standby became the
+    /// active replica.
+    pub(super) fn fail_over_if_overdue(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
+        // Do not fail over if the active replica has new samples in this same relayed request.
+        if self.writes_through_relay(now_ms) && self.last_progress_ms == now_ms {
             return false;
         }
 
         let stalled_ms = *self.stalled_ms.get_or_insert(now_ms);
         let sorts_after_active = self.active.as_deref().is_some_and(|active| active < replica);
         let timeout = if sorts_after_active { FAILOVER_MS + TIE_BREAK_MS } else { FAILOVER_MS };
-        // An old sample has already waited in its sender's queue. Without this check, every shard
-        // and pair would add its own wait.
+        // A sufficiently old sample counts as overdue at once, since it has already waited in its
+        // sender's queue. Otherwise every shard and HA pair would add its own delay.
         let is_overdue =
             now_ms - stalled_ms >= timeout || now_ms.saturating_sub(timestamp) >= 2 * FAILOVER_MS;
         if !is_overdue || now_ms - self.last_progress_ms < timeout {
@@ -162,7 +170,7 @@ impl PairState {
 
         self.last_failover =
             Some(HaFailover { at_ms: now_ms, from: self.active.take(), to: replica.to_owned() });
-        self.activate(replica, now_ms);
+        self.set_active_replica(replica, now_ms);
         self.released_ms = (now_ms > stalled_ms).then_some(now_ms);
         true
     }

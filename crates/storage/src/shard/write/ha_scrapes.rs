@@ -1,13 +1,13 @@
 //! Tracks the samples that the replicas of an HA pair sent for one series, stored or not. They
 //! yield the scrape interval, and show whether some replica still scrapes the series.
 
-/// A hash of a replica's name; never 0, which stands for none.
+/// A hash of an HA replica's name. It is never 0, which means "no replica".
 pub(super) type ReplicaHash = u32;
 
-/// The longest scrape interval, ms, and the one assumed while none is known.
+/// The longest supported scrape interval in ms, also assumed while the actual interval is unknown.
 pub(super) const MAX_INTERVAL_MS: i64 = 300_000;
 
-/// The newest sample of a replica.
+/// The newest sample that one HA replica sent for a series.
 #[derive(Clone, Copy, Debug, Default)]
 struct LastSample {
     replica: ReplicaHash,
@@ -15,26 +15,28 @@ struct LastSample {
     timestamp: i64,
 }
 
-/// The recent scrapes of a series.
+/// The recent scrapes of one series by the replicas of an HA pair.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Scrapes {
     /// The newest samples of the replicas that most recently sent the series.
     last: [LastSample; 3],
-    /// The latest distances between two samples of the same replica, ms, newest first; 0 = unknown.
+    /// The latest time gaps between consecutive samples of the same replica, in ms, newest first. 0
+    /// means unknown.
     spacings: [u32; 3],
 }
 
 impl Scrapes {
-    /// Estimates the interval from the spacings of stored samples. Some of these may span a failover, so the estimate
-    /// counts as a single spacing, which the first shorter one overrides.
+    /// Estimates the scrape interval from the time gaps between stored samples. Some gaps may span
+    /// a failover, so the estimate counts as a single observation, which the first shorter gap
+    /// overrides.
     pub(super) fn from_stored_spacings(spacings: [u32; 3]) -> Self {
-        Self { spacings: [median(spacings), 0, 0], ..Self::default() }
+        Self { spacings: [median_spacing(spacings), 0, 0], ..Self::default() }
     }
 
-    /// Returns the scrape interval: the median of the spacings, which is robust against a missed
-    /// scrape and an early one after a pause.
-    pub(super) fn interval(&self) -> Option<i64> {
-        Some(i64::from(median(self.spacings))).filter(|interval| *interval > 0)
+    /// Returns the scrape interval in ms, estimated as the median gap between samples. The median
+    /// is robust against a missed scrape and an early one after a pause.
+    pub(super) fn estimated_interval(&self) -> Option<i64> {
+        Some(i64::from(median_spacing(self.spacings))).filter(|interval| *interval > 0)
     }
 
     pub(super) fn record_sample(&mut self, replica: ReplicaHash, timestamp: i64, is_marker: bool) {
@@ -56,18 +58,19 @@ impl Scrapes {
     }
 
     /// Returns the timestamp of the newest sample of `replica`, if that is a staleness marker.
-    pub(super) fn marker_timestamp(&self, replica: ReplicaHash) -> Option<i64> {
+    pub(super) fn staleness_marker_timestamp(&self, replica: ReplicaHash) -> Option<i64> {
         self.last.iter().find(|last| last.replica == replica && last.is_marker).map(|last| last.timestamp)
     }
 
-    /// Whether some replica has a sample after `timestamp`, and has not ended the series since.
+    /// Returns whether some HA replica has sent a sample after `timestamp`, and no staleness marker
+    /// since.
     pub(super) fn has_sample_after(&self, timestamp: i64) -> bool {
         self.last.iter().any(|last| last.replica != 0 && !last.is_marker && last.timestamp > timestamp)
     }
 }
 
-/// Returns the median of the known (non-zero) spacings. If only two are known, returns the shorter
-/// one.
-fn median([a, b, c]: [u32; 3]) -> u32 {
+/// Returns the median of the known (non-zero) time gaps between samples. If only two are known,
+/// returns the shorter one.
+fn median_spacing([a, b, c]: [u32; 3]) -> u32 {
     if b == 0 { a } else { a.min(b).max(a.max(b).min(c)) }
 }

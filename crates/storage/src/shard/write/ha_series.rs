@@ -26,7 +26,8 @@ use crate::head::source::{NEVER, StoredSample};
 
 /// Prometheus's default scrape interval, ms.
 const DEFAULT_INTERVAL_MS: i64 = 60_000;
-/// [`SeriesState::covered_from`] of a series whose newest sample is a staleness marker.
+/// The value of [`SeriesState::covered_from`] for a series whose newest sample is a staleness
+/// marker.
 const ENDED: i64 = i64::MAX;
 const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 
@@ -35,28 +36,32 @@ const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 pub(super) struct SeriesState {
     is_loaded: bool,
     writer: ReplicaHash,
-    /// Timestamp of the writer's first sample.
+    /// The timestamp of the first sample stored from the HA replica that currently writes the
+    /// series.
     writer_since: i64,
-    /// Whether the active replica also sends the series while a standby is its writer.
+    /// Whether the active replica also sends the series while its samples are stored from a
+    /// standby.
     is_contested: bool,
     scrapes: Scrapes,
-    /// The series has no gap from this timestamp to its newest sample, which saves a lookup for
-    /// nearly every sample of a standby.
+    /// The timestamp from which the series has no gap up to its newest sample. This saves a storage
+    /// lookup for nearly every sample of a standby replica.
     covered_from: i64,
-    /// The replica that last filled a gap, and that sample's timestamp. Lookups see the sample only
-    /// once it is applied.
+    /// The HA replica that last filled a gap in the series, and that sample's timestamp. They are
+    /// kept because storage lookups see the sample only once it is applied.
     filler: ReplicaHash,
     filled_at: i64,
 }
 
 impl SeriesState {
-    /// Rebuilds the state of a series that predates this leader from its stored samples. `newest`
-    /// is the timestamp of its newest sample.
-    fn load(slot_id: SlotId, newest: i64, head: &Head, lookup: &mut SampleLookup<'_>) -> Self {
+    /// Rebuilds the deduplication state from the stored samples, for a series written before this
+    /// node became leader. `newest` is the timestamp of its newest sample.
+    fn from_stored_samples(slot_id: SlotId, newest: i64, head: &Head, lookup: &mut SampleLookup<'_>) -> Self {
         let mut spacings = [0; 3];
         let mut later = newest;
         for spacing in &mut spacings {
-            let Some(earlier) = lookup.newest_in_order(slot_id, later - MAX_INTERVAL_MS..=later - 1) else {
+            let Some(earlier) =
+                lookup.newest_in_order_timestamp(slot_id, later - MAX_INTERVAL_MS..=later - 1)
+            else {
                 break;
             };
             (*spacing, later) = ((later - earlier) as u32, earlier);
@@ -72,37 +77,40 @@ impl SeriesState {
     }
 
     fn scrape_interval(&self) -> Option<i64> {
-        self.scrapes.interval()
+        self.scrapes.estimated_interval()
     }
 
-    /// Returns the minimum distance between samples of two replicas: the interval, less an
-    /// allowance for timestamp jitter.
-    fn min_distance(&self) -> i64 {
+    /// Returns the minimum time between stored samples of two different replicas, in ms: the scrape
+    /// interval, less an allowance for timestamp jitter.
+    fn min_sample_spacing(&self) -> i64 {
         let interval = self.scrape_interval().unwrap_or(MAX_INTERVAL_MS);
         interval - (interval / 20).min(500)
     }
 }
 
-/// The decision on one sample of an HA pair.
+/// The deduplication decision for one sample of an HA pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Store,
-    /// The sample fills a gap, and is stored out of order.
+    /// The sample fills a gap in the series, and is stored out of order.
     Fill,
     Drop,
-    /// The sample is the newest of its series and not covered. [`PairSeries::take_over`] stores it.
+    /// The sample is the newest of its series and duplicates no stored sample. It is stored only if
+    /// the caller calls [`PairSeries::switch_writer`].
     Uncovered,
-    /// The sample is a staleness marker that confirms the writer's deferred marker, and is stored
-    /// at that marker's timestamp.
+    /// The sample is a staleness marker that confirms one deferred earlier from the replica writing
+    /// the series. It is stored at that earlier marker's timestamp.
     EndAt(i64),
     /// The sample is a staleness marker that would end a series which another replica still
     /// scrapes.
     Disputed,
-    /// A log entry in flight may cover the sample.
+    /// The sample cannot be decided yet, because it may duplicate a sample in a log entry that is
+    /// not applied yet.
     Undecided,
 }
 
-/// A series while a batch is being deduplicated. Its samples must be passed in time order.
+/// The state of one series of an HA pair while a batch is being deduplicated. Its samples must be
+/// passed in time order.
 pub(super) struct PairSeries<'b> {
     pub(super) state: SeriesState,
     key: SeriesKey<'b>,
@@ -111,7 +119,8 @@ pub(super) struct PairSeries<'b> {
     newest_applied: i64,
     /// The timestamp of the newest sample, including planned samples and those of this batch.
     pub(super) newest: i64,
-    /// The last sample that this batch stores, other than a marker. Lookups do not see it.
+    /// The series' last sample that this batch stores, other than a staleness marker. Storage
+    /// lookups do not see it yet.
     in_batch: Option<(i64, SampleValue<'b>)>,
     is_in_flight: bool,
 }
@@ -127,7 +136,7 @@ impl<'b> PairSeries<'b> {
         let newest_applied = order.newest_applied.min(order.newest);
         let newest = order.newest;
         if let Some(slot_id) = slot_id.filter(|_| !state.is_loaded && newest_applied != NEVER) {
-            state = SeriesState::load(slot_id, newest_applied, head, lookup);
+            state = SeriesState::from_stored_samples(slot_id, newest_applied, head, lookup);
         }
         Self {
             state,
@@ -140,8 +149,9 @@ impl<'b> PairSeries<'b> {
         }
     }
 
-    /// Whether `timestamp` lies on the schedule of the stored samples. Replicas scrape at different offsets.
-    pub(super) fn is_on_schedule(&self, timestamp: i64) -> Option<bool> {
+    /// Returns whether `timestamp` fits the scrape schedule of the stored samples, or `None` if the
+    /// interval is unknown. HA replicas scrape at different offsets.
+    pub(super) fn fits_scrape_schedule(&self, timestamp: i64) -> Option<bool> {
         let interval = self.state.scrape_interval()?;
         let offset = timestamp.saturating_sub(self.newest_applied).rem_euclid(interval);
         Some(offset.min(interval - offset) <= interval / 100)
@@ -159,54 +169,59 @@ impl<'b> PairSeries<'b> {
         !self.is_empty() && !self.has_ended()
     }
 
-    /// Returns whether the series' writer has sent a staleness marker, stored or deferred, and so
-    /// is not expected to cover further samples.
-    pub(super) fn is_abandoned(&self) -> bool {
-        self.has_ended() || self.deferred_end().is_some()
+    /// Returns whether the replica that writes the series has sent a staleness marker, stored or
+    /// deferred, so that no further samples are expected from it.
+    pub(super) fn is_ended_by_writer(&self) -> bool {
+        self.has_ended() || self.deferred_marker_timestamp().is_some()
     }
 
-    /// Returns the timestamp of the writer's deferred marker.
-    fn deferred_end(&self) -> Option<i64> {
-        self.state.scrapes.marker_timestamp(self.state.writer).filter(|end| *end > self.newest)
+    /// Returns the timestamp of the deferred staleness marker from the replica that writes the
+    /// series, if there is one.
+    fn deferred_marker_timestamp(&self) -> Option<i64> {
+        self.state.scrapes.staleness_marker_timestamp(self.state.writer).filter(|end| *end > self.newest)
     }
 
-    /// Whether some replica has a sample after `timestamp`, stored or not, and has not ended the series since.
-    pub(super) fn continues_after(&self, timestamp: i64) -> bool {
+    /// Returns whether some HA replica has sent a sample after `timestamp`, stored or not, and no
+    /// staleness marker since.
+    pub(super) fn is_scraped_after(&self, timestamp: i64) -> bool {
         self.state.scrapes.has_sample_after(timestamp)
     }
 
     /// Returns whether some replica still scraped the series shortly before `timestamp`. A replica
     /// that lags more has probably failed.
-    pub(super) fn is_scraped_at(&self, timestamp: i64) -> bool {
-        self.continues_after(timestamp - 2 * self.state.min_distance() - FAILOVER_MS)
+    pub(super) fn was_scraped_shortly_before(&self, timestamp: i64) -> bool {
+        self.is_scraped_after(timestamp - 2 * self.state.min_sample_spacing() - FAILOVER_MS)
     }
 
-    /// Whether a standby's uncovered sample can be dropped: the writer's next one is not overdue, and if that never comes, the
-    /// standby's next one leaves a gap of less than three intervals.
-    pub(super) fn can_skip(&self, timestamp: i64) -> bool {
+    /// Returns whether a standby's sample can be dropped although it duplicates no stored sample:
+    /// the writing replica's next sample is not overdue, and if that never comes, the standby's
+    /// next sample leaves a gap of less than three scrape intervals.
+    pub(super) fn can_skip_standby_sample(&self, timestamp: i64) -> bool {
         self.state.scrape_interval().is_some_and(|interval| {
-            timestamp - self.newest < (2 * self.state.min_distance()).min(interval + FAILOVER_MS)
+            timestamp - self.newest < (2 * self.state.min_sample_spacing()).min(interval + FAILOVER_MS)
         })
     }
 
-    /// Returns whether a sample at `timestamp` restarts an ended series. A sample that follows the
-    /// end sooner replaces a failed scrape instead.
+    /// Returns whether a sample at `timestamp` restarts a series that ended with a staleness
+    /// marker. A sample within one scrape interval of the marker stands in for a failed scrape
+    /// instead.
     pub(super) fn is_restarted_at(&self, timestamp: i64) -> bool {
         self.has_ended()
             && self.state.scrape_interval().is_some_and(|interval| timestamp > self.newest + interval)
     }
 
     /// Returns a time just before the scrape that follows the one at `timestamp`.
-    pub(super) fn before_next_scrape(&self, timestamp: i64) -> i64 {
-        timestamp + self.state.scrape_interval().map_or(0, |_| self.state.min_distance())
+    pub(super) fn time_before_next_scrape(&self, timestamp: i64) -> i64 {
+        timestamp + self.state.scrape_interval().map_or(0, |_| self.state.min_sample_spacing())
     }
 
     pub(super) fn is_written_by(&self, replica: ReplicaHash) -> bool {
         self.state.writer == replica
     }
 
-    /// Decides whether a sample of `replica` is stored.
-    pub(super) fn decide_sample(
+    /// Decides whether a sample from the HA `replica` is stored in this series, and updates the
+    /// series' state.
+    pub(super) fn classify_sample(
         &mut self,
         (replica, is_active): (ReplicaHash, bool),
         (timestamp, value): (i64, SampleValue<'b>),
@@ -215,27 +230,30 @@ impl<'b> PairSeries<'b> {
     ) -> Verdict {
         let is_marker = value.is_staleness_marker();
         self.state.scrapes.record_sample(replica, timestamp, is_marker);
-        if is_marker && let Some(verdict) = self.decide_marker((replica, is_active), (timestamp, value)) {
+        if is_marker
+            && let Some(verdict) = self.classify_staleness_marker((replica, is_active), (timestamp, value))
+        {
             return verdict;
         }
         if self.state.writer == replica && timestamp >= self.state.writer_since {
-            return self.continue_writing(is_active, timestamp, value);
+            return self.classify_sample_from_writer(is_active, timestamp, value);
         }
 
-        // The second sample of a series that predates this leader. A closer sample may be the other
-        // replica's first.
+        // Detect the second sample of a series that got its first under an earlier leader. A sample
+        // closer than the default interval may instead be the other replica's first.
         let is_second = is_active
             && self.state.writer == 0
             && self.state.scrape_interval().is_none()
             && timestamp >= self.newest.saturating_add(DEFAULT_INTERVAL_MS);
         let is_end = is_active && is_marker && !self.has_ended();
         if self.is_empty() || (is_second || is_end) && timestamp > self.newest {
-            self.take_over(replica, timestamp, value);
+            self.switch_writer(replica, timestamp, value);
             return Verdict::Store;
         }
 
-        let distance = self.state.min_distance();
-        // Samples of this batch cover too, because they are committed together.
+        let distance = self.state.min_sample_spacing();
+        // Earlier samples of this batch also count as stored, because the whole batch is committed
+        // together.
         let newest_certain = if self.is_in_flight { self.newest_applied } else { self.newest };
         let is_covered = (self.state.covered_from..newest_certain.saturating_add(distance))
             .contains(&timestamp)
@@ -246,7 +264,10 @@ impl<'b> PairSeries<'b> {
 
         let SeriesState { filler, filled_at, .. } = self.state;
         let is_filled = filler != 0 && filler != replica && timestamp < filled_at + distance;
-        if is_covered || is_filled || !is_marker && self.has_covering_sample(timestamp, value, head, lookup) {
+        if is_covered
+            || is_filled
+            || !is_marker && self.duplicates_stored_sample(timestamp, value, head, lookup)
+        {
             self.state.is_contested |= is_active && timestamp > self.newest;
             return Verdict::Drop;
         }
@@ -254,14 +275,15 @@ impl<'b> PairSeries<'b> {
         if timestamp > self.newest {
             return if is_marker && self.has_ended() { Verdict::Drop } else { Verdict::Uncovered };
         }
-        // A marker ends only samples of its own replica.
+        // An out-of-order staleness marker is stored only if it ends gap-filling samples from the
+        // same replica.
         if timestamp == self.newest
             || is_marker && (filler != replica || timestamp > filled_at + 2 * distance)
         {
             return Verdict::Drop;
         }
 
-        // The gap may have been filled under another leader.
+        // The gap in the series may already have been filled under a previous leader.
         let nearby = timestamp - distance + 1..=timestamp + distance - 1;
         if !is_marker && self.slot_id.is_some_and(|slot_id| lookup.has_out_of_order_sample(slot_id, nearby)) {
             return Verdict::Drop;
@@ -270,9 +292,9 @@ impl<'b> PairSeries<'b> {
         Verdict::Fill
     }
 
-    /// Returns the verdict on a staleness marker if it depends on whether another replica still
-    /// scrapes the series.
-    fn decide_marker(
+    /// Decides what to do with a staleness marker when that depends on whether another replica
+    /// still scrapes the series. Returns `None` if the rules for ordinary samples apply.
+    fn classify_staleness_marker(
         &mut self,
         (replica, is_active): (ReplicaHash, bool),
         (timestamp, marker): (i64, SampleValue<'b>),
@@ -280,26 +302,33 @@ impl<'b> PairSeries<'b> {
         if !self.is_live() {
             return None;
         }
-        let is_scraped = self.is_scraped_at(timestamp);
+        let is_scraped = self.was_scraped_shortly_before(timestamp);
         if (is_active || self.is_written_by(replica)) && timestamp > self.newest {
             return is_scraped.then_some(Verdict::Disputed);
         }
-        let end = self.deferred_end().filter(|_| !is_scraped)?;
+        let end = self.deferred_marker_timestamp().filter(|_| !is_scraped)?;
         self.record_stored_sample(end, marker);
         Some(Verdict::EndAt(end))
     }
 
-    /// Makes `replica` the series' writer, starting with this sample.
-    pub(super) fn take_over(&mut self, replica: ReplicaHash, timestamp: i64, value: SampleValue<'b>) {
+    /// Makes `replica` the HA replica whose samples are stored for this series, starting with the
+    /// given sample.
+    pub(super) fn switch_writer(&mut self, replica: ReplicaHash, timestamp: i64, value: SampleValue<'b>) {
         let state = &mut self.state;
         (state.writer, state.writer_since, state.is_contested) = (replica, timestamp, false);
         self.record_stored_sample(timestamp, value);
     }
 
-    fn continue_writing(&mut self, is_active: bool, timestamp: i64, value: SampleValue<'b>) -> Verdict {
+    fn classify_sample_from_writer(
+        &mut self,
+        is_active: bool,
+        timestamp: i64,
+        value: SampleValue<'b>,
+    ) -> Verdict {
         let is_marker = value.is_staleness_marker();
         if timestamp <= self.newest {
-            // An older marker is the retry of a deferred one.
+            // A staleness marker older than the newest sample is a retry of a deferred marker, so
+            // drop it.
             return if is_marker && timestamp < self.newest { Verdict::Drop } else { Verdict::Store };
         }
 
@@ -310,7 +339,7 @@ impl<'b> PairSeries<'b> {
             && !is_active
             && !is_marker
             && self.state.scrape_interval().is_some()
-            && spacing < 2 * self.state.min_distance()
+            && spacing < 2 * self.state.min_sample_spacing()
         {
             return Verdict::Drop;
         }
@@ -319,7 +348,7 @@ impl<'b> PairSeries<'b> {
     }
 
     fn record_stored_sample(&mut self, timestamp: i64, value: SampleValue<'b>) {
-        let follows_gap = timestamp.saturating_sub(self.newest) >= 2 * self.state.min_distance();
+        let follows_gap = timestamp.saturating_sub(self.newest) >= 2 * self.state.min_sample_spacing();
         if value.is_staleness_marker() {
             self.state.covered_from = ENDED;
         } else {
@@ -331,16 +360,17 @@ impl<'b> PairSeries<'b> {
         (self.state.is_loaded, self.newest) = (true, timestamp);
     }
 
-    /// Returns whether a stored sample covers the sample at `timestamp`. Staleness markers cover
-    /// nothing.
-    fn has_covering_sample(
+    /// Returns whether a stored sample makes the sample at `timestamp` redundant: it is less than a
+    /// scrape interval away, or within two and storing both would show a counter reset. Stored
+    /// staleness markers do not count.
+    fn duplicates_stored_sample(
         &self,
         timestamp: i64,
         value: SampleValue<'_>,
         head: &Head,
         lookup: &mut SampleLookup<'_>,
     ) -> bool {
-        let distance = self.state.min_distance();
+        let distance = self.state.min_sample_spacing();
         let from = timestamp - 2 * distance + 1;
         let mut until = timestamp + 2 * distance - 1;
         let covers = |other_time: i64, other: SampleValue<'_>| {
@@ -355,9 +385,9 @@ impl<'b> PairSeries<'b> {
         }
 
         let Some(slot_id) = self.slot_id.filter(|_| self.newest_applied >= from) else { return false };
-        while let Some(other_time) = lookup.newest_in_order(slot_id, from..=until) {
+        while let Some(other_time) = lookup.newest_in_order_timestamp(slot_id, from..=until) {
             until = other_time - 1;
-            let Some(stored) = lookup.get(slot_id, other_time) else { continue };
+            let Some(stored) = lookup.find_sample(slot_id, other_time) else { continue };
             let stored = match &stored {
                 StoredSample::Float(bits) => SampleValue::Float(*bits),
                 StoredSample::Histogram(histogram) => SampleValue::Histogram(histogram),
@@ -370,8 +400,8 @@ impl<'b> PairSeries<'b> {
     }
 }
 
-/// Returns whether two samples would show a counter reset, as happens if the clocks of their
-/// replicas differ by more than the samples' distance.
+/// Returns whether two samples would show a counter reset, as happens if the clocks of their HA
+/// replicas differ by more than the time between the samples.
 fn shows_counter_reset(
     earlier: SampleValue<'_>,
     later: SampleValue<'_>,
@@ -394,7 +424,7 @@ fn is_counter(head: &Head, key: SeriesKey<'_>) -> bool {
         SeriesKey::New(labels) => Some(labels.clone()),
         SeriesKey::Slot((source, slot)) => {
             let slot = head.sources.get(source).and_then(|source| source.slots.get(slot as usize));
-            slot.filter(|slot| slot.is_defined()).map(|slot| head.labels(slot.series))
+            slot.filter(|slot| slot.is_defined()).map(|slot| head.series_labels(slot.series))
         }
     };
     labels.is_some_and(|labels| COUNTER_SUFFIXES.iter().any(|suffix| labels.metric_name().ends_with(suffix)))

@@ -17,17 +17,19 @@ use crate::shard::Shard;
 use crate::shard::keys::{self, PageKey};
 use crate::shard::read::spans::Spans;
 
-/// Looks up stored samples for one plan. The shard's state does not change during its lifetime.
+/// Looks up stored samples while one log entry is planned. The shard's state does not change during
+/// the lookup's lifetime.
 pub(in crate::shard) struct SampleLookup<'a> {
     shard: &'a Shard,
     head: &'a Head,
     spans: &'a Spans,
-    /// The group and day of the open `pages`.
+    /// The source, page group and day that the loaded `pages` belong to.
     open_group: Option<GroupDay>,
     /// `pages` includes every page with samples after this time, in ms.
     complete_after: i64,
     pages: Vec<OpenPage>,
-    /// The `open_group`, `complete_after` and `pages` of the group or day that was open before.
+    /// The previously loaded page group, kept for reuse: the former values of `open_group`,
+    /// `complete_after` and `pages`.
     previous: (Option<GroupDay>, i64, Vec<OpenPage>),
     /// The open day files, by day.
     files: HashMap<i64, FileSeries>,
@@ -35,23 +37,24 @@ pub(in crate::shard) struct SampleLookup<'a> {
     unflushed: HashMap<u32, Vec<(u32, i64)>>,
 }
 
-/// How far around a timestamp a day file is decoded for the lookups that follow, ms.
+/// How much time before and after a looked-up timestamp is decoded from a day file, in ms, to serve
+/// the lookups that follow.
 const NEARBY_MS: i64 = 1_800_000;
 
-/// A day file, and the samples that were read from it last.
+/// An open day file, with the samples of the series most recently read from it.
 struct FileSeries {
     reader: DayReader,
     loaded: Option<(SeriesLocation, TimeRange)>,
     data: SeriesData,
 }
 
-/// Source, group and day.
+/// Identifies the pages of one page group on one day: `(source, group, day)`.
 type GroupDay = (u32, u32, i64);
 
 struct OpenPage {
     page: PageReader<Arc<[u8]>>,
     scratch: PageScratch,
-    /// The slot of the series that was read last.
+    /// The slot of the series whose decoded samples are in `data`.
     slot: Option<u32>,
     data: SeriesData,
 }
@@ -71,14 +74,19 @@ impl<'a> SampleLookup<'a> {
         }
     }
 
-    /// Returns the sample stored in a slot at `timestamp`. A corrupt page yields `None`: apply then
-    /// decides without it, and queries report the corruption.
-    pub(in crate::shard) fn get(&mut self, slot_id: (u32, u32), timestamp: i64) -> Option<StoredSample> {
-        self.get_with_start(slot_id, timestamp).map(|(stored, _)| stored)
+    /// Returns the sample stored in a slot at `timestamp`. A corrupt page yields `None`: the sample
+    /// is then checked without that page when the entry is applied, and queries report the
+    /// corruption.
+    pub(in crate::shard) fn find_sample(
+        &mut self,
+        slot_id: (u32, u32),
+        timestamp: i64,
+    ) -> Option<StoredSample> {
+        self.find_sample_with_start_timestamp(slot_id, timestamp).map(|(stored, _)| stored)
     }
 
     /// Returns the sample stored in a slot at `timestamp`, with its start timestamp.
-    pub(super) fn get_with_start(
+    pub(super) fn find_sample_with_start_timestamp(
         &mut self,
         (source, slot): (u32, u32),
         timestamp: i64,
@@ -86,17 +94,18 @@ impl<'a> SampleLookup<'a> {
         let state = self.head.sources.get(source)?;
         if let Some(stored) = state.find_recent_sample(slot, timestamp) {
             let start = match state.extras.as_deref() {
-                // The newest sample may have left the open tile.
+                // The newest sample may no longer be in the open tile, so its start timestamp is
+                // stored separately.
                 Some(extras) if state.slots[slot as usize].last_timestamp == timestamp => {
-                    extras.newest_start(slot)
+                    extras.newest_start_timestamp(slot)
                 }
-                Some(extras) => extras.start_at(slot, timestamp),
+                Some(extras) => extras.start_timestamp_at(slot, timestamp),
                 None => 0,
             };
             return Some((stored, start));
         }
 
-        let reference = self.head.series.reference(state.slots.get(slot as usize)?.series);
+        let reference = self.head.series.series_ref(state.slots.get(slot as usize)?.series);
         let mut found: Option<(Precedence, (StoredSample, i64))> = None;
         let mut consider = |precedence: Precedence, stored: (StoredSample, i64)| {
             if found.as_ref().is_none_or(|(best, _)| precedence < *best) {
@@ -112,7 +121,8 @@ impl<'a> SampleLookup<'a> {
                     closed.extras.as_deref().and_then(|extras| extras.histogram_at(slot, timestamp));
                 let stored =
                     histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h)));
-                let start = closed.extras.as_deref().map_or(0, |extras| extras.start_at(slot, timestamp));
+                let start =
+                    closed.extras.as_deref().map_or(0, |extras| extras.start_timestamp_at(slot, timestamp));
                 consider(closed.page_meta().precedence(), (stored, start));
             }
         }
@@ -138,7 +148,7 @@ impl<'a> SampleLookup<'a> {
         }
 
         if let Some(out_of_order) =
-            state.late.as_ref().and_then(|out_of_order| out_of_order.get(slot, timestamp))
+            state.out_of_order.as_ref().and_then(|out_of_order| out_of_order.get(slot, timestamp))
         {
             let histogram = out_of_order.extras.as_ref().and_then(|more| more.histogram.clone());
             let stored = histogram.map_or(StoredSample::Float(out_of_order.bits), StoredSample::Histogram);
@@ -154,7 +164,7 @@ impl<'a> SampleLookup<'a> {
         slot_id: (u32, u32),
         range: RangeInclusive<i64>,
     ) -> bool {
-        self.newest_in_order(slot_id, range).is_some()
+        self.newest_in_order_timestamp(slot_id, range).is_some()
     }
 
     /// Whether a slot has an out-of-order sample in `range`.
@@ -165,7 +175,7 @@ impl<'a> SampleLookup<'a> {
     ) -> bool {
         let first = *range.start();
         let last = *range.end();
-        let out_of_order = self.head.sources[source].late.as_deref();
+        let out_of_order = self.head.sources[source].out_of_order.as_deref();
         let unflushed = self.unflushed.entry(source).or_insert_with(|| {
             let samples = out_of_order.into_iter().flat_map(|out_of_order| out_of_order.samples());
             let mut samples: Vec<_> = samples.map(|sample| (sample.slot, sample.timestamp)).collect();
@@ -193,19 +203,20 @@ impl<'a> SampleLookup<'a> {
 
     /// Returns the timestamp of a slot's newest in-order sample in `range`. Out-of-order samples do
     /// not count, so that a backfill is treated the same before and after a flush.
-    pub(in crate::shard) fn newest_in_order(
+    pub(in crate::shard) fn newest_in_order_timestamp(
         &mut self,
         (source, slot): (u32, u32),
         range: RangeInclusive<i64>,
     ) -> Option<i64> {
         let head = self.head;
         let state = &head.sources[source];
-        let reference = head.series.reference(state.slots[slot as usize].series);
+        let reference = head.series.series_ref(state.slots[slot as usize].series);
         let newest_visible = |timestamps: &[i64], sequence| {
             timestamps.iter().copied().rfind(|t| !head.is_sample_deleted(reference, sequence, *t))
         };
 
-        // A deletion removes samples from the open tile instead of hiding them.
+        // Tombstones do not apply to the open tile, because a deletion removes its samples
+        // directly.
         let open = state.tile.iter().map(|tile| (tile, u64::MAX));
         let closed = state.closed.iter().rev().map(|closed| (&closed.tile, closed.sequence));
         for (tile, sequence) in open.chain(closed) {
@@ -237,9 +248,9 @@ impl<'a> SampleLookup<'a> {
         })
     }
 
-    /// Returns at least the samples from `first` to `last` that the file of `day` has of a series,
-    /// and the file's sequence. Must be called after the day's pages are opened, because a new file
-    /// replaces them.
+    /// Reads a series from the file of `day`. Returns at least its samples from `first` to `last`,
+    /// and the file's sequence number. Must be called after the day's pages are opened, because a
+    /// new file replaces them.
     fn read_day_file(
         &mut self,
         day: i64,
@@ -261,14 +272,14 @@ impl<'a> SampleLookup<'a> {
             let range = TimeRange::closed(first.saturating_sub(NEARBY_MS), last.saturating_add(NEARBY_MS));
             open.loaded = None;
             open.data.clear();
-            open.reader.read(location, range, None, &mut open.data).ok()?;
+            open.reader.read_samples(location, range, None, &mut open.data).ok()?;
             open.loaded = Some((location, range));
         }
         Some((&open.data, file.record.sequence))
     }
 
-    /// Opens a group's in-memory and stored pages, from those containing `timestamp` to the end of
-    /// its day.
+    /// Loads the in-memory and stored pages of a page group, from those containing `timestamp` to
+    /// the end of that day.
     fn open_group_pages(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
         let day = day_of(timestamp);
         let wanted = (source, group, day);
@@ -301,12 +312,13 @@ impl<'a> SampleLookup<'a> {
         }
 
         let prefix = keys::group_prefix(day, self.shard.id, source, group);
-        // Create the cursor first, so that the spans cover every page that it sees.
+        // Create the cursor before reading the page time spans, so that they cover every page that
+        // the cursor sees.
         let mut cursor = self.shard.kv.cursor(Family::Pages);
         let start = self.spans.scan_start(day, source, timestamp.saturating_sub(1));
         if let Some(min_time) = start.min_time {
             cursor.seek(&keys::page_seek_key(&prefix, false, min_time));
-            while let Some((key, value)) = cursor.entry() {
+            while let Some((key, value)) = cursor.current_entry() {
                 if !key.starts_with(&prefix) || PageKey::decode(key).is_none() {
                     break;
                 }
@@ -326,8 +338,8 @@ impl OpenPage {
         if self.slot != Some(slot) {
             self.slot = None;
             self.data.clear();
-            if let Some(position) = self.page.find_slot(slot) {
-                self.page.read(position, TimeRange::ALL, &mut self.scratch, &mut self.data).ok()?;
+            if let Some(position) = self.page.position_of_slot(slot) {
+                self.page.read_series(position, TimeRange::ALL, &mut self.scratch, &mut self.data).ok()?;
             }
             self.slot = Some(slot);
         }

@@ -1,4 +1,4 @@
-//! The outcome of a log entry, and the context for applying one.
+//! The result, error and scratch types for applying a log entry.
 
 use std::collections::BTreeSet;
 
@@ -20,16 +20,18 @@ pub(crate) enum ApplyError {
 /// The result of applying one batch.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct BatchOutcome {
-    /// The data that was stored, or was already stored with the same value.
+    /// The numbers of samples, histograms and exemplars that were stored, or were already stored
+    /// with the same value.
     pub(crate) written: Counts,
     /// The slot, timestamp and reason of each sample or exemplar rejected during apply.
     pub(crate) rejected: Vec<(SlotId, i64, RejectReason)>,
-    /// Whether the whole batch was rejected because of its epoch.
+    /// Whether the whole batch was rejected because it was planned in an outdated epoch.
     pub(crate) is_fenced: bool,
 }
 
 impl BatchOutcome {
-    /// Returns the report for an entry that this replica did not plan. It has no refs or positions.
+    /// Returns the write report for a log entry that this replica did not plan. It has only counts,
+    /// and no series refs or positions of rejected samples.
     pub(crate) fn to_report(&self) -> ShardReport {
         let mut report = ShardReport { written: self.written, ..ShardReport::default() };
         if self.is_fenced {
@@ -45,7 +47,7 @@ impl BatchOutcome {
 /// The result of applying one entry.
 #[derive(Debug)]
 pub(crate) struct ApplyOutcome {
-    pub(crate) head: EntryHeader,
+    pub(crate) header: EntryHeader,
     pub(crate) batches: Vec<BatchOutcome>,
     /// Whether the entry was a write, whose outcome the planner is waiting for.
     pub(crate) is_write: bool,
@@ -59,7 +61,8 @@ pub(crate) struct ApplyOutcome {
 /// Scratch buffers that are reused across entries.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyScratch {
-    /// For a deletion without refs, the expired series that it applies to on this replica.
+    /// The refs of the series that a deletion of expired samples applies to on this replica. Such a
+    /// log entry lists no refs itself.
     pub(crate) expired_refs: Vec<u64>,
     pub(in crate::shard) rows: RowScratch,
     pub(in crate::shard) slots: Vec<u32>,

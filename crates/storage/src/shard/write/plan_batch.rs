@@ -1,4 +1,5 @@
-//! Plans one batch: decides which of its parts go into the entry.
+//! Plans one write batch on the leader: decides which of its series, samples and metadata go into
+//! the log entry.
 
 use std::ops::Range;
 
@@ -16,7 +17,8 @@ pub(in crate::shard) struct BatchPlan<'b> {
     tenant: &'b TenantId,
     tenant_number: Option<u32>,
     order: BatchOrder,
-    /// The data of the batch that was already stored.
+    /// The numbers of the batch's samples, histograms and exemplars that count as written without
+    /// being added to the log entry, such as retries.
     repeated: Counts,
     mark: Option<ScrapeMarkRecord>,
     pending: PendingBatch,
@@ -31,35 +33,38 @@ struct ResolvedSeries {
 }
 
 impl Planner {
-    /// Plans a batch. Returns its pending report, and whether any of its data is in the entry.
+    /// Adds a write batch to the log entry being planned. Returns the batch's pending report, and
+    /// whether any of its data is in the entry.
     pub(in crate::shard) fn plan_batch(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         batch: &ShardBatch,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
-        let head = work.head;
+        let head = context.head;
         if head.range.is_some() && batch.epoch.0 != head.epoch {
             return Err(ShardWriteError::WrongOwner { epoch: Epoch(head.epoch) });
         }
         let Some(tenant) = &batch.tenant else {
             return Ok((PendingBatch::default(), false));
         };
-        if self.is_fenced(head, batch) {
+        if self.is_from_former_target_owner(head, batch) {
             return Ok((PendingBatch::rejected_as_fenced(self.incarnation, batch), false));
         }
 
         let tenant_number = head.find_tenant(tenant.as_str());
         let resolved = self.resolve_series(head, batch, tenant, tenant_number)?;
 
-        let order = BatchOrder::new(work, batch, tenant);
+        let order = BatchOrder::new(context, batch, tenant);
         let (oldest, newest) = order.accepted_times.clone().into_inner();
-        self.check_can_decide(work, batch, &resolved, &order, lookup).map_err(ShardWriteError::Failed)?;
+        self.check_batch_need_not_wait(context, batch, &resolved, &order, lookup)
+            .map_err(ShardWriteError::Failed)?;
 
         let refs = vec![None; batch.series.len()];
         let slots = vec![None; batch.series.len()];
         let report = ShardReport { incarnation: self.incarnation, refs, ..ShardReport::default() };
-        let mark = batch.scrape.filter(|m| head.targets.is_newest_scrape(m.target, m.timestamp, work.now_ms));
+        let mark =
+            batch.scrape.filter(|m| head.targets.is_newest_scrape(m.target, m.timestamp, context.now_ms));
         let mark = mark.map(|m| ScrapeMarkRecord {
             target: m.target,
             timestamp: m.timestamp,
@@ -76,7 +81,7 @@ impl Planner {
         };
 
         self.samples.clear();
-        let has_floors = may_have_expired_samples(batch, head.series_floors.highest_floor(tenant));
+        let has_floors = may_have_expired_samples(batch, head.series_floors.highest_retention_floor(tenant));
         let mut from = (0usize, 0usize);
         for (position, resolved) in resolved.into_iter().enumerate() {
             let until = batch.ends.get(position).map_or(from, |end| (end.0 as usize, end.1 as usize));
@@ -86,14 +91,14 @@ impl Planner {
                     ShardSeries::Known(reference) => head
                         .series
                         .find_active_by_ref(reference.0)
-                        .map(|sid| head.labels(sid))
+                        .map(|sid| head.series_labels(sid))
                         .unwrap_or_default(),
                 };
                 plan.order.accepted_times =
-                    oldest.max(head.series_floors.floor_for_series(tenant, &labels))..=newest;
+                    oldest.max(head.series_floors.retention_floor_for_series(tenant, &labels))..=newest;
             }
             self.plan_series(
-                work,
+                context,
                 &mut plan,
                 (position, resolved),
                 (from.0..until.0, from.1..until.1),
@@ -103,9 +108,9 @@ impl Planner {
         }
 
         let BatchPlan { mut repeated, mark, mut pending, order, .. } = plan;
-        order.finish(work, batch, tenant);
+        order.advance_window_and_report_anomalies(context, batch, tenant);
         self.plan_exemplars(
-            work,
+            context,
             batch,
             (oldest, newest),
             tenant_number,
@@ -115,17 +120,17 @@ impl Planner {
         pending.report.written = repeated;
 
         let mut samples = std::mem::take(&mut self.samples);
-        work.extras.set_float_slots(samples.iter().map(|s| (s.source, s.slot)));
-        self.push_rows(work, &mut samples);
-        work.push_histograms();
+        context.extras.set_float_slots(samples.iter().map(|s| (s.source, s.slot)));
+        self.push_rows(context, &mut samples);
+        context.push_histograms();
         self.samples = samples;
         if let Some(mark) = &mark {
-            self.expect_markers(work, mark.target, &pending.slots);
+            self.expect_staleness_markers(context, mark.target, &pending.slots);
         }
 
         let is_new = |item: &&MetricMetadata| !tenant_number.is_some_and(|t| head.metadata.contains(t, item));
         let metadata: Vec<_> = batch.metadata.iter().filter(is_new).cloned().collect();
-        let is_empty = work.builder.rows.is_empty() && work.builder.records.is_empty();
+        let is_empty = context.builder.rows.is_empty() && context.builder.records.is_empty();
         if is_empty && mark.is_none() && metadata.is_empty() {
             return Ok((pending, false));
         }
@@ -134,7 +139,7 @@ impl Planner {
             pending.report.rejected.iter().map(|(reason, count)| (*reason as u8, *count)).collect();
         let tenant = tenant.as_str().to_owned();
         let starts = Vec::new();
-        work.builder.end_batch(&BatchHeader {
+        context.builder.end_batch(&BatchHeader {
             already_applied: repeated,
             rejected,
             mark,
@@ -145,11 +150,11 @@ impl Planner {
         Ok((pending, true))
     }
 
-    /// Plans the series at `position` in the batch. The ranges select its floats and histograms
-    /// among those of the batch.
+    /// Adds the samples of the batch's series at `position` to the log entry being planned.
+    /// `floats` and `histograms` are the index ranges of its samples in the batch.
     fn plan_series(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         plan: &mut BatchPlan<'_>,
         (position, resolved): (usize, Resolved),
         (floats, histograms): (Range<usize>, Range<usize>),
@@ -170,17 +175,24 @@ impl Planner {
         // A series without samples is listed only to mark it as scraped: its samples came in an
         // earlier batch (`pieces.rs`).
         let mut is_omitted = samples.is_empty() && histograms.is_empty();
-        // The same new series may be in the batch several times.
-        let slot_id = series.slot_id.or_else(|| self.slot_created_in_plan(work, batch, position));
-        let mut float_order = self.series_order(work, position, slot_id, series.is_applied);
-        // Floats and histograms are two lists, each in its own order.
+        // A new series may be listed several times in the batch, so this plan may have created it
+        // already.
+        let slot_id = series.slot_id.or_else(|| self.slot_created_in_plan(context, batch, position));
+        let mut float_order = self.series_order(context, position, slot_id, series.is_applied);
+        // A batch lists floats and histograms separately, so the time order of each list is checked
+        // on its own.
         let mut histogram_order = float_order;
 
         for (number, sample) in (floats.start..).zip(samples) {
             let timestamp = sample.timestamp;
             let bits = sample.value.to_bits();
-            let verdict =
-                plan.order.admit_sample(work, &mut float_order, timestamp, SampleValue::Float(bits), lookup);
+            let verdict = plan.order.admit_sample(
+                context,
+                &mut float_order,
+                timestamp,
+                SampleValue::Float(bits),
+                lookup,
+            );
             if !matches!(verdict, Ok(true)) {
                 is_omitted = true;
                 match verdict {
@@ -189,19 +201,20 @@ impl Planner {
                 }
                 continue;
             }
-            let Some((source, slot)) = self.get_or_create_slot(work, plan, position, &mut series) else {
+            let Some((source, slot)) = self.get_or_create_slot(context, plan, position, &mut series) else {
                 continue;
             };
             self.samples.push(PlanSample { source, slot, timestamp, bits });
             if let Some(start) = batch.starts.get(number) {
-                work.extras.add_start_timestamp((source, slot), timestamp, *start);
+                context.extras.add_start_timestamp((source, slot), timestamp, *start);
             }
         }
 
         for number in histograms {
             let Some((timestamp, histogram)) = batch.histograms.get(number) else { break };
             let candidate = SampleValue::Histogram(histogram);
-            let verdict = plan.order.admit_sample(work, &mut histogram_order, *timestamp, candidate, lookup);
+            let verdict =
+                plan.order.admit_sample(context, &mut histogram_order, *timestamp, candidate, lookup);
             if !matches!(verdict, Ok(true)) {
                 is_omitted = true;
                 match verdict {
@@ -210,19 +223,20 @@ impl Planner {
                 }
                 continue;
             }
-            let Some(slot) = self.get_or_create_slot(work, plan, position, &mut series) else { break };
+            let Some(slot) = self.get_or_create_slot(context, plan, position, &mut series) else { break };
             let start = batch.histogram_starts.get(number).copied().unwrap_or(0);
-            let is_fresh = !self.touched_sources.contains_key(&slot.0) && !work.sources.contains(&slot.0);
-            work.extras.add_histogram(slot, *timestamp, histogram, start, is_fresh);
+            let is_applied_state_current =
+                !self.touched_sources.contains_key(&slot.0) && !context.sources.contains(&slot.0);
+            context.extras.add_histogram(slot, *timestamp, histogram, start, is_applied_state_current);
         }
 
         if let (Resolved::Pending { .. }, Some(ShardSeries::New { labels, .. })) =
             (resolved, batch.series.get(position))
         {
-            self.define_pending_series(work, plan.tenant, labels);
+            self.define_pending_series(context, plan.tenant, labels);
         }
         if let Some(slot_id) = series.slot_id {
-            self.planned_times.set(slot_id, float_order.newest.max(histogram_order.newest));
+            self.planned_times.set_newest_timestamp(slot_id, float_order.newest.max(histogram_order.newest));
         }
 
         plan.pending.report.refs[position] = series.reference.map(SeriesRef);
@@ -239,7 +253,7 @@ impl Planner {
     /// Returns the slot of the series at `position`, creating the series if it is new.
     fn get_or_create_slot(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         plan: &BatchPlan<'_>,
         position: usize,
         series: &mut ResolvedSeries,
@@ -247,7 +261,7 @@ impl Planner {
         if series.slot_id.is_none() {
             let ShardSeries::New { labels, key } = plan.batch.series.get(position)? else { return None };
             let (reference, slot_id) =
-                self.create_series(work, plan.tenant, plan.tenant_number, labels, *key);
+                self.create_series(context, plan.tenant, plan.tenant_number, labels, *key);
             *series =
                 ResolvedSeries { reference: Some(reference), slot_id: Some(slot_id), is_applied: false };
         }

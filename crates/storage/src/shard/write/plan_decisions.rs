@@ -20,7 +20,7 @@ impl Shard {
         let mut planner = self.planner.lock();
         let state = self.state.read();
         match decision(&state.head) {
-            Some(decision) => decision.encode(&planner.next_entry_head(state.head.epoch, now_ms)),
+            Some(decision) => decision.encode(&planner.next_entry_header(state.head.epoch, now_ms)),
             None => Vec::new(),
         }
     }
@@ -35,15 +35,15 @@ impl Shard {
         range: TimeRange,
         now_ms: i64,
     ) -> Result<Vec<u8>, StorageError> {
-        let refs = self.refs_matching(tenant, selectors, range)?;
+        let refs = self.refs_matching_selectors(tenant, selectors, range)?;
         Ok(self.plan_decision(now_ms, |_| {
             (!refs.is_empty()).then_some(Decision::Delete { refs, after: range.after, until: range.until })
         }))
     }
 
-    /// Plans, on the leader, an entry that deletes the samples before `floor_ms` of all series with
-    /// at least that floor. Unless this is the only replica, an entry that lowers a floor must be
-    /// preceded by one such entry for each of [`Shard::distinct_floors`].
+    /// Plans, on the leader, a log entry that deletes the samples before `floor_ms` of all series
+    /// whose retention floor is at least `floor_ms`. Unless this is the only replica, an entry that
+    /// lowers a floor must be preceded by one such deletion for each of [`Shard::distinct_retention_floors`].
     pub fn plan_delete_expired(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
         let until = floor_ms.saturating_sub(1);
         self.plan_decision(now_ms, |_| Some(Decision::Delete { refs: Vec::new(), after: i64::MIN, until }))
@@ -53,7 +53,7 @@ impl Shard {
     /// are no longer read or accepted, and days that end before it may be dropped from disk at
     /// once. Lowering the floor reveals the samples that are still stored. The entry is empty if
     /// the floor is unchanged.
-    pub fn plan_retention(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
+    pub fn plan_retention_floor(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
         self.plan_decision(now_ms, |head| {
             (floor_ms != head.floor).then_some(Decision::Retention { floor: floor_ms })
         })
@@ -71,7 +71,7 @@ impl Shard {
     /// series have left memory. It also allows the days that are complete at `now_ms` to be sealed:
     /// it closes their open tiles and advances the shard's clock, which does not move without
     /// writes. The entry is empty if there is nothing to do.
-    pub fn plan_retire(&self, limit: usize, now_ms: i64) -> Vec<u8> {
+    pub fn plan_source_retirement(&self, limit: usize, now_ms: i64) -> Vec<u8> {
         let mut planner = self.planner.lock();
         let head = &self.state.read().head;
         let window = self.config.late_window_ms;
@@ -85,7 +85,8 @@ impl Shard {
         let closed: Vec<u32> =
             oldest_days.filter(|(_, day)| is_complete(*day)).map(|(id, _)| id).take(limit).collect();
 
-        let mut days = self.days.live_days().into_iter().chain(head.day_arrivals.days());
+        let mut days =
+            self.days.unsealed_days().into_iter().chain(head.day_arrivals.days_with_delayed_samples());
         let completes_day =
             days.any(|day| is_complete(day) && !head.is_day_complete(day, window, head.clock));
         let sources = planner.choose_sources_to_retire(head, limit);
@@ -93,7 +94,7 @@ impl Shard {
         if sources.is_empty() && closed.is_empty() && !completes_day {
             return Vec::new();
         }
-        Decision::Retire { sources, closed }.encode(&planner.next_entry_head(head.epoch, now_ms))
+        Decision::Retire { sources, closed }.encode(&planner.next_entry_header(head.epoch, now_ms))
     }
 
     /// Returns the current retention floor in ms, or `i64::MIN` if none was ever set.
@@ -106,13 +107,13 @@ impl Shard {
     ///
     /// Half a minute after an eviction, it instead plans the entry that settles the eviction; only
     /// then are the series certain to leave memory. The entry is empty if there is nothing to do.
-    pub fn plan_evict(&self, idle_before_ms: i64, limit: usize, now_ms: i64) -> Vec<u8> {
-        self.plan_evict_ended(idle_before_ms, i64::MIN, limit, now_ms)
+    pub fn plan_evict_idle(&self, idle_before_ms: i64, limit: usize, now_ms: i64) -> Vec<u8> {
+        self.plan_evict_idle_and_ended(idle_before_ms, i64::MIN, limit, now_ms)
     }
 
-    /// Like [`Shard::plan_evict`], but also evicts series that ended with a staleness marker before
-    /// `ended_before_ms`.
-    pub fn plan_evict_ended(
+    /// Plans an eviction like [`Shard::plan_evict_idle`], but also of series that ended with a
+    /// staleness marker before `ended_before_ms`.
+    pub fn plan_evict_idle_and_ended(
         &self,
         idle_before_ms: i64,
         ended_before_ms: i64,
@@ -124,7 +125,7 @@ impl Shard {
                 return Some(Decision::Evict { refs: Vec::new() });
             }
             let evictable = evictable_series(head, idle_before_ms, ended_before_ms).take(limit);
-            let mut refs: Vec<u64> = evictable.map(|sid| head.series.reference(sid)).collect();
+            let mut refs: Vec<u64> = evictable.map(|sid| head.series.series_ref(sid)).collect();
             refs.sort_unstable();
             (!refs.is_empty()).then_some(Decision::Evict { refs })
         })
@@ -138,7 +139,7 @@ impl Shard {
 
     /// Plans, on the leader, an entry that sets the shard's epoch and its inclusive range of
     /// placement keys. Until the first such entry, the shard accepts batches of any epoch.
-    pub fn plan_range(&self, epoch: Epoch, first_key: u64, last_key: u64, now_ms: i64) -> Vec<u8> {
+    pub fn plan_placement_range(&self, epoch: Epoch, first_key: u64, last_key: u64, now_ms: i64) -> Vec<u8> {
         self.plan_decision(now_ms, |_| {
             Some(Decision::Range { epoch: epoch.0, first: first_key, last: last_key })
         })
@@ -153,9 +154,10 @@ impl Shard {
         if state.head.fences.contains_fence(fence) {
             return Vec::new();
         }
-        // Enforce the fence in plans now, because they do not wait for this entry to be applied.
+        // Enforce the fence in the planner immediately, because later plans do not wait for this
+        // entry to be applied.
         planner.fences.add_fence(fence);
-        Decision::Fence(fence.clone()).encode(&planner.next_entry_head(state.head.epoch, now_ms))
+        Decision::Fence(fence.clone()).encode(&planner.next_entry_header(state.head.epoch, now_ms))
     }
 }
 
@@ -170,12 +172,12 @@ fn evictable_series(
         source.slots.iter().enumerate().filter_map(move |(slot_index, slot)| {
             let has_ended = slot.bits == STALE_NAN_BITS;
             let before = if has_ended { idle_before_ms.max(ended_before_ms) } else { idle_before_ms };
-            // The timestamp comes first because it rules out nearly all series at no cost.
+            // Check the timestamp first, because it cheaply rules out nearly all series.
             let is_inactive = slot.last_timestamp != NEVER
                 && slot.last_timestamp < before
                 && slot.series != NO_SERIES
                 && !head.series.is_evicted(slot.series)
-                && head.last_written(id, slot_index) < before;
+                && head.last_write_time(id, slot_index) < before;
             is_inactive.then_some(slot.series)
         })
     })

@@ -27,9 +27,11 @@ use crate::head::DAY_MS;
 use crate::head::source::{NEVER, StoredSample};
 use crate::histogram_sum;
 
-/// How far back the sample before an old delta is searched. Series leave memory, and totals restart, much sooner.
+/// How far back to search for the total that precedes an out-of-order delta, in ms. Series are
+/// evicted, and their totals restart, after a much shorter gap.
 const MAX_GAP_MS: i64 = 2 * DAY_MS;
-/// How far after its timestamp the sample of a delta may be.
+/// How far a delta's sample may be shifted past the delta's timestamp to find an unused
+/// millisecond, in ms.
 const MAX_SHIFT_MS: i64 = 1000;
 /// How long before the first delta the initial zero may be placed. An earlier zero would be outside
 /// the usual ranges of `increase`, and might fall among the samples of a previous total.
@@ -44,7 +46,11 @@ struct Delta {
 
 impl Delta {
     fn new(timestamp: i64, start: Option<&i64>, value: StoredSample) -> Self {
-        Self { timestamp, origin: DeltaOrigin::unpack(start.copied().unwrap_or(0), timestamp), value }
+        Self {
+            timestamp,
+            origin: DeltaOrigin::from_start_timestamp(start.copied().unwrap_or(0), timestamp),
+            value,
+        }
     }
 
     fn start_timestamp(&self) -> Option<i64> {
@@ -56,7 +62,7 @@ impl Delta {
     }
 }
 
-/// A series while its deltas are being added.
+/// The state of one series while its OTLP deltas are added to its cumulative total.
 struct DeltaSeries {
     /// The position of the series in the batch.
     position: usize,
@@ -65,11 +71,14 @@ struct DeltaSeries {
     stored_until: i64,
     /// The timestamp of the newest sample, including those of this batch.
     newest: i64,
-    /// The value at `newest`, if a total can continue from it.
+    /// The cumulative total at the series' newest sample, or `None` if the next delta starts a new
+    /// total.
     total: Option<StoredSample>,
-    /// The deltas of this batch, by the timestamps of their samples.
+    /// The receipts of the deltas added so far from this batch, keyed by the timestamps of their
+    /// samples.
     added: BTreeMap<i64, Receipt>,
-    /// Deltas of this batch that have a receipt, but are not part of the total yet.
+    /// The values of this batch's out-of-order deltas, which have a sample with their receipt but
+    /// are not added to the total yet.
     out_of_order: Vec<StoredSample>,
 }
 
@@ -83,33 +92,34 @@ struct Accumulator<'a, 'b> {
 }
 
 impl Planner {
-    /// Like [`Planner::plan_batch`], for a batch of deltas.
+    /// Converts a batch of OTLP deltas into cumulative totals, and plans those with
+    /// [`Planner::plan_batch`].
     pub(in crate::shard) fn plan_deltas(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         batch: &ShardBatch,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
         let Some(tenant) = &batch.tenant else { return Ok((PendingBatch::default(), false)) };
         let resolved =
-            self.resolve_series(work.head, batch, tenant, work.head.find_tenant(tenant.as_str()))?;
+            self.resolve_series(context.head, batch, tenant, context.head.find_tenant(tenant.as_str()))?;
 
         let mut cumulative = batch.clone();
         cumulative.ends.clear();
         (cumulative.samples, cumulative.starts) = Default::default();
         (cumulative.histograms, cumulative.histogram_starts) = Default::default();
-        let order = BatchOrder::new(work, batch, tenant);
+        let order = BatchOrder::new(context, batch, tenant);
 
         let mut series_states = Vec::with_capacity(resolved.len());
         for (position, resolved) in resolved.iter().enumerate() {
-            // A total must not build on an entry that may never be committed.
+            // A cumulative total must not build on a log entry that may never be committed.
             let in_flight =
                 || Failure::unavailable("earlier deltas of a series are being committed", RETRY_DELAY);
             let slot_and_newest = match *resolved {
                 Resolved::Unknown => (None, NEVER),
                 Resolved::Pending { .. } => return Err(ShardWriteError::Failed(in_flight())),
                 Resolved::Known { slot_id, .. } => {
-                    let series = self.series_order(work, position, Some(slot_id), true);
+                    let series = self.series_order(context, position, Some(slot_id), true);
                     if series.is_in_flight() {
                         return Err(ShardWriteError::Failed(in_flight()));
                     }
@@ -124,11 +134,11 @@ impl Planner {
         for (position, (deltas, (slot_id, newest))) in
             deltas_by_series(batch, &resolved).iter().zip(series_states).enumerate()
         {
-            accumulator.add_series(position, slot_id, newest, deltas);
+            accumulator.accumulate_series_deltas(position, slot_id, newest, deltas);
         }
         let Accumulator { cumulative, totals, rejected, .. } = accumulator;
 
-        let (mut pending, is_in_entry) = self.plan_batch(work, &cumulative, lookup)?;
+        let (mut pending, is_in_entry) = self.plan_batch(context, &cumulative, lookup)?;
         pending.report.totals = totals;
         for (position, timestamp, reason) in rejected {
             pending.add_rejection(position, timestamp, reason);
@@ -176,7 +186,13 @@ fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Delta>
 impl Accumulator<'_, '_> {
     /// Adds the deltas of the series at `position`, whose newest stored sample is at
     /// `stored_until`.
-    fn add_series(&mut self, position: usize, slot_id: Option<SlotId>, stored_until: i64, deltas: &[Delta]) {
+    fn accumulate_series_deltas(
+        &mut self,
+        position: usize,
+        slot_id: Option<SlotId>,
+        stored_until: i64,
+        deltas: &[Delta],
+    ) {
         let mut series = DeltaSeries {
             position,
             slot_id,
@@ -196,7 +212,7 @@ impl Accumulator<'_, '_> {
         if let Some((first, others)) = series.out_of_order.split_first() {
             let total = add_to_total(series.total.as_ref(), first);
             let total = others.iter().fold(total, |total, delta| add_to_total(Some(&total), delta));
-            self.push_total(position, series.newest + 1, &total, Receipt::Empty);
+            self.push_and_report_total(position, series.newest + 1, &total, Receipt::Empty);
         }
 
         let batch = &mut self.cumulative;
@@ -205,13 +221,13 @@ impl Accumulator<'_, '_> {
 
     /// Adds a delta, unless it is a retry of one that was already added.
     fn add_delta(&mut self, series: &mut DeltaSeries, delta: &Delta) -> Result<(), RejectReason> {
-        self.order.check_bounds(delta.timestamp)?;
+        self.order.check_timestamp_bounds(delta.timestamp)?;
         let Some(timestamp) = self.find_free_timestamp(series, delta)? else { return Ok(()) };
         if timestamp > series.newest {
             self.append_to_total(series, timestamp, delta);
         } else if self.order.window.accepts_sample(timestamp, series.newest) {
             let before = series.slot_id.and_then(|slot_id| self.total_before(slot_id, timestamp));
-            let unchanged = before.unwrap_or_else(|| zero_like(&delta.value));
+            let unchanged = before.unwrap_or_else(|| zero_of_same_type(&delta.value));
             self.push_sample(timestamp, &unchanged, delta.receipt());
             series.out_of_order.push(delta.value.clone());
         } else {
@@ -231,18 +247,19 @@ impl Accumulator<'_, '_> {
         let delta_receipt = delta.receipt();
         for timestamp in delta.timestamp..delta.timestamp + MAX_SHIFT_MS {
             if let Some(added) = series.added.get(&timestamp) {
-                if added.matches(delta_receipt) {
+                if added.identifies_same_delta(delta_receipt) {
                     return Ok(None);
                 }
                 continue;
             }
 
             let slot_id = series.slot_id.filter(|_| timestamp <= series.stored_until);
-            let stored =
-                slot_id.and_then(|slot_id| Some((slot_id, self.lookup.get_with_start(slot_id, timestamp)?)));
+            let stored = slot_id.and_then(|slot_id| {
+                Some((slot_id, self.lookup.find_sample_with_start_timestamp(slot_id, timestamp)?))
+            });
             let Some((slot_id, (value, start))) = stored else { return Ok(Some(timestamp)) };
-            let is_retry = match Receipt::from_start(start) {
-                Some(receipt) => receipt.matches(delta_receipt),
+            let is_retry = match Receipt::from_start_timestamp(start) {
+                Some(receipt) => receipt.identifies_same_delta(delta_receipt),
                 None => {
                     timestamp == delta.timestamp && self.was_stored_without_receipt(slot_id, &value, delta)
                 }
@@ -251,10 +268,11 @@ impl Accumulator<'_, '_> {
                 continue;
             }
 
-            // The shard skips the sample, but counts it as written. A total is reported again, because the first attempt may
-            // have failed before it was forwarded.
+            // The delta is a retry: the shard skips its sample, but counts it as written. The total
+            // is reported again, because the first attempt may have failed before the total was
+            // forwarded.
             if self.lookup.has_in_order_sample(slot_id, timestamp..=timestamp) {
-                self.push_total(series.position, timestamp, &value, delta_receipt);
+                self.push_and_report_total(series.position, timestamp, &value, delta_receipt);
             } else {
                 self.push_sample(timestamp, &value, delta_receipt);
             }
@@ -263,16 +281,18 @@ impl Accumulator<'_, '_> {
         Err(RejectReason::DuplicateTimestamp)
     }
 
-    /// Returns whether `value` is the sample that an older leader, which wrote no receipts, stored
-    /// for `delta` at its timestamp.
+    /// Returns whether `value` is the sample that a leader of an older version, which wrote no
+    /// delta receipts, stored for `delta` at its timestamp.
     fn was_stored_without_receipt(&mut self, slot_id: SlotId, value: &StoredSample, delta: &Delta) -> bool {
         let before = self.total_before(slot_id, delta.timestamp);
         let includes_delta = is_same_value(value, &add_to_total(before.as_ref(), &delta.value));
-        // Such a leader marked an out-of-order delta only by an out-of-order sample.
+        // Older versions recorded an out-of-order delta only as an out-of-order sample, without
+        // adding it to that sample's value.
         includes_delta || !self.lookup.has_in_order_sample(slot_id, delta.timestamp..=delta.timestamp)
     }
 
-    /// Adds `delta` to the total, in a sample after the newest one.
+    /// Adds an in-order `delta` to the series' cumulative total, and writes the result as a new
+    /// sample at `timestamp`.
     fn append_to_total(&mut self, series: &mut DeltaSeries, timestamp: i64, delta: &Delta) {
         if series.total.is_none() {
             // Without an initial zero, `increase` and aggregations would treat the first delta as
@@ -281,24 +301,30 @@ impl Accumulator<'_, '_> {
                 (timestamp - MAX_ZERO_AGE_MS).max(*self.order.accepted_times.start()).max(series.newest + 1);
             let zero_at = delta.start_timestamp().map_or(earliest, |start| start.max(earliest));
             if zero_at < timestamp {
-                self.push_total(series.position, zero_at, &zero_like(&delta.value), Receipt::Empty);
+                self.push_and_report_total(
+                    series.position,
+                    zero_at,
+                    &zero_of_same_type(&delta.value),
+                    Receipt::Empty,
+                );
             }
         }
         let total = add_to_total(series.total.as_ref(), &delta.value);
-        self.push_total(series.position, timestamp, &total, delta.receipt());
+        self.push_and_report_total(series.position, timestamp, &total, delta.receipt());
         (series.total, series.newest) = (Some(total), timestamp);
     }
 
-    /// Returns the last in-order total before `timestamp`.
+    /// Returns the series' last in-order cumulative total before `timestamp`.
     fn total_before(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
-        let before = self.lookup.newest_in_order(slot_id, timestamp - MAX_GAP_MS..=timestamp - 1)?;
+        let before =
+            self.lookup.newest_in_order_timestamp(slot_id, timestamp - MAX_GAP_MS..=timestamp - 1)?;
         self.stored_total(slot_id, before)
     }
 
-    /// Returns the sample at `timestamp`, unless a total cannot continue from it, as with a
-    /// staleness marker.
+    /// Returns the stored cumulative total at `timestamp`, or `None` if there is none or it is not
+    /// finite, as with a staleness marker.
     fn stored_total(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
-        match self.lookup.get(slot_id, timestamp)? {
+        match self.lookup.find_sample(slot_id, timestamp)? {
             StoredSample::Float(bits) if f64::from_bits(bits).is_finite() => Some(StoredSample::Float(bits)),
             StoredSample::Histogram(histogram) if histogram.sum.is_finite() => {
                 let histogram = Histogram { reset_hint: ResetHint::Unknown, ..(*histogram).clone() };
@@ -310,22 +336,30 @@ impl Accumulator<'_, '_> {
 
     fn push_sample(&mut self, timestamp: i64, value: &StoredSample, receipt: Receipt) {
         let batch = &mut self.cumulative;
-        // A sample can be later than its delta, whose timestamp has been checked.
+        // Raise the batch's upper time limit: a sample can be shifted past its delta's timestamp,
+        // which has already passed the bounds check.
         batch.max_timestamp = batch.max_timestamp.max(timestamp);
         match value {
             StoredSample::Float(bits) => {
                 batch.samples.push(Sample { timestamp, value: f64::from_bits(*bits) });
-                batch.starts.push(receipt.to_start());
+                batch.starts.push(receipt.to_start_timestamp());
             }
             StoredSample::Histogram(histogram) => {
                 batch.histograms.push((timestamp, Arc::clone(histogram)));
-                batch.histogram_starts.push(receipt.to_start());
+                batch.histogram_starts.push(receipt.to_start_timestamp());
             }
         }
     }
 
-    /// Stores a total and lists it in the report, without its receipt.
-    fn push_total(&mut self, position: usize, timestamp: i64, total: &StoredSample, receipt: Receipt) {
+    /// Adds a cumulative total to the batch as a sample with `receipt`, and lists it in the write
+    /// report without the receipt.
+    fn push_and_report_total(
+        &mut self,
+        position: usize,
+        timestamp: i64,
+        total: &StoredSample,
+        receipt: Receipt,
+    ) {
         self.push_sample(timestamp, total, receipt);
         let (value, histogram) = match total {
             StoredSample::Float(bits) => (f64::from_bits(*bits), None),
@@ -344,18 +378,18 @@ fn add_to_total(total: Option<&StoredSample>, delta: &StoredSample) -> StoredSam
             Some(StoredSample::Float((f64::from_bits(*a) + f64::from_bits(*b)).to_bits()))
         }
         (Some(StoredSample::Histogram(a)), StoredSample::Histogram(b)) => {
-            histogram_sum::add_delta(a, b).map(|sum| StoredSample::Histogram(Arc::new(sum)))
+            histogram_sum::add_delta_histogram(a, b).map(|sum| StoredSample::Histogram(Arc::new(sum)))
         }
         _ => None,
     };
     continued.unwrap_or_else(|| delta.clone())
 }
 
-fn zero_like(value: &StoredSample) -> StoredSample {
+fn zero_of_same_type(value: &StoredSample) -> StoredSample {
     match value {
         StoredSample::Float(_) => StoredSample::Float(0),
         StoredSample::Histogram(histogram) => {
-            StoredSample::Histogram(Arc::new(histogram_sum::empty_like(histogram)))
+            StoredSample::Histogram(Arc::new(histogram_sum::empty_histogram_like(histogram)))
         }
     }
 }

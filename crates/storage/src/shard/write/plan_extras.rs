@@ -17,8 +17,8 @@ use crate::head::source::Source;
 pub(in crate::shard) struct ExtrasBuffer {
     /// The start timestamps of the batch's floats. The first one for a slot and timestamp wins.
     starts: HashMap<(u32, u32, i64), i64>,
-    /// The histograms, each with whether its slot's applied state will be unchanged when the entry
-    /// is applied.
+    /// The batch's histograms, each with whether it may be encoded against its series' applied
+    /// state, because no earlier pending write changes that state.
     histograms: Vec<(HistogramRecord, bool)>,
     /// The slots that also have floats in the batch. Filled only if the batch has histograms.
     float_slots: BTreeSet<SlotId>,
@@ -36,7 +36,7 @@ impl ExtrasBuffer {
         self.starts.entry((source, slot, timestamp)).or_insert(start);
     }
 
-    pub(in crate::shard) fn has_starts(&self) -> bool {
+    pub(in crate::shard) fn has_start_timestamps(&self) -> bool {
         !self.starts.is_empty()
     }
 
@@ -46,10 +46,11 @@ impl ExtrasBuffer {
         timestamp: i64,
         histogram: &Arc<Histogram>,
         start: i64,
-        is_fresh: bool,
+        is_applied_state_current: bool,
     ) {
         let histogram = Arc::clone(histogram);
-        self.histograms.push((HistogramRecord { slot, timestamp, start, histogram }, is_fresh));
+        self.histograms
+            .push((HistogramRecord { slot, timestamp, start, histogram }, is_applied_state_current));
     }
 
     /// Records the slots of the batch's floats, which are applied before its histograms.
@@ -60,9 +61,9 @@ impl ExtrasBuffer {
         }
     }
 
-    /// Encodes the start timestamps of the row that was just pushed. `applied` is the row's source
-    /// if the row is encoded against it.
-    pub(in crate::shard) fn push_starts(
+    /// Encodes the start timestamps of the row that was just added to the entry. `applied` is the
+    /// applied state of the row's source, if the row is encoded relative to that state.
+    pub(in crate::shard) fn encode_row_start_timestamps(
         &mut self,
         builder: &mut WriteBuilder,
         (source, timestamp): (u32, i64),
@@ -75,12 +76,12 @@ impl ExtrasBuffer {
         let extras = applied.and_then(|source| source.extras.as_deref());
         let inherited = extras.map(|extras| {
             inherited.clear();
-            inherited.extend(slots.iter().map(|slot| extras.newest_start(*slot)));
+            inherited.extend(slots.iter().map(|slot| extras.newest_start_timestamp(*slot)));
             &inherited[..]
         });
         let row = builder.rows.row_count() - 1;
         if let Some(encoded) = RowStarts::from_starts(row, row_starts, inherited) {
-            builder.rows.hash_starts(row_starts);
+            builder.rows.hash_start_timestamps(row_starts);
             builder.records.push_starts(encoded);
         }
     }
@@ -91,13 +92,13 @@ impl PlanContext<'_> {
     pub(in crate::shard) fn push_histograms(&mut self) {
         let mut histograms = std::mem::take(&mut self.extras.histograms);
         histograms.sort_by_key(|(record, _)| (record.timestamp, record.slot));
-        for (record, is_fresh) in &histograms {
+        for (record, is_applied_state_current) in &histograms {
             let (source, slot) = record.slot;
             let applied = self
                 .head
                 .sources
                 .get(source)
-                .filter(|_| *is_fresh && !self.extras.float_slots.contains(&record.slot))
+                .filter(|_| *is_applied_state_current && !self.extras.float_slots.contains(&record.slot))
                 .and_then(|state| state.extras.as_deref()?.newest_histogram(slot));
             self.builder.records.push_histogram(record, applied.map(|h| &**h));
             self.sources.insert(source);
@@ -113,19 +114,20 @@ impl Planner {
     /// Counts the already stored ones in `repeated`.
     pub(in crate::shard) fn plan_exemplars(
         &self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         batch: &ShardBatch,
         (oldest, newest): (i64, i64),
         tenant: Option<u32>,
         pending: &mut PendingBatch,
         repeated: &mut u64,
     ) {
-        let head = work.head;
+        let head = context.head;
         for (series, exemplar) in &batch.exemplars {
             let position = *series as usize;
             let timestamp = exemplar.timestamp;
             let slot_id = pending.slots.get(position).copied().flatten();
-            let Some(slot_id) = slot_id.or_else(|| self.slot_created_in_plan(work, batch, position)) else {
+            let Some(slot_id) = slot_id.or_else(|| self.slot_created_in_plan(context, batch, position))
+            else {
                 pending.add_rejection(position, timestamp, RejectReason::ExemplarWithoutSeries);
                 continue;
             };
@@ -148,7 +150,7 @@ impl Planner {
             };
 
             match decision {
-                ExemplarDecision::New => work.builder.records.push_exemplar(slot_id, exemplar),
+                ExemplarDecision::New => context.builder.records.push_exemplar(slot_id, exemplar),
                 ExemplarDecision::Duplicate => *repeated += 1,
                 ExemplarDecision::OutOfOrder => {
                     pending.add_rejection(position, timestamp, RejectReason::OutOfOrderExemplar)

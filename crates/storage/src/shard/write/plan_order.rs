@@ -1,4 +1,5 @@
-//! Plans a sample against the newest one of its series: it is in order, a duplicate, or out of order.
+//! Classifies a sample against the newest sample of its series: in order, duplicate, or out of
+//! order.
 //!
 //! | a sample that is older than the newest one, and | result |
 //! |---|---|
@@ -22,13 +23,14 @@ use crate::head::source::{NEVER, StoredSample};
 use crate::head::{Head, is_far_future};
 use crate::out_of_order::{Anomaly, OutOfOrderWindow};
 
-/// The retry delay for a batch that has to wait.
+/// The delay after which a client should retry a batch that must wait for a flush or for an
+/// uncommitted log entry.
 pub(in crate::shard) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of characters of a series' labels shown in a warning's example.
 const MAX_EXAMPLE_LABEL_CHARS: usize = 300;
 
-/// The newest planned timestamp of each slot, by source. It is needed because plans do not wait for
-/// earlier plans to be applied.
+/// The newest planned timestamp of each series, by source and slot. It is needed because the leader
+/// plans log entries without waiting for earlier ones to be applied.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct PlannedTimes(hashbrown::HashMap<u32, Vec<i64>>);
 
@@ -37,11 +39,11 @@ impl PlannedTimes {
         self.0.remove(&source);
     }
 
-    fn get(&self, (source, slot): SlotId) -> i64 {
+    fn newest_timestamp(&self, (source, slot): SlotId) -> i64 {
         self.0.get(&source).and_then(|slots| slots.get(slot as usize)).copied().unwrap_or(NEVER)
     }
 
-    pub(in crate::shard) fn set(&mut self, (source, slot): SlotId, timestamp: i64) {
+    pub(in crate::shard) fn set_newest_timestamp(&mut self, (source, slot): SlotId, timestamp: i64) {
         let slots = self.0.entry(source).or_default();
         let slot = slot as usize;
         if slots.len() <= slot {
@@ -54,7 +56,7 @@ impl PlannedTimes {
 /// The value of a sample that is being planned.
 #[derive(Clone, Copy)]
 pub(in crate::shard) enum SampleValue<'a> {
-    /// The bits of a float.
+    /// A float sample value, as its IEEE 754 bits.
     Float(u64),
     Histogram(&'a Histogram),
 }
@@ -75,7 +77,8 @@ impl SampleValue<'_> {
     }
 }
 
-/// The newest timestamps of a series in a batch, against which its samples are ordered.
+/// The newest timestamps of one series, used to decide whether a batch's samples for it are in
+/// order.
 #[derive(Clone, Copy)]
 pub(in crate::shard) struct SeriesOrder {
     /// The position of the series in the batch.
@@ -84,8 +87,8 @@ pub(in crate::shard) struct SeriesOrder {
     pub(super) slot_id: Option<SlotId>,
     /// The timestamp of the series' newest applied sample.
     pub(super) newest_applied: i64,
-    /// The newest applied or planned timestamp. Timestamps that a wrong clock put far ahead are
-    /// ignored, because apply lets the series continue before them.
+    /// The series' newest applied or planned timestamp. Timestamps that a wrong clock put far in
+    /// the future are ignored, because applying an entry lets the series continue at earlier times.
     pub(in crate::shard) newest: i64,
     /// The seeded bug `RetryAppendsTwice`: stored samples are not recognised.
     #[cfg(feature = "seeded_bugs")]
@@ -98,13 +101,13 @@ impl SeriesOrder {
         self.newest > self.newest_applied
     }
 
-    /// Returns the applied sample at `timestamp`.
+    /// Returns the series' sample at `timestamp` in the applied state, if there is one.
     fn stored_sample(&self, timestamp: i64, lookup: &mut SampleLookup<'_>) -> Option<StoredSample> {
         #[cfg(feature = "seeded_bugs")]
         if self.ignores_stored {
             return None;
         }
-        lookup.get(self.slot_id.filter(|_| timestamp <= self.newest_applied)?, timestamp)
+        lookup.find_sample(self.slot_id.filter(|_| timestamp <= self.newest_applied)?, timestamp)
     }
 
     /// Returns whether the series has a sample within `lookback` after `timestamp`, which is older
@@ -124,12 +127,12 @@ impl SeriesOrder {
     }
 
     /// Returns whether the series is one of the gauges that every scrape writes about itself, such
-    /// as `up`. Two endpoints with the same target labels share them, which distorts no rate. Only
-    /// the name identifies them, because remote write and the pieces of a large scrape have no
-    /// scrape mark.
+    /// as `up`. Two endpoints with the same target labels share these series, which distorts no
+    /// rate. They are recognised by name only, because remote write batches and the pieces of a
+    /// large scrape are not marked as scrapes.
     fn is_scrape_report(&self, head: &Head) -> bool {
         self.slot_id.is_some_and(|(source, slot)| {
-            let labels = head.labels(head.sources[source].slots[slot as usize].series);
+            let labels = head.series_labels(head.sources[source].slots[slot as usize].series);
             model::SCRAPE_REPORT_NAMES.contains(&labels.metric_name())
         })
     }
@@ -143,22 +146,23 @@ pub(in crate::shard) struct BatchOrder {
     /// of an HA pair only fills gaps.
     may_interleave: bool,
     is_rule_output: bool,
-    /// The newest timestamp of all in-order samples.
+    /// The newest timestamp among the batch's in-order samples.
     newest: i64,
-    /// For each anomaly, the number of samples, and the series and timestamp of the first one.
+    /// For each kind of ordering anomaly, the number of affected samples, and the series position
+    /// and timestamp of the first.
     anomalies: BTreeMap<Anomaly, (u64, usize, i64)>,
 }
 
 impl BatchOrder {
-    pub(in crate::shard) fn new(work: &PlanContext<'_>, batch: &ShardBatch, tenant: &TenantId) -> Self {
-        let oldest = batch.min_timestamp.max(work.head.floor).max(*VALID_TIMESTAMPS.start());
+    pub(in crate::shard) fn new(context: &PlanContext<'_>, batch: &ShardBatch, tenant: &TenantId) -> Self {
+        let oldest = batch.min_timestamp.max(context.head.floor).max(*VALID_TIMESTAMPS.start());
         let accepted_times = oldest..=batch.max_timestamp.min(*VALID_TIMESTAMPS.end());
         let window = if batch.ignores_window {
             OutOfOrderWindow::UNLIMITED
         } else {
-            work.out_of_order.window_for_tenant(tenant, work.now_ms)
+            context.out_of_order.window_for_tenant(tenant, context.now_ms)
         };
-        let may_interleave = batch.is_delta || work.is_filling;
+        let may_interleave = batch.is_delta || context.is_filling_ha_gaps;
         let is_rule_output = batch.origin == WriteOrigin::Rule;
         Self {
             accepted_times,
@@ -170,9 +174,9 @@ impl BatchOrder {
         }
     }
 
-    /// Fails for a timestamp outside the accepted range.
+    /// Rejects a timestamp that is too old or too far in the future for this batch.
     #[inline]
-    pub(in crate::shard) fn check_bounds(&self, timestamp: i64) -> Result<(), RejectReason> {
+    pub(in crate::shard) fn check_timestamp_bounds(&self, timestamp: i64) -> Result<(), RejectReason> {
         if timestamp < *self.accepted_times.start() {
             return Err(RejectReason::TooOld);
         }
@@ -187,13 +191,13 @@ impl BatchOrder {
     #[inline]
     pub(in crate::shard) fn admit_sample(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         series: &mut SeriesOrder,
         timestamp: i64,
         value: SampleValue<'_>,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<bool, RejectReason> {
-        self.check_bounds(timestamp)?;
+        self.check_timestamp_bounds(timestamp)?;
         if let Some(stored) = series.stored_sample(timestamp, lookup) {
             return if value.equals_stored(&stored) {
                 Ok(false)
@@ -201,60 +205,71 @@ impl BatchOrder {
                 Err(RejectReason::DuplicateTimestamp)
             };
         }
-        // A conflict with a sample that is only planned is decided during apply.
+        // If another sample at this timestamp is planned but not applied yet, the conflict is
+        // resolved when the entry is applied.
         if timestamp >= series.newest {
             series.newest = timestamp;
             self.newest = self.newest.max(timestamp);
             return Ok(true);
         }
-        self.admit_out_of_order_sample(work, series, timestamp, value.is_staleness_marker(), lookup)
+        self.admit_out_of_order_sample(context, series, timestamp, value.is_staleness_marker(), lookup)
     }
 
     fn admit_out_of_order_sample(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         series: &SeriesOrder,
         timestamp: i64,
         is_marker: bool,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<bool, RejectReason> {
-        let lookback = work.out_of_order.lookback_ms;
+        let lookback = context.out_of_order.lookback_ms;
         // An aggregation that replaces the end of a series has deleted the later samples, so the
         // series does not count as continued.
         let is_replaced = self.is_rule_output
-            && series.slot_id.is_some_and(|(source, slot)| work.head.sources[source].gone.contains(&slot));
+            && series.slot_id.is_some_and(|(source, slot)| {
+                context.head.sources[source].slots_with_newest_deleted.contains(&slot)
+            });
         let continues = !is_replaced && series.has_sample_after(timestamp, lookback, lookup);
 
         let mut record =
             |anomaly| self.anomalies.entry(anomaly).or_insert((0, series.position, timestamp)).0 += 1;
         let is_between = continues && !is_marker && series.has_sample_before(timestamp, lookback, lookup);
-        if is_between && !self.may_interleave && !series.is_scrape_report(work.head) {
+        if is_between && !self.may_interleave && !series.is_scrape_report(context.head) {
             record(Anomaly::Interleaved);
         }
 
         if !self.window.accepts_sample(timestamp, series.newest) {
             return Err(RejectReason::OutOfOrder);
         }
-        // Other markers are stored: they end series in a past period that is being backfilled.
+        // Drop an out-of-order staleness marker only if its series has continued. Otherwise it ends
+        // the series in a past period that is being backfilled.
         if continues && is_marker {
             record(Anomaly::OutOfOrderMarker);
             return Ok(false);
         }
-        work.out_of_order_capacity = work.out_of_order_capacity.saturating_sub(1);
+        context.out_of_order_capacity = context.out_of_order_capacity.saturating_sub(1);
         Ok(true)
     }
 
     /// Advances the tenant's out-of-order window, and reports the anomalies.
-    pub(in crate::shard) fn finish(self, work: &PlanContext<'_>, batch: &ShardBatch, tenant: &TenantId) {
+    pub(in crate::shard) fn advance_window_and_report_anomalies(
+        self,
+        context: &PlanContext<'_>,
+        batch: &ShardBatch,
+        tenant: &TenantId,
+    ) {
         if self.window.length_ms.is_some() {
-            work.out_of_order.advance_window(tenant, self.newest, work.now_ms);
+            context.out_of_order.advance_window(tenant, self.newest, context.now_ms);
         }
         for (anomaly, (samples, position, timestamp)) in self.anomalies {
             let labels = match &batch.series[position] {
                 ShardSeries::New { labels, .. } => Some(labels.clone()),
-                ShardSeries::Known(reference) => {
-                    work.head.series.find_active_by_ref(reference.0).map(|sid| work.head.labels(sid))
-                }
+                ShardSeries::Known(reference) => context
+                    .head
+                    .series
+                    .find_active_by_ref(reference.0)
+                    .map(|sid| context.head.series_labels(sid)),
             };
             let labels = labels.unwrap_or_default();
             let others = labels.iter().filter(|(name, _)| *name != model::METRIC_NAME);
@@ -262,7 +277,7 @@ impl BatchOrder {
             let series = format!("{}{{{}}}", labels.metric_name(), others.join(", "));
             let example =
                 format!("sample at {timestamp} of {}", first_chars(&series, MAX_EXAMPLE_LABEL_CHARS));
-            work.out_of_order.record_anomaly(tenant, anomaly, samples, &example, work.now_ms);
+            context.out_of_order.record_anomaly(tenant, anomaly, samples, &example, context.now_ms);
         }
     }
 }
@@ -272,16 +287,16 @@ impl Planner {
     #[inline]
     pub(in crate::shard) fn series_order(
         &self,
-        work: &PlanContext<'_>,
+        context: &PlanContext<'_>,
         position: usize,
         slot_id: Option<SlotId>,
         is_applied: bool,
     ) -> SeriesOrder {
-        let planned = slot_id.map_or(NEVER, |slot_id| self.planned_times.get(slot_id));
+        let planned = slot_id.map_or(NEVER, |slot_id| self.planned_times.newest_timestamp(slot_id));
         let slot_id = slot_id.filter(|_| is_applied);
         let newest_applied = slot_id
-            .map_or(NEVER, |(source, slot)| work.head.sources[source].slots[slot as usize].last_timestamp);
-        let credible = |timestamp| if is_far_future(timestamp, work.now_ms) { NEVER } else { timestamp };
+            .map_or(NEVER, |(source, slot)| context.head.sources[source].slots[slot as usize].last_timestamp);
+        let credible = |timestamp| if is_far_future(timestamp, context.now_ms) { NEVER } else { timestamp };
         SeriesOrder {
             position,
             slot_id,
@@ -295,15 +310,15 @@ impl Planner {
     /// Fails with a retryable error, before any of the batch is planned, if one of its samples has
     /// to wait: for a flush that frees out-of-order capacity, or for an entry in flight that may
     /// hold the same sample from an earlier attempt.
-    pub(in crate::shard) fn check_can_decide(
+    pub(in crate::shard) fn check_batch_need_not_wait(
         &self,
-        work: &PlanContext<'_>,
+        context: &PlanContext<'_>,
         batch: &ShardBatch,
         resolved: &[Resolved],
         order: &BatchOrder,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(), Failure> {
-        if work.out_of_order_capacity > 0 && order.window.length_ms.is_none() {
+        if context.out_of_order_capacity > 0 && order.window.length_ms.is_none() {
             return Ok(());
         }
 
@@ -315,8 +330,10 @@ impl Planner {
             from = until;
 
             let series = match *resolved {
-                Resolved::Known { slot_id, .. } => self.series_order(work, position, Some(slot_id), true),
-                Resolved::Pending { slot_id, .. } => self.series_order(work, position, Some(slot_id), false),
+                Resolved::Known { slot_id, .. } => self.series_order(context, position, Some(slot_id), true),
+                Resolved::Pending { slot_id, .. } => {
+                    self.series_order(context, position, Some(slot_id), false)
+                }
                 Resolved::Unknown => continue,
             };
 
@@ -327,7 +344,7 @@ impl Planner {
                     false if timestamp > series.newest_applied => {
                         "newer samples of a series are being committed"
                     }
-                    true if work.out_of_order_capacity == 0
+                    true if context.out_of_order_capacity == 0
                         && series.stored_sample(timestamp, lookup).is_none() =>
                     {
                         "too many out-of-order samples are waiting for a flush"

@@ -1,4 +1,5 @@
-//! Plans a batch with series of HA pairs: drops the samples that another replica has covered, and plans the rest as usual.
+//! Plans a batch with series of HA pairs: drops the samples that duplicate another replica's, and
+//! plans the rest as usual.
 //!
 //! If one sample has to wait for the active replica, the whole batch is rejected and its router
 //! sends it again. The sender gets no response meanwhile, so its WAL is the buffer from which a
@@ -9,7 +10,7 @@ use hashbrown::HashMap;
 use model::seam::{HaPairStatus, ShardBatch, ShardSeries, ShardWriteError};
 use model::{Labels, STALE_NAN_BITS, Sample, SeriesRef, ShardId, TenantId};
 
-use super::ha_batch::{PairBatch, SeriesKey, parts_by_pair};
+use super::ha_batch::{PairBatch, SeriesKey, group_entries_by_ha_pair};
 use super::ha_churn::{DeferredMarker, FirstSamples};
 use super::ha_dedup::PairDeduplicator;
 use super::ha_pair::{FAILOVER_MS, PairState};
@@ -19,23 +20,23 @@ use super::plan_order::{BatchOrder, SampleValue};
 use super::planner::{PendingBatch, PlanContext, Planner, Resolved};
 use crate::entry::SlotId;
 
-/// The time without writes after which a pair's state is dropped, in ms.
+/// The time without writes after which the state of an HA pair is dropped, in ms.
 const PAIR_EXPIRY_MS: i64 = 24 * 3_600_000;
-/// The number of deferred markers that may follow a batch in addition to one per series. The limit
-/// keeps them from adding much to its entry.
+/// How many deferred staleness markers may be written after a batch, beyond one per series in that
+/// batch. The limit keeps them from enlarging its log entry much.
 const EXTRA_MARKERS: usize = 100;
-/// Shortest time between two log lines about dropped samples, ms.
+/// The minimum time between two warnings about dropped samples of a lagging HA replica, in ms.
 const LOG_INTERVAL_MS: i64 = 60_000;
 
 /// The leader's deduplication state for all HA pairs of a shard.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Pairs {
-    /// The state of each pair, with the incarnation of the planner that last used it.
+    /// The state of each HA pair, with the leadership incarnation in which it was last used.
     pairs: HashMap<(TenantId, Labels), (u64, PairState)>,
-    /// The state of each series, by source and slot.
+    /// The HA deduplication state of each series, indexed by source and slot.
     series: Vec<Vec<SeriesState>>,
     first_samples: FirstSamples,
-    /// When dropped samples were last logged.
+    /// When the last warning about dropped samples of a lagging HA replica was logged, in ms.
     logged_ms: Option<i64>,
 }
 
@@ -45,7 +46,7 @@ impl Pairs {
         self.series = Vec::new();
     }
 
-    pub(in crate::shard) fn status(&self, shard: ShardId, now_ms: i64) -> Vec<HaPairStatus> {
+    pub(in crate::shard) fn pair_statuses(&self, shard: ShardId, now_ms: i64) -> Vec<HaPairStatus> {
         let pairs = self.pairs.iter().filter(|(_, (_, state))| has_written_recently(state, now_ms));
         pairs
             .map(|((tenant, pair), (_, state))| HaPairStatus {
@@ -59,7 +60,8 @@ impl Pairs {
             .collect()
     }
 
-    /// Removes and returns the state of a pair. The caller puts it back after use.
+    /// Removes and returns the state of an HA pair, creating it if the pair is new. The caller puts
+    /// it back after use.
     fn take_pair_state(&mut self, key: &(TenantId, Labels), incarnation: u64, now_ms: i64) -> PairState {
         let Some((used_in, mut state)) = self.pairs.remove(key) else {
             if self.pairs.len().is_power_of_two() {
@@ -68,7 +70,7 @@ impl Pairs {
             return PairState::new(now_ms);
         };
         if used_in != incarnation {
-            state.begin_term(now_ms);
+            state.reset_active_replica(now_ms);
         }
         state
     }
@@ -112,37 +114,39 @@ fn has_written_recently(state: &PairState, now_ms: i64) -> bool {
 }
 
 impl Planner {
-    /// Like [`Planner::plan_batch`], for a batch with series of HA pairs.
-    pub(in crate::shard) fn plan_pairs(
+    /// Deduplicates a batch with series of HA pairs, and plans the remaining samples with
+    /// [`Planner::plan_batch`].
+    pub(in crate::shard) fn plan_ha_pair_batch(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         batch: &ShardBatch,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
-        let Some(tenant) = &batch.tenant else { return self.plan_batch(work, batch, lookup) };
+        let Some(tenant) = &batch.tenant else { return self.plan_batch(context, batch, lookup) };
         let resolved =
-            self.resolve_series(work.head, batch, tenant, work.head.find_tenant(tenant.as_str()))?;
-        let order = BatchOrder::new(work, batch, tenant);
+            self.resolve_series(context.head, batch, tenant, context.head.find_tenant(tenant.as_str()))?;
+        let order = BatchOrder::new(context, batch, tenant);
         let mut dedup = PairBatch::new(batch, resolved, order, |position, resolved, key| {
             let slot_id = resolved.slot_id();
             let is_applied = matches!(resolved, Resolved::Known { .. });
             let state = slot_id.map(|slot_id| self.pairs.series_state(slot_id)).unwrap_or_default();
             PairSeries::new(
                 (key, state),
-                &self.series_order(work, position, slot_id, is_applied),
-                work.head,
+                &self.series_order(context, position, slot_id, is_applied),
+                context.head,
                 lookup,
             )
         });
 
-        // All pairs are visited even if one has to wait, so that their waits overlap.
+        // Process all HA pairs even if one has to wait, so that their failover timeouts run
+        // concurrently.
         let mut is_decided = true;
-        for parts in parts_by_pair(batch) {
+        for parts in group_entries_by_ha_pair(batch) {
             let key = (tenant.clone(), parts[0].replica.pair.clone());
-            let mut pair = self.pairs.take_pair_state(&key, self.incarnation, work.now_ms);
+            let mut pair = self.pairs.take_pair_state(&key, self.incarnation, context.now_ms);
             let deduplicator =
-                PairDeduplicator::new(work, &mut dedup, &mut pair, &mut self.pairs.first_samples);
-            is_decided &= deduplicator.deduplicate(&parts, lookup).is_ok();
+                PairDeduplicator::new(context, &mut dedup, &mut pair, &mut self.pairs.first_samples);
+            is_decided &= deduplicator.deduplicate_samples(&parts, lookup).is_ok();
             self.pairs.pairs.insert(key, (self.incarnation, pair));
         }
         if !is_decided {
@@ -150,19 +154,21 @@ impl Planner {
         }
 
         let (kept, dropped) = dedup.deduplicated_batch();
-        work.is_filling = dedup.filled > 0;
-        let planned = self.plan_batch(work, kept.as_ref().unwrap_or(batch), lookup);
-        work.is_filling = false;
+        context.is_filling_ha_gaps = dedup.gap_filling_samples > 0;
+        let planned = self.plan_batch(context, kept.as_ref().unwrap_or(batch), lookup);
+        context.is_filling_ha_gaps = false;
         let (mut pending, is_in_entry) = planned?;
         self.pairs.save_batch_state(tenant, &dedup, &pending);
 
-        let metrics = work.metrics;
-        metrics.ha_deduplicated.inc_by(dropped.samples + dropped.histograms - dedup.too_late);
-        metrics.ha_filled.inc_by(dedup.filled);
-        metrics.ha_too_late.inc_by(dedup.too_late);
-        if dedup.too_late > 0 && self.pairs.logged_ms.is_none_or(|at| work.now_ms - at >= LOG_INTERVAL_MS) {
-            self.pairs.logged_ms = Some(work.now_ms);
-            report_too_late(batch, dedup.too_late);
+        let metrics = context.metrics;
+        metrics.ha_deduplicated.inc_by(dropped.samples + dropped.histograms - dedup.too_late_samples);
+        metrics.ha_filled.inc_by(dedup.gap_filling_samples);
+        metrics.ha_too_late.inc_by(dedup.too_late_samples);
+        if dedup.too_late_samples > 0
+            && self.pairs.logged_ms.is_none_or(|at| context.now_ms - at >= LOG_INTERVAL_MS)
+        {
+            self.pairs.logged_ms = Some(context.now_ms);
+            log_too_late_samples(batch, dedup.too_late_samples);
         }
 
         pending.deduplicated = dropped;
@@ -172,23 +178,25 @@ impl Planner {
         Ok((pending, is_in_entry))
     }
 
-    /// Plans, as a separate batch, the deferred staleness markers of the pairs in `preceding` whose
-    /// series the active replica has moved on without.
+    /// Plans, as a separate batch, the deferred staleness markers that are due for the HA pairs in
+    /// the `preceding` batch. A marker is written only if its series has received no further
+    /// sample.
     pub(super) fn plan_deferred_markers(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         preceding: &ShardBatch,
         lookup: &mut SampleLookup<'_>,
     ) -> Option<PendingBatch> {
-        let head = work.head;
+        let head = context.head;
         let tenant = preceding.tenant.as_ref()?;
         let mut due_markers = Vec::new();
         for replica in preceding.replicas.chunk_by(|a, b| a == b).filter_map(|run| run[0].as_ref()) {
             let Some((_, pair)) = self.pairs.pairs.get_mut(&(tenant.clone(), replica.pair.clone())) else {
                 continue;
             };
-            let markers =
-                std::iter::from_fn(|| pair.markers.pop_due(pair.watermark.saturating_sub(FAILOVER_MS)));
+            let markers = std::iter::from_fn(|| {
+                pair.markers.pop_due_marker(pair.watermark.saturating_sub(FAILOVER_MS))
+            });
             due_markers.extend(markers.take(preceding.series.len() + EXTRA_MARKERS - due_markers.len()));
         }
 
@@ -196,13 +204,13 @@ impl Planner {
         for DeferredMarker { timestamp, reference, newest, replica, .. } in due_markers {
             let Some(sid) = head.series.find_active_by_ref(reference) else { continue };
             let slot_id = head.series.source_and_slot(sid);
-            let order = self.series_order(work, 0, Some(slot_id), true);
+            let order = self.series_order(context, 0, Some(slot_id), true);
             let key_and_state = (SeriesKey::Slot(slot_id), self.pairs.series_state(slot_id));
             let mut series = PairSeries::new(key_and_state, &order, head, lookup);
-            if series.newest == newest && series.is_live() && !series.continues_after(timestamp) {
-                series.take_over(replica, timestamp, SampleValue::Float(STALE_NAN_BITS));
+            if series.newest == newest && series.is_live() && !series.is_scraped_after(timestamp) {
+                series.switch_writer(replica, timestamp, SampleValue::Float(STALE_NAN_BITS));
                 self.pairs.set_series_state(slot_id, series.state);
-                batch.known_check ^= head.series.hash128(sid);
+                batch.known_series_checksum ^= head.series.labels_hash128(sid);
                 batch.series.push(ShardSeries::Known(SeriesRef(reference)));
                 batch.samples.push(Sample { timestamp, value: f64::from_bits(STALE_NAN_BITS) });
                 batch.ends.push((batch.samples.len() as u32, 0));
@@ -215,7 +223,7 @@ impl Planner {
         (batch.tenant, batch.epoch, batch.incarnation) =
             (Some(tenant.clone()), preceding.epoch, self.incarnation);
         (batch.min_timestamp, batch.max_timestamp) = (preceding.min_timestamp, preceding.max_timestamp);
-        match self.plan_batch(work, &batch, lookup) {
+        match self.plan_batch(context, &batch, lookup) {
             Ok((planned, is_in_entry)) => is_in_entry.then_some(planned),
             Err(error) => {
                 tracing::warn!(%tenant, ?error, "failed to store the deferred staleness markers of an HA pair");
@@ -226,7 +234,7 @@ impl Planner {
     }
 }
 
-fn report_too_late(batch: &ShardBatch, samples: u64) {
+fn log_too_late_samples(batch: &ShardBatch, samples: u64) {
     tracing::warn!(
         tenant = batch.tenant.as_ref().map(TenantId::as_str),
         replica = ?batch.replicas.iter().flatten().next(),

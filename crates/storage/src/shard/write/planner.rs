@@ -1,4 +1,4 @@
-//! The leader's side of a shard: batches → one log entry.
+//! The planner, with which a shard's leader turns write batches into one log entry.
 //!
 //! A plan reads the applied state and accounts for the entries that are proposed but not yet
 //! applied, so plans can be pipelined. The outcome of earlier plans is unknown and is left to
@@ -28,35 +28,37 @@ use crate::metrics::Metrics;
 use crate::out_of_order::OutOfOrderPolicy;
 use crate::shard::{Plan, PlannedBatch};
 
-/// The maximum number of rejections listed individually in a report. The first of each reason is
-/// always listed.
+/// The maximum number of rejected samples listed individually in a write report. The first
+/// rejection for each reason is always listed.
 const MAX_LISTED_REJECTIONS: usize = 100;
 /// Timestamps outside this range are rejected regardless of the limits, so that arithmetic on them
 /// cannot overflow.
 pub(in crate::shard) const VALID_TIMESTAMPS: std::ops::RangeInclusive<i64> = i64::MIN / 4..=i64::MAX / 4;
 
-/// The leader's state between plans.
+/// The state that a shard's leader keeps between planning one log entry and the next.
 #[derive(Debug, Default)]
 pub(crate) struct Planner {
     pub(in crate::shard) incarnation: u64,
     next_plan: u64,
     next_ref: u64,
     next_source: u32,
-    /// Plans that are not applied yet.
+    /// The planned log entries that are not applied yet, oldest first.
     pending: VecDeque<PendingPlan>,
-    /// For each source, the newest pending plan that has samples of it.
+    /// For each source, the number of the newest unapplied plan that writes samples to it.
     pub(in crate::shard) touched_sources: HashMap<u32, u64>,
     new_series: HashMap<(TenantId, u128), PendingSeries>,
     new_sources: HashMap<(TenantId, u128), u32>,
     next_slot: HashMap<u32, u32>,
-    /// Sources whose retirement may not be applied yet.
+    /// The sources that this leader has chosen to remove, in log entries that may not be applied
+    /// yet.
     retiring: BTreeSet<u32>,
     /// For each scrape target, the sources that its pending plans write to.
     target_sources: HashMap<u64, BTreeSet<u32>>,
     pub(in crate::shard) samples: Vec<PlanSample>,
     pub(in crate::shard) planned_times: PlannedTimes,
     pub(in crate::shard) pairs: Pairs,
-    /// Fences that may not be applied yet.
+    /// The fences against former owners of scrape targets that this leader has planned, but that
+    /// may not be applied yet.
     pub(in crate::shard) fences: Fences,
     /// The seeded bug `RetryAppendsTwice`: stored samples are not recognised.
     #[cfg(feature = "seeded_bugs")]
@@ -75,19 +77,21 @@ struct PendingPlan {
 #[derive(Debug, Default)]
 pub(in crate::shard) struct PendingBatch {
     pub(in crate::shard) report: ShardReport,
-    /// The slot of each series, to attribute the rejections from apply to series.
+    /// The slot of each series of the batch, used to map samples rejected during apply back to
+    /// their series.
     pub(in crate::shard) slots: Vec<Option<SlotId>>,
-    /// The data covered by another replica of an HA pair: reported as written, but not in the
-    /// entry.
+    /// The counts of the data dropped as duplicates of another HA replica's. They are reported as
+    /// written, but are not in the log entry.
     pub(in crate::shard) deduplicated: Counts,
 }
 
 #[derive(Clone, Debug)]
 struct PendingSeries {
     def: SeriesDef,
-    /// The source's key, if the source is not applied yet either.
+    /// The key of the series' source, if that source is also new and must be defined together with
+    /// the series.
     source_key: Option<u128>,
-    /// The newest plan that defines the series.
+    /// The number of the newest plan whose log entry defines the series.
     plan: u64,
 }
 
@@ -113,7 +117,7 @@ pub(in crate::shard) enum Resolved {
     Known { reference: u64, slot_id: SlotId },
     /// The series is defined by a plan that is not applied yet.
     Pending { reference: u64, slot_id: SlotId },
-    /// The series is new.
+    /// The series exists neither in the applied state nor in a pending plan.
     Unknown,
 }
 
@@ -127,11 +131,12 @@ impl Resolved {
 }
 
 impl Planner {
-    /// Resets the planner for a new `incarnation`.
+    /// Resets the planner at the start of a new period of leadership, identified by `incarnation`.
     pub(in crate::shard) fn begin_term(&mut self, incarnation: u64) {
         let next_ref = self.next_ref;
         let next_source = self.next_source;
-        // Keep fences and retirements, whose entries may still be in flight.
+        // Keep the planned fences and source retirements, because their log entries may still be
+        // committed.
         let fences = std::mem::take(&mut self.fences);
         let retiring = std::mem::take(&mut self.retiring);
         let mut pairs = std::mem::take(&mut self.pairs);
@@ -158,13 +163,13 @@ impl Planner {
         ids
     }
 
-    pub(in crate::shard) fn next_entry_head(&mut self, epoch: u64, now_ms: i64) -> EntryHeader {
+    pub(in crate::shard) fn next_entry_header(&mut self, epoch: u64, now_ms: i64) -> EntryHeader {
         self.next_plan += 1;
         EntryHeader { epoch, incarnation: self.incarnation, plan: self.next_plan, now_ms }
     }
 
-    /// Returns the reports of plan `number`, completed with the `outcomes` of applying it. Returns
-    /// `None` if another replica planned it.
+    /// Completes the write reports of plan `number` with the `outcomes` of applying its log entry,
+    /// and returns them. Returns `None` if another replica planned the entry.
     pub(in crate::shard) fn complete_plan(
         &mut self,
         incarnation: u64,
@@ -203,8 +208,9 @@ impl Planner {
         reports
     }
 
-    /// Plans one entry for all `batches`.
-    pub(in crate::shard) fn plan(
+    /// Builds one log entry for all `batches`, and decides for each batch whether it is in the
+    /// entry, has nothing to commit, or is rejected.
+    pub(in crate::shard) fn plan_entry(
         &mut self,
         head: &Head,
         batches: &[Arc<ShardBatch>],
@@ -213,13 +219,13 @@ impl Planner {
         (out_of_order, metrics): (&OutOfOrderPolicy, &Metrics),
         lookup: &mut SampleLookup<'_>,
     ) -> Plan {
-        let entry_head = self.next_entry_head(head.epoch, now_ms);
-        let mut work = PlanContext {
+        let entry_header = self.next_entry_header(head.epoch, now_ms);
+        let mut context = PlanContext {
             head,
             out_of_order,
             metrics,
-            is_filling: false,
-            plan: entry_head.plan,
+            is_filling_ha_gaps: false,
+            plan: entry_header.plan,
             now_ms,
             builder: WriteBuilder::default(),
             sources: BTreeSet::new(),
@@ -238,16 +244,16 @@ impl Planner {
         for batch in batches {
             let plan = match (batch.is_delta, batch.replicas.is_empty()) {
                 (true, _) => Self::plan_deltas,
-                (false, false) => Self::plan_pairs,
+                (false, false) => Self::plan_ha_pair_batch,
                 (false, true) => Self::plan_batch,
             };
-            verdicts.push(match plan(self, &mut work, batch, lookup) {
+            verdicts.push(match plan(self, &mut context, batch, lookup) {
                 Err(error) => PlannedBatch::Rejected(error),
                 Ok((batch, false)) => PlannedBatch::NothingToCommit(batch.report),
                 Ok((planned, true)) => {
                     let position = pending.len();
                     pending.push(planned);
-                    pending.extend(self.plan_deferred_markers(&mut work, batch, lookup));
+                    pending.extend(self.plan_deferred_markers(&mut context, batch, lookup));
                     PlannedBatch::InEntry(position)
                 }
             });
@@ -256,15 +262,15 @@ impl Planner {
         if pending.is_empty() {
             return Plan { entry: Vec::new(), verdicts };
         }
-        for source in &work.sources {
-            self.touched_sources.insert(*source, entry_head.plan);
+        for source in &context.sources {
+            self.touched_sources.insert(*source, entry_header.plan);
         }
-        self.pending.push_back(PendingPlan { number: entry_head.plan, batches: pending });
-        Plan { entry: work.builder.finish(&entry_head), verdicts }
+        self.pending.push_back(PendingPlan { number: entry_header.plan, batches: pending });
+        Plan { entry: context.builder.into_entry_bytes(&entry_header), verdicts }
     }
 
     /// Returns whether the batch comes from a scraper that no longer owns its target.
-    pub(in crate::shard) fn is_fenced(&self, head: &Head, batch: &ShardBatch) -> bool {
+    pub(in crate::shard) fn is_from_former_target_owner(&self, head: &Head, batch: &ShardBatch) -> bool {
         #[cfg(feature = "seeded_bugs")]
         if self.ignores_fences {
             return false;
@@ -291,10 +297,10 @@ impl Planner {
                     any_known = true;
                     let sid =
                         head.series.find_active_by_ref(reference.0).ok_or(ShardWriteError::UnknownRefs)?;
-                    if Some(head.series.tenant(sid)) != tenant_number {
+                    if Some(head.series.tenant_number(sid)) != tenant_number {
                         return Err(ShardWriteError::UnknownRefs);
                     }
-                    checksum ^= head.series.hash128(sid);
+                    checksum ^= head.series.labels_hash128(sid);
                     Resolved::Known { reference: reference.0, slot_id: head.series.source_and_slot(sid) }
                 }
                 ShardSeries::New { labels, key } => {
@@ -307,7 +313,7 @@ impl Planner {
                         || self.new_series.get(&(tenant.clone(), hash)).filter(|p| p.def.labels == *labels);
                     match existing {
                         Some(sid) => Resolved::Known {
-                            reference: head.series.reference(sid),
+                            reference: head.series.series_ref(sid),
                             slot_id: head.series.source_and_slot(sid),
                         },
                         None if self.new_series.is_empty() => Resolved::Unknown,
@@ -320,7 +326,7 @@ impl Planner {
             });
         }
 
-        if any_known && (batch.incarnation != self.incarnation || checksum != batch.known_check) {
+        if any_known && (batch.incarnation != self.incarnation || checksum != batch.known_series_checksum) {
             return Err(ShardWriteError::UnknownRefs);
         }
         Ok(resolved)
@@ -329,18 +335,18 @@ impl Planner {
     /// Assigns a ref, source and slot to a new series, and defines it in the entry.
     pub(in crate::shard) fn create_series(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         tenant: &TenantId,
         tenant_number: Option<u32>,
         labels: &Labels,
         key: u64,
     ) -> (u64, SlotId) {
-        let head = work.head;
+        let head = context.head;
         let hash = labels.hash128();
         if let Some(p) = self.new_series.get(&(tenant.clone(), hash)).filter(|p| p.def.labels == *labels) {
             // The series was already created by this plan.
             let ref_and_slot = (p.def.reference, (p.def.source, p.def.slot));
-            self.define_pending_series(work, tenant, labels);
+            self.define_pending_series(context, tenant, labels);
             return ref_and_slot;
         }
 
@@ -357,7 +363,7 @@ impl Planner {
                 state.map_or(0, |s| s.slots.len()).max(self.next_slot.get(id).map_or(0, |n| *n as usize));
             len < MAX_SLOTS
                 && !self.retiring.contains(id)
-                && state.is_none_or(|s| s.slots.len() < 1024 || s.evicted as usize * 2 <= s.slots.len())
+                && state.is_none_or(|s| s.slots.len() < 1024 || s.n_evicted as usize * 2 <= s.slots.len())
         });
         let (source, is_new) = usable.unwrap_or_else(|| {
             self.next_source = self.next_source.max(head.sources.next_id);
@@ -378,7 +384,7 @@ impl Planner {
         let def = SeriesDef { reference, source, slot, labels: labels.clone() };
         let source_key = is_new.then_some(source_key);
         self.new_series.insert((tenant.clone(), hash), PendingSeries { def, source_key, plan: 0 });
-        self.define_pending_series(work, tenant, labels);
+        self.define_pending_series(context, tenant, labels);
         (reference, (source, slot))
     }
 
@@ -386,45 +392,46 @@ impl Planner {
     /// in the batch. Prometheus sends exemplars separately from the samples of their series.
     pub(in crate::shard) fn slot_created_in_plan(
         &self,
-        work: &PlanContext<'_>,
+        context: &PlanContext<'_>,
         batch: &ShardBatch,
         position: usize,
     ) -> Option<SlotId> {
         let Some(ShardSeries::New { labels, .. }) = batch.series.get(position) else { return None };
         let series = self.new_series.get(&(batch.tenant.clone()?, labels.hash128()))?;
         let def = &series.def;
-        (series.plan == work.plan && def.labels == *labels).then_some((def.source, def.slot))
+        (series.plan == context.plan && def.labels == *labels).then_some((def.source, def.slot))
     }
 
     /// Adds the definition of a series that is not applied yet to the entry, at most once.
     pub(in crate::shard) fn define_pending_series(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         tenant: &TenantId,
         labels: &Labels,
     ) {
         let Some(series) = self.new_series.get_mut(&(tenant.clone(), labels.hash128())) else { return };
-        if series.plan == work.plan {
+        if series.plan == context.plan {
             return;
         }
-        series.plan = work.plan;
+        series.plan = context.plan;
         if let Some(key) = series.source_key
-            && work.defined.insert(series.def.source)
+            && context.defined.insert(series.def.source)
         {
             let tenant = tenant.as_str().to_owned();
-            work.builder.define_source(&SourceDef { id: series.def.source, tenant, key });
+            context.builder.define_source(&SourceDef { id: series.def.source, tenant, key });
         }
-        work.builder.define_series(&series.def);
+        context.builder.define_series(&series.def);
     }
 
-    /// Turns a batch's samples into rows.
-    pub(in crate::shard) fn push_rows(&self, work: &mut PlanContext<'_>, samples: &mut [PlanSample]) {
+    /// Groups a batch's float samples into rows (one per source and timestamp), and adds the rows
+    /// to the log entry.
+    pub(in crate::shard) fn push_rows(&self, context: &mut PlanContext<'_>, samples: &mut [PlanSample]) {
         if !samples.is_sorted_by_key(PlanSample::sort_key) {
             samples.sort_by_key(PlanSample::sort_key);
         }
         for row in samples.chunk_by(|a, b| (a.source, a.timestamp) == (b.source, b.timestamp)) {
             if row.windows(2).all(|pair| pair[0].slot < pair[1].slot) {
-                self.push_row(work, row);
+                self.push_row(context, row);
                 continue;
             }
             // A slot has several samples at this timestamp. Use additional rows, so that apply
@@ -434,12 +441,12 @@ impl Planner {
                 by_slot.flat_map(|slot_samples| slot_samples.iter().enumerate()).collect();
             ranked.sort_by_key(|(rank, _)| *rank);
             for same_rank in ranked.chunk_by(|a, b| a.0 == b.0) {
-                self.push_row(work, &same_rank.iter().map(|(_, sample)| **sample).collect::<Vec<_>>());
+                self.push_row(context, &same_rank.iter().map(|(_, sample)| **sample).collect::<Vec<_>>());
             }
         }
     }
 
-    fn push_row(&self, work: &mut PlanContext<'_>, row: &[PlanSample]) {
+    fn push_row(&self, context: &mut PlanContext<'_>, row: &[PlanSample]) {
         let Some(&PlanSample { source, timestamp, .. }) = row.first() else { return };
         let PlanContext {
             head,
@@ -452,7 +459,7 @@ impl Planner {
             bases,
             extras,
             ..
-        } = work;
+        } = context;
         slots.clear();
         values.clear();
         bases.clear();
@@ -469,7 +476,7 @@ impl Planner {
             }
             Some(state) if first_in_entry => {
                 bases.extend(slots.iter().map(|s| state.slots.get(*s as usize).map_or(0, |slot| slot.bits)));
-                has_same_slots = iter_set_bits(&state.last_set).eq(slots.iter().copied());
+                has_same_slots = iter_set_bits(&state.last_row_slots).eq(slots.iter().copied());
                 Base::Applied { revision: state.revision }
             }
             _ => {
@@ -480,8 +487,8 @@ impl Planner {
 
         let applied = state.filter(|_| matches!(base, Base::Applied { .. }));
         builder.rows.push((source, timestamp), base, slots, has_same_slots, (bases, values));
-        if extras.has_starts() {
-            extras.push_starts(builder, (source, timestamp), slots, applied);
+        if extras.has_start_timestamps() {
+            extras.encode_row_start_timestamps(builder, (source, timestamp), slots, applied);
         }
 
         *previous_source = Some(source);
@@ -489,35 +496,35 @@ impl Planner {
         std::mem::swap(&mut previous.1, values);
     }
 
-    /// Records that apply may write staleness markers for `target`. Later plans must then not rely
-    /// on the state of the sources that the target writes to, either in the applied state or
-    /// through pending plans.
-    pub(in crate::shard) fn expect_markers(
+    /// Records that applying this scrape may write staleness markers for `target`. Later plans must
+    /// then not encode rows against any source that the target writes to, whether in the applied
+    /// state or in pending plans.
+    pub(in crate::shard) fn expect_staleness_markers(
         &mut self,
-        work: &mut PlanContext<'_>,
+        context: &mut PlanContext<'_>,
         target: u64,
         slots: &[Option<SlotId>],
     ) {
         let sources = self.target_sources.entry(target).or_default();
-        sources.extend(work.head.targets.sources_of_target(target));
+        sources.extend(context.head.targets.sources_of_target(target));
         sources.extend(slots.iter().flatten().map(|(source, _)| *source));
-        work.sources.extend(sources.iter().copied());
+        context.sources.extend(sources.iter().copied());
     }
 }
 
-/// The working state for building one plan.
+/// The working state for building one log entry.
 pub(in crate::shard) struct PlanContext<'a> {
     pub(in crate::shard) head: &'a Head,
     pub(in crate::shard) out_of_order: &'a OutOfOrderPolicy,
     pub(super) metrics: &'a Metrics,
     /// Whether the batch being planned fills gaps in the series of an HA pair.
-    pub(super) is_filling: bool,
+    pub(super) is_filling_ha_gaps: bool,
     plan: u64,
     pub(in crate::shard) now_ms: i64,
     pub(in crate::shard) builder: WriteBuilder,
-    /// Sources that the entry touches so far.
+    /// The sources that the log entry being built changes so far.
     pub(in crate::shard) sources: BTreeSet<u32>,
-    /// Sources that the entry defines.
+    /// The new sources whose definitions are already in the log entry being built.
     defined: BTreeSet<u32>,
     /// The number of further out-of-order samples that the shard can hold. The batch that exhausts
     /// it is still accepted whole.
@@ -553,7 +560,7 @@ impl PendingBatch {
     pub(in crate::shard) fn rejected_as_fenced(incarnation: u64, batch: &ShardBatch) -> Self {
         let refs = vec![None; batch.series.len()];
         let mut report = ShardReport { incarnation, refs, ..ShardReport::default() };
-        // A scrape mark without samples counts as one rejection.
+        // A rejected scrape without samples still counts as one rejection.
         let count = (batch.samples.len() + batch.histograms.len()).max(1);
         report.rejected.insert(RejectReason::Fenced, count as u64);
         Self { report, ..Self::default() }

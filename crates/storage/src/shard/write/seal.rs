@@ -1,5 +1,6 @@
-//! Turns closed tiles into pages. This is slow and invisible to queries and the log, so it runs outside the shard's lock: on
-//! a dedicated thread, on the applying thread if there is none or it lags, during background work, and before a flush.
+//! Encodes closed tiles into pages ("sealing"). This is slow and invisible to queries and the log,
+//! so it runs outside the shard's lock: on a dedicated thread, on the applying thread if the
+//! dedicated one is missing or lags, during maintenance, and before a flush.
 
 use parking_lot::RwLockWriteGuard;
 
@@ -13,8 +14,8 @@ const SEAL_BATCH_SIZE: usize = 1 << 15;
 const MAX_UNLOCKED_SEAL_ATTEMPTS: usize = 16;
 
 impl Shard {
-    /// Seals closed tiles into pages. From the first call on, apply leaves sealing to the calling
-    /// thread and unparks it when tiles are closed.
+    /// Seals closed tiles into pages. The first call also makes the calling thread the shard's
+    /// sealer: applying entries then leaves sealing to it, and unparks it when tiles are closed.
     pub fn seal_on_this_thread(&self) {
         self.sealer.get_or_init(std::thread::current);
         self.seal_closed_tiles(usize::MAX, true);
@@ -23,8 +24,8 @@ impl Shard {
     /// Seals closed tiles into pages, until at least `min_size` samples and slots are done or none
     /// are left. If another thread is sealing, returns at once unless `wait` is set.
     pub(in crate::shard) fn seal_closed_tiles(&self, min_size: usize, wait: bool) {
-        let work = if wait { Some(self.sealing.lock()) } else { self.sealing.try_lock() };
-        let Some(mut work) = work else { return };
+        let scratch = if wait { Some(self.sealing.lock()) } else { self.sealing.try_lock() };
+        let Some(mut scratch) = scratch else { return };
 
         let mut done = 0;
         while done < min_size {
@@ -47,7 +48,8 @@ impl Shard {
                 return;
             }
 
-            let pages: Vec<Vec<BuiltPage>> = tiles.iter().map(|(_, tile)| tile.to_pages(&mut work)).collect();
+            let pages: Vec<Vec<BuiltPage>> =
+                tiles.iter().map(|(_, tile)| tile.to_pages(&mut scratch)).collect();
             let mut state = self.state.write();
             for ((id, tile), pages) in tiles.iter().zip(pages) {
                 // If a snapshot was installed meanwhile, the state has different tiles.
@@ -72,13 +74,13 @@ impl Shard {
             }
         }
 
-        // Entries keep closing tiles, but few were closed since the last attempt, so seal those
+        // Writes keep closing new tiles. Few were closed since the last attempt, so seal the rest
         // under the lock.
         let mut state = self.state.write();
-        let mut work = TileScratch::default();
+        let mut scratch = TileScratch::default();
         while let Some(id) = state.head.closed_queue.front().copied() {
             let Some(tile) = state.head.sources[id].closed.first().cloned() else { break };
-            let pages = tile.to_pages(&mut work);
+            let pages = tile.to_pages(&mut scratch);
             if !state.head.seal_tile(id, &tile.tile, pages) {
                 break;
             }

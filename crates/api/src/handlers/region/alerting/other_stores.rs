@@ -1,7 +1,7 @@
 //! The firing alerts of regions that are not Isobar, in the form of Alertmanager's API.
 //!
-//! They come from the rules of the store. Its own Alertmanager routes and silences them, so they have no receivers here, are
-//! always active, and are marked `external`.
+//! These alerts come from the rules of the third-party store. Its own Alertmanager routes and
+//! silences them, so they have no receivers here, are always active, and are marked `external`.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,13 @@ use model::{Labels, Matcher};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{AllRegions, ListSource, RequestRejection, Responses, allows_region, is_region_matcher};
-use crate::handlers::alertmanager::{flag_or_true, format_date_time};
+use super::{
+    MultiRegionRequest, RegionSource, RequestRejection, Responses, is_region_matcher, matchers_select_region,
+};
+use crate::handlers::alertmanager::{bool_param_or_true, format_date_time};
 
-/// How far in the future the `endsAt` of a firing alert lies, in ms. Prometheus uses the same by
-/// default.
+/// How far in the future the `endsAt` of a firing alert lies, in ms. Prometheus uses the same
+/// duration by default.
 const VALIDITY_MS: i64 = 4 * 60_000;
 
 #[derive(Deserialize)]
@@ -37,7 +39,7 @@ struct RuleAlert {
 }
 
 /// Returns the firing alerts that match `filter` in a response of `/api/v1/alerts`.
-fn firing_alerts(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<Value>, String> {
+fn parse_firing_alerts(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<Value>, String> {
     let response: AlertsResponse =
         serde_json::from_slice(body).map_err(|error| format!("invalid JSON: {error}"))?;
 
@@ -76,22 +78,24 @@ fn group_by_alert_name(alerts: Vec<Value>) -> Vec<Value> {
     by_name.into_iter().map(group).collect()
 }
 
-impl AllRegions {
-    /// Returns the `resource`, alerts or alert groups, of each selected store that responds. The
-    /// others are recorded as missing.
-    pub(super) async fn alerts_of_other_stores(
+impl MultiRegionRequest {
+    /// Fetches the alerts or alert groups, depending on `resource`, of each selected third-party
+    /// store. Stores that fail are recorded as missing regions.
+    pub(super) async fn fetch_third_party_alerts(
         &self,
         resource: &str,
     ) -> Result<Responses<'_>, RequestRejection> {
-        let filter = self.filter_matchers()?;
+        let filter = self.parse_filter_matchers()?;
         let has_receiver =
             ["receiver", "receiver_matchers"].iter().any(|name| !self.params.get(name).is_empty());
-        if has_receiver || !flag_or_true(&self.params, "active") {
+        if has_receiver || !bool_param_or_true(&self.params, "active") {
             return Ok(Vec::new());
         }
 
-        let is_wanted = |source: &&ListSource| {
-            !source.is_isobar && source.is_selected(&self.params) && allows_region(&filter, source)
+        let is_wanted = |source: &&RegionSource| {
+            !source.is_isobar
+                && source.is_selected_by_params(&self.params)
+                && matchers_select_region(&filter, source)
         };
         let tenant = &self.params.tenant();
         let mut calls = Vec::new();
@@ -102,12 +106,13 @@ impl AllRegions {
 
         let mut responses = Vec::new();
         for (source, body) in join_all(calls).await {
-            // A store without rules does not have this endpoint.
+            // Skip a store that has no `/api/v1/alerts` endpoint, which is the case if it has no
+            // rules.
             let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
-            match body.and_then(|body| firing_alerts(&body, &filter, self.state.clock.now_ms())) {
+            match body.and_then(|body| parse_firing_alerts(&body, &filter, self.state.clock.now_ms())) {
                 Ok(alerts) if resource == "alerts" => responses.push((source, alerts.into())),
                 Ok(alerts) => responses.push((source, group_by_alert_name(alerts).into())),
-                Err(error) => self.record_missing(&source.name, &error),
+                Err(error) => self.record_missing_region(&source.name, &error),
             }
         }
         Ok(responses)

@@ -11,27 +11,29 @@ use model::{Matcher, TenantId};
 use query::REGION_LABEL;
 use serde_json::{Value, json};
 
-use super::{AllRegions, ListSource, RequestRejection, Responses, allows_region};
-use crate::handlers::alertmanager::flag_or_true;
+use super::{MultiRegionRequest, RegionSource, RequestRejection, Responses, matchers_select_region};
+use crate::handlers::alertmanager::bool_param_or_true;
 use crate::handlers::alertmanager::silences::{
-    decode_silence, new_silence_id, read_silence, silence_to_json, validate_silence_id,
+    decode_silence, new_silence_id, read_and_validate_silence, silence_to_json, validate_silence_id,
 };
 use crate::handlers::region::alerting_call::AlertingCall;
 use crate::handlers::region::silence_repair::SilenceRepair;
-use crate::handlers::region_matchers::{GlobalReach, allows_global, is_region_matcher, region_matchers};
+use crate::handlers::region_matchers::{
+    MutedGlobalAlerts, build_region_matchers, is_region_matcher, selects_global_alerts,
+};
 
 /// The names of the global alerts that each region evaluates, for the regions that have reported
 /// them.
 type GlobalAlertNames<'s> = BTreeMap<&'s str, BTreeSet<String>>;
 
-fn not_found() -> RequestRejection {
+fn silence_not_found_error() -> RequestRejection {
     RequestRejection::Message(StatusCode::NOT_FOUND, "silence not found".into())
 }
 
 /// Returns the names of the regions that sent `responses`. A federation contributes the names of
 /// its own regions.
 fn responding_regions<'r>(responses: &'r Responses<'_>) -> Vec<&'r str> {
-    let names = |(source, data): &'r (&ListSource, Value)| match data["regions"].as_array() {
+    let names = |(source, data): &'r (&RegionSource, Value)| match data["regions"].as_array() {
         Some(nested) => nested.iter().filter_map(Value::as_str).collect(),
         None => vec![source.name.as_str()],
     };
@@ -46,8 +48,8 @@ fn has_region_matcher(silence: &Value) -> bool {
     silence_from_json(silence).is_ok_and(|silence| silence.matchers.iter().any(is_region_matcher))
 }
 
-/// Retains the current `versions` of a silence and returns the latest. Unexpired versions outrank
-/// expired ones, and originals outrank copies.
+/// Removes the outdated ones from the regions' `versions` of a silence, and returns the latest
+/// version. Unexpired versions outrank expired ones, and originals outrank copies.
 fn retain_current_versions(versions: &mut Responses<'_>) -> Option<Value> {
     let is_live = |version: &Value| version["status"]["state"] != "expired";
     let rank = |version: &Value| (is_live(version), version["annotations"][alert::COPIED_FROM].is_null());
@@ -59,10 +61,10 @@ fn retain_current_versions(versions: &mut Responses<'_>) -> Option<Value> {
     Some(latest)
 }
 
-impl AllRegions {
-    /// Returns the regions for which a silence is listed: those of its scope, except any that
-    /// responded without its current version.
-    fn listed_regions(&self, versions: &Responses<'_>, scope: &SilenceScope) -> Vec<String> {
+impl MultiRegionRequest {
+    /// Returns the regions to show for a silence: the regions in its scope, except any that
+    /// responded without the current version of the silence.
+    fn displayed_silence_regions(&self, versions: &Responses<'_>, scope: &SilenceScope) -> Vec<String> {
         let is_current = |name: &String| versions.iter().any(|(source, _)| source.name == *name);
         let missing = self.missing.region_names();
         let lacks_silence = |name: &String| {
@@ -75,20 +77,25 @@ impl AllRegions {
             scope.regions.iter().filter(|name| !lacks_silence(name)).cloned().collect();
 
         let is_original =
-            |(_, version): &&(&ListSource, Value)| version["annotations"][alert::COPIED_FROM].is_null();
+            |(_, version): &&(&RegionSource, Value)| version["annotations"][alert::COPIED_FROM].is_null();
         let originals: Responses<'_> = versions.iter().filter(is_original).cloned().collect();
         names.extend(responding_regions(&originals).into_iter().map(str::to_owned));
         names.into_iter().collect()
     }
 
-    /// Runs `request`, and meanwhile finds out which global alerts the regions evaluate.
-    async fn with_global_alerts<T>(&self, request: impl Future<Output = T>) -> (T, GlobalAlertNames<'_>) {
+    /// Runs `request`, and concurrently fetches the names of the global alerts that each region
+    /// evaluates.
+    async fn run_with_global_alert_names<T>(
+        &self,
+        request: impl Future<Output = T>,
+    ) -> (T, GlobalAlertNames<'_>) {
         let mut calls = Vec::new();
         for source in self.sources.iter().filter(|source| source.is_isobar && !source.is_federation) {
             calls.push(async move {
                 let call = AlertingCall::ListRegionSilences { known_version: None };
                 let response = source.call_alerting(&self.state, self.tenant.as_ref(), call).await;
-                // `request` reports a region that is unavailable. An earlier version responds with 404.
+                // Failures are ignored here: `request` already reports unavailable regions, and a
+                // region that runs an earlier version responds with 404.
                 let response = response.ok().filter(|response| response.status().is_success())?;
                 let stored: RegionSilencesResponse = serde_json::from_slice(response.body()).ok()?;
                 Some((source.name.as_str(), stored.state.unwrap_or_default().global_alerts))
@@ -100,71 +107,78 @@ impl AllRegions {
 
     /// Returns which global alerts `silence` mutes. A region that has not reported its global
     /// alerts may evaluate any.
-    fn global_reach(
+    fn muted_global_alerts(
         &self,
         silence: &Silence,
         versions: &Responses<'_>,
         names: &GlobalAlertNames<'_>,
-    ) -> GlobalReach {
-        let may_evaluate = |source: &ListSource| match names.get(source.name.as_str()) {
-            Some(names) => silence.may_mute_global(names),
-            None => source.is_isobar && silence.allows_global(),
+    ) -> MutedGlobalAlerts {
+        let may_evaluate = |source: &RegionSource| match names.get(source.name.as_str()) {
+            Some(names) => silence.may_mute_global_alerts(names),
+            None => source.is_isobar && silence.allows_global_alerts(),
         };
         if !self.sources.iter().any(may_evaluate) {
-            return GlobalReach::NotApplicable;
+            return MutedGlobalAlerts::NotApplicable;
         }
 
-        // Frontends copy only their own silences to the regions that evaluate global rules.
+        // Only silences created through a multi-region frontend are copied to the regions that
+        // evaluate global rules.
         let scope = silence.scope();
         if scope.regions.is_empty() && !versions.iter().any(|(source, _)| may_evaluate(source)) {
-            return GlobalReach::Nothing;
+            return MutedGlobalAlerts::Nothing;
         }
-        scope
-            .source_regions
-            .map_or(GlobalReach::All, |regions| GlobalReach::SourceRegions(regions.into_iter().collect()))
+        scope.source_regions.map_or(MutedGlobalAlerts::All, |regions| {
+            MutedGlobalAlerts::SourceRegions(regions.into_iter().collect())
+        })
     }
 
-    /// Returns the matchers that describe the alerts muted by `silence`, the latest of `versions`.
-    fn listed_matchers(
+    /// Returns the matchers to show for `silence`, the latest of `versions`. They include region
+    /// matchers that describe where it mutes alerts.
+    fn displayed_silence_matchers(
         &self,
         silence: &Silence,
         versions: &Responses<'_>,
         names: &GlobalAlertNames<'_>,
     ) -> Option<Vec<Matcher>> {
         let scope = silence.scope();
-        // A federation has already added the matchers for its regions, and the copy of a region's
-        // own silence has complete matchers.
+        // No region matchers need to be added if a federation has already added them for its
+        // regions, or if this is a copy of a silence created within one region, whose matchers are
+        // complete.
         let is_nested = matches!(&versions[..], [(source, version)] if source.is_federation && has_region_matcher(version));
-        if is_nested || silence.is_copy() && scope.regions.is_empty() {
+        if is_nested || silence.is_copy_from_peer() && scope.regions.is_empty() {
             return Some(silence.matchers.clone());
         }
 
-        let listed = self.listed_regions(versions, &scope);
-        let covers = |source: &ListSource| match versions.iter().find(|(other, _)| other.name == source.name)
-        {
-            Some((_, version)) if source.is_federation => !has_region_matcher(version),
-            _ => listed.contains(&source.name),
-        };
+        let listed = self.displayed_silence_regions(versions, &scope);
+        let covers =
+            |source: &RegionSource| match versions.iter().find(|(other, _)| other.name == source.name) {
+                Some((_, version)) if source.is_federation => !has_region_matcher(version),
+                _ => listed.contains(&source.name),
+            };
         let is_restricted = !scope.regions.is_empty() && scope.source_regions.is_some();
         let is_everywhere =
             !is_restricted && self.sources.iter().filter(|source| source.is_isobar).all(covers);
 
         let mut matchers = silence.authored_matchers();
         matchers.retain(|matcher| !is_region_matcher(matcher));
-        matchers.extend(region_matchers(
+        matchers.extend(build_region_matchers(
             &listed,
             is_everywhere,
-            self.global_reach(silence, versions, names),
+            self.muted_global_alerts(silence, versions, names),
         )?);
         Some(matchers)
     }
 
     /// Merges the regions' versions of a silence into one, and retains only the current ones in
     /// `versions`.
-    fn merge_versions(&self, versions: &mut Responses<'_>, names: &GlobalAlertNames<'_>) -> Option<Value> {
+    fn merge_silence_versions(
+        &self,
+        versions: &mut Responses<'_>,
+        names: &GlobalAlertNames<'_>,
+    ) -> Option<Value> {
         let mut merged = retain_current_versions(versions)?;
         let mut silence = silence_from_json(&merged).ok()?;
-        silence.matchers = self.listed_matchers(&silence, versions, names)?;
+        silence.matchers = self.displayed_silence_matchers(&silence, versions, names)?;
         merged["matchers"] =
             serde_json::from_str::<Value>(&silence_to_json(&silence)).ok()?["matchers"].take();
         merged["regions"] = responding_regions(versions).into();
@@ -172,12 +186,12 @@ impl AllRegions {
     }
 
     pub(super) async fn list_silences(&self) -> Result<Value, RequestRejection> {
-        let filter = self.filter_matchers()?;
+        let filter = self.parse_filter_matchers()?;
         let mut by_id = BTreeMap::<String, Responses<'_>>::new();
         let lists = self.send_to_regions(|source| {
             Some(AlertingCall::ListSilences(self.list_filter_for(source, &["filter"])))
         });
-        let (lists, names) = self.with_global_alerts(lists).await;
+        let (lists, names) = self.run_with_global_alert_names(lists).await;
         for (source, mut list) in lists? {
             for silence in list.as_array_mut().into_iter().flatten() {
                 by_id.entry(silence["id"].to_string()).or_default().push((source, silence.take()));
@@ -185,11 +199,11 @@ impl AllRegions {
         }
 
         let selected = by_id.into_values().filter_map(|mut versions| {
-            let silence = self.merge_versions(&mut versions, &names)?;
-            let is_selected = versions
-                .iter()
-                .any(|(source, _)| source.is_selected(&self.params) && allows_region(&filter, source));
-            (is_selected && flag_or_true(&self.params, silence["status"]["state"].as_str()?))
+            let silence = self.merge_silence_versions(&mut versions, &names)?;
+            let is_selected = versions.iter().any(|(source, _)| {
+                source.is_selected_by_params(&self.params) && matchers_select_region(&filter, source)
+            });
+            (is_selected && bool_param_or_true(&self.params, silence["status"]["state"].as_str()?))
                 .then_some(silence)
         });
 
@@ -210,33 +224,40 @@ impl AllRegions {
     ) -> Result<Responses<'_>, RequestRejection> {
         validate_silence_id(id)?;
         let responses = self.send_to_regions(|_| Some(call_for(id.to_owned()))).await?;
-        if responses.is_empty() { Err(not_found()) } else { Ok(responses) }
+        if responses.is_empty() { Err(silence_not_found_error()) } else { Ok(responses) }
     }
 
     pub(super) async fn get_silence(&self, id: &str) -> Result<Value, RequestRejection> {
         Ok(self.find_silence(id).await?.0)
     }
 
-    /// Returns a silence in its listed form, and its current versions.
+    /// Fetches a silence from all regions. Returns it merged for display, together with the current
+    /// version of each region.
     async fn find_silence(&self, id: &str) -> Result<(Value, Responses<'_>), RequestRejection> {
         let (versions, names) =
-            self.with_global_alerts(self.send_for_silence_id(id, AlertingCall::GetSilence)).await;
+            self.run_with_global_alert_names(self.send_for_silence_id(id, AlertingCall::GetSilence)).await;
         let mut versions = versions?;
-        Ok((self.merge_versions(&mut versions, &names).ok_or_else(not_found)?, versions))
+        Ok((
+            self.merge_silence_versions(&mut versions, &names).ok_or_else(silence_not_found_error)?,
+            versions,
+        ))
     }
 
     pub(super) async fn expire_silence(&self, id: &str) -> Result<Value, RequestRejection> {
-        Ok(self.build_change_response(id, &self.send_for_silence_id(id, AlertingCall::ExpireSilence).await?))
+        Ok(self.build_silence_change_response(
+            id,
+            &self.send_for_silence_id(id, AlertingCall::ExpireSilence).await?,
+        ))
     }
 
-    pub(super) async fn set_silence(&self, request: Request) -> Result<Value, RequestRejection> {
-        let mut silence = read_silence(&self.state, request).await?;
+    pub(super) async fn create_or_update_silence(&self, request: Request) -> Result<Value, RequestRejection> {
+        let mut silence = read_and_validate_silence(&self.state, request).await?;
         silence.clear_scope();
         silence.validate().map_err(RequestRejection::bad_request)?;
         let new_id = new_silence_id(&self.params)?;
         let old_id = std::mem::take(&mut silence.id);
         if old_id.is_empty() {
-            return self.build_set_response(&new_id, &self.create_silence(silence, &new_id).await?);
+            return self.build_post_silence_response(&new_id, &self.create_silence(silence, &new_id).await?);
         }
 
         let (existing, versions) = self.find_silence(&old_id).await?;
@@ -245,21 +266,21 @@ impl AllRegions {
         if existing.matchers == silence.matchers {
             let keeps_start = existing.starts_at / 1_000 == silence.starts_at / 1_000;
             let updated = self.update_silence(&silence, &versions, keeps_start, &new_id).await?;
-            return self.build_set_response(&new_id, &updated);
+            return self.build_post_silence_response(&new_id, &updated);
         }
 
         let created = self.create_silence(silence, &new_id).await?;
         if !created.is_empty() {
             self.send_for_silence_id(&old_id, AlertingCall::ExpireSilence).await?;
         }
-        self.build_set_response(&new_id, &created)
+        self.build_post_silence_response(&new_id, &created)
     }
 
     /// Posts to each region the silence that `silence_for` returns for it, if any.
     async fn post_silences(
         &self,
         new_id: &str,
-        silence_for: impl Fn(&ListSource) -> Option<Silence>,
+        silence_for: impl Fn(&RegionSource) -> Option<Silence>,
     ) -> Result<Responses<'_>, RequestRejection> {
         self.send_to_regions(|source| {
             let silence = Box::new(silence_for(source)?);
@@ -268,7 +289,8 @@ impl AllRegions {
         .await
     }
 
-    /// Changes the current `versions` of a silence. The other regions get the change by repair.
+    /// Updates a silence in the regions that have its current `versions`. The background repair of
+    /// silences delivers the change to the other regions.
     async fn update_silence(
         &self,
         changed: &Silence,
@@ -276,13 +298,14 @@ impl AllRegions {
         keeps_start: bool,
         new_id: &str,
     ) -> Result<Responses<'_>, RequestRejection> {
-        let silence_for = |source: &ListSource| {
+        let silence_for = |source: &RegionSource| {
             let (_, stored) = versions.iter().find(|(other, _)| other.name == source.name)?;
-            let stored = silence_from_json(stored).ok().filter(|_| source.is_selected(&self.params))?;
+            let stored =
+                silence_from_json(stored).ok().filter(|_| source.is_selected_by_params(&self.params))?;
             let mut silence = changed.clone();
-            silence.keep_scope_of(&stored);
-            // Each region set the start time by its own clock, and would treat a different one as a
-            // new silence.
+            silence.inherit_scope_from(&stored);
+            // Keep each region's own start time: it was set by that region's clock, and a different
+            // one would make the region create a new silence.
             let starts_at = if keeps_start { stored.starts_at } else { changed.starts_at };
             Some(Silence { id: stored.id, matchers: stored.matchers, starts_at, ..silence })
         };
@@ -291,22 +314,24 @@ impl AllRegions {
 
     /// Returns the values of `source_region` to which `matchers` and the selected regions restrict
     /// a new silence, or `None` if it is unrestricted.
-    fn source_regions(&self, matchers: &[Matcher]) -> Option<Vec<String>> {
-        let selects_all = self.sources.iter().all(|source| source.is_selected(&self.params));
+    fn source_regions_for_new_silence(&self, matchers: &[Matcher]) -> Option<Vec<String>> {
+        let selects_all = self.sources.iter().all(|source| source.is_selected_by_params(&self.params));
         if selects_all && matchers.iter().all(|matcher| matcher.name() != REGION_LABEL) {
             return None;
         }
-        let direct =
-            self.sources.iter().filter(|source| !source.is_federation && source.is_selected(&self.params));
+        let direct = self
+            .sources
+            .iter()
+            .filter(|source| !source.is_federation && source.is_selected_by_params(&self.params));
         let names = direct.map(|source| source.name.clone()).chain(selects_all.then(String::new));
-        Some(names.filter(|name| allows_global(matchers, name)).collect())
+        Some(names.filter(|name| selects_global_alerts(matchers, name)).collect())
     }
 
     async fn create_silence(&self, silence: Silence, id: &str) -> Result<Responses<'_>, RequestRejection> {
-        let is_target = |source: &ListSource| {
-            source.is_selected(&self.params) && allows_region(&silence.matchers, source)
+        let is_target = |source: &RegionSource| {
+            source.is_selected_by_params(&self.params) && matchers_select_region(&silence.matchers, source)
         };
-        // A federation assigns the silence to its own regions.
+        // Federations are left out, because each assigns the silence to its own regions.
         let direct = self.sources.iter().filter(|source| !source.is_federation && is_target(source));
         let regions: Vec<String> = direct.map(|source| source.name.clone()).collect();
 
@@ -314,10 +339,10 @@ impl AllRegions {
         stored.matchers.retain(|matcher| !is_region_matcher(matcher));
         stored.assign_to_regions(
             regions,
-            self.source_regions(&silence.matchers),
+            self.source_regions_for_new_silence(&silence.matchers),
             self.tenant.as_ref().map(TenantId::to_string),
         );
-        let silence_for = |source: &ListSource| {
+        let silence_for = |source: &RegionSource| {
             is_target(source).then(|| if source.is_federation { &silence } else { &stored }.clone())
         };
         let mut created = self.post_silences(id, silence_for).await;
@@ -327,32 +352,37 @@ impl AllRegions {
             Err(rejection) => matches!(rejection, RequestRejection::Api(_)),
         };
         if is_unstored {
-            let copies = self.copy_to_evaluating_regions(stored, id).await;
+            let copies = self.copy_silence_to_global_rule_regions(stored, id).await;
             if !copies.is_empty() {
                 created = Ok(copies);
             }
         }
 
         for source in self.sources.iter().filter(|source| !source.is_isobar && is_target(source)) {
-            self.record_missing(&source.name, "it is not Isobar; create the silence in its Alertmanager");
+            self.record_missing_region(
+                &source.name,
+                "it is not Isobar; create the silence in its Alertmanager",
+            );
         }
         created
     }
 
     /// Copies a silence that none of its regions could store to the regions that evaluate global
     /// rules, so that it still mutes the global alerts about its regions.
-    async fn copy_to_evaluating_regions(&self, silence: Silence, id: &str) -> Responses<'_> {
+    async fn copy_silence_to_global_rule_regions(&self, silence: Silence, id: &str) -> Responses<'_> {
         let Some(region) = silence.scope().regions.into_iter().next() else { return Vec::new() };
         let now = self.state.clock.now_ms();
         let silence =
             Silence { id: id.to_owned(), starts_at: silence.starts_at.max(now), updated_at: now, ..silence };
         let mut latest = LatestSilences::default();
-        latest.add_region(&region, &[silence], self.state.settings.tenancy);
+        latest.add_region_silences(&region, &[silence], self.state.settings.tenancy_enabled);
 
         let mut copies = Vec::new();
-        for source in SilenceRepair::default().repair_regions(&self.state, &self.sources, latest).await {
-            // The repair may have sent the region only other silences, so check that it has this
-            // one.
+        for source in
+            SilenceRepair::default().repair_region_silences(&self.state, &self.sources, latest).await
+        {
+            // The repair may have sent only other silences to the region, so check that the region
+            // has the new silence.
             let call = AlertingCall::GetSilence(id.to_owned());
             let response = source.call_alerting(&self.state, self.tenant.as_ref(), call).await;
             if response.is_ok_and(|response| response.status().is_success()) {
@@ -364,7 +394,11 @@ impl AllRegions {
 
     /// Builds the response to the creation or update of a silence from the responses of the
     /// regions.
-    fn build_set_response(&self, new_id: &str, responses: &Responses<'_>) -> Result<Value, RequestRejection> {
+    fn build_post_silence_response(
+        &self,
+        new_id: &str,
+        responses: &Responses<'_>,
+    ) -> Result<Value, RequestRejection> {
         let ids =
             responses.iter().filter_map(|(source, response)| Some((source, response["silenceID"].as_str()?)));
         let ids: Vec<_> = ids.collect();
@@ -375,8 +409,9 @@ impl AllRegions {
             ));
         };
 
-        let mut response_body = self.build_change_response(id, responses);
-        // A region that runs an earlier version chooses its own ID.
+        let mut response_body = self.build_silence_change_response(id, responses);
+        // A region that runs an earlier version chooses its own silence ID, so such IDs are
+        // reported too.
         response_body["otherIDs"] = ids
             .iter()
             .filter(|(_, region_id)| region_id != id)
@@ -385,9 +420,9 @@ impl AllRegions {
         Ok(response_body)
     }
 
-    /// Builds a response that lists the regions in which a change took effect and those in which it
-    /// did not.
-    fn build_change_response(&self, id: &str, responses: &Responses<'_>) -> Value {
+    /// Builds a response that lists the regions in which the change of a silence took effect, and
+    /// those in which it did not.
+    fn build_silence_change_response(&self, id: &str, responses: &Responses<'_>) -> Value {
         let warnings = self.missing.warning_messages();
         if !warnings.is_empty() {
             tracing::warn!(

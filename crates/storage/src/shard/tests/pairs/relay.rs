@@ -1,8 +1,9 @@
-//! HA pairs behind a relay: requests with both replicas, and one ordered queue.
+//! Tests of HA pairs that write through a relay, which mixes both replicas in its requests and
+//! sends from one ordered queue.
 
 use super::*;
 
-/// Replica, timestamp in ms after `START`, and value of a sample of `x_total`.
+/// A sample of `x_total` as `(replica, timestamp in ms after START, value bits)`.
 type RelayedSample = (&'static str, i64, u64);
 
 fn counter_sample(replica: &'static str, at: i64) -> RelayedSample {
@@ -12,7 +13,7 @@ fn counter_sample(replica: &'static str, at: i64) -> RelayedSample {
 impl Node {
     /// Sends a request with these samples that arrives at `now`. Returns whether it is
     /// acknowledged.
-    fn send_relayed(&mut self, now: i64, samples: &[RelayedSample]) -> bool {
+    fn send_relayed_request(&mut self, now: i64, samples: &[RelayedSample]) -> bool {
         let mut request = replica_batch(
             "",
             &samples.iter().map(|(_, at, bits)| ("x_total", *at, *bits)).collect::<Vec<_>>(),
@@ -21,7 +22,7 @@ impl Node {
             |(replica, ..): &RelayedSample| replica_batch(replica, &[("x_total", 0, 0)]).replicas.remove(0);
         request.replicas = samples.iter().map(replica_of).collect();
         self.now = START + now;
-        match self.try_write(request) {
+        match self.try_write_batch(request) {
             Ok(report) => {
                 assert_eq!((report.written.samples, report.rejected.len()), (samples.len() as u64, 0));
                 true
@@ -37,13 +38,13 @@ fn requests_with_both_replicas_are_deduplicated_in_any_order() {
     for order in [[("a", 0), ("b", 7)], [("b", 7), ("a", 0)]] {
         let mut node = Node::new();
         for at in [0, 0, 15, 30, 30, 45] {
-            assert!(node.send_relayed(
+            assert!(node.send_relayed_request(
                 (at + 8) * SECOND,
                 &order.map(|(replica, offset)| counter_sample(replica, at + offset))
             ));
         }
         assert_eq!(
-            (node.stored_seconds("x_total"), node.active_replica()),
+            (node.stored_sample_seconds("x_total"), node.active_replica()),
             (vec![0, 15, 30, 45], Some("a".into()))
         );
     }
@@ -53,23 +54,23 @@ fn requests_with_both_replicas_are_deduplicated_in_any_order() {
 fn a_backlog_with_a_gap_and_a_failed_scrape_is_stored_in_order() {
     let (kv, store) = memory_store(StoreConfig::default());
     store.set_out_of_order_window(Some(0));
-    let mut node = Node::in_store(&kv, &store, 0);
+    let mut node = Node::with_store(&kv, &store, 0);
     let mut backlog = [0, 15, 90, 105, 135, 150].map(|at| counter_sample("a", at)).to_vec();
     backlog.push(("a", 120 * SECOND, STALE_NAN_BITS));
     backlog.extend((7..150).step_by(15).map(|at| counter_sample("b", at)));
-    assert!(node.send_relayed(150 * SECOND, &backlog));
-    assert_eq!(node.stored_seconds("x_total"), [0, 15, 52, 67, 82, 105, 127, 150]);
+    assert!(node.send_relayed_request(150 * SECOND, &backlog));
+    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 52, 67, 82, 105, 127, 150]);
 }
 
 #[test]
 fn replicas_that_alternate_in_one_queue_wait_only_once() {
-    let mut node = steady_pair();
+    let mut node = node_with_steady_ha_pair();
     assert!(!node.send_scrape("b", 67, 67) && node.send_scrape("b", 78, 67) && node.send_scrape("a", 78, 60));
     assert!(node.send_scrape("a", 78, 75));
     for at in (90..300).step_by(15) {
         assert!(node.send_scrape("a", at, at) && node.send_scrape("b", at, at - 8), "at {at}");
     }
-    let stored = node.stored_seconds("x_total");
+    let stored = node.stored_sample_seconds("x_total");
     assert!(stored[4..].windows(2).all(|pair| pair[1] - pair[0] == 15), "{stored:?}");
 }
 
@@ -77,16 +78,17 @@ fn replicas_that_alternate_in_one_queue_wait_only_once() {
 fn a_relayed_pair_fails_over_without_a_wait() {
     let mut node = Node::new();
     for at in (0..10).step_by(2) {
-        assert!(
-            node.send_relayed((at + 1) * SECOND, &[counter_sample("a", at), counter_sample("b", at + 1)])
-        );
+        assert!(node.send_relayed_request(
+            (at + 1) * SECOND,
+            &[counter_sample("a", at), counter_sample("b", at + 1)]
+        ));
     }
     assert!((11..30).step_by(2).all(|at| node.send_scrape("b", at, at)));
-    assert_eq!(node.stored_seconds("x_total")[3..7], [6, 8, 13, 15]);
+    assert_eq!(node.stored_sample_seconds("x_total")[3..7], [6, 8, 13, 15]);
     assert_eq!(node.active_replica().as_deref(), Some("b"));
 }
 
-/// A temporary fault of one replica.
+/// A temporary fault of one Prometheus replica in the relay simulation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum ReplicaFault {
     Down,
@@ -96,17 +98,17 @@ enum ReplicaFault {
     Failing,
 }
 
-/// How a relay composes its requests.
+/// How the simulated relay orders the two replicas' samples within its requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Composition {
+enum RequestComposition {
     InArrivalOrder,
     FirstReplicaFirst,
     SecondReplicaFirst,
-    /// No request has both replicas.
+    /// Each request contains samples of only one replica.
     Alternating,
 }
 
-impl Composition {
+impl RequestComposition {
     /// Builds a request from the first samples of `queue`.
     fn build_request(self, queue: &VecDeque<RelayedSample>, size: usize) -> Vec<RelayedSample> {
         let fits = |sample: &RelayedSample| self != Self::Alternating || sample.0 == queue[0].0;
@@ -123,15 +125,15 @@ impl Composition {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// One fault in every period, so that some replica scrapes at all times. The relay has one
-    /// ordered queue.
+    /// Only one replica is faulty in each period, so the target is scraped at all times. The relay
+    /// has one ordered queue.
     #[test]
     fn relayed_pair_yields_one_counter_and_does_not_block_its_relay(
         interval in prop::sample::select(vec![2, 5, 15, 60_i64]),
         (phase, skew_ms) in (0..60_i64, prop::sample::select(vec![-700, 0, 700_i64])),
         deadlines in prop::array::uniform3(1..6_i64),
         composition in prop::sample::select(vec![
-            Composition::InArrivalOrder, Composition::FirstReplicaFirst, Composition::SecondReplicaFirst, Composition::Alternating,
+            RequestComposition::InArrivalOrder, RequestComposition::FirstReplicaFirst, RequestComposition::SecondReplicaFirst, RequestComposition::Alternating,
         ]),
         (size, retry_every) in (1..40_usize, 2..9_usize),
         faults in prop::collection::vec((0..2_usize, prop::sample::select(vec![ReplicaFault::Down, ReplicaFault::Delayed, ReplicaFault::Failing]), 1..100_i64), 4),
@@ -178,20 +180,22 @@ proptest! {
                     queue.drain(..request.len());
                 }
                 is_relay_known |= request.iter().any(|sample| sample.0 != request[0].0);
-                if !node.send_relayed(now, &request) {
+                if !node.send_relayed_request(now, &request) {
                     prop_assert!(!is_relay_known, "held at {second} s: {request:?}");
                     held_seconds += 1;
                     break;
                 }
                 requests += 1;
-                // The response is lost.
+                // Simulate a lost response now and then: the relay keeps the request and retries
+                // it.
                 if requests % retry_every != 0 {
                     request.clear();
                 }
             }
         }
 
-        // Until the relay is detected, requests also wait for a replica that is really down.
+        // Until the shard detects that a relay is in use, it also holds back requests to wait for a
+        // replica that is really down.
         prop_assert!(held_seconds <= 11 * (1 + faults.len() + elections.len()), "held for {held_seconds} s");
 
         let interval = interval * SECOND;
