@@ -15,7 +15,7 @@ bugs=(
     "partial-answers faults f4_leaders I5.stale|I9.sums|I6.shrunk"
     "forgotten-for faults f13_nodes_die_and_freeze_at_each_step I23[:,]"
     "unlogged-outcome faults f13_nodes_die_and_freeze_while_people I24[:,]"
-    "cut-at-damage damage salvage_gives_up served.damage"
+    "cut-at-damage corruption salvage_gives_up served.corrupt"
     "unchecked-fence scrape_shards three_nodes_share I22.doubled"
     "repair-ignores-size-limit production zone-loss I1.lost.history"
     "throttle-overrides-zones production drain I26.zones"

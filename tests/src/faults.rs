@@ -87,12 +87,12 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         }
         Fault::FreezeLeader => freeze_leader(s, leader),
         Fault::IsolateLeader => links::partition_node(s, leader, &s.cluster.peer_links(leader)),
-        Fault::DeafLeader => {
+        Fault::InboundPartition => {
             let mut links = s.cluster.peer_links(leader);
             links.retain(|(_, to)| *to == LinkEnd::Node(leader));
             links::partition_node(s, leader, &links)
         }
-        Fault::MuteLeader => {
+        Fault::OutboundPartition => {
             let mut links = s.cluster.peer_links(leader);
             links.retain(|(from, _)| *from == LinkEnd::Node(leader));
             links::partition_node(s, leader, &links)
@@ -112,16 +112,16 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
             links::degrade_links(s, &links, &condition, |counters| counters.rate_limited_bytes)
         }
         Fault::Resets => links::reset_peer_connections(s),
-        Fault::CutBodies => links::cut_client_connections(s),
+        Fault::TruncatedBodies => links::cut_client_connections(s),
         Fault::FullDiskLeader => disks::fill_some_disks(s, &[leader]),
-        Fault::FullDiskMajority => disks::fill_some_disks(s, &[leader, other]),
+        Fault::FullDiskQuorum => disks::fill_some_disks(s, &[leader, other]),
         Fault::FullDiskAll => disks::fill_all_disks(s, &all_nodes),
         Fault::FsyncFails => disks::fail_fsyncs(s, leader, "fdatasync:error=EIO"),
         Fault::FsyncFailsOnce => disks::fail_fsyncs(s, leader, "fdatasync:error=EIO:when=1"),
         Fault::ReadsFail => disks::fail_reads(s, leader),
         Fault::RenamesFail => disks::fail_renames(s, other),
         Fault::ReadOnlyDisk => disks::make_disk_read_only(s, leader),
-        Fault::OldFolder => stale_directory::roll_back_data_dir(s, leader, other),
+        Fault::StaleDirectory => stale_directory::roll_back_data_dir(s, leader, other),
         Fault::SlowFsync => {
             let injector =
                 SyscallInjector::attach_to_process(s.cluster.running_node(leader)?.pid(), SLOW_FSYNC)?;
@@ -140,8 +140,8 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::SlowClients => overload::run_slow_clients(s),
         Fault::IdleClients => overload::run_idle_clients(s),
         Fault::Reconnects => overload::run_reconnect_storm(s),
-        Fault::GiantScrape => oversized::scrape_giant_target(s, other),
-        Fault::GiantWrites => oversized::send_giant_writes(s),
+        Fault::OversizedScrape => oversized::scrape_giant_target(s, other),
+        Fault::OversizedWrites => oversized::send_giant_writes(s),
         Fault::MassDelete => deletions::delete_many_series(s),
         Fault::StarvedLeader => starve_node_of_cpu(s, leader),
         Fault::CpuQuota => limits::throttle_cpu(s, leader),

@@ -3,7 +3,7 @@
 //!
 //! - Processes: `node` starts and stops one node, `three_nodes` a plain cluster of three, and `cluster` a
 //!   cluster behind the fault-injecting `proxy`. `peer` starts third-party binaries.
-//! - Mocks: `receivers` records notifications, `scrape_targets` serves scrape targets, `pods` is a
+//! - Mocks: `receivers` records notifications, `scrape_targets` serves scrape targets, `mock_kubernetes` is a
 //!   Kubernetes API server that lists them, and `sink` is a remote write endpoint.
 //! - Workloads: `oracle` writes samples and reads them back (`native` builds the histograms among
 //!   them), `load` does so continuously, and `history` checks the reads. `alerts` defines alerts
@@ -33,7 +33,7 @@ pub mod node;
 pub mod oracle;
 pub mod packets;
 pub mod peer;
-pub mod pods;
+pub mod mock_kubernetes;
 pub mod power;
 pub mod production;
 pub mod promqltest;

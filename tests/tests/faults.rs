@@ -40,7 +40,7 @@ fn f3_f17_f18_frozen_starved_and_terminated_leaders_keep_i1_to_i6_i11_i12() -> R
 
 #[test]
 fn f4_leaders_in_full_one_way_and_flapping_partitions_keep_i1_to_i6_i12_i13() -> Result<()> {
-    let faults = [Fault::IsolateLeader, Fault::DeafLeader, Fault::MuteLeader, Fault::Flapping];
+    let faults = [Fault::IsolateLeader, Fault::InboundPartition, Fault::OutboundPartition, Fault::Flapping];
     run_scenario_and_print_report("f4-partitions", Options::new(41), &faults)
 }
 
@@ -54,14 +54,14 @@ fn f16_huge_scrapes_writes_and_deletions_keep_i1_to_i6_i11_i25() -> Result<()> {
     run_scenario_and_print_report(
         "f16-giants",
         Options::new(161),
-        &[Fault::GiantScrape, Fault::GiantWrites, Fault::MassDelete],
+        &[Fault::OversizedScrape, Fault::OversizedWrites, Fault::MassDelete],
     )
 }
 
 #[test]
 fn f12_restart_from_a_stale_data_directory_keeps_i1_to_i6_i13_i14() -> Result<()> {
     let disks = options_for_requirements(121, &[Requirement::Disks]);
-    let mut faults = vec![Fault::OldFolder];
+    let mut faults = vec![Fault::StaleDirectory];
     if disks.is_some() {
         // Cut the power soon after the node with the stale data directory has recovered: the copied
         // data may be only in memory, and must be durable before anything depends on it.
@@ -78,7 +78,7 @@ fn f10_clocks_ahead_at_startup_keep_i1_to_i6_i18() -> Result<()> {
 
 #[test]
 fn f5_slow_throttled_and_reset_connections_keep_i1_to_i6_i11() -> Result<()> {
-    let faults = [Fault::SlowNetwork, Fault::NarrowLinks, Fault::Resets, Fault::CutBodies];
+    let faults = [Fault::SlowNetwork, Fault::NarrowLinks, Fault::Resets, Fault::TruncatedBodies];
     run_scenario_and_print_report("f5-network", Options::new(51), &faults)
 }
 
@@ -101,7 +101,7 @@ fn f2_f6_power_cuts_and_full_disks_keep_i1_to_i6_i14_i15() -> Result<()> {
     if Requirement::Strace.is_met() {
         faults.push(Fault::PowerCutSlowDisks);
     }
-    faults.extend([Fault::FullDiskLeader, Fault::FullDiskMajority, Fault::FullDiskAll]);
+    faults.extend([Fault::FullDiskLeader, Fault::FullDiskQuorum, Fault::FullDiskAll]);
     run_scenario_and_print_report("f2-f6-disks", options, &faults)
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tests::node::Node;
-use tests::pods::MockKubernetes;
+use tests::mock_kubernetes::MockKubernetes;
 use tests::scrape_targets::Stubs;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::node::{Node, binary_path};
-use tests::pods::MockKubernetes;
+use tests::mock_kubernetes::MockKubernetes;
 use tests::receivers::Receivers;
 use tests::remote_write::{Series, Version, encode_v2, send_write_request};
 

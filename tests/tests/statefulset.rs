@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tests::cluster::{self, CLUSTER_TIMEOUT, fetch_status, is_healthy_status};
 use tests::node::{Node, binary_path};
 use tests::oracle::Writer;
-use tests::pods::MockKubernetes;
+use tests::mock_kubernetes::MockKubernetes;
 
 const STATEFULSETS_PATH: &str = "apps/v1/statefulsets";
 const DAY: u64 = 86_400;

@@ -57,7 +57,7 @@ pub struct Alert {
     pub labels: Labels,
     /// The alert's annotations. Unlike labels, they may have empty values; see
     /// [`build_annotations`].
-    #[serde(serialize_with = "labels::serialize", deserialize_with = "encoding::annotations")]
+    #[serde(serialize_with = "labels::serialize", deserialize_with = "encoding::deserialize_annotations")]
     pub annotations: Labels,
     /// The time at which the alert started firing.
     pub starts_at: i64,

@@ -8,7 +8,7 @@ pub(crate) fn sha256_hex(bytes: impl AsRef<[u8]>) -> String {
 }
 
 /// Decodes annotations from a JSON object.
-pub(crate) fn annotations<'de, D: serde::Deserializer<'de>>(
+pub(crate) fn deserialize_annotations<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<model::Labels, D::Error> {
     crate::alert::build_annotations(&serde::Deserialize::deserialize(deserializer)?)

@@ -23,7 +23,7 @@
 //!
 //! Regions share no lease. They poll each other's notification logs and silences, and a standby
 //! region sends the missing notifications after a wait (`state/peers.rs`). If regions disagree
-//! about an alert, the region with the better [`Evidence`] decides (`state/findings.rs`).
+//! about an alert, the region with the better [`Evidence`] decides (`state/peer_alert_states.rs`).
 
 mod address;
 mod alert;

@@ -6,7 +6,7 @@ pub(crate) mod body;
 pub(crate) mod connections;
 pub(crate) mod drain_body;
 pub(crate) mod form;
-pub(crate) mod guard;
+pub(crate) mod admission;
 pub(crate) mod layers;
 pub mod listen;
 pub(crate) mod offload;

@@ -21,12 +21,12 @@ use crate::endpoints::{
 use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{
     admin, backfill, backup, cardinality, cluster, explain, features, federate, import, management,
-    notifications, otlp, query, read, region, rule_files, rules, search, status, targets, ui, unimplemented,
-    write,
+    notifications, otlp, query, remote_read, region, rule_files, rules, search, status, targets, ui, unimplemented,
+    remote_write,
 };
 use crate::http::access::{AccessLog, AccessScope};
 use crate::http::raw_urls::query_string;
-use crate::http::{guard, layers};
+use crate::http::{admission, layers};
 use crate::state::{ApiState, Settings};
 use crate::write_protocol::OTLP_GRPC_PATH;
 use alerting::{add_alerting_routes, add_alertmanager_routes};
@@ -41,7 +41,7 @@ use parameters::{
 pub fn build_router(state: ApiState) -> Router {
     let prefix = state.settings.route_prefix.clone();
     let state = Arc::new(state);
-    let guard = guard::Guard { state: Arc::clone(&state), access_log: Arc::new(AccessLog::default()) };
+    let guard = admission::Guard { state: Arc::clone(&state), access_log: Arc::new(AccessLog::default()) };
     guard.init_web_config_reporting();
     tokio::spawn(region::silence_repair::run_silence_repair_loop(Arc::downgrade(&state)));
 
@@ -59,7 +59,7 @@ pub fn build_router(state: ApiState) -> Router {
         .merge(grpc_routes().into_parts().1.layer(gate))
         .fallback(redirect_or_not_found)
         .layer(middleware::from_fn_with_state(Arc::clone(&state), region::frontend_handshake))
-        .layer(middleware::from_fn_with_state(guard, guard::admission_middleware))
+        .layer(middleware::from_fn_with_state(guard, admission::admission_middleware))
         .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::apply_response_headers))
         .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::record_request_metrics))
         .with_state(state)
@@ -257,7 +257,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             OWN_REGION_ONLY,
             ResponseMedia::Protobuf,
             "Remote read: raw samples, or a stream of chunks",
-            post(read::remote_read),
+            post(remote_read::remote_read),
         )
         .add_route(
             "/federate",
@@ -279,7 +279,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Empty,
             "Remote write",
-            post(write::receive_remote_write),
+            post(remote_write::receive_remote_write),
         )
         .add_route_with_status(
             204,
@@ -288,7 +288,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Empty,
             "Remote write, at Mimir's path",
-            post(write::receive_remote_write),
+            post(remote_write::receive_remote_write),
         )
         .add_route_with_status(
             204,
@@ -297,7 +297,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Empty,
             "Remote write, at Thanos's path",
-            post(write::receive_remote_write),
+            post(remote_write::receive_remote_write),
         )
         .add_route(
             "/api/v1/otlp/v1/metrics",

@@ -1,7 +1,7 @@
 //! Counts the series of a cluster. One up-to-date replica of each shard scans that shard, and the
-//! results are summed (`tally`).
+//! results are summed (`shard_cardinality`).
 
-mod tally;
+mod shard_cardinality;
 
 use std::sync::{Arc, Weak};
 
@@ -12,7 +12,7 @@ use replication::Replication;
 use replication::coordination::Responder;
 use serde::{Deserialize, Serialize};
 
-use self::tally::{CardinalitySum, CountingOptions, ShardCardinality};
+use self::shard_cardinality::{CardinalitySum, CountingOptions, ShardCardinality};
 use crate::{RETRY_AFTER, decode_json_message, encode_json_message, run_blocking, upgrade_if_running};
 
 const TOPIC: &str = "cardinality";

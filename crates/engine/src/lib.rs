@@ -11,7 +11,7 @@
 //!
 //! Aggregations fold columns as they arrive and declare the labels that they need (`Projection`).
 //! Parts that can be pushed down are evaluated shard by shard (`eval/shards.rs`).
-//! `distribute/recorded.rs` handles the series of global rules, whose samples record which regions
+//! `distribute/global_rules.rs` handles the series of global rules, whose samples record which regions
 //! were missing when they were computed.
 
 mod annotations;

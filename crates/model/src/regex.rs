@@ -10,7 +10,7 @@
 
 mod fold;
 mod plan;
-mod recent;
+mod cache;
 mod syntax;
 mod translate;
 mod unicode;
@@ -79,7 +79,7 @@ impl Regex {
     /// returns `None`. Patterns that a fast path can match are not compiled, which saves most of
     /// the time and allows large sets of literals.
     pub fn compile_without_captures(pattern: &str) -> Result<Self, RegexError> {
-        if let Some(cached) = recent::get(pattern) {
+        if let Some(cached) = cache::get(pattern) {
             return Ok(cached);
         }
 
@@ -95,10 +95,10 @@ impl Regex {
             Ok(Self { plan: Arc::clone(&plan), engine: Arc::new(Engine::Bytes(engine)) })
         };
 
-        if pattern.len() <= recent::MAX_PATTERN_BYTES
-            && let Ok(small) = build(recent::SIZE_LIMIT, recent::DFA_SIZE_LIMIT)
+        if pattern.len() <= cache::MAX_PATTERN_BYTES
+            && let Ok(small) = build(cache::SIZE_LIMIT, cache::DFA_SIZE_LIMIT)
         {
-            recent::insert(pattern, &small);
+            cache::insert(pattern, &small);
             return Ok(small);
         }
         build(SIZE_LIMIT, DFA_SIZE_LIMIT).map_err(|error| convert_compile_error(&error, pattern))

@@ -8,14 +8,14 @@ use crate::ast::Span;
 
 /// A single parse or type error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}: parse error: {message}", .place)]
+#[error("{}: parse error: {message}", .position)]
 pub struct ParseError {
     /// The part of the query text that the error refers to.
     pub span: Span,
     /// The error message, without the position.
     pub message: String,
     /// The line and column at which the span starts.
-    pub place: LineColumn,
+    pub position: LineColumn,
 }
 
 /// A line and a column, both from 1; the column counts bytes. Prints as `line:column`.
@@ -91,7 +91,7 @@ impl Diagnostics {
         let located = |(span, message): (Span, String)| ParseError {
             span,
             message,
-            place: LineColumn::from_offset(text, span.start),
+            position: LineColumn::from_offset(text, span.start),
         };
         ParseErrors(self.list.into_iter().map(located).collect())
     }

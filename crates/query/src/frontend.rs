@@ -32,7 +32,7 @@ use crate::federation::missing_regions::MissingRegions;
 use crate::log::{LoggedQuery, Origin, QueryLog};
 use crate::memory::ResultMemory;
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
-use crate::scheduler::active::{ActiveQuery, ActiveQueryTable};
+use crate::scheduler::active_queries::{ActiveQuery, ActiveQueryTable};
 use crate::scheduler::pool::{Permit, PermitPool};
 use crate::scheduler::region_reads::RegionReadPools;
 use crate::scheduler::threads::Priority;

@@ -72,6 +72,6 @@ pub use log::Origin;
 pub use memory::{HeldResult, QueryMemory, ResultMemory};
 pub use metric_reads::{MetricReads, ReadCount, format_matcher};
 pub use raw::RawSelection;
-pub use scheduler::active::ActiveQuery;
+pub use scheduler::active_queries::ActiveQuery;
 pub use scheduler::threads::{spawn_compute_task, spawn_encoding_task, yield_if_slice_expired};
 pub use stats::{NetworkStats, QueryStats, RegionCost, StepSamples, Timings};

@@ -1,6 +1,6 @@
 //! When and where queries run: permits, threads, the CPU throttle, and the table of active queries.
 
-pub(crate) mod active;
+pub(crate) mod active_queries;
 pub(crate) mod cpu_limit;
 pub(crate) mod inline;
 pub(crate) mod pool;

@@ -7,7 +7,7 @@
 //! A node that is down is waited for only while there is a backlog, and only for a limited time after the endpoint is back.
 
 mod message;
-mod outstanding;
+mod unconfirmed_records;
 mod peer;
 mod window;
 
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 pub(crate) use message::StatusRequest;
 pub use message::fuzz_status_messages;
-pub(crate) use outstanding::UnconfirmedRecords;
+pub(crate) use unconfirmed_records::UnconfirmedRecords;
 use peer::Peer;
 pub(crate) use window::RecordSummary;
 

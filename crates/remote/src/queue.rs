@@ -1,10 +1,10 @@
 //! The send queue of one endpoint: applies the endpoint's relabelling and filters to the records
-//! that the `flow` module releases, and batches samples into requests.
+//! that the `send_loop` module releases, and batches samples into requests.
 //!
 //! A series always uses the same shard, which has one request in flight at a time, so its samples arrive in order. Memory
 //! use is bounded; while the endpoint is unreachable, the backlog stays on disk.
 
-mod flow;
+mod send_loop;
 
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;

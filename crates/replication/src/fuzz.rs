@@ -14,7 +14,7 @@ use crate::raft::wire::{Message, RaftResponse};
 fn assert_round_trip<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode: impl Fn(T) -> Vec<u8>) {
     let Some(value) = decode(data) else { return };
     let bytes = encode(value);
-    let decoded = decode(&bytes).unwrap_or_else(|| panic!("what was encoded decodes: {bytes:02x?}"));
+    let decoded = decode(&bytes).unwrap_or_else(|| panic!("the encoded value must decode: {bytes:02x?}"));
     assert_eq!(encode(decoded), bytes);
 }
 

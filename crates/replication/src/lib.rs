@@ -68,7 +68,7 @@
 //! - A corrupt day file is fetched alone (`shard/file_repair.rs`). Any other corrupt replica is
 //!   replaced on the same node (`membership/repair.rs`).
 //! - Replacing a node is final, so its shards must first prove a quorum and fit on the new node
-//!   (`membership/replacement.rs`).
+//!   (`membership/node_replacement.rs`).
 //! - A group without a quorum is recovered by making its survivor with the newest log the only
 //!   voter (`node/recover_online.rs`).
 //! - The parts of a restore derive the same meta state without communicating
@@ -79,7 +79,7 @@
 //! These files are in `maintenance/`. The meta group's leader keeps one retention record
 //! (`retention_state.rs`), in which every change that deletes waits for `retention-delay`. Shard
 //! leaders turn it into log entries, so replicas expire the same samples. The inputs of an
-//! aggregation expire only before its watermark (`retention_holds.rs`). `retention_report.rs`
+//! aggregation expire only before its watermark (`retention_watermarks.rs`). `retention_report.rs`
 //! reports pending deletions.
 //!
 //! A node above `retention-size` records a deletion for the whole cluster (`size_limit.rs`,

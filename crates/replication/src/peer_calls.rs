@@ -10,7 +10,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use model::seam::{BoxFuture, SeriesSource, ShardBatch};
 use model::{LogIndex, NodeId, ShardId};
-use rpc::convert::report::WriteResponse;
+use rpc::codec::report::WriteResponse;
 use rpc::{Lane, PeerError, Peers, ReadRejection, ReadRequirement, RemoteReplica};
 
 /// The read indexes of shards, in the order of the request.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use model::{Code, Failure, NodeId};
 
-use crate::convert::Malformed;
+use crate::codec::Malformed;
 
 /// The retry delay suggested to callers when a peer is unreachable or times out.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::convert::{batch, report, series, status};
+use crate::codec::{batch, report, series, status};
 use crate::identity::Identity;
 use crate::rate_limit::RateLimiter;
 use crate::remote::{decode_read_requirement, from_wire_selector};

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::connect::{Client, DialOptions};
-use crate::convert::status;
+use crate::codec::status;
 use crate::error::PeerError;
 use crate::identity::{Lane, LocalIdentity, NodeNames};
 use crate::metrics::{Metrics, PeerLane};

@@ -23,7 +23,7 @@
 //! Every connection begins with a [`handshake`] before any HTTP/2: cluster, wire version, and
 //! mutual proof of the shared secret. A peer that fails it is rejected with the reason.
 
-pub mod convert;
+pub mod codec;
 
 mod connect;
 mod error;

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use crate::connect::{Client, DialOptions};
-use crate::convert::report::WriteResponse;
-use crate::convert::{Malformed, batch, report, status};
+use crate::codec::report::WriteResponse;
+use crate::codec::{Malformed, batch, report, status};
 use crate::error::PeerError;
 use crate::identity::{Identity, Lane, LocalIdentity, NodeNames};
 use crate::lane::{Call, LaneContext, LaneHandle};

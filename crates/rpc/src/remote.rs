@@ -21,8 +21,8 @@ use model::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use crate::convert::batch::decode_labels;
-use crate::convert::{Malformed, series};
+use crate::codec::batch::decode_labels;
+use crate::codec::{Malformed, series};
 use crate::error::PeerError;
 use crate::peers::{Peers, status_to_peer_error};
 use crate::service::ReadRequirement;

@@ -6,8 +6,8 @@
 //! | module | job |
 //! |---|---|
 //! | `evaluate`, `history` | chooses the ranges of one evaluation |
-//! | `checkpoint`, `succession`, `relabeling` | progress and input summaries; the state that an edited aggregation inherits |
-//! | `sweep` | reads older inputs again, to find changes |
+//! | `checkpoint`, `initial_checkpoint`, `relabeling` | progress and input summaries; the state that an edited aggregation inherits |
+//! | `change_detection` | reads older inputs again, to find changes |
 //! | `fold`, `first_sample`, `renamed`, `sum` | aggregates the input samples into values by interval |
 //! | `outputs` | compares the values with the stored outputs and writes the changes |
 //! | `expiry` | which inputs `keep_input_for` may delete |
@@ -24,9 +24,9 @@ mod relabeling;
 mod renamed;
 mod run;
 mod store;
-mod succession;
+mod initial_checkpoint;
 mod sum;
-mod sweep;
+mod change_detection;
 #[cfg(test)]
 mod tests;
 

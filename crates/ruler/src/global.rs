@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `evidence` | which regions an evaluation read, and which an alert depends on |
+//! | `region_coverage` | which regions an evaluation read, and which an alert depends on |
 //! | `sources` | the series behind the recorded ones that a rule reads |
 //! | `outages` | regions that have recovered, but may still be receiving their backlog |
 //! | `evaluate` | one rule at one evaluation time |
@@ -10,7 +10,7 @@
 //! | `records` | firing alerts in the coordination store, for the node that resumes the group |
 
 mod evaluate;
-mod evidence;
+mod region_coverage;
 mod outages;
 mod records;
 mod schedule;
@@ -18,7 +18,7 @@ mod schedule;
 mod simulation;
 mod sources;
 
-pub use self::evidence::{Coverage, Evidence};
+pub use self::region_coverage::{Coverage, Evidence};
 pub use self::outages::Outages;
 pub(crate) use self::records::complete_evaluation_marker_key;
 pub(crate) use self::schedule::ScheduledRule;

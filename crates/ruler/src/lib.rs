@@ -32,7 +32,7 @@
 //! An SLO is expanded to one group when the configuration loads (`slo.rs`). Its queries are
 //! rewritten to count exactly the stored events (`slo/indicator.rs`, `slo/counting.rs`). The
 //! group's owner computes the past from stored samples and replaces the results that differ
-//! (`slo/history.rs`): the whole period after an edit, and the last day regularly. A recorded
+//! (`slo/recompute.rs`): the whole period after an edit, and the last day regularly. A recorded
 //! revision keeps the counts of other queries out of the budget without deleting them.
 //!
 //! # Stream aggregation

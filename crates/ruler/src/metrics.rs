@@ -140,7 +140,7 @@ impl Metrics {
         );
         registry.register(
             "isobar_rule_unconfirmed_alerts",
-            "Global alerts that keep their state because a region that they rest on is missing",
+            "Global alerts that keep their state because a region that they depend on is missing",
             metrics.unconfirmed_alerts.clone(),
         );
 

@@ -2,7 +2,7 @@
 //!
 //! `file` parses them. `indicator`, `operands`, `filters` and `counting` rewrite their queries to
 //! count exactly the stored events. `inputs`, `buckets` and `groups` determine when there is data
-//! to count. `rules` and `alerts` expand each SLO to a rule group. `history` computes an SLO's past
+//! to count. `rules` and `alerts` expand each SLO to a rule group. `recompute` computes an SLO's past
 //! from stored samples, and `backfill` schedules that. `expiry` detects expired or deleted samples.
 
 mod alerts;
@@ -15,7 +15,7 @@ mod expiry;
 mod file;
 mod filters;
 mod groups;
-mod history;
+mod recompute;
 mod indicator;
 mod inputs;
 mod operands;
@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use promql::ParseOptions;
 
 pub use file::parse_slos;
-pub(crate) use history::History;
+pub(crate) use recompute::History;
 use indicator::Indicator;
 
 const MINUTE: i64 = 60_000;

@@ -16,7 +16,7 @@
 //! - `plan_order.rs` checks out-of-order samples.
 //! - `plan_deltas.rs` turns OTLP deltas into running totals, whose start timestamps hold a receipt
 //!   for each delta (`delta_receipt.rs`).
-//! - `plan_pairs.rs` drops the samples that another replica of an HA pair has covered, or makes the
+//! - `plan_ha_pairs.rs` drops the samples that another replica of an HA pair has covered, or makes the
 //!   router resend the batch unless it came through a relay (`ha_dedup.rs`). Coverage follows from
 //!   the stored samples, so nothing about pairs is replicated. `ha_churn.rs` handles series that
 //!   begin or end.
@@ -54,7 +54,7 @@
 //! - Opened pages are cached until that day of the shard is written again
 //!   (`shard/read/page_cache.rs`, `kv/versions.rs`).
 //! - Label requests look for one series with samples per name or value, and skip those that another
-//!   shard has found (`shard/read/terms.rs`).
+//!   shard has found (`shard/read/label_queries.rs`).
 //! - Reads wait while samples are being replaced (`shard/replacement.rs`).
 
 mod batch_split;

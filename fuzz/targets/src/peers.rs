@@ -8,7 +8,7 @@ use engine::distribute::{Fragment, Part, Partial, Pushdown, plan_query, run_part
 use model::seam::{QueryBudget, SeriesData};
 use model::{StepGrid, TenantId};
 use promql::ParseOptions;
-use rpc::convert;
+use rpc::codec;
 use tests::random_query::{Random, TIME_RANGE_MS, random_series as some_series};
 
 /// If `data` decodes, checks that its re-encoding is stable over another round trip.
@@ -35,14 +35,14 @@ pub(crate) fn fuzz_handshake(data: &[u8]) {
 
 /// Fuzzes the encoding of a write batch for a shard.
 pub(crate) fn fuzz_shard_batch(data: &[u8]) {
-    check_round_trip(data, convert::batch::decode, convert::batch::encode);
+    check_round_trip(data, codec::batch::decode, codec::batch::encode);
 }
 
 /// Fuzzes the decoder of the series that a peer streams in response to a select request.
 pub(crate) fn fuzz_select_series(data: &[u8]) {
     let mut part = data;
     let mut decoded = SeriesData::default();
-    while let Ok(true) = convert::series::decode_records(&mut part, false, &mut decoded) {
+    while let Ok(true) = codec::series::decode_records(&mut part, false, &mut decoded) {
         assert_eq!(decoded.timestamps.len(), decoded.values.len());
         assert!(decoded.starts.is_empty() || decoded.starts.len() == decoded.timestamps.len());
         assert!(decoded.histograms.iter().all(|(index, _)| (*index as usize) < decoded.timestamps.len()));
@@ -51,12 +51,12 @@ pub(crate) fn fuzz_select_series(data: &[u8]) {
 
 /// Fuzzes the encoding of the response to a write batch.
 pub(crate) fn fuzz_shard_report(data: &[u8]) {
-    check_round_trip(data, convert::report::decode, convert::report::encode);
+    check_round_trip(data, codec::report::decode, codec::report::encode);
 }
 
 /// Fuzzes the encoding of a `Failure`.
 pub(crate) fn fuzz_failure_encoding(data: &[u8]) {
-    check_round_trip(data, convert::status::decode, convert::status::encode);
+    check_round_trip(data, codec::status::decode, codec::status::encode);
 }
 
 /// Fuzzes the decoders of the replication layer: Raft messages and responses, commands and records

@@ -11,7 +11,7 @@ use model::seam::{ReadLevel, SeriesData, ShardBatch, ShardReport, ShardSeries, S
 use model::{
     Code, Epoch, Exemplar, Failure, Histogram, Labels, LogIndex, Sample, ShardId, StepGrid, TenantId,
 };
-use rpc::convert;
+use rpc::codec;
 use storage::page::{PageBuilder, PageMeta, SeriesInput};
 use topology::ShardMap;
 
@@ -67,7 +67,7 @@ fn encoded_series_seed() -> Vec<u8> {
         ..SeriesData::default()
     };
     let mut out = Vec::new();
-    convert::series::encode_record(&data, 0, &mut out);
+    codec::series::encode_record(&data, 0, &mut out);
     out
 }
 
@@ -180,15 +180,15 @@ pub fn generate_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
 
     seeds.push(("shard_map", "eight_shards", topology::encoding::encode(&ShardMap::new_initial(8))));
     seeds.push(("handshake", "hello", peers::handshake_seed()));
-    seeds.push(("peer_batch", "each_kind", convert::batch::encode(&example_batch())));
+    seeds.push(("peer_batch", "each_kind", codec::batch::encode(&example_batch())));
     seeds.push(("peer_series", "floats_and_a_histogram", encoded_series_seed()));
-    seeds.push(("peer_report", "report", convert::report::encode(&Ok(ShardReport::default()))));
+    seeds.push(("peer_report", "report", codec::report::encode(&Ok(ShardReport::default()))));
     let failure = ShardWriteError::Failed(Failure::new(Code::Unavailable, "no leader"));
-    seeds.push(("peer_report", "failure", convert::report::encode(&Err(failure))));
+    seeds.push(("peer_report", "failure", codec::report::encode(&Err(failure))));
     seeds.push((
         "peer_failure",
         "unavailable",
-        convert::status::encode(&Failure::new(Code::Unavailable, "x")),
+        codec::status::encode(&Failure::new(Code::Unavailable, "x")),
     ));
     seeds.push(("fragment", "two_shards", query_fragment_seed()));
     for (name, bytes) in replication::fuzz::seed_corpus() {

@@ -25,9 +25,9 @@ pub enum Fault {
     /// F4: the leader is partitioned from the other nodes in both directions.
     IsolateLeader,
     /// F4: the leader can send to the other nodes, but receives nothing from them.
-    DeafLeader,
+    InboundPartition,
     /// F4: the leader receives from the other nodes, but cannot send to them.
-    MuteLeader,
+    OutboundPartition,
     /// F4: random nodes are isolated briefly, one after the other.
     Flapping,
     /// F4: the link between the leader and one other node is broken, in one or both directions. A
@@ -40,11 +40,11 @@ pub enum Fault {
     /// F5: connections between nodes are reset at random, and in the middle of messages.
     Resets,
     /// F5: requests of clients are cut in the middle of their bodies.
-    CutBodies,
+    TruncatedBodies,
     /// F6: the leader's disk is full. Other nodes lead until it has space again.
     FullDiskLeader,
     /// F6: the disks of two nodes are full. Nodes with space lead until the disks are freed.
-    FullDiskMajority,
+    FullDiskQuorum,
     /// F6: the disks of all nodes are full, then freed.
     FullDiskAll,
     /// F7: all fsyncs of the leader start to fail; then it is restarted.
@@ -59,7 +59,7 @@ pub enum Fault {
     ReadOnlyDisk,
     /// F12: the leader's data directory is rolled back, while the only other node with the writes
     /// acknowledged since then is down.
-    OldFolder,
+    StaleDirectory,
     /// F9: every fsync of the leader takes 300 ms longer.
     SlowFsync,
     /// F10: the wall clock of the leader, then of another node, is set an hour ahead and corrected
@@ -88,10 +88,10 @@ pub enum Fault {
     /// F15: clients that connect for each request, and disconnect with or without a response.
     Reconnects,
     /// F16: a target whose scrape is larger than a Raft log entry and than a message between nodes.
-    GiantScrape,
+    OversizedScrape,
     /// F16: each node gets a write request that is larger than a Raft log entry and than a message
     /// between nodes.
-    GiantWrites,
+    OversizedWrites,
     /// F16: tens of thousands of series are deleted with one request.
     MassDelete,
     /// F17: the leader gets a fifth of the CPU time: it repeatedly runs for 20 ms and is frozen for
@@ -194,23 +194,23 @@ impl Fault {
         Self::PowerCutSlowDisks,
         Self::FreezeLeader,
         Self::IsolateLeader,
-        Self::DeafLeader,
-        Self::MuteLeader,
+        Self::InboundPartition,
+        Self::OutboundPartition,
         Self::Flapping,
         Self::BrokenLink,
         Self::SlowNetwork,
         Self::NarrowLinks,
         Self::Resets,
-        Self::CutBodies,
+        Self::TruncatedBodies,
         Self::FullDiskLeader,
-        Self::FullDiskMajority,
+        Self::FullDiskQuorum,
         Self::FullDiskAll,
         Self::FsyncFails,
         Self::FsyncFailsOnce,
         Self::ReadsFail,
         Self::RenamesFail,
         Self::ReadOnlyDisk,
-        Self::OldFolder,
+        Self::StaleDirectory,
         Self::SlowFsync,
         Self::ClockAhead,
         Self::ClockBehind,
@@ -223,8 +223,8 @@ impl Fault {
         Self::SlowClients,
         Self::IdleClients,
         Self::Reconnects,
-        Self::GiantScrape,
-        Self::GiantWrites,
+        Self::OversizedScrape,
+        Self::OversizedWrites,
         Self::MassDelete,
         Self::StarvedLeader,
         Self::CpuQuota,
@@ -259,8 +259,8 @@ impl Fault {
             Self::KillAll | Self::PowerCutLeader | Self::PowerCutAll | Self::PowerCutSlowDisks => {
                 "I1 to I6, I14"
             }
-            Self::FreezeLeader => "I1 to I6, I12 (a leader that wakes shows nothing old)",
-            Self::IsolateLeader | Self::DeafLeader | Self::MuteLeader | Self::PacketPartition => {
+            Self::FreezeLeader => "I1 to I6, I12 (a resumed leader serves no stale reads)",
+            Self::IsolateLeader | Self::InboundPartition | Self::OutboundPartition | Self::PacketPartition => {
                 "I1 to I6, I12, I13"
             }
             Self::Flapping => "I1 to I6, I13",
@@ -272,9 +272,9 @@ impl Fault {
             | Self::SlowFsync
             | Self::StarvedLeader
             | Self::CpuQuota => "I1 to I6, I11",
-            Self::Resets | Self::CutBodies => "I1 to I6",
-            Self::OldFolder => "I1 to I6, I13 (what a node has forgotten it does not vote on)",
-            Self::FullDiskLeader | Self::FullDiskMajority | Self::FullDiskAll => "I1 to I6, I15",
+            Self::Resets | Self::TruncatedBodies => "I1 to I6",
+            Self::StaleDirectory => "I1 to I6, I13 (a node with a stale data directory does not vote)",
+            Self::FullDiskLeader | Self::FullDiskQuorum | Self::FullDiskAll => "I1 to I6, I15",
             Self::FsyncFails | Self::FsyncFailsOnce | Self::ReadOnlyDisk => "I1 to I6, I16",
             Self::ReadsFail | Self::RenamesFail => "I1 to I6, I16, I17",
             Self::ClockAhead
@@ -289,7 +289,7 @@ impl Fault {
             | Self::IdleClients
             | Self::Reconnects => "I1 to I6, I11, I25",
             Self::MassDelete => "I1 to I6, I11",
-            Self::OutOfMemory | Self::GiantScrape | Self::GiantWrites => "I1 to I6, I25",
+            Self::OutOfMemory | Self::OversizedScrape | Self::OversizedWrites => "I1 to I6, I25",
             Self::KillRulerAtEvaluation
             | Self::KillRulerAtStore
             | Self::KillRulerAtNote
@@ -318,7 +318,7 @@ impl Fault {
                 | Self::PowerCutLeader
                 | Self::FreezeLeader
                 | Self::IsolateLeader
-                | Self::MuteLeader
+                | Self::OutboundPartition
                 | Self::FullDiskLeader
                 | Self::Terminate
                 | Self::PacketPartition
@@ -331,7 +331,7 @@ impl Fault {
             Self::PowerCutLeader
             | Self::PowerCutAll
             | Self::FullDiskLeader
-            | Self::FullDiskMajority
+            | Self::FullDiskQuorum
             | Self::FullDiskAll
             | Self::ReadOnlyDisk => &[Requirement::Disks],
             Self::PowerCutSlowDisks => &[Requirement::Disks, Requirement::Strace],
@@ -414,8 +414,8 @@ impl Fault {
                 | Self::SlowClients
                 | Self::IdleClients
                 | Self::Reconnects
-                | Self::GiantScrape
-                | Self::GiantWrites
+                | Self::OversizedScrape
+                | Self::OversizedWrites
                 | Self::MassDelete
         )
     }
@@ -425,14 +425,14 @@ impl Fault {
         matches!(
             self,
             Self::IsolateLeader
-                | Self::DeafLeader
-                | Self::MuteLeader
+                | Self::InboundPartition
+                | Self::OutboundPartition
                 | Self::Flapping
                 | Self::BrokenLink
                 | Self::SlowNetwork
                 | Self::NarrowLinks
                 | Self::Resets
-                | Self::CutBodies
+                | Self::TruncatedBodies
                 | Self::KillRulerAtEvaluation
                 | Self::KillRulerAtStore
                 | Self::KillRulerAtNote

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use benches::http::{Client, percent_encode};
 use promql::series::SeriesValue;
 
-use super::answer::{self, QueryResult};
+use super::query_result::{self, QueryResult};
 use super::run::{Outcome, Store, run_on_store};
 use super::script::{Eval, Load};
 use crate::remote_write::{self, Series, Version};
@@ -145,7 +145,7 @@ impl Store for RemoteRunner {
 
         let body = serde_json::from_slice(&body)
             .map_err(|e| format!("{status} {}: {e}", String::from_utf8_lossy(&body)))?;
-        answer::parse_response(&body)
+        query_result::parse_response(&body)
     }
 
     fn skip_reason(&self, eval: &Eval) -> Option<String> {

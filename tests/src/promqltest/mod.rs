@@ -3,11 +3,11 @@
 //!
 //! `script.rs` parses a script, and `run.rs` executes it with all re-runs that upstream's runner
 //! does (instant queries again with `@` on every selector, at other times, and as range queries).
-//! `http.rs` queries a node, `answer.rs` holds the result, `compare.rs` checks it, and `nhcb.rs`
+//! `http.rs` queries a node, `query_result.rs` holds the result, `compare.rs` checks it, and `nhcb.rs`
 //! converts classic histograms to custom-bucket ones. Each `eval` is counted separately, so that
 //! one failure does not hide the others.
 
-mod answer;
+mod query_result;
 mod compare;
 mod http;
 mod nhcb;

@@ -14,7 +14,7 @@ use promql::series::SeriesValue;
 use promql::{ParseOptions, parse};
 use regex::Regex;
 
-use super::answer::{QueryResult, SampleValue, Value};
+use super::query_result::{QueryResult, SampleValue, Value};
 use super::compare;
 use super::script::{self, Command, Eval, Load};
 use crate::simulated_cluster::{SimulatedCluster, check_same_outcome, evaluate_locally};

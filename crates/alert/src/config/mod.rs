@@ -1,7 +1,7 @@
 //! Parses alertmanager.yml as Alertmanager does: strictly, and with its error messages.
 
 mod email;
-mod extras;
+mod receiver_extensions;
 mod mask;
 mod other_receivers;
 mod payload;
@@ -17,8 +17,8 @@ use golang::yaml::{Kind, Node};
 use model::Matcher;
 
 pub(crate) use email::Smarthost;
-pub use extras::Extras;
-pub(crate) use extras::FALLBACK_TIMEOUT_MS;
+pub use receiver_extensions::Extras;
+pub(crate) use receiver_extensions::FALLBACK_TIMEOUT_MS;
 pub(crate) use mask::MASK;
 pub(crate) use receiver::{
     Discord, Email, EmailThreading, IncidentIo, Jira, LegacyTeams, Mattermost, MattermostAttachment,

@@ -10,11 +10,11 @@
 mod clock_rewind;
 mod expiry;
 mod failover;
-mod findings;
+mod peer_alert_states;
 mod flush;
 mod inhibit;
 mod intake;
-mod journal;
+mod delivery_history;
 mod notification_log;
 mod ownership;
 mod peer_silences;
@@ -34,7 +34,7 @@ pub use expiry::QuorumSpan;
 pub use flush::Notification;
 pub(crate) use inhibit::InhibitSources;
 pub use intake::Overflow;
-pub use journal::Delivery;
+pub use delivery_history::Delivery;
 pub use notification_log::{LogEntry, LogKey, NotificationIntent, NotifyReason};
 pub use peer_silences::COPIED_FROM;
 pub use peers::SharedState;
@@ -114,7 +114,7 @@ pub struct State {
     /// The regions that may evaluate global rules and did not respond to the last poll.
     unreachable_regions: Arc<BTreeSet<String>>,
     /// The state of global alerts in other regions, by fingerprint and region.
-    findings: TrackedMap<(u64, String), findings::Finding>,
+    findings: TrackedMap<(u64, String), peer_alert_states::Finding>,
     /// The time since which this node has held the lease and seen a quorum without interruption, in
     /// ms.
     running_since: i64,

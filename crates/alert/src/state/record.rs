@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::findings::Finding;
+use super::peer_alert_states::Finding;
 use super::tracked_map::TrackedMap;
 use super::{GroupId, LogEntry, LogKey, NotificationIntent, State};
 use crate::encoding::{labels, sha256_hex};

@@ -10,7 +10,7 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 
-mod audit;
+mod merge_check;
 mod batches;
 mod block;
 mod blocks;
@@ -27,7 +27,7 @@ mod remote;
 mod retention;
 mod selection;
 mod send;
-mod slow_series;
+mod isolated_samples;
 mod source;
 mod target_replicas;
 mod verify;

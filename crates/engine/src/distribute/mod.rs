@@ -18,7 +18,7 @@ mod fragment;
 mod partial;
 mod planner;
 mod pushdown_table;
-mod recorded;
+mod global_rules;
 mod run;
 pub(crate) mod shardable;
 mod source;
@@ -27,7 +27,7 @@ mod text;
 pub use fragment::{Fragment, LANGUAGE_VERSION};
 pub use partial::Partial;
 pub use pushdown_table::{PushdownRow, PushdownRule, TABLE};
-pub use recorded::{RecordedGaps, RegionMask, merge_recordings};
+pub use global_rules::{RecordedGaps, RegionMask, merge_recordings};
 pub use run::{Delegate, GroupValues, run_parts, run_parts_with_delegate};
 
 use std::cell::{Cell, RefCell};

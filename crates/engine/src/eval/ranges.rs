@@ -6,7 +6,7 @@ use model::{Labels, StepGrid, TimeRange};
 use promql::ast::{Extended, Span};
 use promql::functions::RangeFn;
 
-use super::frames::{FloatWindows, WindowSlide};
+use super::float_windows::{FloatWindows, WindowSlide};
 use super::meter::Meter;
 use super::select::histogram_sample_weight;
 use super::split::SplitSamples;

@@ -11,7 +11,7 @@ use model::histogram::ResetHint;
 use promql::ast::{Extended, Span};
 
 use super::rate::{add_and_annotate, sub_and_annotate};
-use super::{AnnotationSite, TimedHistogram, Window, starts};
+use super::{AnnotationSite, TimedHistogram, Window, start_timestamps};
 use crate::annotations::{Annotations, Operation};
 use crate::column::Cell;
 use crate::histogram::{
@@ -87,7 +87,7 @@ fn insert_zero_samples<T: Clone>(
     for (index, point) in points.iter().enumerate() {
         let start = start_timestamps[index];
         let started = match index.checked_sub(1) {
-            Some(before) => starts::start_indicates_reset(
+            Some(before) => start_timestamps::start_indicates_reset(
                 start_timestamps[before],
                 time(&points[before]),
                 start,

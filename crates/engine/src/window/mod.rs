@@ -7,7 +7,7 @@ mod changes;
 mod extended;
 mod over_time;
 mod rate;
-mod starts;
+mod start_timestamps;
 mod trend;
 
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use model::Histogram;
 use model::histogram::ResetHint;
 use promql::ast::Extended;
 
-use super::{AnnotationSite, TimedHistogram, Window, extended, starts};
+use super::{AnnotationSite, TimedHistogram, Window, extended, start_timestamps};
 use crate::annotations::Operation;
 use crate::column::Cell;
 use crate::histogram::{
@@ -155,13 +155,13 @@ fn correct_for_resets(w: &Window<'_>, mut difference: f64, site: &mut Annotation
         let before_start = w.start_timestamps[index - 1];
         let start = w.start_timestamps[index];
         if !overlap_reported
-            && starts::start_overlaps_previous_sample(before_start, w.timestamps[index - 1], start)
+            && start_timestamps::start_overlaps_previous_sample(before_start, w.timestamps[index - 1], start)
         {
             site.annotations.add_start_time_overlap_warning(site.labels.metric_name(), site.span);
             overlap_reported = true;
         }
         if now < before
-            || starts::start_indicates_reset(
+            || start_timestamps::start_indicates_reset(
                 before_start,
                 w.timestamps[index - 1],
                 start,
@@ -273,7 +273,7 @@ fn histogram_difference(
     let start_timestamps = w.histogram_starts;
     let reset_at = |index: usize| {
         !start_timestamps.is_empty()
-            && starts::start_indicates_reset(
+            && start_timestamps::start_indicates_reset(
                 start_timestamps[index - 1],
                 points[index - 1].time,
                 start_timestamps[index],
@@ -328,7 +328,7 @@ fn histogram_difference(
             let current = &points[index].value;
             if !overlap_reported
                 && !start_timestamps.is_empty()
-                && starts::start_overlaps_previous_sample(
+                && start_timestamps::start_overlaps_previous_sample(
                     start_timestamps[index - 1],
                     points[index - 1].time,
                     start_timestamps[index],
@@ -426,7 +426,7 @@ pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut Annotati
     }
 
     let seconds = interval as f64 / 1000.0;
-    let restarted = starts::start_indicates_reset(before.start, before.time, now.start, now.time);
+    let restarted = start_timestamps::start_indicates_reset(before.start, before.time, now.start, now.time);
     match (before.histogram, now.histogram) {
         (None, None) => {
             let reset = is_rate && (now.value < before.value || restarted);

@@ -12,7 +12,7 @@ use super::{Frontend, Options};
 use crate::error::QueryError;
 use crate::federation::missing_regions::MissingRegions;
 use crate::memory::{Account, ResultMemory};
-use crate::scheduler::active::ActiveQueryGuard;
+use crate::scheduler::active_queries::ActiveQueryGuard;
 use crate::scheduler::threads::{self, Priority};
 
 /// The maximum number of times that a query is restarted after being preempted to free memory. One

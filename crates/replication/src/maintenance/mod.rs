@@ -24,7 +24,7 @@ use crate::shard::LocalShards;
 pub(crate) mod cluster_size;
 pub(crate) mod disk_size;
 pub(crate) mod retention;
-pub(crate) mod retention_holds;
+pub(crate) mod retention_watermarks;
 pub(crate) mod retention_record;
 pub(crate) mod retention_report;
 pub(crate) mod retention_rules;

@@ -4,7 +4,7 @@ use model::Failure;
 use model::watermark::Watermark;
 use storage::{MetaTable, MetaWrite, StorageError};
 
-use super::retention_holds;
+use super::retention_watermarks;
 use super::retention_state::RetentionState;
 use crate::context::Context;
 use crate::coordination::prefixed_data_key;
@@ -23,7 +23,7 @@ pub(crate) fn load_record(context: &Context) -> Option<(Vec<u8>, RetentionState)
         Some((key.to_owned(), Watermark::decode(&bytes)?))
     };
     state.watermarks =
-        rules.flat_map(|(selector, _)| retention_holds::watermark_keys(selector)).filter_map(read).collect();
+        rules.flat_map(|(selector, _)| retention_watermarks::watermark_keys(selector)).filter_map(read).collect();
     Some((bytes, state))
 }
 

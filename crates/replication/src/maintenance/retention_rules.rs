@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use model::Matcher;
 use storage::{SelectorTable, SeriesFloors, SeriesSelector};
 
-use super::retention_holds::{self, HeldRule, Watermarks};
+use super::retention_watermarks::{self, HeldRule, Watermarks};
 
 /// The current retention rules and the replaced ones that still apply. Times are in ms. A `default`
 /// retention of 0 means forever.
@@ -54,7 +54,7 @@ pub(crate) fn expand_retention_rules(rules: &SelectorTable, default: i64) -> Vec
     for (selector, time) in plain.into_iter().chain([default]) {
         // Minimum retentions are not applied to a rule for the inputs of an aggregation, because it
         // already excludes the output series of recording rules.
-        if retention_holds::watermark_keys(&selector).next().is_none() {
+        if retention_watermarks::watermark_keys(&selector).next().is_none() {
             let longer = minimums.iter().filter(|(_, minimum_time)| *minimum_time > time);
             rows.extend(longer.filter_map(|(minimum, minimum_time)| {
                 Some((intersect_selectors(&selector, minimum)?, *minimum_time))
@@ -150,7 +150,7 @@ impl RetentionRules {
             return Vec::new();
         }
         let complete = self.rule_tables().map(|rules| SelectorTable(expand_retention_rules(rules, default)));
-        complete.map(|rules| retention_holds::apply_watermarks(&rules, watermarks)).collect()
+        complete.map(|rules| retention_watermarks::apply_watermarks(&rules, watermarks)).collect()
     }
 
     /// Encodes the rules as lines of the retention record, `rules WAITED HEX`, with the current

@@ -15,7 +15,7 @@ use std::str::FromStr;
 use model::time::format_duration;
 use storage::{SelectorTable, SeriesFloors};
 
-use super::retention_holds::{HeldRule, Watermarks};
+use super::retention_watermarks::{HeldRule, Watermarks};
 use super::retention_rules::RetentionRules;
 use crate::meta::settings::SizeLimit;
 use crate::shard::day_digests::format_day;

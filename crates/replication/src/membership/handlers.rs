@@ -7,7 +7,7 @@ use rpc::Identity as PeerIdentity;
 
 use super::bootstrap_state::check_bootstrap_agreement;
 use super::hello::MAX_KNOWN_ADDRESSES;
-use super::{CHECK_INTERVAL, RPC_TIMEOUT, repair, replacement};
+use super::{CHECK_INTERVAL, RPC_TIMEOUT, repair, node_replacement};
 use crate::context::COMMIT_RPC_TIMEOUT;
 use crate::data_dir::{BootstrapAgreement, MembershipState};
 use crate::error::RETRY_AFTER;
@@ -170,11 +170,11 @@ pub(crate) async fn handle_join(
                 if let Err(reason) = allowed {
                     return Ok(Response::Rejected(reason));
                 }
-                if let Err(reason) = replacement::check_shard_quorums(local, &cluster, *lost).await {
+                if let Err(reason) = node_replacement::check_shard_quorums(local, &cluster, *lost).await {
                     return Ok(Response::Rejected(reason));
                 }
                 if let Err(reason) =
-                    replacement::check_space_on_replacement(local, &cluster, *lost, candidate).await
+                    node_replacement::check_space_on_replacement(local, &cluster, *lost, candidate).await
                 {
                     return Ok(Response::Rejected(reason));
                 }
@@ -296,7 +296,7 @@ pub(crate) async fn mark_node_for_replacement(local: &Arc<LocalShards>, node: &s
         let cluster = local.context.cluster_state()?;
         let lost = cluster.resolve_member(node)?;
         check_replacement_allowed(local, &cluster, lost, true).await.map_err(Failure::invalid)?;
-        replacement::check_shard_quorums(local, &cluster, lost)
+        node_replacement::check_shard_quorums(local, &cluster, lost)
             .await
             .map_err(|reason| Failure::unavailable(reason, RETRY_AFTER))?;
         if local.context.commit_command(&meta::mark_lost(lost, &cluster.members[&lost])).await? {

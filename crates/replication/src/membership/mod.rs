@@ -12,7 +12,7 @@
 //!
 //! Submodules: `bootstrap` (a node without a cluster), `hello` (addresses), `handlers` (requests of joining nodes),
 //! `stale_dir` (whether the data directory is current), `repair` (corrupt replicas), `follow` (the meta state), `replica_removal`
-//! (replicas that left this node), `replacement` (its preconditions), `operator_notes` (notes for operators).
+//! (replicas that left this node), `node_replacement` (its preconditions), `operator_notes` (notes for operators).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ mod handlers;
 mod hello;
 mod operator_notes;
 pub(crate) mod repair;
-mod replacement;
+mod node_replacement;
 mod replica_removal;
 mod stale_dir;
 

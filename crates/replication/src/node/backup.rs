@@ -13,7 +13,7 @@ use super::Replication;
 use crate::context::Context;
 use crate::data_dir::random_id;
 use crate::error::RETRY_AFTER;
-use crate::maintenance::retention_holds::without_watermark_keys;
+use crate::maintenance::retention_watermarks::without_watermark_keys;
 use crate::maintenance::retention_rules::expand_retention_rules;
 use crate::meta::Cluster;
 use crate::meta::restored::backup_owner_key;

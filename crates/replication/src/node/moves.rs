@@ -61,7 +61,7 @@ impl MoveScheduler {
 
         let mut layout = collect_layout(local, cluster).await.0;
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded::hide_sizes_or_zones(&context.log, &mut layout);
+        crate::raft::seeded_bugs::hide_sizes_or_zones(&context.log, &mut layout);
         if let Some(command) = meta::add_replicas(cluster, &layout.add_missing_replicas()) {
             return context.commit_command(&command).await.map(|_| ());
         }

@@ -274,7 +274,7 @@ pub(super) async fn serve_read_index_requests(
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, READ_QUEUE_CAPACITY).await > 0 {
         #[cfg(feature = "seeded_bugs")]
-        if let Some(index) = crate::raft::seeded::unconfirmed_read_index(&log, &raft) {
+        if let Some(index) = crate::raft::seeded_bugs::unconfirmed_read_index(&log, &raft) {
             for reader in waiting.drain(..) {
                 let _ = reader.send(Ok(index));
             }

@@ -19,7 +19,7 @@ pub(crate) mod log_store;
 pub(crate) mod network;
 pub(crate) mod purge;
 #[cfg(feature = "seeded_bugs")]
-pub(crate) mod seeded;
+pub(crate) mod seeded_bugs;
 pub(crate) mod state_machine;
 #[cfg(test)]
 mod suite_test;

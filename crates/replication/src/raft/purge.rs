@@ -53,7 +53,7 @@ impl Group {
     /// snapshot.
     pub(crate) async fn purge_log_to_durable_index(&self, force: bool) -> Result<(), Failure> {
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded::purge_applied_entries(&self.log, self.id, self.apply_target());
+        crate::raft::seeded_bugs::purge_applied_entries(&self.log, self.id, self.apply_target());
 
         let durable = self.apply_target().durable_mark()?;
         let Some(durable) = durable.last else { return Ok(()) };

@@ -307,7 +307,7 @@ impl LocalShards {
     #[allow(clippy::unused_self, reason = "`self` is needed to look up the seeded bug")]
     fn unavailable_shard_result(&self, failure: Failure) -> Result<Arc<dyn SeriesSource>, Failure> {
         #[cfg(feature = "seeded_bugs")]
-        if let Some(empty) = crate::raft::seeded::empty_source_for_unreadable_shard(&self.context.log) {
+        if let Some(empty) = crate::raft::seeded_bugs::empty_source_for_unreadable_shard(&self.context.log) {
             return Ok(empty);
         }
         Err(failure)

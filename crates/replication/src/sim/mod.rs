@@ -322,7 +322,7 @@ fn simulated_clusters_keep_their_promises() {
     if single_seed.is_none() && count >= 100 {
         let required_events = FaultKind::ALL.iter().map(|kind| kind.name());
         let required_events =
-            required_events.chain(["batches without space", "starts on a full disk", "turns of a duty"]);
+            required_events.chain(["batches without space", "starts on a full disk", "lease handovers"]);
         let has_occurred = |name: &str| total.get(name).is_some_and(|(occurrences, _)| *occurrences > 0);
         let missing_events: Vec<&str> = required_events.filter(|name| !has_occurred(name)).collect();
         assert!(missing_events.is_empty(), "events that never occurred: {missing_events:?}");

@@ -18,7 +18,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use model::seam::{BoxFuture, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardBatch};
 use model::{Failure, Labels, MetricMetadata, NodeId, ShardId, TenantId};
 use parking_lot::Mutex;
-use rpc::convert::report::WriteResponse;
+use rpc::codec::report::WriteResponse;
 use rpc::{AdmissionKind, Lane, PeerError, PeerService, ReadRequirement};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;

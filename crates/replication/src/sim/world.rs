@@ -276,7 +276,7 @@ impl World {
         event_counts
             .insert("batches without space", self.nodes.iter().map(SimNode::rejected_batch_count).sum());
         event_counts.insert("terms with a leader", self.checker.terms_with_leader() as u64);
-        event_counts.insert("turns of a duty", self.acknowledged_counts.lock().lease_handover_count());
+        event_counts.insert("lease handovers", self.acknowledged_counts.lock().lease_handover_count());
         event_counts.insert("simulated ms", self.now);
         let compared = self
             .nodes

@@ -14,7 +14,7 @@ use super::first_sample::KnownSeries;
 use super::fold::{AggregatedRange, Inputs, Partition};
 use super::outputs::{ForeignSpans, OutputWriter, WriteOutcome, WritePurpose};
 use super::store::{AggregationStore, ReadLength};
-use super::sweep::Sweep;
+use super::change_detection::Sweep;
 use super::{Aggregation, HOUR};
 
 /// How long a new aggregation backfills from pre-existing inputs before it writes current

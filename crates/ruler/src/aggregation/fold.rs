@@ -10,7 +10,7 @@ use super::checkpoint::{Checkpoint, RangeDigests};
 use super::first_sample::{FirstSample, InitialIncrease, KnownSeries};
 use super::store::{AggregationStore, run_blocking};
 use super::sum::{Point, ValueSum, finite_samples, rows_in_range, sample_value_at};
-use super::{Aggregation, AggregationOutput as Output, HOUR, MINUTE, matches_all, succession};
+use super::{Aggregation, AggregationOutput as Output, HOUR, MINUTE, matches_all, initial_checkpoint};
 use crate::sample::SampleValue::{self, Float};
 
 /// The maximum number of values that are held in memory when several intervals are aggregated at
@@ -39,7 +39,7 @@ impl Inputs {
         let predecessor_selectors = checkpoint
             .predecessor_selectors
             .iter()
-            .map(|(text, until)| Ok((succession::parse_stored_selector(text)?, *until)));
+            .map(|(text, until)| Ok((initial_checkpoint::parse_stored_selector(text)?, *until)));
         let predecessor_selectors = predecessor_selectors.collect::<Result<_, Failure>>()?;
         let mut predecessor_relabeling = Vec::new();
         for (encoded, until) in &checkpoint.predecessor_relabeling {

@@ -12,7 +12,7 @@ use engine::Series;
 use model::seam::{BoxFuture, RejectReason, WriteBatch, WriteOrigin};
 use model::{Failure, Matcher, StepGrid, TimeRange};
 
-use super::history::{Change, Store, Update, UpdateOutcome};
+use super::recompute::{Change, Store, Update, UpdateOutcome};
 use super::{DAY, History};
 use crate::group::RunningGroup;
 

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use promql::ParseOptions;
 use serde_json::{Value as Json, json};
 
-use super::history::{Change, Store, Update};
+use super::recompute::{Change, Store, Update};
 use super::rules::{ABSENT, ERRORS, EVENTS, REVISION, SELECTOR_SERIES};
 use super::{DAY, HOUR, MINUTE, SloPeriod, parse_slos};
 use crate::{

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `series.rs` | series by hash, by ref, by slot |
 //! | `tile.rs` | open tiles |
-//! | `extras.rs` | native histograms and start timestamps |
+//! | `histograms_and_starts.rs` | native histograms and start timestamps |
 //! | `out_of_order.rs` | out-of-order samples |
 //! | `exemplars.rs` | exemplars and their eviction |
 //! | `metadata.rs` | type, help and unit of metric families |
@@ -21,7 +21,7 @@
 
 pub(crate) mod arrivals;
 pub(crate) mod exemplars;
-pub(crate) mod extras;
+pub(crate) mod histograms_and_starts;
 pub(crate) mod fences;
 pub(crate) mod metadata;
 pub(crate) mod out_of_order;

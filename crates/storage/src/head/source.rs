@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use model::seam::SeriesData;
 use model::{Histogram, LogIndex, TimeRange};
 
-use super::extras::Extras;
+use super::histograms_and_starts::Extras;
 use super::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use super::slots::{has_bit, iter_set_bits};
 use super::tile::Tile;

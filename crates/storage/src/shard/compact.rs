@@ -2,7 +2,7 @@
 //! and checks for corruption.
 
 mod day_files;
-pub(super) mod evict;
+pub(super) mod unload;
 pub(super) mod merge;
 pub(super) mod purge_deleted;
 mod rewrite;

@@ -14,7 +14,7 @@ use super::keys::{self, PageKey, StateKind};
 use crate::codec::{encode_checksummed_record, put_bytes, put_signed_varint, put_varint};
 use crate::entry::{encode_values, put_histogram};
 use crate::head::exemplars::NumberedExemplar;
-use crate::head::extras::Extras;
+use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use crate::head::source::{NEVER, OpenSamples, SealedPage, Slot, TileScratch, build_pages};
 use crate::head::tile::Tile;

@@ -1,4 +1,4 @@
-//! The read path: series selection (`selection`), samples (`select`, `samples`), and label names and values (`terms`).
+//! The read path: series selection (`selection`), samples (`select`, `samples`), and label names and values (`label_queries`).
 
 mod active;
 mod cardinality;
@@ -10,4 +10,4 @@ pub(super) mod select;
 pub(super) mod selection;
 pub(super) mod spans;
 pub(super) mod status;
-pub(super) mod terms;
+pub(super) mod label_queries;

@@ -18,6 +18,6 @@ pub(super) mod plan_decisions;
 pub(super) mod plan_deltas;
 pub(super) mod plan_extras;
 pub(super) mod plan_order;
-mod plan_pairs;
+mod plan_ha_pairs;
 pub(super) mod planner;
 pub(super) mod seal;

@@ -17,7 +17,7 @@ use super::merge::{MergeReport, SeriesReplicas};
 use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, format_series};
-use super::slow_series::{IsolatedSampleFinder, IsolatedSamples};
+use super::isolated_samples::{IsolatedSampleFinder, IsolatedSamples};
 use super::source::{
     EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, enclosing_range, intersect_ranges,
 };

@@ -14,7 +14,7 @@ use super::page_cache::StoredPages;
 use super::selection::{SampleLocation, clip_to_retention, day_range, ranges_overlap};
 use crate::day_file::{DayFile, DayReader};
 use crate::head::Tombstone;
-use crate::head::extras::Extras;
+use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use crate::head::source::{ClosedTile, LazyPage, OpenSamples, SealedPage, Source};
 use crate::head::tile::Tile;

@@ -18,7 +18,7 @@ use super::lookup::SampleLookup;
 use super::outcome::BatchOutcome;
 use super::plan_extras::ExtrasBuffer;
 use super::plan_order::PlannedTimes;
-use super::plan_pairs::Pairs;
+use super::plan_ha_pairs::Pairs;
 use crate::entry::{Base, EntryHeader, SeriesDef, SlotId, SourceDef, WriteBuilder};
 use crate::head::Head;
 use crate::head::fences::Fences;

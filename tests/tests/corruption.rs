@@ -98,7 +98,7 @@ fn start_node_and_verify_samples(data: &Path, writer: &Writer) -> Result<StartOu
             let text = format!("{error:#}");
             ensure!(
                 !text.contains("wrong samples") && !text.contains("two samples"),
-                "served damage: {text}"
+                "served corrupt data: {text}"
             );
             StartOutcome::ReadsFail(text)
         }

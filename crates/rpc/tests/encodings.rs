@@ -11,7 +11,7 @@ use model::seam::{
 };
 use model::{Epoch, Exemplar, Histogram, Labels, MetricKind, MetricMetadata, Sample, SeriesRef, TenantId};
 use proptest::prelude::*;
-use rpc::convert::{batch, report, series};
+use rpc::codec::{batch, report, series};
 
 fn arb_float() -> impl Strategy<Value = f64> {
     prop_oneof![
