@@ -81,7 +81,7 @@ pub(super) struct Compare {
     /// Matchers to add to every selector on the old server, such as {cluster="eu"}. Labels matched with = are ignored.
     #[arg(long = "old.match", value_name = "SELECTOR", value_parser = parse_added_matchers)]
     old_matchers: Option<AddedMatchers>,
-    /// The same for the new server.
+    /// Like --old.match, for the new server.
     #[arg(long = "new.match", value_name = "SELECTOR", value_parser = parse_added_matchers)]
     new_matchers: Option<AddedMatchers>,
     /// Header to send to the old server; may be repeated.
