@@ -1,12 +1,12 @@
 //! Request processing around the handlers: connections, TLS, authentication, middleware, bodies.
 
 pub(crate) mod access;
+pub(crate) mod admission;
 mod alertmanager_conventions;
 pub(crate) mod body;
 pub(crate) mod connections;
 pub(crate) mod drain_body;
 pub(crate) mod form;
-pub(crate) mod admission;
 pub(crate) mod layers;
 pub mod listen;
 pub(crate) mod offload;

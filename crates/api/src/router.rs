@@ -21,8 +21,8 @@ use crate::endpoints::{
 use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{
     admin, backfill, backup, cardinality, cluster, explain, features, federate, import, management,
-    notifications, otlp, query, remote_read, region, rule_files, rules, search, status, targets, ui, unimplemented,
-    remote_write,
+    notifications, otlp, query, region, remote_read, remote_write, rule_files, rules, search, status,
+    targets, ui, unimplemented,
 };
 use crate::http::access::{AccessLog, AccessScope};
 use crate::http::raw_urls::query_string;

@@ -180,6 +180,26 @@ fn parse_ip_address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 16]>::try_from(bytes).ok().map(|octets| Ipv6Addr::from(octets).into())
 }
 
+/// Returns the DNS names and the IP addresses among the subject alternative names of the
+/// certificate `der`. Only these identify a server.
+pub(crate) fn server_names(der: &[u8]) -> (Vec<String>, Vec<IpAddr>) {
+    let mut hosts = Vec::new();
+    let mut addresses = Vec::new();
+
+    if let Some(parsed) = ParsedCert::new(der)
+        && let Ok(Some(names)) = parsed.certificate.subject_alternative_name()
+    {
+        for name in &names.value.general_names {
+            match name {
+                GeneralName::DNSName(host) => hosts.push((*host).to_owned()),
+                GeneralName::IPAddress(bytes) => addresses.extend(parse_ip_address(bytes)),
+                _ => {}
+            }
+        }
+    }
+    (hosts, addresses)
+}
+
 /// Returns the subject alternative names (DNS names, email addresses, URIs and IP addresses) of the
 /// certificate `der`. The list is empty if `der` is not a certificate.
 pub fn alternative_names(der: &[u8]) -> Vec<String> {

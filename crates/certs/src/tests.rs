@@ -327,6 +327,23 @@ fn server_certificates_are_verified_as_in_go() {
 }
 
 #[test]
+fn server_name_matches_only_alternative_names_of_its_type() {
+    for (alt_name, server_name) in [
+        (rcgen::SanType::URI("b.example".try_into().unwrap()), "b.example"),
+        (rcgen::SanType::Rfc822Name("b.example".try_into().unwrap()), "b.example"),
+        (rcgen::SanType::DnsName("127.0.0.1".try_into().unwrap()), "127.0.0.1"),
+    ] {
+        let mut params = cert_params("a.example", true);
+        params.subject_alt_names.push(alt_name);
+        let key = KeyPair::generate().unwrap();
+        let cert = CertAndKey { cert: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() };
+
+        assert_eq!(handshake_with_server_cert(&cert, "a.example", &cert.cert), Ok(()));
+        assert!(handshake_with_server_cert(&cert, server_name, &cert.cert).is_err(), "{server_name}");
+    }
+}
+
+#[test]
 fn names_are_extracted_and_corrupt_certificates_never_panic() {
     let mut all_name_kinds = cert_params("first", false);
     all_name_kinds.subject_alt_names.push(rcgen::SanType::URI("spiffe://x/y".try_into().unwrap()));

@@ -17,7 +17,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 
 use crate::chain::Roots;
-use crate::parsed::{ParsedCert, Usage, alternative_names};
+use crate::parsed::{ParsedCert, Usage, alternative_names, server_names};
 
 /// The reason why a certificate is rejected.
 #[derive(Debug)]
@@ -220,16 +220,17 @@ impl ServerCertVerifier for ServerVerifier {
 /// Checks that `name` matches one of the certificate's alternative names. As in Go, the common name
 /// is ignored.
 fn check_server_name(leaf: &[u8], name: &ServerName<'_>) -> Result<(), String> {
-    let names = alternative_names(leaf);
+    let (hosts, addresses) = server_names(leaf);
     let expected = name.to_str();
-    let matches = |alt_name: &String| match name {
-        ServerName::DnsName(_) => matches_host(alt_name, &expected),
-        _ => *alt_name == expected,
+    let is_match = match name {
+        ServerName::IpAddress(address) => addresses.contains(&(*address).into()),
+        _ => hosts.iter().any(|host| matches_host(host, &expected)),
     };
-    if names.iter().any(matches) {
+    if is_match {
         return Ok(());
     }
 
+    let names = alternative_names(leaf);
     Err(if names.is_empty() {
         format!(
             "certificate has no subject alternative names (the common name is ignored), expected {expected}"

@@ -13,13 +13,13 @@ use clap::Parser;
 pub use cluster::{ClusterFlags, ReplicationFactorFlag};
 pub(crate) use from_file::check_flag_value;
 pub use from_file::{check_config_file_flags, merge_flags_from_config_file};
-pub use sizes::{NodeSizes, SizeFlags};
 pub use prometheus_compat::normalize_prometheus_args;
+pub use sizes::{NodeSizes, SizeFlags};
 
 mod cluster;
 mod from_file;
-mod sizes;
 mod prometheus_compat;
+mod sizes;
 
 /// The flags of `isobar serve`.
 #[derive(Parser, Debug, Clone)]

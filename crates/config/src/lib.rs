@@ -11,6 +11,7 @@
 
 mod aggregation;
 mod alerting;
+mod alerting_and_remote_read;
 pub mod alertmanager;
 pub mod backup;
 mod cloud_auth;
@@ -23,7 +24,6 @@ mod http;
 mod isobar;
 mod limits;
 mod operator;
-mod alerting_and_remote_read;
 mod relabel;
 mod remote_write;
 mod rule_files;
@@ -319,7 +319,10 @@ fn load_main_file(
     read_scrape_configs(&mut top, &global, &mut jobs, &mut job_yaml, file);
 
     let storage = engine::read_storage_section(&mut top);
-    let alerting = alerting_and_remote_read::read_alerting_remote_read_and_tracing(&mut top, global.name_validation_scheme());
+    let alerting = alerting_and_remote_read::read_alerting_remote_read_and_tracing(
+        &mut top,
+        global.name_validation_scheme(),
+    );
     let remote_write = remote_write::read_remote_write(&mut top, &global);
     let otlp = engine::read_otlp_section(&mut top, global.name_validation_scheme());
     let mut isobar = isobar::read_isobar_block(&mut top);

@@ -6,8 +6,8 @@ use http_client::{HttpConfig, Secret};
 use model::Labels;
 use remote::{Settings, Version};
 
-use crate::effective::EffectiveValue;
 use crate::alerting_and_remote_read::{read_required_url, read_secret_headers, read_unique_name};
+use crate::effective::EffectiveValue;
 use crate::relabel::read_relabel_rules;
 use crate::scrape_job::Global;
 use crate::sd_configs::duration_from_ms;

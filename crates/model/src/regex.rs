@@ -8,9 +8,9 @@
 //!
 //! Replacement templates are in `relabel` and `engine`.
 
+mod cache;
 mod fold;
 mod plan;
-mod cache;
 mod syntax;
 mod translate;
 mod unicode;

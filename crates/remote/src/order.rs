@@ -7,8 +7,8 @@
 //! A node that is down is waited for only while there is a backlog, and only for a limited time after the endpoint is back.
 
 mod message;
-mod unconfirmed_records;
 mod peer;
+mod unconfirmed_records;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,8 +22,8 @@ use tokio::time::Instant;
 
 pub(crate) use message::StatusRequest;
 pub use message::fuzz_status_messages;
-pub(crate) use unconfirmed_records::UnconfirmedRecords;
 use peer::Peer;
+pub(crate) use unconfirmed_records::UnconfirmedRecords;
 pub(crate) use window::RecordSummary;
 
 use crate::sender::Sender;

@@ -21,8 +21,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::connect::{Client, DialOptions};
 use crate::codec::status;
+use crate::connect::{Client, DialOptions};
 use crate::error::PeerError;
 use crate::identity::{Lane, LocalIdentity, NodeNames};
 use crate::metrics::{Metrics, PeerLane};

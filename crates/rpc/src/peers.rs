@@ -14,9 +14,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use crate::connect::{Client, DialOptions};
 use crate::codec::report::WriteResponse;
 use crate::codec::{Malformed, batch, report, status};
+use crate::connect::{Client, DialOptions};
 use crate::error::PeerError;
 use crate::identity::{Identity, Lane, LocalIdentity, NodeNames};
 use crate::lane::{Call, LaneContext, LaneHandle};

@@ -13,20 +13,20 @@
 //! | `expiry` | which inputs `keep_input_for` may delete |
 //! | `store`, `run` | the interface to the cluster, and its implementation |
 
+mod change_detection;
 mod checkpoint;
 mod evaluate;
 mod expiry;
 mod first_sample;
 mod fold;
 mod history;
+mod initial_checkpoint;
 mod outputs;
 mod relabeling;
 mod renamed;
 mod run;
 mod store;
-mod initial_checkpoint;
 mod sum;
-mod change_detection;
 #[cfg(test)]
 mod tests;
 

@@ -10,16 +10,16 @@
 //! | `records` | firing alerts in the coordination store, for the node that resumes the group |
 
 mod evaluate;
-mod region_coverage;
 mod outages;
 mod records;
+mod region_coverage;
 mod schedule;
 #[cfg(test)]
 mod simulation;
 mod sources;
 
-pub use self::region_coverage::{Coverage, Evidence};
 pub use self::outages::Outages;
 pub(crate) use self::records::complete_evaluation_marker_key;
+pub use self::region_coverage::{Coverage, Evidence};
 pub(crate) use self::schedule::ScheduledRule;
 pub(crate) use self::sources::GlobalRecordingRules;

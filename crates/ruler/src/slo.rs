@@ -15,10 +15,10 @@ mod expiry;
 mod file;
 mod filters;
 mod groups;
-mod recompute;
 mod indicator;
 mod inputs;
 mod operands;
+mod recompute;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -28,8 +28,8 @@ use std::collections::BTreeMap;
 use promql::ParseOptions;
 
 pub use file::parse_slos;
-pub(crate) use recompute::History;
 use indicator::Indicator;
+pub(crate) use recompute::History;
 
 const MINUTE: i64 = 60_000;
 const HOUR: i64 = 60 * MINUTE;

@@ -185,11 +185,7 @@ pub fn generate_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     seeds.push(("peer_report", "report", codec::report::encode(&Ok(ShardReport::default()))));
     let failure = ShardWriteError::Failed(Failure::new(Code::Unavailable, "no leader"));
     seeds.push(("peer_report", "failure", codec::report::encode(&Err(failure))));
-    seeds.push((
-        "peer_failure",
-        "unavailable",
-        codec::status::encode(&Failure::new(Code::Unavailable, "x")),
-    ));
+    seeds.push(("peer_failure", "unavailable", codec::status::encode(&Failure::new(Code::Unavailable, "x"))));
     seeds.push(("fragment", "two_shards", query_fragment_seed()));
     for (name, bytes) in replication::fuzz::seed_corpus() {
         seeds.push(("raft", name, bytes));

@@ -260,9 +260,10 @@ impl Fault {
                 "I1 to I6, I14"
             }
             Self::FreezeLeader => "I1 to I6, I12 (a resumed leader serves no stale reads)",
-            Self::IsolateLeader | Self::InboundPartition | Self::OutboundPartition | Self::PacketPartition => {
-                "I1 to I6, I12, I13"
-            }
+            Self::IsolateLeader
+            | Self::InboundPartition
+            | Self::OutboundPartition
+            | Self::PacketPartition => "I1 to I6, I12, I13",
             Self::Flapping => "I1 to I6, I13",
             Self::BrokenLink => "I1 to I6, I12 (through each node)",
             Self::SlowNetwork

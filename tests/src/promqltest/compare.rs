@@ -31,7 +31,8 @@ fn histogram_matches(expected: &Histogram, actual: &ResultHistogram, compare_res
     let actual = match actual {
         ResultHistogram::Complete(actual) => actual,
         ResultHistogram::Json(actual) => {
-            let expected = query_result::to_json_histogram(&engine::histograms::compacted_histogram(expected));
+            let expected =
+                query_result::to_json_histogram(&engine::histograms::compacted_histogram(expected));
             let bucket_matches = |e: &(u8, f64, f64, f64), a: &(u8, f64, f64, f64)| {
                 e.0 == a.0 && almost_equal(e.1, a.1) && almost_equal(e.2, a.2) && almost_equal(e.3, a.3)
             };

@@ -7,10 +7,10 @@
 //! converts classic histograms to custom-bucket ones. Each `eval` is counted separately, so that
 //! one failure does not hide the others.
 
-mod query_result;
 mod compare;
 mod http;
 mod nhcb;
+mod query_result;
 mod run;
 mod script;
 

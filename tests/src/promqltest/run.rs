@@ -14,8 +14,8 @@ use promql::series::SeriesValue;
 use promql::{ParseOptions, parse};
 use regex::Regex;
 
-use super::query_result::{QueryResult, SampleValue, Value};
 use super::compare;
+use super::query_result::{QueryResult, SampleValue, Value};
 use super::script::{self, Command, Eval, Load};
 use crate::simulated_cluster::{SimulatedCluster, check_same_outcome, evaluate_locally};
 

@@ -1,11 +1,11 @@
 //! Parses alertmanager.yml as Alertmanager does: strictly, and with its error messages.
 
 mod email;
-mod receiver_extensions;
 mod mask;
 mod other_receivers;
 mod payload;
 mod receiver;
+mod receiver_extensions;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -17,8 +17,6 @@ use golang::yaml::{Kind, Node};
 use model::Matcher;
 
 pub(crate) use email::Smarthost;
-pub use receiver_extensions::Extras;
-pub(crate) use receiver_extensions::FALLBACK_TIMEOUT_MS;
 pub(crate) use mask::MASK;
 pub(crate) use receiver::{
     Discord, Email, EmailThreading, IncidentIo, Jira, LegacyTeams, Mattermost, MattermostAttachment,
@@ -26,6 +24,8 @@ pub(crate) use receiver::{
     Webhook, Wechat,
 };
 pub use receiver::{HttpConfigYaml, Integration, Receiver, Service};
+pub use receiver_extensions::Extras;
+pub(crate) use receiver_extensions::FALLBACK_TIMEOUT_MS;
 
 use crate::interval::Interval;
 use crate::matcher::{parse_matchers, sort_matchers};

@@ -8,15 +8,15 @@
 //! have been sent.
 
 mod clock_rewind;
+mod delivery_history;
 mod expiry;
 mod failover;
-mod peer_alert_states;
 mod flush;
 mod inhibit;
 mod intake;
-mod delivery_history;
 mod notification_log;
 mod ownership;
+mod peer_alert_states;
 mod peer_silences;
 mod peers;
 mod record;
@@ -30,11 +30,11 @@ use std::sync::Arc;
 
 use model::Labels;
 
+pub use delivery_history::Delivery;
 pub use expiry::QuorumSpan;
 pub use flush::Notification;
 pub(crate) use inhibit::InhibitSources;
 pub use intake::Overflow;
-pub use delivery_history::Delivery;
 pub use notification_log::{LogEntry, LogKey, NotificationIntent, NotifyReason};
 pub use peer_silences::COPIED_FROM;
 pub use peers::SharedState;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use model::scope::{GLOBAL, SCOPE_LABEL};
 use serde::{Deserialize, Serialize};
 
-use super::peer_alert_states::Findings;
 use super::notification_log::notify_reason;
+use super::peer_alert_states::Findings;
 use super::{GroupId, LogEntry, LogKey, State, group_key};
 use crate::{Alert, Config, Route, Silence, Standby};
 

@@ -10,7 +10,6 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 
-mod merge_check;
 mod batches;
 mod block;
 mod blocks;
@@ -20,14 +19,15 @@ pub(super) mod client;
 mod collisions;
 mod dry_run;
 mod entries;
+mod isolated_samples;
 mod label_policy;
 mod merge;
+mod merge_check;
 mod progress;
 mod remote;
 mod retention;
 mod selection;
 mod send;
-mod isolated_samples;
 mod source;
 mod target_replicas;
 mod verify;

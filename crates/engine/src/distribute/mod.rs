@@ -15,19 +15,19 @@
 
 mod broadcast;
 mod fragment;
+mod global_rules;
 mod partial;
 mod planner;
 mod pushdown_table;
-mod global_rules;
 mod run;
 pub(crate) mod shardable;
 mod source;
 mod text;
 
 pub use fragment::{Fragment, LANGUAGE_VERSION};
+pub use global_rules::{RecordedGaps, RegionMask, merge_recordings};
 pub use partial::Partial;
 pub use pushdown_table::{PushdownRow, PushdownRule, TABLE};
-pub use global_rules::{RecordedGaps, RegionMask, merge_recordings};
 pub use run::{Delegate, GroupValues, run_parts, run_parts_with_delegate};
 
 use std::cell::{Cell, RefCell};

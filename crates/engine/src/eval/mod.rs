@@ -20,10 +20,10 @@ mod operators;
 mod ranges;
 mod remote_results;
 mod select;
-mod topk;
 mod shards;
 mod sorting;
 mod split;
+mod topk;
 
 pub use info::info_name_matchers;
 pub(crate) use info::{info_matchers, info_time_shift};

@@ -65,7 +65,8 @@ pub(super) fn count_resets(w: &Window<'_>) -> Option<Cell> {
     }
     let samples = samples_in_time_order(w)?;
     Some(count_adjacent_pairs(&samples, |before, now| {
-        let restarted = start_timestamps::start_indicates_reset(before.start, before.time, now.start, now.time);
+        let restarted =
+            start_timestamps::start_indicates_reset(before.start, before.time, now.start, now.time);
         match (before.histogram, now.histogram) {
             (None, None) => now.value < before.value || restarted,
             (Some(earlier), Some(later)) => restarted || is_counter_reset(later, earlier),

@@ -134,7 +134,8 @@ impl DataDir {
             ));
         }
         if is_recovering(dir)? {
-            let reason = "its conversion to a separate cluster was interrupted; run `isobar cluster recover` again";
+            let reason =
+                "its conversion to a separate cluster was interrupted; run `isobar cluster recover` again";
             return Err(rejection_error(dir, reason));
         }
         Self::lock_and_load(dir, cluster_name)

@@ -4,8 +4,8 @@ use model::Failure;
 use model::watermark::Watermark;
 use storage::{MetaTable, MetaWrite, StorageError};
 
-use super::retention_watermarks;
 use super::retention_state::RetentionState;
+use super::retention_watermarks;
 use crate::context::Context;
 use crate::coordination::prefixed_data_key;
 use crate::raft::command::Command;
@@ -22,8 +22,10 @@ pub(crate) fn load_record(context: &Context) -> Option<(Vec<u8>, RetentionState)
         let bytes = context.store.meta_table().get(&prefixed_data_key(key.as_bytes())).ok()??;
         Some((key.to_owned(), Watermark::decode(&bytes)?))
     };
-    state.watermarks =
-        rules.flat_map(|(selector, _)| retention_watermarks::watermark_keys(selector)).filter_map(read).collect();
+    state.watermarks = rules
+        .flat_map(|(selector, _)| retention_watermarks::watermark_keys(selector))
+        .filter_map(read)
+        .collect();
     Some((bytes, state))
 }
 

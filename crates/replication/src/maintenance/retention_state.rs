@@ -15,8 +15,8 @@ use std::str::FromStr;
 use model::time::format_duration;
 use storage::{SelectorTable, SeriesFloors};
 
-use super::retention_watermarks::{HeldRule, Watermarks};
 use super::retention_rules::RetentionRules;
+use super::retention_watermarks::{HeldRule, Watermarks};
 use crate::meta::settings::SizeLimit;
 use crate::shard::day_digests::format_day;
 

@@ -7,7 +7,7 @@ use rpc::Identity as PeerIdentity;
 
 use super::bootstrap_state::check_bootstrap_agreement;
 use super::hello::MAX_KNOWN_ADDRESSES;
-use super::{CHECK_INTERVAL, RPC_TIMEOUT, repair, node_replacement};
+use super::{CHECK_INTERVAL, RPC_TIMEOUT, node_replacement, repair};
 use crate::context::COMMIT_RPC_TIMEOUT;
 use crate::data_dir::{BootstrapAgreement, MembershipState};
 use crate::error::RETRY_AFTER;

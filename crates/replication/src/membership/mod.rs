@@ -45,9 +45,9 @@ mod fetch_state;
 mod follow;
 mod handlers;
 mod hello;
+mod node_replacement;
 mod operator_notes;
 pub(crate) mod repair;
-mod node_replacement;
 mod replica_removal;
 mod stale_dir;
 

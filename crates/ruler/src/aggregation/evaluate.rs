@@ -9,12 +9,12 @@ use std::time::Duration;
 use model::time::format_rfc3339;
 use model::{Failure, TenantId, TimeRange};
 
+use super::change_detection::Sweep;
 use super::checkpoint::{Checkpoint, RangeDigests, SampleDigest, TimeBucket};
 use super::first_sample::KnownSeries;
 use super::fold::{AggregatedRange, Inputs, Partition};
 use super::outputs::{ForeignSpans, OutputWriter, WriteOutcome, WritePurpose};
 use super::store::{AggregationStore, ReadLength};
-use super::change_detection::Sweep;
 use super::{Aggregation, HOUR};
 
 /// How long a new aggregation backfills from pre-existing inputs before it writes current

@@ -10,7 +10,7 @@ use super::checkpoint::{Checkpoint, RangeDigests};
 use super::first_sample::{FirstSample, InitialIncrease, KnownSeries};
 use super::store::{AggregationStore, run_blocking};
 use super::sum::{Point, ValueSum, finite_samples, rows_in_range, sample_value_at};
-use super::{Aggregation, AggregationOutput as Output, HOUR, MINUTE, matches_all, initial_checkpoint};
+use super::{Aggregation, AggregationOutput as Output, HOUR, MINUTE, initial_checkpoint, matches_all};
 use crate::sample::SampleValue::{self, Float};
 
 /// The maximum number of values that are held in memory when several intervals are aggregated at

@@ -7,8 +7,8 @@ use model::{Failure, Labels, MatchOp, Matcher, StepGrid, TimeRange};
 use promql::{ExprKind, ParseOptions};
 
 use super::counting::COUNTED_WINDOW;
-use super::recompute::{SAMPLE_REACH, Store, values_at_steps};
 use super::indicator::TOTAL_QUERY;
+use super::recompute::{SAMPLE_REACH, Store, values_at_steps};
 use super::rules::{QUERY_LABEL, SELECTOR_LABEL};
 use super::{DAY, MINUTE};
 

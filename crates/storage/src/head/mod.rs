@@ -21,8 +21,8 @@
 
 pub(crate) mod arrivals;
 pub(crate) mod exemplars;
-pub(crate) mod histograms_and_starts;
 pub(crate) mod fences;
+pub(crate) mod histograms_and_starts;
 pub(crate) mod metadata;
 pub(crate) mod out_of_order;
 pub(crate) mod rows;

@@ -2,10 +2,10 @@
 //! and checks for corruption.
 
 mod day_files;
-pub(super) mod unload;
 pub(super) mod merge;
 pub(super) mod purge_deleted;
 mod rewrite;
 pub(super) mod scrub;
 pub(super) mod shared;
 mod space;
+pub(super) mod unload;

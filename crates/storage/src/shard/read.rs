@@ -2,6 +2,7 @@
 
 mod active;
 mod cardinality;
+pub(super) mod label_queries;
 pub(super) mod page_cache;
 pub(super) mod presence;
 pub(super) mod samples;
@@ -10,4 +11,3 @@ pub(super) mod select;
 pub(super) mod selection;
 pub(super) mod spans;
 pub(super) mod status;
-pub(super) mod label_queries;

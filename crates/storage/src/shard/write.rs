@@ -17,7 +17,7 @@ pub(super) mod plan_batch;
 pub(super) mod plan_decisions;
 pub(super) mod plan_deltas;
 pub(super) mod plan_extras;
-pub(super) mod plan_order;
 mod plan_ha_pairs;
+pub(super) mod plan_order;
 pub(super) mod planner;
 pub(super) mod seal;

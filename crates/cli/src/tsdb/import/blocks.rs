@@ -12,12 +12,12 @@ use super::block::{OpenBlock, chunk_overlap};
 use super::catalog::Block;
 use super::collisions::{self, CollisionCandidates, ScannedBlock};
 use super::entries::{Entry, MAX_ENTRIES, SmallestEntries};
+use super::isolated_samples::{IsolatedSampleFinder, IsolatedSamples};
 use super::label_policy::AMBIGUOUS_LABEL;
 use super::merge::{MergeReport, SeriesReplicas};
 use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, format_series};
-use super::isolated_samples::{IsolatedSampleFinder, IsolatedSamples};
 use super::source::{
     EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, enclosing_range, intersect_ranges,
 };

@@ -8,9 +8,9 @@ use formats::import::{fill_gaps, merge_overlapping_series, positions_in_range, s
 use model::seam::SeriesData;
 use model::{Labels, TimeRange};
 
+use super::isolated_samples::IsolatedSamples;
 use super::merge_check;
 use super::selection::format_series;
-use super::isolated_samples::IsolatedSamples;
 
 /// Statistics about the samples that merging has left out.
 #[derive(Debug, Default)]
@@ -121,7 +121,9 @@ impl SeriesReplicas {
         let merged =
             senders.into_values().reduce(|merged, next| fill_gaps(&merged, &next)).unwrap_or_default();
 
-        if let Some(error) = merge_check::find_merge_error(&merged, &self.samples.values().collect::<Vec<_>>()) {
+        if let Some(error) =
+            merge_check::find_merge_error(&merged, &self.samples.values().collect::<Vec<_>>())
+        {
             let series = format_series(&merged.labels);
             report.audit_error.get_or_insert(format!("after merging its replicas, {series} {error}"));
         }
