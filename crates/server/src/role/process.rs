@@ -127,6 +127,12 @@ impl ProcessStats {
         let stat = text("/proc/self/stat");
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
         let field = |index: usize| fields.get(index).and_then(|f| f.parse::<u64>().ok()).unwrap_or(0);
+
+        // `stat` counts resident memory in pages, whose size depends on the kernel.
+        let status = text("/proc/self/status");
+        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
+        let resident_kib = resident.and_then(|kib| kib.parse::<u64>().ok());
+
         let limits = text("/proc/self/limits");
         let max_files = limits.lines().find(|l| l.starts_with("Max open files"));
 
@@ -134,7 +140,7 @@ impl ProcessStats {
             // The kernel counts user and system time in hundredths of a second on every supported
             // Linux platform.
             cpu_seconds: (field(11) + field(12)) as f64 / 100.0,
-            resident_bytes: field(21) * 4096,
+            resident_bytes: resident_kib.unwrap_or(0) * 1024,
             allocated_bytes: allocated_bytes(),
             virtual_bytes: field(20),
             threads: field(17),
